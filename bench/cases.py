@@ -93,24 +93,27 @@ def blob(size_bytes: int, length_bytes: int, clients: int) -> Case:
     whole, seconds = length_bytes == size_bytes, SECONDS.get(length_bytes, 1.0)
     part = "" if whole else f"{size(length_bytes)} range of a "
     ranges = "" if whole else load.random_ranges(size_bytes, length_bytes)
+    threads = 2 if length_bytes >= MB else 1  # one of wrk cannot read as much as any of the servers sends
     return Case(
         f"{part}{size(size_bytes)} blob x{clients}",
         "req/s" if length_bytes < 100 * KB else "MB/s",
-        reading(lambda: f"blobs/{stock.blob(size_bytes).digest}", clients, seconds=seconds, requests=ranges),
+        reading(
+            lambda: f"blobs/{stock.blob(size_bytes).digest}", clients, seconds=seconds, requests=ranges, threads=threads
+        ),
         lambda server: stock.hold_blob(server, size_bytes),
         seconds,
     )
 
 
 def reading(
-    path: Callable[[], str], clients: int, *, seconds: float = 1.0, requests: str = ""
+    path: Callable[[], str], clients: int, *, seconds: float = 1.0, requests: str = "", threads: int = 1
 ) -> Callable[[Server, int], Load]:
     """GETs of one path of the repository by so many clients; the path is asked for late, as digests take time."""
 
     def act(server: Server, _: int) -> Load:
         url = f"http://{server.address}/v2/{REPOSITORY}/{path()}"
         headers = [f"Accept: {MANIFEST}"]
-        return load.get(url, connections=clients, seconds=seconds, headers=headers, requests=requests)
+        return load.get(url, connections=clients, seconds=seconds, headers=headers, requests=requests, threads=threads)
 
     return act
 

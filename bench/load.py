@@ -70,7 +70,9 @@ def in_turn(paths: Sequence[str]) -> str:
     return IN_TURN % ", ".join(map(json.dumps, paths))
 
 
-def get(url: str, *, connections: int, seconds: float, headers: Sequence[str] = (), requests: str = "") -> Load:
+def get(
+    url: str, *, connections: int, seconds: float, headers: Sequence[str] = (), requests: str = "", threads: int = 1
+) -> Load:
     """Repeat one GET, or `requests`, on kept-alive connections; bytes of answers that were cut off at the end count.
 
     Raises LoadFailed on any status of 400 and above or broken answer.
@@ -79,7 +81,8 @@ def get(url: str, *, connections: int, seconds: float, headers: Sequence[str] = 
     with tempfile.NamedTemporaryFile("w", suffix=".lua") as file:
         file.write(script)
         file.flush()
-        options = ["-t1", f"-c{connections}", f"-d{max(1, round(seconds))}s", "--timeout=30s", "-s", file.name]
+        options = [f"-t{min(threads, connections)}", f"-c{connections}", f"-d{max(1, round(seconds))}s"]
+        options += ["--timeout=30s", "-s", file.name]
         options += [part for header in headers for part in ("-H", header)]
         command = [program("wrk"), *options, url]
         said = subprocess.run(command, capture_output=True, text=True, timeout=seconds + 90, check=False)

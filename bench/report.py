@@ -20,19 +20,7 @@ from bench.rounds import Findings
 from bench.servers import PRODUCTS
 
 PLOT = "results.svg"
-OTHERS = (
-    "Between regions",
-    "A million manifests",
-    "Layers on demand",
-    "Images as they are pushed",
-    "Durable pushes",
-    "Bulk path",
-    "Read leases",
-    "Reads beside pushes",
-    "Blobs in a bucket",
-    "Placement by demand",
-    "Limits",
-)  # of bench.{wan,million,fetching,durable,bulk,leases,beside,bucket,pulls,limits}
+OWN = ("", "Goals", "Speed", "Latency, p99", "Processor time", "Memory", "Loads that failed")  # sections of `as_page`
 
 
 @dataclass(frozen=True)
@@ -235,7 +223,7 @@ def section(page: Path, heading: str) -> str:
 def other_sections(page: Path) -> str:
     """What other programs have put on the page."""
     before = page.read_text() if page.exists() else ""
-    return "".join(f"\n{each.strip()}\n" for title, each in _sections(before) if title in OTHERS)
+    return "".join(f"\n{each.strip()}\n" for title, each in _sections(before) if title not in OWN)
 
 
 def _sections(text: str) -> list[tuple[str, str]]:

@@ -33,11 +33,16 @@ class Reader:
     def connection(self) -> sqlite3.Connection:
         """The state in force now. Ask once a read: what one connection says is of one generation, and never older than
         what an earlier one said. Raises StateRefused, and sqlite3.Error when the disk refuses."""
-        if not _is_current(self._folder, self._seen):
+        if not _is_current(self._seen):
             seen, opened = _open(self._folder)
             self.close()
             self._seen, self._opened = seen, opened
         return self._opened.connection
+
+    def version(self) -> tuple[object, int]:
+        """Equal to an earlier one only if nothing was committed since. Raises as `connection`."""
+        connection = self.connection()
+        return connection, connection.execute("PRAGMA data_version").fetchone()[0]
 
     def close(self) -> None:
         """Idempotent."""
@@ -57,7 +62,8 @@ class _Seen:
     FileNotFoundError."""
 
     def __init__(self, folder: Path) -> None:
-        self._descriptor = os.open(folder / generation.CURRENT, os.O_RDONLY | os.O_CLOEXEC)
+        self.path = bytes(folder / generation.CURRENT)
+        self._descriptor = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
         held = os.fstat(self._descriptor)
         self.inode = (held.st_ino, held.st_dev)
 
@@ -84,7 +90,7 @@ def _open(folder: Path) -> tuple[_Seen, _Opened]:
         try:
             opened = _connect(folder)
         except (StateRefused, sqlite3.OperationalError):
-            overtaken = not _is_current(folder, seen)
+            overtaken = not _is_current(seen)
             seen.close()
             if overtaken:
                 continue
@@ -92,7 +98,7 @@ def _open(folder: Path) -> tuple[_Seen, _Opened]:
         except BaseException:
             seen.close()
             raise
-        if _is_current(folder, seen):
+        if _is_current(seen):
             return seen, opened
         opened.connection.close()
         seen.close()
@@ -106,9 +112,9 @@ def _connect(folder: Path) -> _Opened:
     return _Opened(generation.open_reader(path), generation.number(path))
 
 
-def _is_current(folder: Path, seen: _Seen) -> bool:
+def _is_current(seen: _Seen) -> bool:
     try:
-        found = os.stat(f"{folder}/{generation.CURRENT}")
+        found = os.stat(seen.path)
     except FileNotFoundError:
         return True  # the folder was taken away: nobody writes there, and reads outlive writes
     except OSError as error:

@@ -363,6 +363,7 @@ class Views:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._reader = Reader(folder)
+        self.version = self._reader.version
         self.cluster_id = generation.read_meta(self._reader.connection()).cluster_id
 
     def snapshot(self) -> Snapshot:

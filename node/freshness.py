@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol, TypeVar
 
 from consensus.errors import LogUnavailable
+from consensus.recall import Recalled
 from consensus.views import Snapshot, Views
 
 CATCH_UP_SECONDS = 15.0
@@ -33,6 +34,9 @@ class Consistency(Protocol):
         not await, and is called once, but where a first snapshot turned out not to count as that. Raises
         StateUnconfirmed, and what `look` raises; sqlite3.Error and StateRefused when this node's disk refuses."""
 
+    def at_once(self, find: Callable[[], Recalled[T]]) -> T | None:
+        """What `find` finds, if that counts as a `read` would and may be told now; else None. Raises what it raises."""
+
 
 class AlwaysFresh:
     """A node that stands alone has applied whatever it acknowledged, once it has `caught_up`."""
@@ -43,6 +47,10 @@ class AlwaysFresh:
     async def read(self, look: Callable[[Snapshot], T]) -> T:
         """At once."""
         return self._views.look(look)
+
+    def at_once(self, find: Callable[[], Recalled[T]]) -> T | None:
+        """Whatever it is."""
+        return find().value
 
 
 class Standing(Protocol):

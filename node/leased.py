@@ -25,6 +25,7 @@ from consensus import clock
 from consensus.errors import LogCutOff, LogUnavailable
 from consensus.leases import reading
 from consensus.leases.page import Page
+from consensus.recall import Recalled
 from consensus.rounds import Rounds
 from node.errors import RegistryError, StateUnconfirmed
 
@@ -63,6 +64,9 @@ class Explanation:
     waited: float = 0.0
     age: float = 0.0
     index: int = 0
+
+
+_BY_LEASE = Explanation(How.LEASE)
 
 
 @dataclass(slots=True)
@@ -161,13 +165,25 @@ class Leased(Generic[S]):
             behind = self._page()
             if behind is not None and reading.by_lease(before, behind, clock.boottime(), found):
                 if found.changed <= behind.stable:
-                    self._went(Explanation(How.LEASE))
+                    self._went(_BY_LEASE)
                     return found.tell()
                 try:
                     return await self._tell_once_stable(found, How.LEASE, _patience())
                 except _CutOff:
                     return await self._read_without(look, asks=False)
         return await self._read_without(look)
+
+    def at_once(self, find: Callable[[], Recalled[T]]) -> T | None:
+        """See Consistency: by a lease, what is stable."""
+        before = self._page()
+        found = find()
+        behind = self._page()
+        if found.value is None or behind is None or found.changed > behind.stable:
+            return None
+        if not reading.by_lease(before, behind, clock.boottime(), found):
+            return None
+        self._observe(_BY_LEASE)
+        return found.value
 
     async def close(self) -> None:
         """Whoever waits is cancelled."""

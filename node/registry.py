@@ -39,6 +39,7 @@ from node.freshness import AlwaysFresh, Consistency
 from node.leased import asking
 from node.outcomes import carry_out
 from node.policies import Fences, Policies, awaited_copies, require_admitted
+from node.pulls import PromptPulls
 from node.pushes import Copies, ManifestPush, ManifestPushes, PushedManifest
 from node.sections import Config
 from node.tokens import UploadTokens
@@ -131,6 +132,7 @@ class Registry:
             sparse=config.registry.sparse_indexes,
             copies=others.copies if others else None,
         )
+        self.promptly = PromptPulls(self._region, views, self._consistency, self._contents, blobs)
         self.policies = Policies(self._consistency, proposer)
         self.fences = Fences(self._region, views, self._consistency)
         bounds = config.limits

@@ -3,7 +3,7 @@
 Metrics are declared in `Metrics` and nowhere else. Each process keeps its values in files of a common folder, so that
 any one of them can answer for the whole node. No label is ever a repository, a digest or anything a client chooses.
 
-`RequestObserver` is what a gateway calls for each request; log lines are made in `node.logs`, spans in `node.tracing`.
+`node.observer` is what a gateway calls for each request; log lines are made in `node.logs`, spans in `node.tracing`.
 """
 
 from __future__ import annotations
@@ -13,44 +13,34 @@ import fcntl
 import logging
 import os
 import struct
-from collections import Counter as Counts
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from consensus import clock
 from node import config
-from node.logs import AccessLog, Soon, configure_logging, timestamp
+from node.logs import configure_logging
 from node.policy_metrics import PolicyMetrics
-from node.records import ReadRecord, RequestRecord, TransferRecord
-from node.sections import Telemetry
+from node.records import TransferRecord
 
 if TYPE_CHECKING:
     from prometheus_client import Counter, Gauge, Histogram
 
     from node.lease_report import LeaseReport
-    from node.tracing import Tracing
 
 REQUEST_BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 120.0)
 DISK_BUCKETS = (0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0)
 SYNC_BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
 PUSH_BUCKETS = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0)
-# Routes that members ask for again and again: their lines would say nothing.
-POLLED = frozenset({"inventory", "replication", "holdings", "demands", "growing_upload", "onward"})
 # A blob may be brought as soon as it is pushed, or when somebody asks for it weeks later.
 LAG_BUCKETS = (0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0, 21600.0, 86400.0, 604800.0)
-METHODS = frozenset({"GET", "HEAD", "PUT", "POST", "PATCH", "DELETE", "OPTIONS"})
 
 __all__ = [
     "Metrics",
-    "RequestObserver",
-    "RequestRecord",
     "child_ended",
     "configure_logging",
     "metrics",
     "observe_leases",
-    "observe_read",
     "observe_transfer",
     "prepare_metrics",
     "render_metrics",
@@ -201,24 +191,6 @@ def observe_transfer(record: TransferRecord) -> None:
         metrics().lag_seconds.observe(record.lag_seconds)
 
 
-@cache
-def _read_children(how: str) -> tuple[Callable[[], None], Callable[[float], None]]:
-    return metrics().reads.labels(how).inc, metrics().read_seconds.labels(how).observe
-
-
-def observe_read(explanation: ReadRecord) -> None:
-    """A read has been answered, or refused. Called on the hot path."""
-    count, observe = _read_children(explanation.how)
-    count()
-    if seconds := explanation.asked + explanation.waited:
-        observe(seconds)
-
-
-@cache
-def _observe_seconds(method: str, route: str) -> Callable[[float], None]:
-    return metrics().seconds.labels(method, route).observe
-
-
 def observe_leases(report: LeaseReport) -> None:
     """Where a keeper stands with leases."""
     gauges = metrics()
@@ -310,82 +282,3 @@ def _locked(folder: Path, mode: int) -> Iterator[None]:
     with Path(folder, "lock").open("ab") as file:
         fcntl.flock(file, mode)
         yield
-
-
-class RequestObserver:
-    """Counts, logs and traces requests. One for each gateway; called for every request, so it must stay cheap: counts
-    are added up here and reach the metrics every 100 ms."""
-
-    def __init__(self, process: str, telemetry: Telemetry, *, descriptor: int = 2) -> None:
-        self._process = process
-        self._metrics = metrics()
-        self._access = AccessLog(descriptor) if telemetry.access_log else None
-        self._tracing = _start_tracing(process, telemetry)
-        self._soon = Soon(self._publish)
-        self._in_flight = 0
-        self._ended: Counts[tuple[str, str, int]] = Counts()
-        self._bytes_in = 0
-        self._bytes_out = 0
-
-    def began(self) -> None:
-        """A request's head has arrived; the call at its end must follow."""
-        self._in_flight += 1
-        self._soon.want()
-
-    def __call__(self, record: RequestRecord) -> None:
-        """A request is over."""
-        method = record.method if record.method in METHODS else "OTHER"
-        self._in_flight -= 1
-        self._ended[method, record.route, record.status] += 1
-        self._bytes_in += record.bytes_in
-        self._bytes_out += record.bytes_out
-        _observe_seconds(method, record.route)(record.seconds)
-        self._soon.want()
-        trace = self._tracing.record(record) if self._tracing else ""
-        if self._access and (record.route not in POLLED or record.status >= 400):
-            self._access.write(self._line(record, trace))
-
-    def close(self) -> None:
-        """Writes and sends what is still waiting; blocks for at most some seconds where traces are exported."""
-        self._soon.now()
-        if self._access:
-            self._access.flush()
-        if self._tracing:
-            self._tracing.close()
-
-    def _publish(self) -> None:
-        self._metrics.in_flight.set(self._in_flight)
-        self._metrics.bytes_in.inc(self._bytes_in)
-        self._metrics.bytes_out.inc(self._bytes_out)
-        for (method, route, status), count in self._ended.items():
-            self._metrics.requests.labels(method, route, str(status)).inc(count)
-        self._bytes_in = self._bytes_out = 0
-        self._ended.clear()
-
-    def _line(self, record: RequestRecord, trace: str) -> dict[str, object]:
-        line: dict[str, object] = {
-            "time": timestamp(clock.wall_ms()),
-            "level": "info",
-            "process": self._process,
-            "event": "request",
-            "request_id": record.request_id,
-            "client": record.client,
-            "method": record.method,
-            "route": record.route,
-            "repository": record.repository,
-            "status": record.status,
-            "seconds": round(record.seconds, 6),
-            "bytes_in": record.bytes_in,
-            "bytes_out": record.bytes_out,
-        }
-        if trace:
-            line["trace_id"] = trace
-        return line
-
-
-def _start_tracing(process: str, telemetry: Telemetry) -> Tracing | None:
-    if not telemetry.otlp_endpoint:
-        return None
-    from node.tracing import Tracing  # OpenTelemetry costs memory and start-up time: only who asks for it pays
-
-    return Tracing(process, telemetry.otlp_endpoint, telemetry.trace_ratio)

@@ -19,7 +19,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from consensus import clock
 
 if TYPE_CHECKING:
-    from node.telemetry import RequestRecord
+    from node.records import RequestRecord
 
 EXPORT_SECONDS = 5.0
 QUEUE_SPANS = 2048

@@ -20,9 +20,9 @@ from consensus import clock, entropy
 from consensus.names import Digest
 from node.blobs import jobs
 from node.blobs.depot import Depot, disk_errors
-from node.blobs.filesystem import FileReader
 from node.blobs.held import HeldArrival
 from node.blobs.ledger import LedgerHead, sum_of
+from node.blobs.reader import FileReader
 from node.blobs.session import discard
 from replication.pieces import piece_bytes_of
 from replication.proof import Proof

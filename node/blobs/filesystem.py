@@ -23,7 +23,8 @@ from consensus.names import Digest, StoreId
 from node.blobs import jobs
 from node.blobs.depot import Depot, disk_errors
 from node.blobs.hashing import ALGORITHMS
-from node.blobs.syscalls import is_cached, open_cached
+from node.blobs.reader import FileReader
+from node.blobs.syscalls import open_cached
 from replication.stores import BlobNotFound, StoreFailed, StoreRefused
 
 _SHARDS = tuple((algorithm, f"{number:02x}") for algorithm in ALGORITHMS for number in range(256))
@@ -39,49 +40,6 @@ _OPEN_BLOB = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW
 T = TypeVar("T")
 
 log = logging.getLogger(__name__)
-
-
-class FileReader:
-    """A BlobReader on a file. `size_bytes` is for one that still grows: the caller reads what is there."""
-
-    def __init__(self, store: Depot, descriptor: int, size_bytes: int | None = None) -> None:
-        self._store = store
-        self._descriptor = descriptor
-        self._size_bytes = os.fstat(descriptor).st_size if size_bytes is None else size_bytes
-
-    @property
-    def size_bytes(self) -> int:
-        """The blob's length."""
-        return self._size_bytes
-
-    def fileno(self) -> int:
-        """The open file, for sendfile and its kin; valid until `close`."""
-        return self._descriptor
-
-    def is_cached(self, offset: int, length: int) -> bool:
-        """Whether sending these bytes from the file would not wait for the disk. Pages that are being read ahead are
-        in the cache, too: the last one tells that they have come."""
-        is_there = is_cached(self._descriptor, offset, length)
-        return is_there and bool(self._store.read_warm(self._descriptor, offset + length - 1, 1))
-
-    async def read(self, offset: int, length: int) -> bytes:
-        """See BlobReader. One copy out of the page cache for what is there, a thread for the rest."""
-        length = min(length, self._size_bytes - offset)
-        if length <= 0:
-            return b""
-        warm = self._store.read_warm(self._descriptor, offset, length)
-        if len(warm) == length:
-            return warm
-        # A descriptor of its own: `close` may come while the thread of a cancelled caller still reads.
-        descriptor = os.dup(self._descriptor)
-        job = partial(_read_and_close, descriptor, offset + len(warm), length - len(warm))
-        return warm + await jobs.run(self._store.readers, job)
-
-    def close(self) -> None:
-        """Idempotent."""
-        descriptor, self._descriptor = self._descriptor, -1
-        if descriptor >= 0:
-            os.close(descriptor)
 
 
 class FilesystemStore(Depot):
@@ -130,10 +88,12 @@ class FilesystemStore(Depot):
 
     async def open(self, digest: Digest) -> FileReader:
         """See BlobStore."""
+        return self.open_warm(digest) or await jobs.obtain(self.readers, partial(self._open, digest), FileReader.close)
+
+    def open_warm(self, digest: Digest) -> FileReader | None:
+        """`open`, if that needs no waiting and goes well."""
         descriptor = open_cached(self._name(digest), _OPEN_BLOB)
-        if descriptor is not None:
-            return FileReader(self, descriptor)
-        return await jobs.obtain(self.readers, partial(self._open, digest), FileReader.close)
+        return None if descriptor is None else FileReader(self, descriptor)
 
     async def delete(self, digest: Digest) -> None:
         """See BlobStore."""
@@ -321,17 +281,6 @@ class FilesystemStore(Depot):
             if len(found) >= _LISTED:
                 break
         return found
-
-
-def _read_and_close(descriptor: int, offset: int, length: int) -> bytes:
-    try:
-        with disk_errors("reading a blob"):
-            content = os.pread(descriptor, length, offset)
-    finally:
-        os.close(descriptor)
-    if not content:
-        raise StoreFailed("a blob's file became shorter than it was when it was opened")
-    return content
 
 
 def _open_folder(path: str) -> int:

@@ -11,7 +11,7 @@ from pathlib import Path
 from consensus import clock
 from node.blobs import jobs
 from node.blobs.depot import Depot, disk_errors
-from node.blobs.filesystem import FileReader
+from node.blobs.reader import FileReader
 from replication.stores import UploadNotFound
 
 MOST_AT_ONCE = 32 * 1024 * 1024  # bytes that `grow` lets be read before it looks again

@@ -6,62 +6,43 @@ import ctypes
 import errno
 import mmap
 import os
+import struct
 
 from consensus.disk import write_out
 
-_OPENAT2 = 437  # these are the same on every architecture
-_CACHESTAT = 451
+_OPENAT2 = ctypes.c_long(437)  # these are the same on every architecture
+_CACHESTAT = ctypes.c_long(451)
 _AT_FDCWD = -100
 _RESOLVE_CACHED = 0x20
 _SYNC_FILE_RANGE_WAIT_BEFORE = 1
 _SYNC_FILE_RANGE_WRITE = 2
+_HOW = struct.Struct("QQQ")  # struct open_how: flags, mode, resolve
+_HOW_BYTES = ctypes.c_size_t(_HOW.size)
+_RANGE = struct.Struct("QQ")  # struct cachestat_range: offset, length
+_CacheStat = ctypes.c_uint64 * 5  # struct cachestat, which begins with the pages that are cached
 _UNKNOWN = {errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP}
 
 _libc = ctypes.CDLL(None, use_errno=True)
-_libc.syscall.restype = ctypes.c_long
+_syscall = _libc.syscall
+_syscall.restype = ctypes.c_long
 _has_write_back = hasattr(_libc, "sync_file_range")  # musl leaves it out on some architectures
 if _has_write_back:
     _libc.sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
 
 
-class _OpenHow(ctypes.Structure):
-    _fields_ = (("flags", ctypes.c_uint64), ("mode", ctypes.c_uint64), ("resolve", ctypes.c_uint64))
-
-
 def open_cached(path: str, flags: int) -> int | None:
     """An open file, if every part of its path is in the kernel's cache, so that nothing waits for the disk (openat2,
     Linux 5.12). None for any other reason: `os.open`, in a thread, tells which."""
-    how = _OpenHow(flags, 0, _RESOLVE_CACHED)
-    descriptor = _libc.syscall(
-        ctypes.c_long(_OPENAT2),
-        ctypes.c_long(_AT_FDCWD),
-        ctypes.c_char_p(os.fsencode(path)),
-        ctypes.byref(how),
-        ctypes.c_size_t(ctypes.sizeof(how)),
-    )
-    return int(descriptor) if descriptor >= 0 else None
-
-
-class _CacheRange(ctypes.Structure):
-    _fields_ = (("offset", ctypes.c_uint64), ("length", ctypes.c_uint64))
-
-
-class _CacheStat(ctypes.Structure):
-    _fields_ = (("cached_pages", ctypes.c_uint64), ("others", ctypes.c_uint64 * 4))
+    descriptor: int = _syscall(_OPENAT2, _AT_FDCWD, os.fsencode(path), _HOW.pack(flags, 0, _RESOLVE_CACHED), _HOW_BYTES)
+    return descriptor if descriptor >= 0 else None
 
 
 def is_cached(descriptor: int, offset: int, length: int) -> bool:
     """Whether the page cache has all of a range, so that nothing waits for the disk (cachestat, Linux 6.5)."""
     found = _CacheStat()
-    refused = _libc.syscall(
-        ctypes.c_long(_CACHESTAT),
-        ctypes.c_uint(descriptor),
-        ctypes.byref(_CacheRange(offset, length)),
-        ctypes.byref(found),
-        ctypes.c_uint(0),
-    )
+    refused = _syscall(_CACHESTAT, descriptor, _RANGE.pack(offset, length), found, 0)
     pages = (offset + length - 1) // mmap.PAGESIZE - offset // mmap.PAGESIZE + 1
-    return not refused and found.cached_pages >= pages
+    return not refused and found[0] >= pages
 
 
 def start_write_back(descriptor: int, offset: int, length: int) -> None:

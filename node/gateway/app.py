@@ -6,8 +6,7 @@ what went wrong becomes an answer too, the answer is delivered, and telemetry is
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Protocol
+from collections.abc import Callable
 
 from consensus import clock
 from node import logs
@@ -15,10 +14,11 @@ from node.access import Access, OpenPolicy, Policy
 from node.gateway import routes
 from node.gateway.consistency import asked_by, check_consistency, consistency_headers
 from node.gateway.errors import error_response
+from node.gateway.express import Express
 from node.gateway.forwarding import Forwarder
 from node.gateway.gateway import Gateway, Link
 from node.gateway.refusals import ClientGone, MethodNotAllowed
-from node.gateway.requests import Receive, Request, RequestRecord, Scope, Send
+from node.gateway.requests import Observer, Receive, Request, RequestRecord, Scope, Send
 from node.gateway.responses import Response, deliver
 from node.gateway.routes import Match
 from node.leased import asking
@@ -27,19 +27,8 @@ from node.sections import Config
 from replication.sources import TransferError
 from replication.stores import BlobBarred
 
-App = Callable[[Scope, Receive, Send], Awaitable[None]]
 Matcher = Callable[[bytes], Match]
 CLIENT_GONE = 499
-
-
-class Observer(Protocol):
-    """Who wants to know of every request. Called on the hot path."""
-
-    def began(self) -> None:
-        """A request's head has arrived; `__call__` will follow."""
-
-    def __call__(self, record: RequestRecord) -> None:
-        """A request is over."""
 
 
 class Unobserved:
@@ -50,6 +39,25 @@ class Unobserved:
 
     def __call__(self, record: RequestRecord) -> None:
         """Nothing."""
+
+
+class App:
+    """An ASGI application, made by `create_app`. A server for clients may take its `express` as a shortcut."""
+
+    def __init__(self, gateway: Gateway, observer: Observer, match: Matcher) -> None:
+        self._gateway = gateway
+        self._observer = observer
+        self._match = match
+        self.express = Express(gateway, observer)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """See ASGI."""
+        if scope["type"] == "http":
+            await _serve(self._gateway, self._observer, self._match, Request(scope, receive, send))
+        elif scope["type"] == "lifespan":
+            await _live(receive, send)
+        else:
+            await send({"type": "websocket.close"})
 
 
 def create_app(
@@ -65,17 +73,7 @@ def create_app(
     """The application. `policy` is the open one by default, the only one that can be configured so far; `forwarder`
     is the way to other nodes, `link` one past this node; `match` finds the route of a path."""
     gateway = Gateway(registry, Access(policy or OpenPolicy()), config.limits, forwarder, link)
-    observer = observe or Unobserved()
-
-    async def app(scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] == "http":
-            await _serve(gateway, observer, match, Request(scope, receive, send))
-        elif scope["type"] == "lifespan":
-            await _live(receive, send)
-        else:
-            await send({"type": "websocket.close"})
-
-    return app
+    return App(gateway, observe or Unobserved(), match)
 
 
 async def _serve(gateway: Gateway, observer: Observer, match: Matcher, request: Request) -> None:

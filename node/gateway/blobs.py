@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 
 from consensus.names import Digest, RepositoryName
-from node.blobs.filesystem import FileReader
+from node.blobs.reader import FileReader
 from node.blobs.s3.reading import BucketReader
 from node.gateway.following import Follower
 from node.gateway.gateway import Gateway
@@ -21,13 +21,14 @@ from replication.requests import REGION_HEADER
 from replication.stores import BlobNotFound, BlobReader, StoreFailed
 
 CHUNK_BYTES = 512 * 1024
+FILE_CHUNK_BYTES = 2 * 1024 * 1024  # of what the kernel sends, which takes no memory here
 
 
 async def get_blob(gateway: Gateway, request: Request, repository: RepositoryName, text: str) -> Response:
     """end-2: a blob or a part of it; for HEAD its size, and 304 if the client has it."""
     digest = Digest.parse(text)
     view = await gateway.registry.blob(repository, digest, is_read=request.method == "GET")
-    headers = _headers(digest)
+    headers = blob_headers(digest)
     require_match(request, digest)
     if is_fresh(request, digest):
         return Response(304, headers)
@@ -58,9 +59,9 @@ async def get_held_blob(gateway: Gateway, request: Request, text: str) -> Respon
 
 
 def _content(digest: Digest, reader: BlobReader, part: Slice | None) -> Response:
-    headers = _headers(digest)
+    headers = blob_headers(digest)
     if part:
-        headers += ((b"content-range", b"bytes %d-%d/%d" % (part.start, part.stop - 1, reader.size_bytes)),)
+        headers += (content_range(part, reader.size_bytes),)
     sent = part or Slice(0, reader.size_bytes)
     if isinstance(reader, BucketReader):
         reader.until = sent.stop
@@ -86,7 +87,13 @@ async def delete_blob(gateway: Gateway, request: Request, repository: Repository
     return Response(202)
 
 
-def _headers(digest: Digest) -> tuple[Header, ...]:
+def content_range(part: Slice, size_bytes: int) -> Header:
+    """Of an answer with that part of a blob."""
+    return b"content-range", b"bytes %d-%d/%d" % (part.start, part.stop - 1, size_bytes)
+
+
+def blob_headers(digest: Digest) -> tuple[Header, ...]:
+    """Of every answer that stands for the blob."""
     return (
         (b"content-type", b"application/octet-stream"),
         (b"docker-content-digest", str(digest).encode()),
@@ -125,11 +132,11 @@ async def send_part(reader: BlobReader, part: Slice, request: Request) -> None:
     file = reader if isinstance(reader, FileReader) and request.takes_files(part.stop - part.start) else None
     offset, more = part.start, True
     while more:
-        length = min(CHUNK_BYTES, part.stop - offset)
+        length = min(FILE_CHUNK_BYTES, part.stop - offset)
         if file and file.is_cached(offset, length):
             sent: Message = {"type": SEND_FILE, "file": file.fileno(), "offset": offset, "count": length}
         else:
-            chunk = await reader.read(offset, length)
+            chunk = await reader.read(offset, min(CHUNK_BYTES, length))
             if not chunk and offset < part.stop:
                 raise StoreFailed("a blob's file became shorter while it was read")
             sent, length = {"type": "http.response.body", "body": chunk}, len(chunk)

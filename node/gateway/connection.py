@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from socket import socket
 from typing import TYPE_CHECKING, Any, cast
 
 import httptools
@@ -43,33 +44,12 @@ log = logging.getLogger(__name__)
 class Connection(asyncio.BufferedProtocol):
     """See the module."""
 
-    __slots__ = (
-        "_client",
-        "_deaf",
-        "_discarded_bytes",
-        "_exchanges",
-        "_head",
-        "_heard_at",
-        "_lingering_until",
-        "_moved",
-        "_paced_at",
-        "_parser",
-        "_reading_paused",
-        "_silent_bytes",
-        "_upgrade",
-        "_waiting_bytes",
-        "is_refused",
-        "loop",
-        "outflow",
-        "place",
-        "server",
-        "transport",
-    )
-
     transport: asyncio.Transport
     outflow: Outflow
 
-    def __init__(self, server: HttpServer, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, server: HttpServer, loop: asyncio.AbstractEventLoop, plain: socket | None) -> None:
+        """`plain` is its socket, where no TLS stands between."""
+        self._plain = plain
         self.server = server
         self.loop = loop
         self.place = ""  # the client in whose share this one counts
@@ -86,6 +66,7 @@ class Connection(asyncio.BufferedProtocol):
         self._head: Head | None = None
         self._upgrade = False
         self._moved = False
+        self._took_shortcut = False  # one request of each read may: thousands in line would keep all others waiting
         self._silent_bytes = 0
         self._waiting_bytes = 0  # of what came, as the server's backlog knows it
 
@@ -95,7 +76,7 @@ class Connection(asyncio.BufferedProtocol):
         """See asyncio."""
         self.transport = cast(asyncio.Transport, transport)
         self._heard_at = self.loop.time()  # a handshake may have come before
-        self.outflow = Outflow(self.transport)
+        self.outflow = Outflow(self.transport, self._plain)
         peer = transport.get_extra_info("peername")
         self._client = (peer[0], peer[1]) if isinstance(peer, tuple) else None
         admit = self.server.admit
@@ -142,7 +123,7 @@ class Connection(asyncio.BufferedProtocol):
         self._heard_at = self.loop.time()
         if self._exchanges:
             self._paced_at = min(self._heard_at, self._paced_at + len(data) / LEAST_BYTES_A_SECOND)
-        self._moved = False
+        self._moved = self._took_shortcut = False
         self._parse(data)
         if self._moved:
             self._silent_bytes = 0
@@ -250,10 +231,12 @@ class Connection(asyncio.BufferedProtocol):
             self._upgrade = True
             return
         version = parser.get_http_version()
+        keep_alive = version == "1.1" and parser.should_keep_alive()
+        if keep_alive and self._take_shortcut(method, head):
+            return
         scope = head.close(method, version)
         server = self.server
         scope.update(server=server.address, client=self._client, scheme=server.scheme, extensions=server.extensions)
-        keep_alive = version == "1.1" and parser.should_keep_alive()
         self._enqueue(Exchange(self, scope, keep_alive=keep_alive, waits=head.waits, expected_bytes=head.body_bytes))
 
     def on_body(self, body: bytes) -> None:
@@ -270,12 +253,23 @@ class Connection(asyncio.BufferedProtocol):
         if self._upgrade:
             return
         self._head = None
+        if not self._exchanges:  # it took the shortcut
+            return
         exchange = self._exchanges[-1]
         exchange.feed_end()
         if not self._parser.should_keep_alive():
             self._deaf = True  # what follows the last request is no request
         if exchange.answered:
             self._next()
+
+    def _take_shortcut(self, method: bytes, head: Head) -> bool:
+        server = self.server
+        if server.shortcut is None or server.draining or self._exchanges or self._took_shortcut:
+            return False
+        if head.is_whole_request and self.outflow.is_idle:
+            client = self._client[0] if self._client else ""
+            self._took_shortcut = server.shortcut.answer(method, head, self.outflow, client, server.date_line)
+        return self._took_shortcut
 
     def _enqueue(self, exchange: Exchange) -> None:
         self._exchanges.append(exchange)

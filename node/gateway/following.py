@@ -15,7 +15,7 @@ from typing import Any
 from consensus import clock
 from node.blobs.arrivals import FilesystemArrivals
 from node.blobs.depot import Depot
-from node.blobs.filesystem import FileReader
+from node.blobs.reader import FileReader
 from node.blobs.s3.reading import BucketReader
 from node.gateway.news import News
 from node.replicator.rpc import BEGIN_SECONDS

@@ -76,6 +76,11 @@ class Head:
         """About what it takes in memory so far."""
         return len(self.url) + self.size_bytes + _HEADER_BYTES * len(self.headers)
 
+    @property
+    def is_whole_request(self) -> bool:
+        """Whether no body follows, and it names its host as it has to."""
+        return self.body_bytes == 0 and self._hosts == 1
+
     def add_url(self, piece: bytes) -> None:
         """More of the request's target."""
         self.url += piece

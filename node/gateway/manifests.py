@@ -44,9 +44,7 @@ async def get_manifest(gateway: Gateway, request: Request, repository: Repositor
         view, content = await gateway.registry.manifest(repository, reference)
     if not is_acceptable(request.header_lines(b"accept"), view.media_type):
         raise TypeNotAcceptable(view.media_type)
-    headers = _headers(view.digest, view.media_type)
-    if isinstance(reference, Digest):
-        headers = (*headers, IMMUTABLE)
+    headers = manifest_headers(view.digest, view.media_type, isinstance(reference, Digest))
     require_match(request, view.digest)
     if is_fresh(request, view.digest):
         return Response(304, headers)
@@ -120,13 +118,15 @@ def _tag_headers(tags: Sequence[Tag]) -> list[Header]:
 
 
 @lru_cache(maxsize=4096)
-def _headers(digest: Digest, media_type: str) -> tuple[Header, ...]:
+def manifest_headers(digest: Digest, media_type: str, is_fixed: bool) -> tuple[Header, ...]:
+    """Of every answer that stands for the manifest; it `is_fixed` where it was asked for by its digest."""
     return (
         (b"content-type", media_type.encode()),
         (b"docker-content-digest", str(digest).encode()),
         (b"etag", entity_tag(digest)),
         (b"vary", b"accept"),
         _HARMLESS,
+        *([IMMUTABLE] if is_fixed else []),
     )
 
 

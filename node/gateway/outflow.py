@@ -9,23 +9,57 @@ from __future__ import annotations
 import asyncio
 import os
 import struct
-from socket import IPPROTO_TCP, TCP_INFO
+from contextlib import suppress
+from socket import IPPROTO_TCP, MSG_MORE, SOL_SOCKET, TCP_INFO, socket
 
 _ACKNOWLEDGED = struct.Struct("120xQ")  # struct tcp_info of linux/tcp.h up to tcpi_bytes_acked
+_SO_MEMINFO = 55
+_MEMORY = struct.Struct("12xI4xI")  # of linux/sock_diag.h: SK_MEMINFO_SNDBUF and SK_MEMINFO_WMEM_QUEUED
 
 
 class Outflow:
     """Of one connection. `unsent_bytes` waited in its transport when `is_stalled` last looked."""
 
-    __slots__ = ("_acknowledged", "_moved_at", "_room", "_transport", "is_full", "unsent_bytes")
+    __slots__ = ("_acknowledged", "_moved_at", "_plain", "_room", "_transport", "is_full", "unsent_bytes")
 
-    def __init__(self, transport: asyncio.Transport) -> None:
+    def __init__(self, transport: asyncio.Transport, plain: socket | None = None) -> None:
+        """`plain` is the transport's socket, if what is written goes there as it is."""
+        self._plain = plain
         self._transport = transport
         self._acknowledged = -1  # nobody has looked yet: a distant client acknowledges nothing for a round trip
         self._moved_at = 0.0
         self._room: asyncio.Future[None] | None = None
         self.is_full = False  # says the transport
         self.unsent_bytes = 0
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing waits in the transport, which takes more."""
+        return not (self.is_full or self._transport.get_write_buffer_size() or self._transport.is_closing())
+
+    def write(self, content: bytes) -> None:
+        """What the client does not take at once waits in the transport."""
+        self._transport.write(content)
+
+    def has_room(self, count: int) -> bool:
+        """Whether the socket would take so much of a file at once, and as much again. Raises OSError."""
+        if self._plain is None:
+            return False
+        most, queued = _MEMORY.unpack(self._plain.getsockopt(SOL_SOCKET, _SO_MEMINFO, _MEMORY.size))
+        return bool(queued + 2 * count <= most)
+
+    def write_with_file(self, head: bytes, file: int, offset: int, count: int) -> None:
+        """Where it `is_idle` and `has_room`. What the socket does not take after all waits in the transport; if the
+        file fails, the connection is cut for the client to see."""
+        assert self._plain
+        sent, rest = 0, b""
+        with suppress(OSError):  # what is wrong with the client the transport finds out
+            head = head[self._plain.send(head, MSG_MORE) :]
+            sent = 0 if head else os.sendfile(self._plain.fileno(), file, offset, count)
+        if sent < count:
+            with suppress(OSError):
+                rest = os.pread(file, count - sent, offset + sent)
+            self.write(head + rest) if sent + len(rest) == count else self._transport.abort()
 
     def drain(self) -> None:
         """The transport has room again, or the client is gone."""

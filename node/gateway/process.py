@@ -33,6 +33,7 @@ from node.gateway.server import HttpServer
 from node.identity import Identity, IdentityRefused
 from node.launch import SUPERSEDED, Launch
 from node.leased import Leased
+from node.observer import RequestObserver
 from node.overview.here import Here
 from node.overview.members import Members
 from node.overview.overview import Overview
@@ -71,15 +72,15 @@ async def serve(launch: Launch) -> None:
         admin = HttpServer(create_admin(health), ADMIN_LIMITS)
         await admin.start(socket.socket(fileno=launch.admin_descriptor))
         stack.push_async_callback(admin.drain, ADMIN_DRAIN_SECONDS)
-        opened = await _open_registry(launch, health, keeper, stack, stopping)
+        observer = RequestObserver(launch.name, config.telemetry)
+        stack.callback(observer.close)
+        opened = await _open_registry(launch, health, keeper, stack, stopping, observer=observer)
         if opened is None:
             return
         registry, around, link = opened
-        observer = telemetry.RequestObserver(launch.name, config.telemetry)
-        stack.callback(observer.close)
         forwarder = around.forwarder if around else None
         app = create_app(registry, config=config, observe=observer, forwarder=forwarder, link=link)
-        server = HttpServer(app, _limits(config), tls=tls)
+        server = HttpServer(app, _limits(config), tls=tls, shortcut=app.express)
         if not config.cluster.members:
             await caught_up(keeper.status, stopping)
         await server.start(socket.socket(fileno=launch.registry_descriptor))
@@ -104,7 +105,13 @@ async def serve(launch: Launch) -> None:
 
 
 async def _open_registry(
-    launch: Launch, health: Health, keeper: KeeperClient, stack: AsyncExitStack, stopping: asyncio.Event
+    launch: Launch,
+    health: Health,
+    keeper: KeeperClient,
+    stack: AsyncExitStack,
+    stopping: asyncio.Event,
+    *,
+    observer: RequestObserver,
 ) -> tuple[Registry, Surroundings | None, Link | None] | None:
     """With the way to the other nodes, if there are any, and one past this node, if clients are to take it. None if the
     process is to end before there is a state."""
@@ -131,7 +138,7 @@ async def _open_registry(
             page.read,
             keeper.sync,
             stale_seconds=config.registry.stale_seconds,
-            observe=telemetry.observe_read,
+            observe=observer.read,
         )
         stack.push_async_callback(consistency.close)
     registry = Registry(

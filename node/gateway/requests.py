@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, MutableMapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, MutableMapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 from urllib.parse import quote, unquote
 
 from consensus import entropy
@@ -21,7 +21,7 @@ Send = Callable[[Message], Awaitable[None]]
 SEND_FILE = "http.response.zerocopysend"  # an extension of ASGI: the server sends a part of an open file
 
 MAX_PARAMETERS = 128
-_FILE_BYTES = 64 * 1024  # less is sent as quickly in the ordinary way
+FILE_BYTES = 64 * 1024  # less is sent as quickly in the ordinary way
 _REQUEST_ID = re.compile(rb"[A-Za-z0-9._-]{1,128}")
 _LENGTH = re.compile(r"[0-9]{1,18}", re.ASCII)
 
@@ -41,6 +41,16 @@ class RequestRecord:
     repository: str
     client: str
     traceparent: str
+
+
+class Observer(Protocol):
+    """Who wants to know of every request. Called on the hot path."""
+
+    def began(self) -> None:
+        """A request's head has arrived; `__call__` will follow."""
+
+    def __call__(self, record: RequestRecord) -> None:
+        """A request is over."""
 
 
 class Request:
@@ -76,7 +86,7 @@ class Request:
         self.query: bytes = scope["query_string"]
         self.headers: dict[bytes, bytes] = dict(scope["headers"])
         self.principal: Principal = ANONYMOUS
-        self.request_id = self._identify()
+        self.request_id = request_id_of(self.headers)
         self.route = "unknown"
         self.repository = ""
         self.allowed: Collection[str] = ()
@@ -135,7 +145,7 @@ class Request:
 
     def takes_files(self, size_bytes: int) -> bool:
         """Whether so much of an open file is better sent by SEND_FILE."""
-        return size_bytes >= _FILE_BYTES and SEND_FILE in self.scope.get("extensions", ())
+        return size_bytes >= FILE_BYTES and SEND_FILE in self.scope.get("extensions", ())
 
     async def chunks(self) -> AsyncIterator[bytes]:
         """The body as it arrives. Raises ClientGone."""
@@ -177,11 +187,13 @@ class Request:
             traceparent=self.header(b"traceparent") or "",
         )
 
-    def _identify(self) -> str:
-        given = self.headers.get(b"x-request-id")
-        if given and _REQUEST_ID.fullmatch(given):
-            return given.decode("ascii")
-        return entropy.token_bytes(16).hex()
+
+def request_id_of(headers: Mapping[bytes, bytes]) -> str:
+    """The client's, if it has sent one that is harmless; else a new one."""
+    given = headers.get(b"x-request-id")
+    if given and _REQUEST_ID.fullmatch(given):
+        return given.decode("ascii")
+    return entropy.token_bytes(16).hex()
 
 
 def _parse_query(query: bytes) -> dict[str, list[str]]:

@@ -14,8 +14,7 @@ Stream = Callable[[Request], Awaitable[None]]
 
 JSON: Header = (b"content-type", b"application/json")
 IMMUTABLE: Header = (b"cache-control", b"max-age=31536000, immutable")
-_API_VERSION: Header = (b"docker-distribution-api-version", b"registry/2.0")
-_NOSNIFF: Header = (b"x-content-type-options", b"nosniff")
+ALWAYS = ((b"docker-distribution-api-version", b"registry/2.0"), (b"x-content-type-options", b"nosniff"))
 _WITHOUT_LENGTH = (204, 304)
 
 
@@ -41,7 +40,7 @@ async def deliver(request: Request, response: Response) -> None:
     """Sends the answer, whole or up to where the client goes away (ClientGone). What the handler left unread of the
     request's body is the server's: it reads a little more, or ends the connection."""
     try:
-        headers = [*response.headers, (b"x-request-id", request.request_id.encode()), _API_VERSION, _NOSNIFF]
+        headers = [*response.headers, (b"x-request-id", request.request_id.encode()), *ALWAYS]
         length = len(response.body) if response.length is None and not response.stream else response.length
         if length is not None and response.status not in _WITHOUT_LENGTH:
             headers.append((b"content-length", b"%d" % length))

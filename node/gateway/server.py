@@ -8,13 +8,15 @@ import ssl
 from collections.abc import Awaitable, Callable, Mapping
 from email.utils import formatdate
 from socket import AF_INET, AF_INET6, IPPROTO_TCP, TCP_NODELAY, socket
-from typing import Any
+from typing import Any, Protocol
 
 from consensus import clock
 from node.addresses import client_at
 from node.gateway.backlog import Backlog
 from node.gateway.connection import Connection
 from node.gateway.exchange import Exchange
+from node.gateway.head import Head
+from node.gateway.outflow import Outflow
 from node.gateway.requests import SEND_FILE, Receive, Scope, Send
 from node.gateway.shares import Shares
 from node.sections import Limits
@@ -34,15 +36,29 @@ TLS_SHUTDOWN_SECONDS = 5.0
 log = logging.getLogger(__name__)
 
 
+class Shortcut(Protocol):
+    """Who is asked before the application, where a request has no body and is the only one of its connection."""
+
+    def answer(self, method: bytes, head: Head, outflow: Outflow, client: str, date_line: bytes) -> bool:
+        """Whether all of the answer has been written; else nothing has. Does not wait."""
+
+
 class HttpServer:
     """Serves `app` to everyone who connects. Connections share one timer, which looks at all of them."""
 
     def __init__(
-        self, app: App, limits: Limits, *, tls: ssl.SSLContext | None = None, admit: Admit | None = None
+        self,
+        app: App,
+        limits: Limits,
+        *,
+        tls: ssl.SSLContext | None = None,
+        admit: Admit | None = None,
+        shortcut: Shortcut | None = None,
     ) -> None:
         """`admit` says of a client's certificate, as ssl has it, whether the connection may stay."""
         self.app = app
         self.admit = admit
+        self.shortcut = shortcut
         self.limits = limits
         self.scheme = "https" if tls else "http"
         self.extensions: Mapping[str, Any] = {} if tls else {SEND_FILE: {}}
@@ -142,7 +158,7 @@ class HttpServer:
             self._stop_accepting()  # until the next sweep
             return
         accepted.setblocking(False)
-        connection = Connection(self, asyncio.get_running_loop())
+        connection = Connection(self, asyncio.get_running_loop(), None if self._tls else accepted)
         if isinstance(peer, tuple) and not self._find_place(connection, client_at(peer[0])):
             accepted.close()
             return

@@ -19,11 +19,11 @@ from node.credentials import Admission, serving_context
 from node.durability.custody import Custody
 from node.durability.gate import Gate
 from node.durability.onward import Onward
-from node.gateway.app import Observer
 from node.gateway.elsewhere import Elsewhere
 from node.gateway.forwarding import Forwarder
 from node.gateway.growing import growing_route
 from node.gateway.reporting import reporting_routes
+from node.gateway.requests import Observer
 from node.gateway.server import HttpServer
 from node.gateway.transfers import Introduction, create_transfers_app
 from node.identity import Identity

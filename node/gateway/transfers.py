@@ -19,10 +19,10 @@ import msgspec
 from consensus.names import StoreId
 from node.access import Policy
 from node.gateway import blobs, routes
-from node.gateway.app import App, Observer, create_app
+from node.gateway.app import App, create_app
 from node.gateway.gateway import Gateway
 from node.gateway.refusals import MalformedRequest, Overloaded, RouteUnknown
-from node.gateway.requests import Request
+from node.gateway.requests import Observer, Request
 from node.gateway.responses import Header, Response, json_response
 from node.gateway.routes import Endpoint, Match, Route
 from node.identity import Identity

@@ -76,7 +76,7 @@ class Conversations:
         listener = socket.socket(socket.AF_UNIX)
         listener.bind(str(self._folder / "node"))
         listener.listen()
-        server = HttpServer(self._rig.app, self._rig.config.limits)
+        server = HttpServer(self._rig.app, self._rig.config.limits, shortcut=self._rig.app.express)
         await server.start(listener)
         self._stack.push_async_callback(server.drain, ANSWER_SECONDS)
 

@@ -39,6 +39,13 @@ async def replicated(folder: Path) -> AsyncIterator[tuple[Replica, Views]]:
         state.close()
 
 
+class Unhurried:
+    """Of a Consistency by which nothing is told at once."""
+
+    def at_once(self, find: object) -> None:
+        return None
+
+
 def registry_on(
     channel: Channel,
     views: Views,

@@ -20,7 +20,7 @@ from node.conditions import ANYTHING, Condition
 from node.errors import ManifestIncomplete, RegistryError
 from node.pushes import ManifestPush
 from node.registry import Registry
-from tests.node.registries import APP, V1, push, registry_on, replicated
+from tests.node.registries import APP, V1, Unhurried, push, registry_on, replicated
 
 T = TypeVar("T")
 
@@ -34,7 +34,7 @@ OCI_IMAGE = "application/vnd.oci.image.manifest.v1+json"
 OCI_INDEX = "application/vnd.oci.image.index.v1+json"
 
 
-class Counted:
+class Counted(Unhurried):
     """How often it was asked, and how often it looked."""
 
     def __init__(self, views: Views) -> None:

@@ -19,12 +19,12 @@ from consensus.views import Snapshot, Views
 from node.conditions import ANYTHING, Condition
 from node.errors import BlobUnknown, ManifestUnknown, StateUnconfirmed, TagConflict
 from node.registry import Registry
-from tests.node.registries import APP, V1, push, registry_on, replicated
+from tests.node.registries import APP, V1, Unhurried, push, registry_on, replicated
 
 T = TypeVar("T")
 
 
-class Behind:
+class Behind(Unhurried):
     """What a member lacks of what was acknowledged elsewhere: it is applied when the member syncs."""
 
     def __init__(self, views: Views, elsewhere: Callable[[], Awaitable[object]]) -> None:
@@ -123,7 +123,7 @@ async def test_a_blob_that_was_deleted_elsewhere_is_gone(tmp_path: Path) -> None
             await registry_on(replica, views, behind).blob(APP, digest)
 
 
-class Unconfirmed:
+class Unconfirmed(Unhurried):
     """A member without a steward."""
 
     async def read(self, look: Callable[[Snapshot], T]) -> T:
@@ -150,7 +150,7 @@ async def test_a_blob_of_elsewhere_can_be_mounted(tmp_path: Path, source: Reposi
         assert behind.asked == (0 if source is None else 1)
 
 
-class Seeing:
+class Seeing(Unhurried):
     """A member that has to wait until all others have the newest change that it has seen."""
 
     def __init__(self, views: Views) -> None:

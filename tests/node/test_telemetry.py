@@ -16,8 +16,9 @@ from pathlib import Path
 import pytest
 
 from node.logs import FLUSH_BYTES, AccessLog, JsonFormatter, request_id, timestamp
+from node.observer import RequestObserver
 from node.sections import Telemetry
-from node.telemetry import RequestObserver, render_metrics
+from node.telemetry import render_metrics
 
 PLAIN = Telemetry(access_log=False)
 

@@ -242,7 +242,7 @@ async def _served(launch: Launch, registry: Registry, region: Region) -> AsyncIt
     region.port = listener.getsockname()[1]
     forwarder = region.around.forwarder
     app = create_app(registry, config=region.config, observe=region.records, forwarder=forwarder)
-    server = HttpServer(app, region.config.limits)
+    server = HttpServer(app, region.config.limits, shortcut=app.express)
     await server.start(listener)
     region.overview = Overview(region.around.here, region.around.members, registry.resolve, registry.policies, 0.0)
     region.transfers = await serve_transfers(launch, registry, region.around, region.peer_records)

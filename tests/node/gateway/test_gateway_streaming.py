@@ -25,7 +25,7 @@ async def serving(rig: Rig) -> AsyncIterator[int]:
     """The port at which the node listens."""
     listener = socket.create_server(("127.0.0.1", 0))
     port: int = listener.getsockname()[1]
-    server = HttpServer(rig.app, rig.config.limits)
+    server = HttpServer(rig.app, rig.config.limits, shortcut=rig.app.express)
     await server.start(listener)
     try:
         yield port

@@ -1,0 +1,56 @@
+"""Pulls that wait for nothing: not for other regions, and not for the disk. Nearly all are such.
+
+Where anything is otherwise, or missing, the answer here is None, and `node.registry` finds out what and says so.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from consensus.names import Digest, Reference, RepositoryName
+from consensus.recall import Recall
+from consensus.views import ManifestView, Snapshot, Views
+from node.blobs.filesystem import FilesystemStore
+from node.blobs.reader import FileReader
+from node.contents import ContentCache
+from node.freshness import Consistency
+from replication.placement import fenced_regions
+from replication.stores import BlobStore
+
+
+class PromptPulls:
+    """Of a node in `region`. Methods raise sqlite3.Error and StateRefused when the disk under the state refuses."""
+
+    def __init__(
+        self, region: str, views: Views, consistency: Consistency, contents: ContentCache, blobs: BlobStore
+    ) -> None:
+        self._region = region
+        self._recall = Recall(views)
+        self._consistency = consistency
+        self._contents = contents
+        self._files = blobs if isinstance(blobs, FilesystemStore) else None
+
+    def resolve(self, repository: RepositoryName, reference: Reference) -> ManifestView | None:
+        """What a tag or digest stands for."""
+        return self._consistency.at_once(partial(self._recall.find, Snapshot.resolve, repository, reference))
+
+    def content(self, view: ManifestView) -> bytes | None:
+        """The bytes of a manifest that was just resolved, if they were read lately."""
+        return self._contents.get(view.digest)
+
+    def open_blob(self, repository: RepositoryName, digest: Digest) -> FileReader | None:
+        """A blob of the repository that is a file here; the caller closes it. Raises OSError."""
+        if self._files is None:
+            return None
+        size_bytes = self._consistency.at_once(partial(self._recall.find, self._size, repository, digest))
+        reader = None if size_bytes is None else self._files.open_warm(digest)
+        if reader and reader.size_bytes != size_bytes:
+            reader.close()
+            return None
+        return reader
+
+    def _size(self, seen: Snapshot, repository: RepositoryName, digest: Digest) -> int | None:
+        view = seen.blob(repository, digest)
+        if view is None or self._region in fenced_regions(seen.policy().policy, repository.value):
+            return None
+        return view.size_bytes

@@ -73,3 +73,5 @@ def test_a_section_of_another_program_is_replaced_and_kept(tmp_path: Path) -> No
     assert page.read_text() == "# Title\n\n## Speed\n\nfast\n\n## Between regions\n\nnear\n"
     assert report.other_sections(page) == "\n## Between regions\n\nnear\n"
     assert report.other_sections(tmp_path / "none.md") == ""
+    report.replace_section(page, "Of a new program", "stays\n")
+    assert report.other_sections(page).endswith("\n## Of a new program\n\nstays\n")

@@ -173,3 +173,12 @@ def test_a_reader_overtaken_while_it_opens_the_old_generation_begins_again(
         with closing(open_reader(folder)) as connection:
             assert generation.read_meta(connection).applied == 300
     assert overtaken
+
+
+def test_a_new_generation_is_another_version(tmp_path: Path, folder: Path, state: State) -> None:
+    """SQLite counts them for each connection anew."""
+    with closing(Reader(folder)) as reader:
+        before = reader.version()
+        assert reader.version() == before
+        install(state, tmp_path, 5)
+        assert reader.version() != before

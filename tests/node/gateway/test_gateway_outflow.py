@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from pathlib import Path
+
+import pytest
 
 from node.gateway.outflow import Outflow
+from tests.node.blobs.suite import noise
 
 
 class Waiting(asyncio.Transport):
@@ -27,3 +31,25 @@ def test_a_client_that_has_acknowledged_nothing_yet_has_its_time() -> None:
             accepted.sendall(b"taken")
             assert client.recv(5) == b"taken"
             assert not outflow.is_stalled(1005.0, 3.0)
+
+
+@pytest.mark.parametrize("missing_bytes", [0, 1])
+async def test_a_file_that_the_socket_does_not_take_is_sent_whole_or_cut_off(
+    tmp_path: Path, missing_bytes: int
+) -> None:
+    content = noise(500_000, 1)
+    (tmp_path / "blob").write_bytes(content)
+    ours, theirs = socket.socketpair()
+    ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 8192)
+    transport, _ = await asyncio.get_running_loop().connect_accepted_socket(asyncio.Protocol, ours)
+    outflow = Outflow(transport, ours)
+    assert outflow.has_room(1000)
+    assert not outflow.has_room(len(content))
+    with (tmp_path / "blob").open("rb") as file:
+        outflow.write_with_file(b"head", file.fileno(), 7, len(content) - 7 + missing_bytes)
+    assert not outflow.is_idle
+    assert transport.is_closing() == bool(missing_bytes)
+    transport.close()
+    reader, writer = await asyncio.open_connection(sock=theirs)
+    assert (await reader.read() == b"head" + content[7:]) != bool(missing_bytes)
+    writer.close()

@@ -1,0 +1,41 @@
+"""What a member tells without waiting, from what it recalls: only what rule 2 lets a read tell."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+
+from consensus import recall
+from consensus.recall import Recall
+from consensus.views import Snapshot
+from tests.consensus.commands_made import REPOSITORY, digest_of
+from tests.node.test_leased import Node, node
+
+__all__ = ["node"]
+
+
+@pytest.mark.parametrize("page", [{"lease_until": 0.0}, {"stable": 1}, {"applied": 3}, {"generation": 99}], ids=str)
+def test_what_is_recalled_is_held_against_the_page_each_time(node: Node, page: dict[str, object]) -> None:
+    find = partial(Recall(node.views).find, Snapshot.blob, REPOSITORY, digest_of(1))
+    assert node.leased.at_once(find)
+    node.write(**page)
+    assert node.leased.at_once(find) is None
+
+
+def test_what_is_committed_is_found_at_once_and_told_when_it_is_stable(node: Node) -> None:
+    find = partial(Recall(node.views).find, Snapshot.blob, REPOSITORY, digest_of(2))
+    assert find() is find()
+    index = node.push(2)
+    assert (find().applied, find().changed) == (index, index)
+    assert node.leased.at_once(find) is None
+    node.write(stable=index)
+    assert node.leased.at_once(find)
+
+
+def test_not_everything_is_kept(node: Node) -> None:
+    find = partial(Recall(node.views).find, Snapshot.blob, REPOSITORY)
+    first = find(digest_of(1))
+    for number in range(recall.MAX_KEPT):
+        find(digest_of(2 + number))
+    assert find(digest_of(1)) is not first

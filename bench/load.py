@@ -129,7 +129,7 @@ def _digest(seed: str, size_bytes: int) -> str:
 
 def blocks(seed: str, size_bytes: int) -> Iterator[memoryview]:
     """The blocks of a content; a yielded block is only valid until the next one."""
-    buffer = bytearray(NOISE)
+    buffer = bytearray(memoryview(NOISE)[: max(size_bytes, 32)])
     view = memoryview(buffer)
     for position in range(0, size_bytes, BLOCK_BYTES):
         head = hashlib.sha256(f"{seed}/{position}".encode()).digest()
@@ -219,7 +219,7 @@ def download(connection: HTTPConnection, repository: str, content: Content) -> N
     """Pull one blob and throw its bytes away; raises LoadFailed when it is not all of them."""
     connection.request("GET", f"/v2/{repository}/blobs/{content.digest}")
     answer = connection.getresponse()
-    buffer, received = bytearray(BLOCK_BYTES), 0
+    buffer, received = bytearray(min(BLOCK_BYTES, content.size_bytes + 1)), 0
     while count := answer.readinto(buffer):
         received += count
     if answer.status != 200 or received != content.size_bytes:

@@ -51,12 +51,14 @@ class Depot(ABC):
         # Two pools, so that reading goes on while every writer waits for the disk.
         self.readers = ThreadPoolExecutor(threads, thread_name_prefix="blob-read")
         self.writers = self.committers = ThreadPoolExecutor(threads, thread_name_prefix="blob-write")
+        self.hashers = ThreadPoolExecutor(threads, thread_name_prefix="blob-hash")  # writers wait for them
 
     def close(self) -> None:
         """Waits for the work under way and ends the threads. Idempotent."""
         self.readers.shutdown()
         self.writers.shutdown()
         self.committers.shutdown()
+        self.hashers.shutdown()
 
     @property
     @abstractmethod

@@ -38,6 +38,9 @@ class RunningHash(Protocol):
     def state(self) -> bytes | None:
         """What `restore_hash` goes on from, on this machine; None where states cannot be kept."""
 
+    def copy(self) -> RunningHash:
+        """One that goes on from here by itself."""
+
 
 def new_hash(algorithm: str) -> RunningHash:
     """The hash of nothing yet."""
@@ -118,6 +121,10 @@ class ResumableHash:
         """See RunningHash."""
         return self._context.raw[: self._functions.layout.context_bytes]
 
+    def copy(self) -> ResumableHash:
+        """See RunningHash."""
+        return ResumableHash(self._functions, self.state())
+
     def stayed_inside(self) -> bool:
         """Whether libcrypto left alone what lies behind the context, as it must."""
         size = self._functions.layout.context_bytes
@@ -146,6 +153,12 @@ class PlainHash:
     def state(self) -> bytes | None:
         """See RunningHash."""
         return None
+
+    def copy(self) -> PlainHash:
+        """See RunningHash."""
+        other = PlainHash(self.algorithm)
+        other._hash = self._hash.copy()
+        return other
 
 
 @lru_cache

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
+from contextlib import suppress
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -12,7 +13,17 @@ T = TypeVar("T")
 
 async def finished(future: Future[T]) -> T:
     """The future's result. Cancelling the caller leaves the job alone: it runs to its end."""
-    return await asyncio.shield(asyncio.wrap_future(future))
+    loop, done = asyncio.get_running_loop(), asyncio.Event()
+
+    def tell(_: Future[T]) -> None:
+        with suppress(RuntimeError):  # a loop that is closed has nobody left to be told
+            loop.call_soon_threadsafe(done.set)
+
+    future.add_done_callback(tell)
+    await done.wait()
+    if future.cancelled():
+        raise asyncio.CancelledError
+    return future.result()
 
 
 async def run(executor: Executor, job: Callable[[], T]) -> T:

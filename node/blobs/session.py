@@ -10,8 +10,9 @@ from __future__ import annotations
 import fcntl
 import os
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
@@ -26,6 +27,7 @@ from node.blobs.syscalls import start_write_back
 from replication.stores import BlobNotFound, DigestMismatch, StoreError, StoreFailed, UploadBusy, UploadNotFound
 
 _PIECE_BYTES = 1024 * 1024
+_BESIDE_BYTES = 1024 * 1024  # less is not worth another thread
 _VECTOR = 512  # chunks a system call; the kernel's own bound is 1,024
 _ROOM_CHECK_BYTES = 16 * 1024 * 1024
 _WRITE_BACK_BYTES = 8 * 1024 * 1024
@@ -78,6 +80,12 @@ def _touched(folder: Path) -> float:
 def _remove(folder: Path) -> None:
     with disk_errors("removing an upload"), suppress(FileNotFoundError):
         shutil.rmtree(folder)
+
+
+def _hashed(running: RunningHash, chunks: Sequence[bytes]) -> RunningHash:
+    for chunk in chunks:
+        running.update(chunk)
+    return running
 
 
 class HeldUpload:
@@ -140,6 +148,10 @@ class HeldUpload:
         """All of `chunks` or none. Raises StoreFull, StoreFailed, and the same ever after."""
         self._require_sound()
         size = sum(map(len, chunks))
+        # The digest takes about as long as all the rest. It goes on in a copy, which counts once the bytes are written.
+        hashed: Callable[[], RunningHash] = partial(_hashed, self._hash.copy(), tuple(chunks))
+        if size >= _BESIDE_BYTES:
+            hashed = self._store.hashers.submit(hashed).result
         try:
             if self.offset + size - self._room_offset >= _ROOM_CHECK_BYTES:
                 self._store.require_room()
@@ -152,13 +164,13 @@ class HeldUpload:
                 os.ftruncate(self._data, self.offset)
             raise
         for chunk in chunks:
-            self._hash.update(chunk)
             self._parts.update(chunk)
         self.offset += size
         if self._store.keeps_files and self.offset - self._written_back >= _WRITE_BACK_BYTES:
             # The sync of a large upload would take as long as all its bytes need; so they are on their way already.
             start_write_back(self._data, self._written_back, self.offset - self._written_back)
             self._written_back = self.offset
+        self._hash = hashed()
 
     def suspend(self) -> None:
         """Leaves the upload to whoever resumes it. Raises StoreFull, StoreFailed: then the last record counts."""

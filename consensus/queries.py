@@ -51,6 +51,7 @@ LINKS = (
     "SELECT r.name FROM blobs b CROSS JOIN links l ON l.blob = b.id CROSS JOIN repositories r ON r.id = l.repository"
     " WHERE b.digest = ? ORDER BY l.repository LIMIT ?"
 )
+ARE_LINKED = "SELECT digest, EXISTS (SELECT 1 FROM links l WHERE l.blob = b.id) FROM blobs b WHERE digest IN"
 USERS = (
     "SELECT r.name, c.digest FROM blobs b CROSS JOIN links l ON l.blob = b.id"
     " CROSS JOIN manifest_blobs m ON m.repository = l.repository AND m.blob = b.id"

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from consensus import queries
 from consensus.codec import MAX_TIME_MS
 from consensus.names import Digest, RepositoryName, StoreId
+from consensus.step import CHUNK
 from consensus.views import Snapshot
 
 LATE_SECONDS = 60.0  # by which a push may be behind its deadline, and the log behind the push
@@ -85,8 +86,9 @@ def grace_seconds(seen: Snapshot, keep_seconds: float) -> float:
 
 def without_repository(seen: Snapshot, digests: Sequence[Digest]) -> tuple[list[Digest], list[Digest]]:
     """Those that belong to none, and those of which the log has never heard."""
-    known, unheard = list[Digest](), list[Digest]()
-    for digest in digests:
-        if not seen.repositories_with(digest, 1):
-            (known if seen.facts(digest) else unheard).append(digest)
-    return known, unheard
+    packed = {digest.packed: digest for digest in digests}
+    keys, linked = [*packed], dict[bytes, int]()
+    for start in range(0, len(keys), CHUNK):
+        some = keys[start : start + CHUNK]
+        linked.update(seen.ask(f"{queries.ARE_LINKED} ({','.join('?' * len(some))})", *some))
+    return [packed[key] for key in keys if linked.get(key) == 0], [packed[key] for key in keys if key not in linked]

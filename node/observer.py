@@ -113,7 +113,7 @@ def _start_tracing(process: str, telemetry: Telemetry) -> Tracing | None:
 
 
 def _observe_all(histogram: Histogram, values: list[float]) -> None:
-    """As `observe` of each, for which the library has no call: one by one they took a tenth of a pull's time."""
+    """As `observe` of each, for which the library has no call: each takes two locks, and writes twice."""
     values.sort()
     histogram._sum.inc(sum(values))
     counted = 0

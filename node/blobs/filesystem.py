@@ -177,7 +177,7 @@ class FilesystemStore(Depot):
         with disk_errors("looking at blobs"):
             for digest in digests:
                 with suppress(FileNotFoundError):
-                    if self.path(digest).stat().st_ctime < than:
+                    if os.stat(self._name(digest)).st_ctime < than:
                         found.append(digest)
         return found
 

@@ -79,7 +79,8 @@ class RationedUploads:
                     start += size_bytes
                     continue
                 expected, task = coming[0]
-                yield (content := await task)
+                if content := await task:
+                    yield content
                 coming.popleft()
                 if len(content) < expected:
                     return

@@ -68,6 +68,19 @@ async def received(uploads: RationedUploads, start: int = 0) -> bytes:
         return b"".join([chunk async for chunk in chunks])
 
 
+class Resting(Elsewhere):
+    """One that says that nothing has come."""
+
+    @asynccontextmanager
+    async def upload(self, *_: object, **__: object) -> AsyncIterator[AsyncIterator[bytes]]:
+        yield self._chunks(b"")
+
+
+async def test_an_empty_answer_is_no_sign_of_life() -> None:
+    async with RationedUploads(Resting(), limited(LIMIT)).upload(ONE, 0) as chunks:
+        assert [chunk async for chunk in chunks] == []
+
+
 async def test_it_comes_by_slices_that_were_paid_for() -> None:
     elsewhere, limits = Elsewhere(), limited(LIMIT)
     began = asyncio.get_running_loop().time()

@@ -6,7 +6,8 @@ with it everything.
 
 - SIGTERM, SIGINT: gateways stop accepting and finish what is under way, then the others end, then this process.
 - SIGHUP: the file is read again. New gateways take over the same sockets; once they serve, the old ones drain. The
-  others are started anew, the keeper only if something that it reads has changed: gateways wait for it.
+  housekeeper is started anew; keeper and replicator only if something that they read may have changed, as gateways wait
+  for them, and the replicator forgets the burn of objectives and the uploads that it follows.
 """
 
 from __future__ import annotations
@@ -50,6 +51,7 @@ MODULES = ("node.keeper", "node.gateway.process", "node.housekeeper.process")
 MODULES_OF_MEMBERS = ("node.gateway.surroundings", "node.replicator.process", "node.housekeeper.expelling")
 MODULES_OF_BUCKETS = ("node.blobs.s3.uploads", "node.blobs.s3.clearing")
 _KEEPERS = ("log", "telemetry")
+_REPLICATORS = ("limits", "store", "telemetry")
 
 log = logging.getLogger(__name__)
 
@@ -87,7 +89,7 @@ class Supervisor:
         self._stopping = asyncio.Event()
         self._reload = asyncio.Event()
         self._gateways: list[Kept] = []
-        self._beside: list[Kept] = []
+        self._beside: dict[str, Kept] = {}  # those that clients are served without
 
     async def serve(self) -> None:
         """Until SIGTERM or SIGINT, and then until everything has ended."""
@@ -98,8 +100,10 @@ class Supervisor:
         async with self._tasks:
             self._keeper = self._keep_keeper(self._config)
             self._gateways = self._keep_gateways(self._config)
-            self._beside = self._keep_beside(self._config)
-            announcing = self._tasks.create_task(self._announce([self._keeper, *self._beside, *self._gateways]))
+            names = ("housekeeper", "replicator") if self._config.cluster.members else ("housekeeper",)
+            self._beside = {name: self._keep_beside(self._config, name) for name in names}
+            kept = [self._keeper, *self._beside.values(), *self._gateways]
+            announcing = self._tasks.create_task(self._announce(kept))
             while await self._asked_to_reload():
                 await self._reload_once()
             announcing.cancel()
@@ -124,10 +128,8 @@ class Supervisor:
     def _keep_keeper(self, config: Config) -> Kept:
         return self._keep("keeper", "keeper", partial(self._keeper_program, config), config)
 
-    def _keep_beside(self, config: Config) -> list[Kept]:
-        """Those that clients are served without."""
-        names = ("housekeeper", "replicator") if config.cluster.members else ("housekeeper",)
-        return [self._keep(name, name, partial(self._program_beside, config, name), config) for name in names]
+    def _keep_beside(self, config: Config, name: str) -> Kept:
+        return self._keep(name, name, partial(self._program_beside, config, name), config)
 
     def _keep_gateways(self, config: Config) -> list[Kept]:
         count = config.node.gateways or len(os.sched_getaffinity(0))
@@ -179,7 +181,7 @@ class Supervisor:
         if self._premises.transfers:
             self._premises.transfers.close()
         await self._stop_gateways(self._gateways)
-        await asyncio.gather(*(each.stop(KEEPER_STOP_SECONDS) for each in (self._keeper, *self._beside)))
+        await asyncio.gather(*(each.stop(KEEPER_STOP_SECONDS) for each in (self._keeper, *self._beside.values())))
         self._nursery.close()
 
     async def _stop_gateways(self, gateways: Sequence[Kept], request: signal.Signals = signal.SIGTERM) -> None:
@@ -208,9 +210,14 @@ class Supervisor:
         if _differ(before, fresh, _KEEPERS):
             await self._keeper.stop(KEEPER_STOP_SECONDS)
             self._keeper = self._keep_keeper(fresh)
-        await asyncio.gather(*(each.stop(KEEPER_STOP_SECONDS) for each in self._beside))
-        self._beside = self._keep_beside(fresh)
+        # A replicator with a bucket has read its credentials when it started.
+        is_stale = fresh.store.s3_bucket or _differ(before, fresh, _REPLICATORS)
+        await asyncio.gather(*(self._start_anew(name) for name in self._beside if name != "replicator" or is_stale))
         log.info("node_reloaded")
+
+    async def _start_anew(self, name: str) -> None:
+        await self._beside[name].stop(KEEPER_STOP_SECONDS)
+        self._beside[name] = self._keep_beside(self._config, name)
 
     async def _all_ready(self, kept: Sequence[Kept]) -> bool:
         """Whether all are ready in time; not if one dies before, or the node is to end."""

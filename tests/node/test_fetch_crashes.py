@@ -141,6 +141,17 @@ def test_a_node_that_is_stopped_in_the_middle_ends_in_time(far: Far) -> None:
     assert far.arrivals()
 
 
+def test_a_reload_leaves_the_replicator_unless_what_it_reads_has_changed(far: Far) -> None:
+    replicator, housekeeper = far.us.child("replicator"), far.us.child("housekeeper")
+    far.us.signal(signal.SIGHUP)
+    far.us.wait_for("node_reloaded")
+    assert is_alive(replicator)
+    eventually(lambda: far.us.child("housekeeper") != housekeeper)
+    far.us.configure("[store]\ncopies_bytes = 1_000_000_000\n")
+    far.us.signal(signal.SIGHUP)
+    eventually(lambda: far.us.child("replicator") != replicator)
+
+
 class Killer:
     """Kills one process after another, of those children of those nodes, at moments that a seed decides."""
 

@@ -35,7 +35,7 @@ from replication.directory import (
     UploadEnded,
 )
 from replication.onward import Growing
-from replication.requests import LANE_BYTES, LANES, REGION_HEADER, PeerAnswer, PeerRequest
+from replication.requests import LANE_BYTES, LANES, REGION_HEADER, SIZE_HEADER, PeerAnswer, PeerRequest
 
 MAX_CONNECTIONS = 1024
 MAX_ANSWER_BYTES = 256 * 1024
@@ -179,6 +179,14 @@ class Peers:
                 first = await stack.enter_async_context(self._growing(growing, start))
                 yield self._joined(growing, start, [first.content], stack)
 
+    async def upload_size(self, growing: Growing, least_bytes: int) -> int:
+        """See replication.rationed.UploadRanges."""
+        async with self._growing(growing, least_bytes - 1, method="HEAD") as found:
+            size = found.headers.get(SIZE_HEADER, "")
+        if not (len(size) <= MAX_SIZE_DIGITS and size.isascii() and size.isdecimal()):
+            raise PeerWrong(f"{growing.member} does not say how much of an upload has come")
+        return int(size)
+
     async def _joined(
         self, growing: Growing, start: int, lanes: list[aiohttp.StreamReader], stack: AsyncExitStack
     ) -> AsyncIterator[bytes]:
@@ -197,11 +205,12 @@ class Peers:
 
     @asynccontextmanager
     async def _growing(
-        self, growing: Growing, start: int, last: str = "", lane: int = 0
+        self, growing: Growing, start: int, last: str = "", *, lane: int = 0, method: str = "GET"
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         headers = [("range", f"bytes={start}-{last}"), (REGION_HEADER, self._region)]
         path = f"{GROWING_PATH}/{growing.token}?repository={growing.repository}&lane={lane}"
-        async with self._asking(growing.member, "GET", path, headers=headers, timeout=_timeout(STALL_SECONDS)) as found:
+        timeout = _timeout(STALL_SECONDS)
+        async with self._asking(growing.member, method, path, headers=headers, timeout=timeout) as found:
             if found.status == 404:
                 raise UploadEnded(f"{growing.member} has no such upload")
             if found.status >= 500:

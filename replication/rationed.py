@@ -1,7 +1,8 @@
 """Uploads that are followed, where limits hold: what comes is paid for before it is asked for.
 
 A stream would go on for many round trips after it has been stopped, out of what sockets hold. So a few slices are asked
-for at a time, as of blobs, and each is here whole before the next one of its place is paid for.
+for at a time, as of blobs, and each is here whole before the next one of its place is paid for. And only for
+what is there already: slices that waited for uploads to go on would come all at once, long after their time.
 """
 
 from __future__ import annotations
@@ -29,6 +30,9 @@ class UploadRanges(Protocol):
         self, growing: Growing, start: int, stop: int | None = None
     ) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
         """See replication.onward.Uploads; what comes ends before `stop` if that is given."""
+
+    async def upload_size(self, growing: Growing, least_bytes: int) -> int:
+        """How many bytes of it have come; waits for a while where they are fewer. Raises UploadEnded, PeerError."""
 
     async def store_of(self, member: str) -> StoreId | None:
         """See there."""
@@ -59,6 +63,9 @@ class RationedUploads:
     def _is_free(self, store: StoreId) -> bool:
         return self._limits.most_bytes(FOLLOWER, store) == UNLIMITED
 
+    def _slice_bytes(self, store: StoreId) -> int:
+        return min(MOST_BYTES, self._limits.most_bytes(FOLLOWER, store))
+
     async def _while_free(self, chunks: AsyncIterator[bytes], store: StoreId | None) -> AsyncGenerator[bytes]:
         async for chunk in chunks:
             yield chunk
@@ -66,14 +73,15 @@ class RationedUploads:
                 return
 
     async def _slices(self, growing: Growing, start: int, store: StoreId) -> AsyncGenerator[bytes]:
-        """In their order, until one is not full: then the upload rests or has ended. At first one alone is paid for, as
-        there may be nothing to come."""
+        """In their order, of what is there once that is a slice or the upload rests. At first one alone is paid for, as
+        the upload may have ended since."""
+        stop = await self._source.upload_size(growing, start + self._slice_bytes(store))
         coming = deque[tuple[int, asyncio.Task[bytes]]]()
         at_once = 1
         try:
-            while not self._is_free(store):
-                if len(coming) < at_once:
-                    size_bytes = min(MOST_BYTES, self._limits.most_bytes(FOLLOWER, store))
+            while (coming or start < stop) and not self._is_free(store):
+                if len(coming) < at_once and start < stop:
+                    size_bytes = min(stop - start, self._slice_bytes(store))
                     asking = self._slice(growing, start, start + size_bytes, store)
                     coming.append((size_bytes, asyncio.get_running_loop().create_task(asking)))
                     start += size_bytes

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 
 REGION_HEADER = "meridian-region"  # where a blob is to go that a node asks another for
+SIZE_HEADER = "meridian-size"  # bytes that have come of an upload
 LANES = 4  # in which an upload is given to who follows it
 LANE_BYTES = 128 * 1024  # of the upload, in each lane in turn
 

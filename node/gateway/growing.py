@@ -1,15 +1,16 @@
 """An upload, for the node of another region that follows it while it grows.
 
 It comes in a few lanes, each of them one answer that waits where the upload does. With many short ones TCP would begin
-anew with each, and over a long way never get as fast as the client. Who has to keep to a limit asks for one part after
-the other.
+anew with each, and over a long way never get as fast as the client. Who has to keep to a limit asks how much is there,
+and then for one part of that after the other.
 """
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from itertools import count
 
@@ -21,7 +22,7 @@ from node.gateway.refusals import MalformedRequest
 from node.gateway.requests import Request
 from node.gateway.responses import Response
 from node.gateway.routes import Endpoint, Route
-from replication.requests import LANE_BYTES, LANES, REGION_HEADER
+from replication.requests import LANE_BYTES, LANES, REGION_HEADER, SIZE_HEADER
 
 WAIT_SECONDS = 8.0  # for more to give; who asks waits for twice as long
 
@@ -34,7 +35,7 @@ def growing_route(uploads: GrowingUploads) -> Route:
 
     async def get_growing(gateway: Gateway, request: Request, token: str) -> Response:
         """A range, or from an open one's first byte on what is for this lane; 204 if nothing has come for a while, 404
-        once it has ended."""
+        once it has ended. HEAD waits as long, and its 204 says how much has come."""
         repository = RepositoryName.parse(request.parameter("repository") or "")
         begin = _RANGE.fullmatch(request.header(b"range") or "")
         if begin is None:
@@ -48,9 +49,9 @@ def growing_route(uploads: GrowingUploads) -> Route:
         first = start + int(lane[0]) * LANE_BYTES
         spans = [(start, int(begin[2]) + 1)] if begin[2] else _lane(first)
         reader = await uploads.reader(upload_id, first, WAIT_SECONDS)
-        if reader.size_bytes <= first:
-            reader.close()
-            return Response(204)
+        if request.method == "HEAD" or reader.size_bytes <= first:
+            with closing(reader):  # whose own size ends at what it reads at once
+                return Response(204, ((SIZE_HEADER.encode(), b"%d" % os.fstat(reader.fileno()).st_size),))
         return Response(
             206,
             ((b"content-type", b"application/octet-stream"), (b"content-range", b"bytes %d-*/*" % start)),
@@ -58,7 +59,7 @@ def growing_route(uploads: GrowingUploads) -> Route:
             close=reader.close,
         )
 
-    return Route("growing_upload", {"GET": Endpoint(None, get_growing)})
+    return Route("growing_upload", dict.fromkeys(("GET", "HEAD"), Endpoint(None, get_growing)))
 
 
 def _lane(first: int) -> Iterable[tuple[int, int]]:

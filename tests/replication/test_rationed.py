@@ -35,6 +35,11 @@ class Elsewhere:
         assert member == "eu"
         return STORE
 
+    async def upload_size(self, growing: Growing, least_bytes: int) -> int:
+        assert growing == ONE
+        assert least_bytes > 0
+        return len(self.content)
+
     @asynccontextmanager
     async def upload(
         self, growing: Growing, start: int, stop: int | None = None
@@ -104,6 +109,14 @@ async def test_one_that_rests_costs_a_slice() -> None:
     elsewhere, limits = Elsewhere(CONTENT[:1000]), limited(LIMIT)
     assert await received(RationedUploads(elsewhere, limits)) == CONTENT[:1000]
     assert len(elsewhere.asked) == 1
+
+
+@pytest.mark.parametrize("start", [0, 600_000])
+async def test_no_slice_waits_for_an_upload_to_go_on(start: int) -> None:
+    """Those of all uploads that rest would come at once, long after they were paid for."""
+    elsewhere = Elsewhere(CONTENT[:600_000])
+    assert await received(RationedUploads(elsewhere, limited(LIMIT)), start) == elsewhere.content[start:]
+    assert all(stop and stop <= len(elsewhere.content) for _, stop in elsewhere.asked)
 
 
 async def test_a_limit_that_is_set_or_lifted_meanwhile_is_kept_to() -> None:

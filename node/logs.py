@@ -69,6 +69,7 @@ def _cut(value: object) -> object:
     return str(value)[:MAX_FIELD_CHARACTERS]
 
 
+@lru_cache(maxsize=1)
 def timestamp(milliseconds: int) -> str:
     """UTC as in RFC 3339, with milliseconds."""
     return f"{_second(milliseconds // 1000)}.{milliseconds % 1000:03d}Z"

@@ -88,7 +88,9 @@ class FilesystemStore(Depot):
 
     async def open(self, digest: Digest) -> FileReader:
         """See BlobStore."""
-        return self.open_warm(digest) or await jobs.obtain(self.readers, partial(self._open, digest), FileReader.close)
+        if reader := self.open_warm(digest):
+            return reader
+        return await jobs.obtain(self.readers, partial(self._open, digest), FileReader.close)
 
     def open_warm(self, digest: Digest) -> FileReader | None:
         """`open`, if that needs no waiting and goes well."""

@@ -43,7 +43,7 @@ from node.errors import (
 from node.pushes import ManifestPush
 from node.sections import Config, Store
 from replication.stores import BlobReader
-from tests.node.registries import APP, PLAIN, V1, push, registry_on, replicated
+from tests.node.registries import APP, PLAIN, V1, Unhurried, push, registry_on, replicated
 
 T = TypeVar("T")
 
@@ -87,7 +87,7 @@ class Full:
         raise LogFull("no space left on device")
 
 
-class Unconfirmed:
+class Unconfirmed(Unhurried):
     """Of a node that cannot tell whether it is current."""
 
     async def read(self, _: Callable[[Snapshot], T]) -> T:

@@ -37,6 +37,9 @@ class Consistency(Protocol):
     def at_once(self, find: Callable[[], Recalled[T]]) -> T | None:
         """What `find` finds, if that counts as a `read` would and may be told now; else None. Raises what it raises."""
 
+    def told_at_once(self) -> None:
+        """Such an answer has gone out, and is counted: one that was of no use is followed by a `read`."""
+
 
 class AlwaysFresh:
     """A node that stands alone has applied whatever it acknowledged, once it has `caught_up`."""
@@ -51,6 +54,9 @@ class AlwaysFresh:
     def at_once(self, find: Callable[[], Recalled[T]]) -> T | None:
         """Whatever it is."""
         return find().value
+
+    def told_at_once(self) -> None:
+        """Reads are counted by what they rest on, which is always the same here."""
 
 
 class Standing(Protocol):

@@ -178,12 +178,13 @@ class Leased(Generic[S]):
         before = self._page()
         found = find()
         behind = self._page()
-        if found.value is None or behind is None or found.changed > behind.stable:
+        if behind is None or found.changed > behind.stable:
             return None
-        if not reading.by_lease(before, behind, clock.boottime(), found):
-            return None
+        return found.value if reading.by_lease(before, behind, clock.boottime(), found) else None
+
+    def told_at_once(self) -> None:
+        """See Consistency."""
         self._observe(_BY_LEASE)
-        return found.value
 
     async def close(self) -> None:
         """Whoever waits is cancelled."""

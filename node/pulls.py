@@ -27,6 +27,7 @@ class PromptPulls:
         self._region = region
         self._recall = Recall(views)
         self._consistency = consistency
+        self.told = consistency.told_at_once  # to be called for each pull that is answered from here
         self._contents = contents
         self._files = blobs if isinstance(blobs, FilesystemStore) else None
 

@@ -268,7 +268,13 @@ class Connection(asyncio.BufferedProtocol):
             return False
         if head.is_whole_request and self.outflow.is_idle:
             client = self._client[0] if self._client else ""
-            self._took_shortcut = server.shortcut.answer(method, head, self.outflow, client, server.date_line)
+            try:
+                self._took_shortcut = server.shortcut.answer(method, head, self.outflow, client, server.date_line)
+            except Exception:  # with some of the answer sent, perhaps
+                log.exception("application_failed", extra={"path": head.url.decode("ascii", "replace")})
+                self._deaf = True
+                self.abort()
+                raise
         return self._took_shortcut
 
     def _enqueue(self, exchange: Exchange) -> None:

@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 import http
 import logging
-import os
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from node.gateway.outflow import read_file
 from node.gateway.requests import SEND_FILE, Message, Scope
 
 if TYPE_CHECKING:
@@ -211,7 +211,7 @@ class Exchange:
             sent = connection.outflow.send_file(file, offset, stop - offset) if self.started else 0
             self._remaining -= sent
             if not sent:
-                piece = _read(file, min(_JOIN_BYTES, stop - offset), offset)
+                piece = read_file(file, min(_JOIN_BYTES, stop - offset), offset)
                 await self.send({"type": "http.response.body", "body": piece, "more_body": True})
                 sent = len(piece)
             offset += sent
@@ -283,14 +283,3 @@ class Exchange:
             connection.application_failed(self)
         finally:
             connection.server.exchanges.discard(self)
-
-
-def _read(file: int, count: int, offset: int) -> bytes:
-    """An OSError would pass for one of the client's."""
-    try:
-        piece = os.pread(file, count, offset)
-    except OSError as error:
-        raise RuntimeError(f"a file cannot be read: {error}") from error
-    if not piece:
-        raise RuntimeError("a file became shorter while it was sent")
-    return piece

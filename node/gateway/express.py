@@ -59,9 +59,10 @@ class Express:
             return False
         request_id = request_id_of(headers)
         ending = b"x-request-id: %b\r\n%b\r\n\r\n" % (request_id.encode(), date_line)
+        blob = reference if route is routes.BLOB and isinstance(reference, Digest) else None
         try:
-            if route is routes.BLOB and isinstance(reference, Digest):
-                sent = self._blob(repository, reference, headers.get(b"range"), ending, outflow)
+            if blob:
+                sent = self._blob(repository, blob, headers.get(b"range"), ending, outflow)
             else:
                 accept = b",".join([value for name, value in head.headers if name == b"accept"])
                 sent = self._manifest(repository, reference, accept, ending, outflow, bare=method == b"HEAD")
@@ -69,6 +70,9 @@ class Express:
             return False  # nothing is sent yet; the application meets the same, and answers for it
         if sent is None:
             return False
+        self._pulls.told()
+        if blob:
+            self._registry.was_read(repository, blob)
         record = RequestRecord(
             request_id=request_id,
             method=method.decode(),
@@ -121,7 +125,6 @@ class Express:
                 return None
         finally:
             reader.close()
-        self._registry.was_read(repository, digest)
         return status, count
 
 

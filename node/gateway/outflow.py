@@ -49,17 +49,18 @@ class Outflow:
         return bool(queued + 2 * count <= most)
 
     def write_with_file(self, head: bytes, file: int, offset: int, count: int) -> None:
-        """Where it `is_idle` and `has_room`. What the socket does not take after all waits in the transport; if the
-        file fails, the connection is cut for the client to see."""
+        """Where it `is_idle` and `has_room`. What the socket does not take after all waits in the transport. Raises as
+        `read_file`."""
         assert self._plain
-        sent, rest = 0, b""
+        stop = offset + count
         with suppress(OSError):  # what is wrong with the client the transport finds out
             head = head[self._plain.send(head, MSG_MORE) :]
-            sent = 0 if head else os.sendfile(self._plain.fileno(), file, offset, count)
-        if sent < count:
-            with suppress(OSError):
-                rest = os.pread(file, count - sent, offset + sent)
-            self.write(head + rest) if sent + len(rest) == count else self._transport.abort()
+            offset += 0 if head else os.sendfile(self._plain.fileno(), file, offset, count)
+        rest = head
+        while offset < stop:
+            piece = read_file(file, stop - offset, offset)
+            rest, offset = rest + piece, offset + len(piece)
+        self.write(rest)
 
     def drain(self) -> None:
         """The transport has room again, or the client is gone."""
@@ -95,3 +96,14 @@ class Outflow:
     def _acknowledged_bytes(self) -> int:
         told = self._transport.get_extra_info("socket").getsockopt(IPPROTO_TCP, TCP_INFO, _ACKNOWLEDGED.size)
         return int(_ACKNOWLEDGED.unpack(told)[0])
+
+
+def read_file(file: int, count: int, offset: int) -> bytes:
+    """At least one of these bytes. Raises RuntimeError: an OSError would pass for one of the client's."""
+    try:
+        piece = os.pread(file, count, offset)
+    except OSError as error:
+        raise RuntimeError(f"a file cannot be read: {error}") from error
+    if not piece:
+        raise RuntimeError("a file became shorter while it was sent")
+    return piece

@@ -45,6 +45,9 @@ class Unhurried:
     def at_once(self, find: object) -> None:
         return None
 
+    def told_at_once(self) -> None:
+        raise AssertionError
+
 
 def registry_on(
     channel: Channel,

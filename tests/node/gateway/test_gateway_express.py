@@ -146,6 +146,19 @@ async def test_each_pull_is_authorized(data: Path) -> None:
         assert await served.same(TAG) == 401
 
 
+async def test_a_fault_of_ours_is_logged_and_not_blamed_on_the_client(
+    data: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    class Faulty:
+        def allows(self, principal: Principal, action: Action, repository: RepositoryName | None) -> bool:
+            return {"a": True}[str(repository)]
+
+    async with running(data, policy=Faulty()) as rig, serving(rig) as served:
+        with pytest.raises(httpx.TransportError):
+            await served.client.get("/v2/b/manifests/v1")
+    assert caplog.messages.count("application_failed") == 1
+
+
 async def test_requests_in_line_keep_their_order_and_only_the_first_goes_ahead(served: Served) -> None:
     said = "".join(f"{method} {TAG} HTTP/1.1\r\nhost: here\r\n\r\n" for method in ("GET", "GET", "DELETE", "GET"))
     answers = (await served.say(said)).split(b"HTTP/1.1 ")[1:]

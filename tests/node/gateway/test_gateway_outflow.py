@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -45,10 +46,9 @@ async def test_a_file_that_the_socket_does_not_take_is_sent_whole_or_cut_off(
     outflow = Outflow(transport, ours)
     assert outflow.has_room(1000)
     assert not outflow.has_room(len(content))
-    with (tmp_path / "blob").open("rb") as file:
+    failing = pytest.raises(RuntimeError, match="became shorter") if missing_bytes else nullcontext()
+    with (tmp_path / "blob").open("rb") as file, failing:
         outflow.write_with_file(b"head", file.fileno(), 7, len(content) - 7 + missing_bytes)
-    assert not outflow.is_idle
-    assert transport.is_closing() == bool(missing_bytes)
     transport.close()
     reader, writer = await asyncio.open_connection(sock=theirs)
     assert (await reader.read() == b"head" + content[7:]) != bool(missing_bytes)

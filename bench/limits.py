@@ -1,6 +1,6 @@
 """Whether limits hold, and whether who waits comes first. Needs root.
 
-    python -m bench.limits [--seconds 40] [--mbit 20 50 100 0]
+    python -m bench.limits [--seconds 40] [--mbit 20 50 100 0] [--only-repair]
 
 Real nodes in regions of the lab, 80 ms and 200 Mbit/s apart, started anew for each limit. What goes from eu to us are
 images that the replication policy wants there, blobs that the store of us has lost, uploads that us follows as their
@@ -21,7 +21,7 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
@@ -91,14 +91,16 @@ def quantile(values: Sequence[float], share: float) -> float:
     return sorted(values)[min(int(share * len(values)), len(values) - 1)]
 
 
-def measure(it: Lab, clients: dict[str, Client], bytes_per_second: int, seconds: float) -> Held:
-    """In a cluster that nothing else was done with."""
+def measure(it: Lab, clients: dict[str, Client], bytes_per_second: int, seconds: float, *, mixed: bool) -> Held:
+    """In a cluster that nothing else was done with. Unless it is `mixed`, lost blobs alone take all that may come."""
     layers = (f"layer-{number}" for number in count())
-    size_bytes = int((bytes_per_second or LINK_BYTES) * (seconds + LEAD_SECONDS) * LASTING / IMAGES / 2)
+    size_bytes = int((bytes_per_second or LINK_BYTES) * (seconds + LEAD_SECONDS) * LASTING / IMAGES)
+    size_bytes //= 2 if mixed else 1
     for number in range(IMAGES):
         clients["us"].ask("push", seed=f"lost-{number}", size_bytes=size_bytes)
         clients["eu"].ask("pull", seed=f"lost-{number}")
-        clients["eu"].ask("push", seed=f"wanted-{number}", size_bytes=size_bytes)
+        if mixed:
+            clients["eu"].ask("push", seed=f"wanted-{number}", size_bytes=size_bytes)
     warm_up(clients)
     limits = [{"bytes_per_second": bytes_per_second, "sources": ["eu"], "targets": ["us"]}] if bytes_per_second else []
     _set_policy(it, {"limits": limits})
@@ -108,8 +110,8 @@ def measure(it: Lab, clients: dict[str, Client], bytes_per_second: int, seconds:
     rule = {"name": "all", "repositories": ["*"], "tags": ["wanted-*"], "regions": ["us"]}
     durable = {"repositories": [DURABLE], "copies": 3}
     _set_policy(it, {"rules": [rule], "limits": limits, "durable": [durable]})
-    _await_work(it)
-    with _uploading(it, UPLOAD_RATE * (bytes_per_second or LINK_BYTES)):
+    _await_work(it, mixed=mixed)
+    with _uploading(it, UPLOAD_RATE * (bytes_per_second or LINK_BYTES)) if mixed else nullcontext():
         windows, busy = _watch(it, clients, layers, seconds)
     return Held(bytes_per_second, windows, idle, busy)
 
@@ -196,14 +198,14 @@ def _lose_blobs(it: Lab) -> None:
     asyncio.run(it.start("us"))
 
 
-def _await_work(it: Lab) -> None:
+def _await_work(it: Lab, *, mixed: bool) -> None:
     """Until us knows what the policy wants there and what its store has lost. Raises LoadFailed."""
     until = clock.monotonic() + READY_SECONDS
     with _admin(it, "us") as client:
         while clock.monotonic() < until:
             said = client.get(STATUS_PATH).json().get("replication") or {}
             backlog, repair = said.get("backlog") or {}, said.get("repair") or {}
-            if backlog.get("blobs") and repair.get("missing", 0) > repair.get("lost", 0):
+            if (backlog.get("blobs") or not mixed) and repair.get("missing", 0) > repair.get("lost", 0):
                 return
             time.sleep(LOOK_SECONDS)
     raise LoadFailed(f"us has nothing to bring: {said}")
@@ -226,12 +228,13 @@ def _admin(it: Lab, region: str) -> httpx.Client:
     return httpx.Client(base_url=address, timeout=30, trust_env=False, verify=NO_TLS)
 
 
-def section(command: str, found: Sequence[Held]) -> str:
+def section(command: str, found: Sequence[Held], *, mixed: bool) -> str:
     """The page's part."""
+    load = "Images that the policy wants, lost blobs, uploads that are followed" if mixed else "Lost blobs"
     lines = [
         f"`{command}`, {datetime.datetime.now(datetime.UTC).date().isoformat()}, load average "
-        f"{os.getloadavg()[0]:.1f}. Two regions of the lab, 80 ms and 200 Mbit/s apart. Images that the policy wants, "
-        "lost blobs, uploads that are followed and layers that clients ask for come together. "
+        f"{os.getloadavg()[0]:.1f}. Two regions of the lab, 80 ms and 200 Mbit/s apart. "
+        f"{load} and layers that clients ask for come together. "
         f"Bytes are counted on the line, with all headers, over each {WINDOW_SECONDS:.0f} s. "
         f"First bytes are those of {LAYER_BYTES / 1e3:.0f} kB layers; idle is at the "
         f"same limit, with nothing else on its way. The goal: no window has more than {ALLOWED_SHARE:.0%} above the "
@@ -251,17 +254,18 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=40.0, help="of each limit, more than 10")
     parser.add_argument("--mbit", type=int, nargs="+", default=[20, 50, 100, 0], help="limits; 0 is none")
     parser.add_argument("--page", type=Path, default=Path("bench/RESULTS.md"), help="where the section goes")
+    parser.add_argument("--only-repair", dest="mixed", action="store_false", help="clients wait behind nothing else")
     options = parser.parse_args()
     if options.seconds < WINDOW_SECONDS + 1:
         parser.error("--seconds: there would be no window")
     found = []
     for mbit in options.mbit:
         with tempfile.TemporaryDirectory() as made, cluster("cubic", Path(made)) as (it, clients):
-            found.append(measure(it, clients, mbit * MB // 8, options.seconds))
+            found.append(measure(it, clients, mbit * MB // 8, options.seconds, mixed=options.mixed))
         print(found[-1].row, flush=True)
-    made_section = section(" ".join(["python -m bench.limits", *sys.argv[1:]]), found)
+    made_section = section(" ".join(["python -m bench.limits", *sys.argv[1:]]), found, mixed=options.mixed)
     print(made_section)
-    replace_section(options.page, HEADING, made_section)
+    replace_section(options.page, HEADING if options.mixed else "Demand behind repair", made_section)
 
 
 if __name__ == "__main__":

@@ -228,7 +228,7 @@ def _admin(it: Lab, region: str) -> httpx.Client:
     return httpx.Client(base_url=address, timeout=30, trust_env=False, verify=NO_TLS)
 
 
-def section(command: str, found: Sequence[Held], *, mixed: bool) -> str:
+def section(command: str, found: Sequence[Held], *, mixed: bool = True) -> str:
     """The page's part."""
     load = "Images that the policy wants, lost blobs, uploads that are followed" if mixed else "Lost blobs"
     lines = [

@@ -31,6 +31,11 @@ BLOBS = (
     "SELECT id, digest, size_bytes, EXISTS (SELECT 1 FROM holders h WHERE h.blob = b.id AND h.store ="
     " (SELECT id FROM stores WHERE name = ?)) FROM blobs b WHERE id > ? ORDER BY id LIMIT ?"
 )
+ORPHANS = (
+    "SELECT id, CASE WHEN EXISTS (SELECT 1 FROM holders h WHERE h.blob = b.id AND h.store ="
+    " (SELECT id FROM stores WHERE name = ?)) AND NOT EXISTS (SELECT 1 FROM links l WHERE l.blob = b.id)"
+    " THEN digest END FROM blobs b WHERE id > ? ORDER BY id LIMIT ?"
+)
 ALL_LINKS = (
     "SELECT l.repository, l.blob, r.name, b.digest, b.size_bytes, l.changed,"
     " EXISTS (SELECT 1 FROM manifest_blobs n WHERE n.repository = l.repository AND n.blob = l.blob),"

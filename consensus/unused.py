@@ -46,6 +46,12 @@ def recorded_blobs(seen: Snapshot, store: StoreId, after: int, limit: int) -> li
     return [Recorded(number, Digest.from_bytes(packed), size, bool(held)) for number, packed, size, held in rows]
 
 
+def orphaned_blobs(seen: Snapshot, store: StoreId, after: int, limit: int) -> tuple[list[Digest], int | None]:
+    """Of `limit` behind a number, those that the store holds and no repository has; and where to go on, if anywhere."""
+    rows = seen.ask(queries.ORPHANS, store, after, limit)
+    return [Digest.from_bytes(packed) for _, packed in rows if packed], rows[-1][0] if len(rows) == limit else None
+
+
 def linked_blobs(seen: Snapshot, after: Place, limit: int) -> list[Linked]:
     """Up to `limit` of all, behind a place."""
     return [

@@ -207,7 +207,7 @@ class FilesystemStore(Depot):
             for shard, alike in groupby(map(self._name, digests), os.path.dirname):
                 files = [*alike]
                 while files:
-                    with self._committing(Path(shard)):
+                    with self._committing(shard):
                         until = clock.monotonic() + _LOCKED_SECONDS
                         while files and clock.monotonic() < until:
                             size_bytes += _remove_old(files.pop(), than)
@@ -222,7 +222,7 @@ class FilesystemStore(Depot):
         return f"{self._root}/{digest.algorithm}/{digest.hex[:2]}/{digest.hex}"
 
     @contextmanager
-    def _committing(self, shard: Path) -> Iterator[None]:
+    def _committing(self, shard: Path | str) -> Iterator[None]:
         """One commit or delete a shard at a time, on the whole node."""
         descriptor = self._within(str(shard), _open_folder)
         try:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -22,7 +22,15 @@ from consensus.commands import CondemnBlobs, ReapBlobs, ReleaseBlobs
 from consensus.errors import LogError, LogUnavailable
 from consensus.names import Digest, RepositoryName, StoreId
 from consensus.proposer import Proposer
-from consensus.unused import START, Place, condemned_blobs, grace_seconds, linked_blobs, without_repository
+from consensus.unused import (
+    START,
+    Place,
+    condemned_blobs,
+    grace_seconds,
+    linked_blobs,
+    orphaned_blobs,
+    without_repository,
+)
 from consensus.views import Snapshot
 from node import telemetry
 from node.blobs import jobs
@@ -121,9 +129,22 @@ class Collector:
         if await self._leads():
             await self._reap(look)
             await self._condemn(look)
-        removed = await sweep(self._blobs, partial(self._remove, look)) if await self._blobs.cares() else 0
-        if removed:
+        if not await self._blobs.cares():
+            return
+        remove = partial(self._remove, look)
+        if removed := await sweep(self._orphans(look), remove) + await sweep(self._blobs.digests(), remove):
             log.info("blobs_collected", extra={"blobs": removed})
+
+    async def _orphans(self, look: Look) -> AsyncIterator[Digest]:
+        """What the log says is here and of no repository, as it came. So the rows of a command lie side by side; in the
+        order of the store each is on a page of its own, and pushes wait while those are written."""
+        after: int | None = 0
+        while after is not None:
+            began = clock.monotonic()
+            found, after = await look(partial(orphaned_blobs, store=self._blobs.store_id, after=after, limit=LOOKED_AT))
+            await rest(began)
+            for digest in found:
+                yield digest
 
     async def _condemn(self, look: Look) -> None:
         """What was there at the last round already, and is not needed now."""
@@ -173,13 +194,13 @@ class Collector:
             by_then = self._spared_until + self._blobs.left_alone_seconds
             spared = {*await jobs.run(self._blobs.readers, partial(self._blobs.older, old, by_then))}
             old = [digest for digest in old if digest not in spared]
-        if old:
-            await self._proposer.propose(ReleaseBlobs(store, tuple(old), fenced=False))
+        for start in range(0, len(old), IN_COMMAND):
+            await self._proposer.propose(ReleaseBlobs(store, tuple(old[start : start + IN_COMMAND]), fenced=False))
         gone = await look(partial(_released, store=store, digests=old)) if old else []
-        size_bytes = await jobs.run(self._blobs.writers, partial(self._blobs.remove_old, gone, before))
+        removing = jobs.run(self._blobs.writers, partial(self._blobs.remove_old, gone, before))
+        size_bytes, _ = await asyncio.gather(removing, rest(began))  # to wait for the store is rest for the log, too
         telemetry.metrics().collected_blobs.inc(len(gone))
         telemetry.metrics().collected_bytes.inc(size_bytes)
-        await rest(began)
         return len(gone)
 
     def _grace_seconds(self, seen: Snapshot) -> float:

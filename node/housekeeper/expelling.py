@@ -79,7 +79,7 @@ class Expelling:
             self._silent.clear()
             try:
                 is_needed = await look(self._is_fenced) and await self._blobs.cares()
-                removed = await sweep(self._blobs, partial(self._remove, look)) if is_needed else 0
+                removed = await sweep(self._blobs.digests(), partial(self._remove, look)) if is_needed else 0
             except LogError as error:
                 log.warning("blobs_not_expelled", extra={"reason": str(error)})
                 continue

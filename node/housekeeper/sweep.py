@@ -1,16 +1,16 @@
-"""All blobs of a store, gone through by who removes some of them, while pushes and pulls go on."""
+"""Blobs of a store, gone through by who removes some of them, while pushes and pulls go on."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 
 from consensus import clock
 from consensus.names import Digest
-from replication.stores import BlobStore, StoreAway, StoreError
+from replication.stores import StoreAway, StoreError
 
-AT_ONCE = 250  # blobs: as many as one command names
+AT_ONCE = 250  # blobs
 MOST_TROUBLES = 8  # blobs in a sweep with which the store cannot deal: then it is the store
 WORK_SHARE = 0.25  # one rests so many times as long as one works
 
@@ -19,12 +19,12 @@ Remove = Callable[[list[Digest]], Awaitable[int]]
 log = logging.getLogger(__name__)
 
 
-async def sweep(blobs: BlobStore, remove: Remove) -> int:
-    """Has `remove` look at all blobs, at most AT_ONCE at a time, and again at some of them where it raises StoreError;
+async def sweep(digests: AsyncIterator[Digest], remove: Remove) -> int:
+    """Has `remove` look at these blobs, at most AT_ONCE at a time, and again at some where it raises StoreError;
     returns how many it says that it has removed. One with which the store cannot deal is left. Raises StoreError if it
     is not about a few."""
     removed, found, troubles = 0, list[Digest](), list[StoreError]()
-    async for digest in blobs.digests():
+    async for digest in digests:
         found.append(digest)
         if len(found) == AT_ONCE:
             removed += await _remove_most(remove, found, troubles)

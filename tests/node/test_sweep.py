@@ -29,7 +29,7 @@ async def test_all_go_but_those_that_cannot(monkeypatch: pytest.MonkeyPatch, stu
 
     if stuck > MOST_TROUBLES:  # then it is the store
         with pytest.raises(StoreFailed):
-            await sweep(store, remove)
+            await sweep(store.digests(), remove)
     else:
-        assert await sweep(store, remove) == len(digests) - stuck
+        assert await sweep(store.digests(), remove) == len(digests) - stuck
         assert {digest async for digest in store.digests()} == {*digests[:stuck]}

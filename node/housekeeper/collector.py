@@ -46,7 +46,7 @@ AGAIN_SECONDS = 60.0  # after the log or the store has refused, at most
 YOUNG_SECONDS = 3600.0  # within which the log has heard of every blob that came
 UNHEARD_SECONDS = 7 * 86400.0  # if it has not it may be one from an older backup, and a newer one be found
 LOOKED_AT = 1000
-IN_COMMAND = 125  # digests: applying more at once would keep pushes waiting
+IN_COMMAND = 100  # digests: applying more at once would keep pushes waiting
 CATCH_UP_POLL_SECONDS = 0.1
 
 Ask = Callable[[], Awaitable[bool]]

@@ -12,7 +12,7 @@ from replication.stores import StoreAway, StoreError
 
 AT_ONCE = 250  # blobs
 MOST_TROUBLES = 8  # blobs in a sweep with which the store cannot deal: then it is the store
-WORK_SHARE = 0.1  # one rests so many times as long as one works
+WORK_SHARE = 0.25  # one rests so many times as long as one works
 
 Remove = Callable[[list[Digest]], Awaitable[int]]
 

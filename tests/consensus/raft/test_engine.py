@@ -14,7 +14,7 @@ import pytest
 from consensus import clock
 from consensus.errors import LogUnavailable, StateRefused
 from consensus.log import Entry, Log
-from consensus.raft import engine
+from consensus.raft import engine, member
 from consensus.raft.engine import RaftLog
 from consensus.raft.hardstate import HardState
 from consensus.raft.pinned import use_clock
@@ -95,7 +95,11 @@ class TestOneOfThree(LogSuite):
     """Whichever of them leads, the suite talks to the first."""
 
     @pytest.fixture
-    def open_log(self, tmp_path: Path) -> OpenLog:
+    def open_log(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> OpenLog:
+        # The suite appends thousands at once, and three members share an interpreter: how long that takes says how busy
+        # the machine is. What is lost fails all the same.
+        monkeypatch.setattr(member, "ANSWER_SECONDS", DEADLINE_SECONDS)
+
         async def open_log() -> Log:
             hub = Hub()
             log = ThreeAsOne.open(

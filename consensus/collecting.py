@@ -17,12 +17,12 @@ from consensus.names import Digest
 from consensus.step import Step, find_repository, select_in
 
 _CONDEMN = (
-    "INSERT OR IGNORE INTO condemned SELECT l.repository, l.blob, ?4 FROM blobs b CROSS JOIN links l"
-    " ON l.repository = ?1 AND l.blob = b.id WHERE b.digest = ?2 AND l.changed <= ?3"
-    " AND NOT EXISTS (SELECT 1 FROM manifest_blobs n WHERE n.repository = ?1 AND n.blob = b.id)"
+    "INSERT OR IGNORE INTO condemned SELECT l.repository, l.blob, ?3 FROM blobs b CROSS JOIN links l"
+    " ON l.repository = ?1 AND l.blob = b.id WHERE l.changed <= ?2"
+    " AND NOT EXISTS (SELECT 1 FROM manifest_blobs n WHERE n.repository = ?1 AND n.blob = b.id) AND b.digest IN"
 )
 _REAPED = (
-    "SELECT b.digest, b.id FROM blobs b CROSS JOIN condemned c ON c.repository = ? AND c.blob = b.id"
+    "SELECT b.id FROM blobs b CROSS JOIN condemned c ON c.repository = ? AND c.blob = b.id"
     " WHERE c.time_ms <= ?"
     " AND NOT EXISTS (SELECT 1 FROM manifest_blobs n WHERE n.repository = c.repository AND n.blob = b.id)"
     " AND b.digest IN"
@@ -35,15 +35,14 @@ _SPARED = (
     "SELECT b.id FROM blobs b CROSS JOIN holders h ON h.blob = b.id AND h.store = ?"
     " WHERE EXISTS (SELECT 1 FROM holders o WHERE o.blob = b.id AND o.store <> h.store) AND b.digest IN"
 )
-_FORGET_PARTS = "UPDATE blobs SET parts = x'' WHERE id = ?1 AND NOT EXISTS (SELECT 1 FROM holders WHERE blob = ?1)"
+_FORGET_PARTS = "UPDATE blobs SET parts = x'' WHERE NOT EXISTS (SELECT 1 FROM holders WHERE blob = id) AND id IN"
 
 
 def condemn_blobs(step: Step, command: CondemnBlobs) -> Outcome:
     """Those that no manifest names, and that have not come anew."""
     repository = find_repository(step, command.repository)
     if repository is not None:
-        rows = [(repository, digest.packed, command.seen, step.told_ms) for digest in command.digests]
-        step.write_many(_CONDEMN, rows)
+        step.write_in(_CONDEMN, (repository, command.seen, step.told_ms), _packed(command.digests))
     return step.done(0)
 
 
@@ -52,14 +51,12 @@ def reap_blobs(step: Step, command: ReapBlobs) -> Outcome:
     repository = find_repository(step, command.repository)
     if repository is None:
         return step.done(0)
-    reaped = list(select_in(step.connection, _REAPED, (repository, command.before_ms), _packed(command.digests)))
+    reaped = _chosen(step, _REAPED, (repository, command.before_ms), command.digests)
     if not reaped:
         return step.done(0)
-    keys = [(repository, blob) for _, blob in reaped]
-    pardon(step, repository, [blob for _, blob in reaped])
-    step.write_many("DELETE FROM links WHERE repository = ? AND blob = ?", keys)
-    for digest, _ in reaped:
-        tombstones.bury(step, repository, tombstones.LINK, digest)
+    pardon(step, repository, reaped)
+    step.write_in("DELETE FROM links WHERE repository = ? AND blob IN", (repository,), reaped)
+    tombstones.bury_links(step, repository, reaped)
     return step.done(step.index)
 
 
@@ -69,17 +66,20 @@ def release_blobs(step: Step, command: ReleaseBlobs) -> Outcome:
     store = step.row("SELECT id FROM stores WHERE name = ?", command.store)
     if store is None:
         return step.done(0)
-    query = _SPARED if command.fenced else _RELEASED
-    released = [blob for (blob,) in select_in(step.connection, query, store, _packed(command.digests))]
-    step.write_many("DELETE FROM holders WHERE blob = ? AND store = ?", [(blob, *store) for blob in released])
-    step.write_many("UPDATE blobs SET changed = ? WHERE id = ?", [(step.index, blob) for blob in released])
-    step.write_many(_FORGET_PARTS, [(blob,) for blob in released])
+    released = _chosen(step, _SPARED if command.fenced else _RELEASED, store, command.digests)
+    step.write_in("DELETE FROM holders WHERE store = ? AND blob IN", store, released)
+    step.write_in("UPDATE blobs SET changed = ? WHERE id IN", (step.index,), released)
+    step.write_in(_FORGET_PARTS, (), released)
     return step.done(step.index if released else 0)
 
 
 def pardon(step: Step, repository: int, blobs: Sequence[int]) -> None:
     """These are needed, or gone."""
-    step.write_many("DELETE FROM condemned WHERE repository = ? AND blob = ?", [(repository, blob) for blob in blobs])
+    step.write_in("DELETE FROM condemned WHERE repository = ? AND blob IN", (repository,), blobs)
+
+
+def _chosen(step: Step, query: str, first: Sequence[int], digests: Sequence[Digest]) -> list[int]:
+    return [blob for (blob,) in select_in(step.connection, query, first, _packed(digests))]
 
 
 def _packed(digests: Sequence[Digest]) -> list[bytes]:

@@ -16,7 +16,7 @@ MAX_REPOSITORY_CHARACTERS = 255
 StoreId = NewType("StoreId", str)  # 32 hexadecimal characters, drawn once when a store is made, never used again
 
 _HEX_LENGTH = {"sha256": 64, "sha512": 128}
-_ALGORITHM_CODE = {"sha256": 1, "sha512": 2}
+_ALGORITHM_CODE = {"sha256": b"\1", "sha512": b"\2"}
 _ALGORITHM_OF_CODE = {code: name for name, code in _ALGORITHM_CODE.items()}
 _HEX = re.compile(r"[0-9a-f]+")
 _REPOSITORY = re.compile(r"[a-z0-9]+(?:(?:\.|_|__|-+)[a-z0-9]+)*(?:/[a-z0-9]+(?:(?:\.|_|__|-+)[a-z0-9]+)*)*")
@@ -40,7 +40,7 @@ class Digest:
     @classmethod
     def from_bytes(cls, packed: bytes) -> Digest:
         """The inverse of `packed`; raises InvalidName."""
-        algorithm = _ALGORITHM_OF_CODE.get(packed[0]) if packed else None
+        algorithm = _ALGORITHM_OF_CODE.get(packed[:1])
         if algorithm is None or len(packed) != 1 + _HEX_LENGTH[algorithm] // 2:
             raise InvalidName("digest", packed.hex(), "not a packed digest")
         return cls(algorithm, packed[1:].hex())
@@ -48,7 +48,7 @@ class Digest:
     @property
     def packed(self) -> bytes:
         """One byte for the algorithm and the raw hash: 33 or 65 bytes, as stored in the state."""
-        return bytes((_ALGORITHM_CODE[self.algorithm],)) + bytes.fromhex(self.hex)
+        return _ALGORITHM_CODE[self.algorithm] + bytes.fromhex(self.hex)
 
     def __str__(self) -> str:
         return f"{self.algorithm}:{self.hex}"

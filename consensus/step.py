@@ -51,6 +51,12 @@ class Step:
         """Runs one statement for each row."""
         self.connection.executemany(query, rows)
 
+    def write_in(self, query: str, first: Sequence[Any], values: Sequence[Any]) -> None:
+        """Runs a statement that ends in `IN`, see `in_chunks`. Cheaper than `write_many`, which has to get the
+        interpreter's lock back after each row."""
+        for statement, parameters in in_chunks(query, first, values):
+            self.connection.execute(statement, parameters)
+
     def done(self, changed: int, *, created: bool = False) -> Outcome:
         """It is as the command wants it; `changed` is this index if that took a change."""
         return Outcome(Status.DONE, self.index, changed, created=created)
@@ -91,8 +97,14 @@ def find_content(step: Step, digest: Digest) -> tuple[int, int] | None:
 
 
 def select_in(connection: sqlite3.Connection, query: str, first: Sequence[Any], values: Sequence[Any]) -> Iterator[Any]:
-    """The rows of a query that ends in `IN`, for any number of values; `first` are the parameters before them."""
+    """The rows of a query that ends in `IN`, see `in_chunks`."""
+    for statement, parameters in in_chunks(query, first, values):
+        yield from connection.execute(statement, parameters).fetchall()
+
+
+def in_chunks(query: str, first: Sequence[Any], values: Sequence[Any]) -> Iterator[tuple[str, tuple[Any, ...]]]:
+    """Statements and their parameters, which together are one that ends in `IN`, for any number of values; `first` are
+    the parameters before them."""
     rest = iter(values)
     while chunk := list(islice(rest, CHUNK)):
-        marks = ",".join("?" * len(chunk))
-        yield from connection.execute(f"{query} ({marks})", (*first, *chunk)).fetchall()  # noqa: S608  only marks
+        yield f"{query} ({','.join('?' * len(chunk))})", (*first, *chunk)

@@ -20,6 +20,7 @@ _BATCH = 500  # some milliseconds
 _BURY_TAGS = (
     "INSERT OR REPLACE INTO tombstones SELECT repository, ?, name, ? FROM tags WHERE repository = ? AND content = ?"
 )
+_BURY_LINKS = "INSERT OR REPLACE INTO tombstones SELECT ?, ?, digest, ? FROM blobs WHERE id IN"
 _FORGET = (
     "DELETE FROM tombstones WHERE (repository, kind, name) IN"
     " (SELECT repository, kind, name FROM tombstones WHERE changed <= ? ORDER BY changed LIMIT ?) RETURNING changed"
@@ -34,6 +35,11 @@ def bury(step: Step, repository: int, kind: int, name: str | bytes) -> None:
 def bury_tags(step: Step, repository: int, content: int) -> None:
     """Every tag of a manifest goes."""
     step.write(_BURY_TAGS, TAG, step.index, repository, content)
+
+
+def bury_links(step: Step, repository: int, blobs: Sequence[int]) -> None:
+    """These blobs go from the repository."""
+    step.write_in(_BURY_LINKS, (repository, LINK, step.index), blobs)
 
 
 def forget(connection: sqlite3.Connection, upto: int) -> bool:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from consensus import queries
 from consensus.codec import MAX_TIME_MS
 from consensus.names import Digest, RepositoryName, StoreId
-from consensus.step import CHUNK
+from consensus.step import in_chunks
 from consensus.views import Snapshot
 
 LATE_SECONDS = 60.0  # by which a push may be behind its deadline, and the log behind the push
@@ -94,7 +94,6 @@ def without_repository(seen: Snapshot, digests: Sequence[Digest]) -> tuple[list[
     """Those that belong to none, and those of which the log has never heard."""
     packed = {digest.packed: digest for digest in digests}
     keys, linked = [*packed], dict[bytes, int]()
-    for start in range(0, len(keys), CHUNK):
-        some = keys[start : start + CHUNK]
-        linked.update(seen.ask(f"{queries.ARE_LINKED} ({','.join('?' * len(some))})", *some))
+    for statement, parameters in in_chunks(queries.ARE_LINKED, (), keys):
+        linked.update(seen.ask(statement, *parameters))
     return [packed[key] for key in keys if linked.get(key) == 0], [packed[key] for key in keys if key not in linked]

@@ -10,7 +10,7 @@ from consensus import clock
 from consensus.names import Digest
 from replication.stores import StoreAway, StoreError
 
-AT_ONCE = 250  # blobs
+AT_ONCE = 300  # blobs
 MOST_TROUBLES = 8  # blobs in a sweep with which the store cannot deal: then it is the store
 WORK_SHARE = 0.25  # one rests so many times as long as one works
 

@@ -17,9 +17,10 @@ from consensus.names import Digest
 from consensus.step import Step, find_repository, select_in
 
 _CONDEMN = (
-    "INSERT OR IGNORE INTO condemned SELECT l.repository, l.blob, ?3 FROM blobs b CROSS JOIN links l"
-    " ON l.repository = ?1 AND l.blob = b.id WHERE l.changed <= ?2"
-    " AND NOT EXISTS (SELECT 1 FROM manifest_blobs n WHERE n.repository = ?1 AND n.blob = b.id) AND b.digest IN"
+    "INSERT OR IGNORE INTO condemned SELECT l.repository, l.blob, ? FROM blobs b CROSS JOIN links l"
+    " ON l.repository = ? AND l.blob = b.id WHERE l.changed <= ?"
+    " AND NOT EXISTS (SELECT 1 FROM manifest_blobs n WHERE n.repository = l.repository AND n.blob = b.id)"
+    " AND b.digest IN"
 )
 _REAPED = (
     "SELECT b.id FROM blobs b CROSS JOIN condemned c ON c.repository = ? AND c.blob = b.id"
@@ -42,7 +43,7 @@ def condemn_blobs(step: Step, command: CondemnBlobs) -> Outcome:
     """Those that no manifest names, and that have not come anew."""
     repository = find_repository(step, command.repository)
     if repository is not None:
-        step.write_in(_CONDEMN, (repository, command.seen, step.told_ms), _packed(command.digests))
+        step.write_in(_CONDEMN, (step.told_ms, repository, command.seen), _packed(command.digests))
     return step.done(0)
 
 

@@ -135,3 +135,14 @@ TOMBSTONE = (
     " CROSS JOIN tombstones t ON t.repository = r.id AND t.kind = ?2 AND t.name = ?3 WHERE r.name = ?1"
 )
 TOMBSTONES = "SELECT changed FROM tombstones WHERE repository = ? AND kind = ? AND name IN"
+# Behind an index: manifests that changed, their tags, tags that moved, and whatever went.
+TOUCHED = (
+    "SELECT r.name, c.digest FROM manifests m CROSS JOIN repositories r ON r.id = m.repository"
+    " CROSS JOIN contents c ON c.id = m.content WHERE m.changed > ?1"
+    " UNION ALL SELECT r.name, t.name FROM manifests m CROSS JOIN repositories r ON r.id = m.repository"
+    " CROSS JOIN tags t ON t.repository = m.repository AND t.content = m.content WHERE m.changed > ?1"
+    " UNION ALL SELECT r.name, t.name FROM tags t CROSS JOIN repositories r ON r.id = t.repository WHERE t.changed > ?1"
+    " UNION ALL SELECT r.name, g.name FROM tombstones g CROSS JOIN repositories r ON r.id = g.repository"
+    " WHERE g.changed > ?1 LIMIT ?2"
+)
+ALL_TOUCHED = "SELECT 1 FROM meta WHERE forgotten > ?1 OR (SELECT version FROM policy) > ?1"

@@ -1,27 +1,32 @@
-"""Answers of the state, kept for as long as nothing at all is committed to it.
+"""What tags and digests stand for, kept for as long as the state says that it is so.
 
-SQLite is asked each time whether something was, which takes a fraction of what a snapshot does. So what is recalled is
-what a snapshot would find at that moment, with the same indexes, and nobody has to say what a command makes untrue.
+SQLite is asked each time whether anything was committed, which takes a fraction of what a snapshot does. If so, change
+indexes and tombstones say which names that touched, and these are forgotten. So what is recalled is what a snapshot
+would find at that moment, with the same indexes, and nobody has to say what a command makes untrue.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
+from consensus import queries
+from consensus.names import Digest, Reference, RepositoryName
 from consensus.views import Snapshot, Views
 
 MAX_KEPT = 4096
+MAX_TOUCHED = 256  # names between two looks: from there on all is forgotten
 
 T = TypeVar("T")
-A = TypeVar("A", bound=Hashable)
-B = TypeVar("B", bound=Hashable)
+R = TypeVar("R", bound=Reference)
+
+_Key = tuple[str, str]  # a repository, and a reference in it
 
 
 @dataclass(slots=True)
 class Recalled(Generic[T]):
-    """An answer, None for what is not there, and where the snapshot stood that gave it: see `consensus.views`."""
+    """An answer, None for what is not there, and where a snapshot stands that gives it: see `consensus.views`."""
 
     value: T | None
     applied: int
@@ -29,24 +34,50 @@ class Recalled(Generic[T]):
     changed: int
 
 
-class Recall:
-    """Of `views`, and of their thread."""
+class Recall(Generic[R, T]):
+    """Of `views`, and of their thread. What `look` finds is small, and depends on nothing but the policy and what
+    `Snapshot.resolve` or `Snapshot.blob` say of its arguments; it is None where they find nothing."""
 
-    def __init__(self, views: Views) -> None:
+    def __init__(self, views: Views, look: Callable[[Snapshot, RepositoryName, R], T | None]) -> None:
         self._views = views
+        self._look = look
         self._version: Hashable = None
-        self._kept: dict[Hashable, Recalled[Any]] = {}
+        self._generation = self._applied = 0  # what was touched up to there is forgotten
+        self._kept: dict[_Key, Recalled[T]] = {}
 
-    def find(self, look: Callable[[Snapshot, A, B], T | None], where: A, what: B) -> Recalled[T]:
-        """What `look` finds now; that is small, and depends on nothing but its arguments. Raises what it raises,
-        StateRefused, sqlite3.Error."""
-        version = self._views.version()  # before the look: what is committed between the two is noticed next time
-        if version != self._version or len(self._kept) >= MAX_KEPT:
+    def find(self, repository: RepositoryName, reference: R) -> Recalled[T]:
+        """What `look` finds now. Raises what it raises, StateRefused, sqlite3.Error."""
+        version = self._views.version()  # before any look: what is committed between the two is noticed next time
+        if version != self._version:
+            self._views.look(self._catch_up)
             self._version = version
-            self._kept.clear()
-        found = self._kept.get((look, where, what))
-        if found is None:
-            with self._views.snapshot() as seen:
-                value = look(seen, where, what)
-            found = self._kept[look, where, what] = Recalled(value, seen.applied, seen.generation, seen.changed)
+        key = repository.value, str(reference)
+        if found := self._kept.get(key):
+            found.applied = self._applied
+            return found
+        with self._views.snapshot() as seen:
+            value = self._look(seen, repository, reference)
+        found = Recalled(value, seen.applied, seen.generation, seen.changed)
+        if value is not None:
+            if len(self._kept) >= MAX_KEPT:
+                self._kept.clear()
+            self._kept[key] = found
         return found
+
+    def _catch_up(self, seen: Snapshot) -> None:
+        touched = _touched(seen, self._applied) if self._kept and seen.generation == self._generation else None
+        if touched is None:
+            self._kept.clear()
+        for key in touched or ():
+            self._kept.pop(key, None)
+        self._generation, self._applied = seen.generation, seen.applied
+
+
+def _touched(seen: Snapshot, after: int) -> list[_Key] | None:
+    """What has changed or gone behind that index; None if anything may have."""
+    if seen.ask(queries.ALL_TOUCHED, after):
+        return None
+    rows = seen.ask(queries.TOUCHED, after, MAX_TOUCHED)
+    if len(rows) == MAX_TOUCHED:
+        return None
+    return [(where, name if isinstance(name, str) else str(Digest.from_bytes(name))) for where, name in rows]

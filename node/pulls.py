@@ -25,7 +25,8 @@ class PromptPulls:
         self, region: str, views: Views, consistency: Consistency, contents: ContentCache, blobs: BlobStore
     ) -> None:
         self._region = region
-        self._recall = Recall(views)
+        self._manifests = Recall(views, Snapshot.resolve)
+        self._sizes = Recall(views, self._size)
         self._consistency = consistency
         self.told = consistency.told_at_once  # to be called for each pull that is answered from here
         self._contents = contents
@@ -33,7 +34,7 @@ class PromptPulls:
 
     def resolve(self, repository: RepositoryName, reference: Reference) -> ManifestView | None:
         """What a tag or digest stands for."""
-        return self._consistency.at_once(partial(self._recall.find, Snapshot.resolve, repository, reference))
+        return self._consistency.at_once(partial(self._manifests.find, repository, reference))
 
     def content(self, view: ManifestView) -> bytes | None:
         """The bytes of a manifest that was just resolved, if they were read lately."""
@@ -43,7 +44,7 @@ class PromptPulls:
         """A blob of the repository that is a file here; the caller closes it. Raises OSError."""
         if self._files is None:
             return None
-        size_bytes = self._consistency.at_once(partial(self._recall.find, self._size, repository, digest))
+        size_bytes = self._consistency.at_once(partial(self._sizes.find, repository, digest))
         reader = None if size_bytes is None else self._files.open_warm(digest)
         if reader and reader.size_bytes != size_bytes:
             reader.close()

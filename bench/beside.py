@@ -66,9 +66,10 @@ def _rate(some: tuple[Load, ...]) -> float:
     return statistics.median(each.requests / each.seconds for each in some)
 
 
-async def measure(it: Lab, seconds: float, rounds: int) -> list[Beside]:
-    """In each region in turn."""
+async def measure(it: Lab, seconds: float, rounds: int, *, apart: bool) -> list[Beside]:
+    """In each region in turn. `apart`: what is pushed gets other tags than those that are read."""
     tags = [f"{number}" for number in range(TAGS)]
+    pushed = [f"other-{tag}" for tag in tags] if apart else tags
     found = []
     async with AsyncExitStack() as stack:
         await it.start()
@@ -81,7 +82,7 @@ async def measure(it: Lab, seconds: float, rounds: int) -> list[Beside]:
             idle, pushing = list[Load](), list[Load]()
             for number in range(2 * rounds):
                 is_pushing = number % 4 in {1, 2}  # neither is always the later one
-                loads = pushes(list(each.values()), tags, PUSH_RATE) if is_pushing else []
+                loads = pushes(list(each.values()), pushed, PUSH_RATE) if is_pushing else []
                 async with going_on(*loads):
                     one = await asyncio.to_thread(
                         load.get, f"http://{node.address}/", connections=CONNECTIONS, seconds=seconds, requests=paths
@@ -92,15 +93,16 @@ async def measure(it: Lab, seconds: float, rounds: int) -> list[Beside]:
     return found
 
 
-def as_section(found: list[Beside]) -> str:
+def as_section(found: list[Beside], *, apart: bool) -> str:
     """The page's part."""
     command = shlex.join(["python", "-m", "bench.beside", *sys.argv[1:]])
     rows = "\n".join(each.row() for each in found)
+    which = "other" if apart else "the same"
     today = datetime.datetime.now(datetime.UTC).date().isoformat()
     return f"""\
 `{command}`, {today}, load average {os.getloadavg()[0]:.1f}. Three regions at 80, 150 and 220 ms on
 one machine of {os.cpu_count()} cores, which clients share with them. {CONNECTIONS} connections read {TAGS:,} tags in
-one region; meanwhile, or not, {PUSH_RATE:g} images a second are pushed under the same tags in all regions together.
+one region; meanwhile, or not, {PUSH_RATE:g} images a second are pushed under {which} tags in all regions together.
 
 | read in | req/s, idle | with pushes | share | goal | p99 ms, idle | with pushes | below |
 | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: |
@@ -115,13 +117,14 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.beside", description=__doc__)
     parser.add_argument("--seconds", type=float, default=8.0, help="of each stretch")
     parser.add_argument("--rounds", type=int, default=6, help="stretches of each kind in each region")
+    parser.add_argument("--apart", action="store_true", help="push under tags that nobody reads, so that no read waits")
     parser.add_argument("--page", type=Path, default=Path("bench/RESULTS.md"), help="where the section goes")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder, lab(topology(), Path(folder), kind=best_kind()[0]) as it:
-        found = asyncio.run(measure(it, options.seconds, options.rounds))
-    section = as_section(found)
+        found = asyncio.run(measure(it, options.seconds, options.rounds, apart=options.apart))
+    section = as_section(found, apart=options.apart)
     print(section)
-    replace_section(options.page, HEADING, section)
+    replace_section(options.page, f"{HEADING} of other tags" if options.apart else HEADING, section)
     return int(not all(each.reached for each in found))
 
 

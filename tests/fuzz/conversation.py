@@ -113,6 +113,7 @@ def conversations() -> Iterator[bytes]:
     yield _request(b"GET", b"/v2/a/manifests/v1", b"Accept: %b, %b;q=0.5" % (MANIFEST.encode(), INDEX.encode()))
     yield _request(b"HEAD", b"/v2/a/manifests/" + digest, b'If-None-Match: "%b"' % digest)
     yield _request(b"GET", b"/v2/a/blobs/" + layer, b"Range: bytes=1-3", b'If-Range: "%b"' % layer)
+    yield _request(b"GET", b"/v2/a/blobs/%b?ns=here" % layer, b"Range: bytes=-3", b"X-Request-Id: shortcut")
     yield _request(b"GET", b"/v2/a/tags/list?n=1") + _request(b"GET", b"/v2/a/referrers/%b?artifactType=a/b" % digest)
     yield _request(b"POST", b"/v2/a/blobs/uploads/?digest=" + blob, body=b"{}")
     yield _request(b"POST", b"/v2/b/blobs/uploads/?mount=%b&from=a" % layer) + _request(b"GET", UPLOAD)

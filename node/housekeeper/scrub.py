@@ -34,6 +34,7 @@ KEPT_SECONDS = 30 * 86400.0
 FAILED_SECONDS = 3600.0
 FIRST_SECONDS = 10.0  # in which a node that has just started has other things to do
 KEEP_SECONDS = 10.0  # between two notes of how far it is
+BLOB_SECONDS = 0.005  # for each at least: small ones cost the disk seeks, which no rate of bytes bounds
 MAX_DAMAGED = 8  # in a row: then it is the disk, or this machine's memory, and not the blobs
 CLOSE_SECONDS = 2.0
 
@@ -98,8 +99,9 @@ class Scrub:
             began = msgspec.structs.replace(self._report, began_ms=clock.wall_ms(), blobs=0, size_bytes=0)
             self._report = began
         for digest in self._listed():
+            due = clock.monotonic() + BLOB_SECONDS
             self._check(digest)
-            if self._stopping.is_set():
+            if self._stopping.wait(due - clock.monotonic()):
                 return
         folders = self._report.folders + 1
         if folders == SHARDS:

@@ -110,6 +110,14 @@ async def test_a_pass_goes_on_where_the_last_process_was(files: FileStores, tmp_
     assert scrub_report(file).began_ms == before.began_ms  # the next pass is not due yet
 
 
+async def test_small_blobs_are_paced_too(files: FileStores, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scrub, "BLOB_SECONDS", 1.0)
+    for content in (b"one", b"two", b"three"):
+        await push(files.stores(), content)
+    report = await asyncio.to_thread(passed, files.store(), tmp_path / "scrub")
+    assert report.ended_ms - report.began_ms > 2900
+
+
 async def test_what_cannot_be_read_is_put_aside_but_not_the_whole_disk(tmp_path: Path) -> None:
     if missing := fuse_missing():
         pytest.skip(f"no lossy file system: {missing}")

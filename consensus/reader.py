@@ -40,7 +40,8 @@ class Reader:
         return self._opened.connection
 
     def version(self) -> tuple[object, int]:
-        """Equal to an earlier one only if nothing was committed since. Raises as `connection`."""
+        """Which database is in force, and a number: both as before only if nothing was committed since. Raises as
+        `connection`."""
         connection = self.connection()
         return connection, connection.execute("PRAGMA data_version").fetchone()[0]
 

@@ -7,7 +7,7 @@ would find at that moment, with the same indexes, and nobody has to say what a c
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
@@ -41,14 +41,16 @@ class Recall(Generic[R, T]):
     def __init__(self, views: Views, look: Callable[[Snapshot, RepositoryName, R], T | None]) -> None:
         self._views = views
         self._look = look
-        self._version: Hashable = None
-        self._generation = self._applied = 0  # what was touched up to there is forgotten
+        self._version: tuple[object, int] = (None, 0)
+        self._applied = 0  # what was touched up to there is forgotten
         self._kept: dict[_Key, Recalled[T]] = {}
 
     def find(self, repository: RepositoryName, reference: R) -> Recalled[T]:
         """What `look` finds now. Raises what it raises, StateRefused, sqlite3.Error."""
         version = self._views.version()  # before any look: what is committed between the two is noticed next time
         if version != self._version:
+            if version[0] is not self._version[0]:  # one from a backup may have the same generation
+                self._kept.clear()
             self._views.look(self._catch_up)
             self._version = version
         key = repository.value, str(reference)
@@ -65,12 +67,12 @@ class Recall(Generic[R, T]):
         return found
 
     def _catch_up(self, seen: Snapshot) -> None:
-        touched = _touched(seen, self._applied) if self._kept and seen.generation == self._generation else None
+        touched = _touched(seen, self._applied) if self._kept else None
         if touched is None:
             self._kept.clear()
         for key in touched or ():
             self._kept.pop(key, None)
-        self._generation, self._applied = seen.generation, seen.applied
+        self._applied = seen.applied
 
 
 def _touched(seen: Snapshot, after: int) -> list[_Key] | None:

@@ -1,5 +1,6 @@
 """What is recalled is what a snapshot would find, with the same indexes; and what nobody touched takes no snapshot."""
 
+import shutil
 import tempfile
 from collections.abc import Callable
 from contextlib import closing
@@ -88,6 +89,17 @@ def test_nothing_is_recalled_of_an_earlier_generation(node: Node, tmp_path: Path
         ahead.apply(put(b"plain"))
         node.state.install(copied(ahead.state, tmp_path / "copy"))
     compare()
+
+
+def test_nor_of_a_state_that_was_replaced_by_one_of_the_same_generation(node: Node, tmp_path: Path) -> None:
+    compare = comparing(node.views)
+    node.apply(put(b"plain", "v1"))
+    compare()
+    node.state.close()
+    shutil.rmtree(tmp_path / "state")
+    with closing(Node(tmp_path / "state")) as restored:
+        restored.apply(record())
+        compare()
 
 
 def test_what_is_committed_during_a_look_is_noticed_by_the_next(node: Node) -> None:

@@ -21,6 +21,7 @@ from typing import Protocol, Self
 
 from consensus import clock
 from consensus.names import Digest, StoreId
+from replication import spare
 from replication.blame import Blame
 from replication.chronicle import Chronicle, Members
 from replication.followed import Following
@@ -336,6 +337,9 @@ class Fetcher:
         for transfer in self._transfers.values():
             is_first = transfer.followings or not wanted
             transfer.most_flows = min(MOST_FLOWS, max(1, MAX_FLOWS // max(1, sharing))) if is_first else AHEAD_FLOWS
+        yielding = [each for each in idle if each.yields and each not in paused]
+        for transfer in yielding:
+            transfer.most_flows = min(transfer.most_flows, max(1, spare.FLOWS // len(yielding)))
         for transfer in paused:
             transfer.most_flows = 0
 

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
+from consensus import clock
+from replication.directory import PeerError
 from replication.sources import TransferError
 from replication.stores import Arrival, StoreError
 
 PACE_SECONDS = 0.02  # between two words to a follower
 PACE_EACH_SECONDS = 0.0002  # more for each other follower, so that many cost no more than few
 HEARTBEAT_SECONDS = 5.0
+MAX_NEEDS = 64
+GATHER_BYTES = 128 * 1024
+GATHER_SECONDS = 0.1
 
 
 class Followed:
@@ -38,6 +43,38 @@ class Followed:
         if self.arrival is None:
             return reached
         return max(reached, min(self.arrival.pieces.proven_extent(reached), stop))
+
+    def needs(self, arrival: Arrival) -> list[int]:
+        """The first bytes that are missing of what those who follow wait for."""
+        found: dict[int, None] = {}
+        pieces = arrival.pieces
+        for following in self.followings:
+            lacks = pieces.proven_extent(following.limit)
+            if lacks < following.stop:  # nothing of a part is shown before all of it is there
+                offset = arrival.spans.extent(pieces.proven(pieces.at(lacks)))
+                stop = min(pieces.start(pieces.at(offset) + 1), pieces.size_bytes)
+                found.update(dict.fromkeys(range(offset, stop, arrival.spans.piece_bytes)))
+            if len(found) >= MAX_NEEDS:
+                break
+        return [*found]
+
+    async def gathered(self, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes]:
+        """The same bytes; while nobody follows, those that come soon after each other as one. From afar a TLS record
+        comes at a time, and handing each to a thread costs more than writing it. Raises PeerError, after what came."""
+        held, due = bytearray(), 0.0
+        try:
+            async for chunk in chunks:
+                if not self.followings and len(held) + len(chunk) < GATHER_BYTES and clock.monotonic() < due:
+                    held += chunk
+                    continue
+                yield b"".join((held, chunk)) if held else chunk
+                held, due = bytearray(), clock.monotonic() + GATHER_SECONDS
+        except PeerError:
+            if held:
+                yield bytes(held)
+            raise
+        if held:
+            yield bytes(held)
 
 
 class Following:

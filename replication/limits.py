@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -20,6 +21,7 @@ from consensus import clock
 from consensus.names import StoreId
 from consensus.policy import Limit
 from replication.sources import Urgency
+from replication.spare import Spare
 
 SLICES = 16  # a second, at least; at most twice as many
 UNLIMITED = 1 << 62
@@ -124,9 +126,10 @@ class Valve:
 
 class Limits:
     """Those that hold for a node in `region`; none before `adopt`. `region_of` says where a store is, as far as that is
-    known: what comes from elsewhere pays as if it were from everywhere."""
+    known: what comes from elsewhere pays as if it were from everywhere. `spare` is for repairs without a limit."""
 
     def __init__(self, region: str = "", region_of: Callable[[StoreId], str | None] = lambda _: None) -> None:
+        self.spare: defaultdict[StoreId, Spare] = defaultdict(Spare)
         self._region = region
         self._region_of = region_of
         self._valves: dict[Limit, Valve] = {}

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Coroutine
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from typing import Any
 
 from consensus import clock
@@ -23,8 +23,8 @@ from consensus.names import StoreId
 from replication.directory import BlobNotHeld, PeerError, PeerUnreachable, PeerWrong
 from replication.followed import Followed, Following
 from replication.hearsay import Hearsay
-from replication.limits import Limits
-from replication.schedule import MOST_FLOWS, Flow, Schedule, Trouble
+from replication.limits import UNLIMITED, Limits
+from replication.schedule import MOST_FLOWS, NEAR_SECONDS, Flow, Schedule, Trouble
 from replication.sources import (
     BlobNowhere,
     HoldersUnreachable,
@@ -42,7 +42,6 @@ SPAN_BYTES = 1024 * 1024  # asked for at a time, from afar
 MOST_SPANS = 4096  # larger ones for the largest blobs
 CHECK_BYTES = 1024 * 1024  # hashed at a time, as soon as they are there in order
 LOOK_SECONDS = 0.25  # between two looks at flows that may be too slow
-MAX_NEEDS = 64
 
 
 class Transfer(Followed):
@@ -99,6 +98,14 @@ class Transfer(Followed):
     def urgency(self) -> Urgency:
         """Why it is brought, as things stand."""
         return Urgency.ASKED if self.followings else self.wanted.urgency
+
+    @property
+    def yields(self) -> bool:
+        """Whether it takes only what the line has to spare: a repair from afar does, unless limits say how much."""
+        holders = self.wanted.holders
+        if self.urgency is not Urgency.REPAIR or min(map(self._source.distance, holders), default=0) < NEAR_SECONDS:
+            return False
+        return self._limits.most_bytes(self, *holders) == UNLIMITED
 
     @property
     def idle(self) -> bool:
@@ -200,7 +207,7 @@ class Transfer(Followed):
             self._flows[flow].cancel()
         schedule.most_flows = self.most_flows
         schedule.admit(self._hearsay.others(now, hopeless=schedule.hopeless(now)))
-        needs = self._needs(arrival)
+        needs = self.needs(arrival)
         while begun := schedule.next(needs, now):
             self._flows[begun] = asyncio.get_running_loop().create_task(self._bring(arrival, schedule, begun))
 
@@ -226,20 +233,6 @@ class Transfer(Followed):
         self.tell()
         return self._schedule(arrival)
 
-    def _needs(self, arrival: Arrival) -> list[int]:
-        """The first bytes that are missing of what those who follow wait for."""
-        found: dict[int, None] = {}
-        pieces = arrival.pieces
-        for following in self.followings:
-            lacks = pieces.proven_extent(following.limit)
-            if lacks < following.stop:  # nothing of a part is shown before all of it is there
-                offset = arrival.spans.extent(pieces.proven(pieces.at(lacks)))
-                stop = min(pieces.start(pieces.at(offset) + 1), pieces.size_bytes)
-                found.update(dict.fromkeys(range(offset, stop, arrival.spans.piece_bytes)))
-            if len(found) >= MAX_NEEDS:
-                break
-        return [*found]
-
     async def _bring(self, arrival: Arrival, schedule: Schedule, flow: Flow) -> None:
         trouble = None
         try:
@@ -264,19 +257,24 @@ class Transfer(Followed):
             self._stirred.set()
 
     async def _receive_flow(self, arrival: Arrival, schedule: Schedule, flow: Flow) -> None:
-        """A slice at a time, where there are limits."""
+        """A slice at a time, where there are limits or it yields."""
         while flow.position < (stop := arrival.spans.stop(flow.piece)) and not flow.void:
             schedule.hold_back(flow)
             stop = min(stop, flow.position + self._limits.most_bytes(self, flow.holder))
+            if self.yields:
+                stop = min(stop, flow.position + self._limits.spare[flow.holder].slice_bytes)
             await self._limits.pay(self, flow.holder, stop - flow.position)
             schedule.let_go(flow, clock.monotonic())
             await self._receive_slice(arrival, schedule, flow, stop)
 
     async def _receive_slice(self, arrival: Arrival, schedule: Schedule, flow: Flow, stop: int) -> None:
         ending = False
-        async with self._source.blob(flow.holder, self.wanted.digest, flow.position, stop) as stream:
+        asking = self._source.blob(flow.holder, self.wanted.digest, flow.position, stop)
+        async with asking as stream, aclosing(self.gathered(stream.chunks)) as chunks:
             require_size(stream, self.wanted.size_bytes)
-            async for chunk in stream.chunks:
+            if self.yields:
+                self._limits.spare[flow.holder].answered(stop - flow.position, flow.began, clock.monotonic())
+            async for chunk in chunks:
                 if flow.position + len(chunk) > stop:
                     raise PeerWrong("a holder sends more than was asked for")
                 begin = flow.position

@@ -1,0 +1,95 @@
+"""A repair fills its line, and not the queue before it."""
+
+from __future__ import annotations
+
+import hashlib
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from consensus.names import Digest, StoreId
+from consensus.policy import Limit
+from node.blobs.arrivals import FilesystemArrivals
+from node.blobs.filesystem import FilesystemStore
+from replication.sources import Urgency, Wanted
+from replication.spare import FLOWS, LEAST_BYTES, MOST_BYTES, Spare
+from replication.transfer import Transfer
+from tests.replication.test_limits import EU, MIB, Zeros, limits
+
+
+def run(
+    spare: Spare, mbit: float, round_trip: float, *, begin: float = 0.0, seconds: float = 30.0
+) -> tuple[float, float]:
+    """Flows that ask for one slice after the other. Of the last 10 s: the share of the line, the longest wait."""
+    rate, end = mbit * 125_000, begin + seconds
+    flows = [(begin, 0, begin, begin)] * FLOWS  # until when, bytes, asked, answered
+    free_at, sent, longest = begin, 0, 0.0
+    while flows[0][0] < end:
+        now, count, asked_at, answered_at = flows.pop(0)
+        if count:
+            spare.answered(count, asked_at, answered_at)
+        first = max(now + round_trip, free_at)
+        free_at = first + spare.slice_bytes / rate
+        flows.append((free_at, spare.slice_bytes, now, first))
+        if now > end - 10:
+            sent, longest = sent + count, max(longest, first - now - round_trip)
+    return sent / 10 / rate, longest
+
+
+@pytest.mark.parametrize(("mbit", "round_trip"), [(20, 0.08), (200, 0.08), (200, 0.22), (1000, 0.02)])
+def test_the_line_is_used_and_nobody_waits_long(mbit: float, round_trip: float) -> None:
+    share, longest = run(Spare(), mbit, round_trip)
+    assert share > 0.85
+    assert longest < 0.06
+
+
+def test_it_makes_room_for_others_and_takes_it_back() -> None:
+    spare = Spare()
+    run(spare, 200, 0.08)
+    assert run(spare, 30, 0.08, begin=31)[1] < 0.06
+    assert run(spare, 200, 0.08, begin=62)[0] > 0.85
+
+
+def test_a_way_that_has_become_longer_is_no_queue_for_ever() -> None:
+    spare = Spare()
+    run(spare, 200, 0.08)
+    run(spare, 200, 0.13, begin=31)
+    assert spare.slice_bytes == LEAST_BYTES
+    assert run(spare, 200, 0.13, begin=62, seconds=330)[0] > 0.85
+
+
+def test_a_repair_that_takes_long_does_not_get_used_to_its_own_queue() -> None:
+    assert run(Spare(), 200, 0.08, seconds=1700)[1] < 0.06
+
+
+def test_a_slow_answer_now_and_then_is_no_queue() -> None:
+    spare = Spare()
+    for number in range(300):
+        spare.answered(spare.slice_bytes, number, number + (0.08 if number % 3 else 0.5))
+    assert spare.slice_bytes == MOST_BYTES
+
+
+def test_small_blobs_say_nothing_of_the_room() -> None:
+    spare = Spare()
+    for number in range(300):
+        spare.answered(1000, number, number + 0.08)
+    assert spare.slice_bytes == Spare().slice_bytes
+
+
+@pytest.mark.parametrize("which", ["repair", "policy", "limited", "asked for"])
+async def test_only_a_repair_yields_that_has_no_limit_and_no_client(tmp_path: Path, which: str) -> None:
+    store = FilesystemStore.at(tmp_path / "blobs", store_id=StoreId("f" * 32), free_bytes=0)
+    source, digest = Zeros(), Digest("sha256", hashlib.sha256(bytes(8 * MIB)).hexdigest())
+    wanted = Wanted(digest, 8 * MIB, (EU,), urgency=Urgency.POLICY if which == "policy" else Urgency.REPAIR)
+    held = limits(Limit(bytes_per_second=1024 * MIB)) if which == "limited" else limits()
+    with closing(store):
+        transfer = Transfer(wanted, source, limits=held)
+        if which == "asked for":
+            transfer.follow(0, 8 * MIB)
+        await transfer.run(store, FilesystemArrivals.open(tmp_path / "arrivals", store, incarnation="1"))
+    assert transfer.verified
+    if which == "repair":
+        assert source.asked[0] == Spare().slice_bytes < max(source.asked)
+    else:
+        assert set(source.asked) == {MIB}

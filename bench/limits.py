@@ -70,7 +70,7 @@ class Held:
     @property
     def kept(self) -> bool:
         """Whether no window had too much, and hardly anybody waited too long."""
-        most = max(self.windows) <= (1 + ALLOWED_SHARE) * self.bytes_per_second
+        most = not self.bytes_per_second or max(self.windows) <= (1 + ALLOWED_SHARE) * self.bytes_per_second
         return most and all(self.longer(share) < ALLOWED_WAIT_SECONDS for share in (0.5, 0.95))
 
     @property
@@ -81,7 +81,7 @@ class Held:
         most = f"**{max(self.windows) / limit:.3f}**" if limit else ""
         waits = [f"{quantile(times, share) * 1e3:.0f}" for times in (self.idle, self.busy) for share in (0.5, 0.95)]
         longer = [f"**{self.longer(share) * 1e3:+.0f}**" for share in (0.5, 0.95)]
-        verdict = ("yes" if self.kept else "**no**") if limit else ""
+        verdict = "yes" if self.kept else "**no**"
         cells = [f"{limit * 8 / MB:.0f}" if limit else "none", *(f"{rate:.1f}" for rate in rates), most]
         return f"| {' | '.join([*cells, *waits, *longer, verdict])} |"
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 from collections import Counter
@@ -26,6 +27,7 @@ BATCH_BYTES = 1024 * 1024
 BATCH_CHUNKS = 512  # so that tiny chunks do not cost many times their bytes
 MAX_GATHERED_BYTES = 12 * 1024 * 1024  # of all uploads of a process together
 MAX_QUEUED_BYTES = 32 * 1024 * 1024  # likewise: what the disk is slow to take
+CROWDED_JOBS = 16  # at a time, of chunks that are written as they come: other work waits behind no more
 _COUNT_SECONDS = 1.0
 _UPLOAD_ID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 
@@ -89,9 +91,11 @@ class FilesystemUpload:
         try:
             if self._last:
                 await jobs.finished(self._last)
-            written = self._queue(self._held.append)
             if is_crowded:  # no more comes in of this one meanwhile
-                await jobs.finished(written)
+                async with self._uploads.turns:
+                    await jobs.finished(self._queue(self._held.append))
+            else:
+                self._queue(self._held.append)
         except StoreError:
             self._failure_told = True
             raise
@@ -174,6 +178,7 @@ class FilesystemUploads:
         self.store = store
         self.gathered_bytes = 0  # by uploads that are held here, and not on their way to the disk yet
         self._queued_bytes = 0  # that are
+        self.turns = asyncio.Semaphore(CROWDED_JOBS)
         self._counting = Lock()
         self._folder = folder
         self._incarnation = incarnation

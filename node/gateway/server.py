@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
+import struct
 from collections.abc import Awaitable, Callable, Mapping
 from email.utils import formatdate
-from socket import AF_INET, AF_INET6, IPPROTO_TCP, TCP_NODELAY, socket
+from socket import AF_INET, AF_INET6, IPPROTO_TCP, TCP_INFO, TCP_NODELAY, socket
 from typing import Any, Protocol
 
 from consensus import clock
@@ -32,6 +33,9 @@ MAX_SWEEP_SECONDS = 1.0
 IDLE_GRACE_SECONDS = 1.0  # when draining: a request may be on its way
 DRAIN_SWEEP_SECONDS = 0.05
 TLS_SHUTDOWN_SECONDS = 5.0
+ACCEPTED_PART = 8  # of the connections that wait, at each wake-up
+
+_WAITING = struct.Struct("24xI")  # struct tcp_info up to tcpi_unacked, which of a listener is the length of its queue
 
 log = logging.getLogger(__name__)
 
@@ -135,18 +139,25 @@ class HttpServer:
             self._listener.close()
             self._listener = None
 
-    # One connection a wake-up: the gateways that share the socket wake together, and each gets its share. (A loop's own
-    # server takes all that wait, and with them all the work of a benchmark, or of one busy client.)
+    # Some connections a wake-up: the gateways that share the socket wake together, and each gets its share. A loop's
+    # own server takes all that wait, and with them all the work of one busy client; with only one at a time, whoever
+    # comes behind a thousand others would wait for as many turns of a busy loop.
 
     def _start_accepting(self) -> None:
         if self._listener and not self._accepting:
             self._accepting = True
-            asyncio.get_running_loop().add_reader(self._listener, self._accept, self._listener)
+            asyncio.get_running_loop().add_reader(self._listener, self._accept_some, self._listener)
 
     def _stop_accepting(self) -> None:
         if self._listener and self._accepting:
             self._accepting = False
             asyncio.get_running_loop().remove_reader(self._listener)
+
+    def _accept_some(self, listener: socket) -> None:
+        waiting = _WAITING.unpack(listener.getsockopt(IPPROTO_TCP, TCP_INFO, _WAITING.size))[0] if self.address else 0
+        for _ in range(max(1, waiting // ACCEPTED_PART)):
+            if self._accepting:
+                self._accept(listener)
 
     def _accept(self, listener: socket) -> None:
         try:

@@ -56,9 +56,10 @@ class Beside:
     def row(self) -> str:
         """Of the table."""
         idle_p99 = statistics.median(each.p99_ms for each in self.idle)
+        own_p99 = statistics.median(each.own_p99_ms for each in self.pushing)
         return (
             f"| {self.region} | {_rate(self.idle):,.0f} | {_rate(self.pushing):,.0f} | **{self.share:.2f}** "
-            f"| {ALLOWED_SHARE:g} | {idle_p99:.1f} | **{self.p99_ms:.1f}** | {ALLOWED_P99_MS:g} |"
+            f"| {ALLOWED_SHARE:g} | {idle_p99:.1f} | **{self.p99_ms:.1f}** | {ALLOWED_P99_MS:g} | {own_p99:.1f} |"
         )
 
 
@@ -79,6 +80,7 @@ async def measure(it: Lab, seconds: float, rounds: int, *, apart: bool) -> list[
         await settled(it, each)
         for region, node in it.nodes.items():
             paths = load.in_turn([f"/v2/{REPOSITORY}/manifests/{tag}" for tag in tags])
+            paths += load.with_own_p99(CONNECTIONS)
             idle, pushing = list[Load](), list[Load]()
             for number in range(2 * rounds):
                 is_pushing = number % 4 in {1, 2}  # neither is always the later one
@@ -103,9 +105,11 @@ def as_section(found: list[Beside], *, apart: bool) -> str:
 `{command}`, {today}, load average {os.getloadavg()[0]:.1f}. Three regions at 80, 150 and 220 ms on
 one machine of {os.cpu_count()} cores, which clients share with them. {CONNECTIONS} connections read {TAGS:,} tags in
 one region; meanwhile, or not, {PUSH_RATE:g} images a second are pushed under {which} tags in all regions together.
+The p99 that is judged is wrk's, which counts requests that a connection did not make while it waited for a tag that was
+being moved; the last column is without these.
 
-| read in | req/s, idle | with pushes | share | goal | p99 ms, idle | with pushes | below |
-| --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: |
+| read in | req/s, idle | with pushes | share | goal | p99 ms, idle | with pushes | below | of requests made |
+| --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |
 {rows}
 
 {"Both goals are reached." if all(each.reached for each in found) else "Not every goal is reached."}

@@ -23,9 +23,29 @@ NOISE = hashlib.shake_256(b"bench").digest(BLOCK_BYTES)
 SUMMARY = """
 done = function(summary, latency, requests)
   local e = summary.errors
-  io.write(string.format("\\n@{\\"requests\\":%d,\\"bytes\\":%d,\\"micros\\":%d,\\"p50\\":%d,\\"p99\\":%d,\\"errors\\":%d}\\n",
+  io.write(string.format("\\n@{\\"requests\\":%d,\\"bytes\\":%d,\\"micros\\":%d,\\"p50\\":%d,\\"p99\\":%d,\\"errors\\":%d,"
+    .. "\\"own\\":%d}\\n",
     summary.requests, summary.bytes, summary.duration, latency:percentile(50), latency:percentile(99),
-    e.connect + e.read + e.write + e.status + e.timeout))
+    e.connect + e.read + e.write + e.status + e.timeout, own_p99 and own_p99(summary, latency) or 0))
+end
+"""
+# For each answer that took n, wrk adds samples of n - step, n - 2 step ... down to step, the mean time between two
+# requests of a connection (its stats_correct). So each request that took more than x has one sample in (x, x + step].
+OWN_P99 = """
+local function least(low, high, holds)
+  for _ = 1, 18 do
+    local middle = (low + high) / 2
+    if holds(middle) then high = middle else low = middle end
+  end
+  return high
+end
+own_p99 = function(summary, latency)
+  local step = math.floor(summary.duration / math.max(1, math.floor(summary.requests / %d)))
+  local function upto(x)
+    return least(0, 100, function(p) local found = latency:percentile(p) return found == 0 or found > x end)
+  end
+  local few = upto(2 * step) / 100
+  return least(step, latency.max, function(x) return upto(x + step) - upto(x) <= few end)
 end
 """
 RANGES = """
@@ -51,13 +71,15 @@ class LoadFailed(Exception):
 
 @dataclass(frozen=True)
 class Load:
-    """What a load amounted to. Latencies are of whole requests; 0 where they were not measured."""
+    """What a load amounted to. Latencies are of whole requests; 0 where they were not measured. Those of wrk
+    count requests, too, that a connection did not make while it waited; `own_p99_ms` only those that were made."""
 
     requests: int
     bytes: int
     seconds: float
     p50_ms: float = 0.0
     p99_ms: float = 0.0
+    own_p99_ms: float = 0.0
 
 
 def random_ranges(size_bytes: int, length_bytes: int) -> str:
@@ -68,6 +90,11 @@ def random_ranges(size_bytes: int, length_bytes: int) -> str:
 def in_turn(paths: Sequence[str]) -> str:
     """For `get`: these paths one after the other, again and again."""
     return IN_TURN % ", ".join(map(json.dumps, paths))
+
+
+def with_own_p99(connections: int) -> str:
+    """For `get`, beside other `requests`: works out `own_p99_ms`, which takes a while where answers took long."""
+    return OWN_P99 % connections
 
 
 def get(
@@ -92,9 +119,8 @@ def get(
     found = json.loads(line[1:])
     if found["errors"] or not found["bytes"]:
         raise LoadFailed(f"wrk {url}: {found}")
-    return Load(
-        found["requests"], found["bytes"], found["micros"] / 1e6, p50_ms=found["p50"] / 1e3, p99_ms=found["p99"] / 1e3
-    )
+    latencies_ms = (found[each] / 1e3 for each in ("p50", "p99", "own"))
+    return Load(found["requests"], found["bytes"], found["micros"] / 1e6, *latencies_ms)
 
 
 @dataclass(frozen=True)

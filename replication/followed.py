@@ -60,7 +60,8 @@ class Followed:
 
     async def gathered(self, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes]:
         """The same bytes; while nobody follows, those that come soon after each other as one. From afar a TLS record
-        comes at a time, and handing each to a thread costs more than writing it. Raises PeerError, after what came."""
+        comes at a time, and handing each to a thread costs more than writing it. Raises PeerError, after what came;
+        a flow that is cut loses what is held, less than GATHER_BYTES."""
         held, due = bytearray(), 0.0
         try:
             async for chunk in chunks:

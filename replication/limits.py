@@ -20,6 +20,7 @@ from typing import Protocol
 from consensus import clock
 from consensus.names import StoreId
 from consensus.policy import Limit
+from replication.schedule import NEAR_SECONDS
 from replication.sources import Urgency
 from replication.spare import Spare
 
@@ -126,10 +127,10 @@ class Valve:
 
 class Limits:
     """Those that hold for a node in `region`; none before `adopt`. `region_of` says where a store is, as far as that is
-    known: what comes from elsewhere pays as if it were from everywhere. `spare` is for repairs without a limit."""
+    known: what comes from elsewhere pays as if it were from everywhere."""
 
     def __init__(self, region: str = "", region_of: Callable[[StoreId], str | None] = lambda _: None) -> None:
-        self.spare: defaultdict[StoreId, Spare] = defaultdict(Spare)
+        self._spare: defaultdict[StoreId, Spare] = defaultdict(Spare)
         self._region = region
         self._region_of = region_of
         self._valves: dict[Limit, Valve] = {}
@@ -150,6 +151,11 @@ class Limits:
             (min((valve.slice_bytes for valve in self._between(payer, store)), default=UNLIMITED) for store in stores),
             default=UNLIMITED,
         )
+
+    def spare(self, payer: Payer, store: StoreId, distance: float) -> Spare | None:
+        """What the line from there has to spare, for who takes no more: a repair from afar for which no limit holds."""
+        yields = payer.urgency is Urgency.REPAIR and distance >= NEAR_SECONDS
+        return self._spare[store] if yields and self.most_bytes(payer, store) == UNLIMITED else None
 
     async def pay(self, payer: Payer, store: StoreId, count: int) -> None:
         """Returns once so many bytes may be asked for there."""

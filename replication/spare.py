@@ -15,27 +15,39 @@ TARGET_SECONDS = 0.015  # that requests may wait in queues
 LEAST_BYTES = 32 * 1024  # of a slice: a repair goes on however full others keep the line
 MOST_BYTES = 1024 * 1024
 
-_GAIN = 0.02  # the most by which one answer changes a slice
+_GAIN = 0.02  # the most by which one answer makes a slice larger
+_MOST_CUT = 4.0  # times that, smaller: by half in a round trip
 _RECENT = 4  # answers, of which the quickest counts: a handshake or a cold disk is no queue
-_BEST_SECONDS = 300.0  # then the best time is found anew, as ways get longer: with small slices, or it has our queue
+_PERIOD_MS = 300_000
 
 
 class Spare:
-    """Of the way from one store to here. `slice_bytes` are to be asked for at a time."""
+    """Of the way from one store to here. `slice_bytes` are to be asked for at a time.
+
+    Ways get longer, so the best time is found anew in each period. All that share a line begin it together, by the
+    wall clock, and with small slices: else each would take the queue of the others for distance."""
 
     def __init__(self) -> None:
         self.slice_bytes = LEAST_BYTES
-        self._recent: deque[float] = deque(maxlen=_RECENT)
+        self._recent: deque[tuple[float, float]] = deque(maxlen=_RECENT)  # after how long, and when
         self._best_seconds = math.inf
-        self._best_until = 0.0
+        self._period = -1
 
-    def answered(self, count: int, asked_at: float, now: float) -> None:
-        """The answer to a request for so many bytes begins. Small ones do not show that there is room for more."""
-        if now >= self._best_until:
-            self.slice_bytes, self._best_seconds, self._best_until = LEAST_BYTES, math.inf, now + _BEST_SECONDS
-        self._recent.append(now - asked_at)
-        self._best_seconds = min(self._best_seconds, now - asked_at)
-        queued = min(self._recent) - self._best_seconds
+    def answered(self, count: int, asked_at: float, now: float, wall_ms: int) -> None:
+        """The answer to a request for so many bytes begins. Small ones do not show that there is room for more, nor do
+        those that come alone, and so behind no queue of ours."""
+        if wall_ms // _PERIOD_MS != self._period:
+            self.slice_bytes, self._best_seconds, self._period = LEAST_BYTES, math.inf, wall_ms // _PERIOD_MS
+        seconds = now - asked_at
+        self._recent.append((seconds, now))
+        self._best_seconds = min(self._best_seconds, seconds)
+        queued = min(self._recent)[0] - self._best_seconds
         room = (TARGET_SECONDS - queued) / max(TARGET_SECONDS, self._best_seconds / 8)  # a long way would overshoot
-        room = max(-1.0, min(room, 1.0 if 2 * count > self.slice_bytes else 0.0))
+        is_used = 2 * count > self.slice_bytes and now - self._recent[0][1] < 2 * seconds
+        room = max(-_MOST_CUT, min(room, float(is_used)))
         self.slice_bytes = max(LEAST_BYTES, min(round(self.slice_bytes * (1 + _GAIN * room)), MOST_BYTES))
+
+
+def span_bytes(size_bytes: int) -> int:
+    """A power of two: also a small blob comes by several requests at once, however small their slices are."""
+    return max(2 * LEAST_BYTES, 1 << (size_bytes // FLOWS).bit_length())

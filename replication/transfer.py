@@ -20,11 +20,12 @@ from typing import Any
 
 from consensus import clock
 from consensus.names import StoreId
+from replication import spare
 from replication.directory import BlobNotHeld, PeerError, PeerUnreachable, PeerWrong
 from replication.followed import Followed, Following
 from replication.hearsay import Hearsay
-from replication.limits import UNLIMITED, Limits
-from replication.schedule import MOST_FLOWS, NEAR_SECONDS, Flow, Schedule, Trouble
+from replication.limits import Limits
+from replication.schedule import MOST_FLOWS, Flow, Schedule, Trouble
 from replication.sources import (
     BlobNowhere,
     HoldersUnreachable,
@@ -101,11 +102,8 @@ class Transfer(Followed):
 
     @property
     def yields(self) -> bool:
-        """Whether it takes only what the line has to spare: a repair from afar does, unless limits say how much."""
-        holders = self.wanted.holders
-        if self.urgency is not Urgency.REPAIR or min(map(self._source.distance, holders), default=0) < NEAR_SECONDS:
-            return False
-        return self._limits.most_bytes(self, *holders) == UNLIMITED
+        """Whether it takes only what the line has to spare, from whichever holder."""
+        return bool(self.wanted.holders) and all(map(self._spare, self.wanted.holders))
 
     @property
     def idle(self) -> bool:
@@ -167,6 +165,7 @@ class Transfer(Followed):
     async def _receive(self, arrival: Arrival) -> None:
         schedule = self._schedule(arrival)
         usual = arrival.pieces.piece_bytes if schedule.near else SPAN_BYTES
+        usual = min(usual, spare.span_bytes(self.wanted.size_bytes)) if self.yields else usual
         span_bytes = min(usual, self._limits.most_bytes(self, *self.wanted.holders))
         _ask_for_spans(arrival, schedule, max(span_bytes, 1 << (self.wanted.size_bytes // MOST_SPANS).bit_length()))
         checking = asyncio.get_running_loop().create_task(self._check(arrival))
@@ -259,11 +258,12 @@ class Transfer(Followed):
     async def _receive_flow(self, arrival: Arrival, schedule: Schedule, flow: Flow) -> None:
         """A slice at a time, where there are limits or it yields."""
         while flow.position < (stop := arrival.spans.stop(flow.piece)) and not flow.void:
-            schedule.hold_back(flow)
-            stop = min(stop, flow.position + self._limits.most_bytes(self, flow.holder))
-            if self.yields:
-                stop = min(stop, flow.position + self._limits.spare[flow.holder].slice_bytes)
-            await self._limits.pay(self, flow.holder, stop - flow.position)
+            if line := self._spare(flow.holder):  # it is not held back: who is slow is still seen to be
+                stop = min(stop, flow.position + line.slice_bytes)
+            else:
+                schedule.hold_back(flow)
+                stop = min(stop, flow.position + self._limits.most_bytes(self, flow.holder))
+                await self._limits.pay(self, flow.holder, stop - flow.position)
             schedule.let_go(flow, clock.monotonic())
             await self._receive_slice(arrival, schedule, flow, stop)
 
@@ -272,8 +272,8 @@ class Transfer(Followed):
         asking = self._source.blob(flow.holder, self.wanted.digest, flow.position, stop)
         async with asking as stream, aclosing(self.gathered(stream.chunks)) as chunks:
             require_size(stream, self.wanted.size_bytes)
-            if self.yields:
-                self._limits.spare[flow.holder].answered(stop - flow.position, flow.began, clock.monotonic())
+            if line := self._spare(flow.holder):
+                line.answered(stop - flow.position, flow.began, clock.monotonic(), clock.wall_ms())
             async for chunk in chunks:
                 if flow.position + len(chunk) > stop:
                     raise PeerWrong("a holder sends more than was asked for")
@@ -289,6 +289,9 @@ class Transfer(Followed):
                     return
         if flow.position < stop:
             raise PeerUnreachable("a holder broke off")
+
+    def _spare(self, holder: StoreId) -> spare.Spare | None:
+        return self._limits.spare(self, holder, self._source.distance(holder))
 
     def _why_cut(self, schedule: Schedule, flow: Flow) -> Trouble | None:
         if flow.holder in self.liars:
@@ -388,10 +391,6 @@ def _in_whole_pieces(arrival: Arrival) -> bool:
 
 
 def _trouble(error: PeerError) -> Trouble:
-    match error:
-        case BlobNotHeld():
-            return Trouble.NOT_HELD
-        case PeerWrong():
-            return Trouble.WRONG
-        case _:
-            return Trouble.UNREACHABLE
+    if isinstance(error, BlobNotHeld):
+        return Trouble.NOT_HELD
+    return Trouble.WRONG if isinstance(error, PeerWrong) else Trouble.UNREACHABLE

@@ -1,4 +1,4 @@
-"""Chunks are gathered only where nobody waits for them, and none is lost by it."""
+"""Chunks are gathered only where nobody waits for them."""
 
 from __future__ import annotations
 

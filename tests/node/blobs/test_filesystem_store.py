@@ -317,6 +317,21 @@ async def test_many_uploads_that_stall_before_a_batch_is_full_take_little_memory
     assert sessions.gathered_bytes == 0
 
 
+async def test_a_crowd_of_uploads_takes_turns_at_the_writers(
+    files: FileStores, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each step of another client's push would wait behind a chunk of every one of them."""
+    monkeypatch.setattr(uploads, "MAX_GATHERED_BYTES", 1)
+    sessions = files.uploads()
+    crowd = [await sessions.begin() for _ in range(3 * uploads.CROWDED_JOBS)]
+    writing = [asyncio.create_task(upload.write(b"x")) for upload in crowd]
+    await asyncio.sleep(0)
+    assert sessions.gathered_bytes == 2 * uploads.CROWDED_JOBS
+    writing[-1].cancel()
+    await asyncio.wait(writing)
+    assert {(await upload.commit(digest_of(b"x"))).size_bytes for upload in crowd} == {1}
+
+
 async def test_a_folder_that_cannot_be_listed_hides_no_other(
     files: FileStores, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -70,11 +70,11 @@ class Window:
         self._began, self._bytes = now, 0
         return True
 
-    def lately(self, now: float) -> float:
-        """The rate, of what there is of the first window too."""
+    def lately(self, now: float, least_seconds: float = 0.0) -> float:
+        """The rate, of what there is of the first window too, which counts as at least so long."""
         if self.rate is not None:
             return self.rate
-        return self._bytes / (now - self._began) if now > self._began else 0.0
+        return self._bytes / max(now - self._began, least_seconds) if now > self._began else 0.0
 
 
 class Trouble(StrEnum):
@@ -264,7 +264,7 @@ class Schedule:
         distance = self._distance(flow.holder)
         if self._window is None or distance > SILENCE_SECONDS:
             return False
-        share = self._window.lately(now) / len(self.flows)
+        share = self._window.lately(now, distance) / len(self.flows)  # the first chunk is no rate
         return self.pieces.stop(flow.piece) - flow.position <= share * 2 * distance
 
     def hopeless(self, now: float) -> bool:

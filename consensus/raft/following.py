@@ -96,8 +96,7 @@ class Following(Guarded):
             if index > self.journal.last:
                 self.journal.add(command, index, term)
             compared = index
-        if entries or not message.get("quiet"):
-            self._answer(node, message, compared + 1, success=True, reset=False)
+        self._answer(node, message, compared + 1, success=True, reset=False)
         self._known_commit = max(self._known_commit, min(message["commit_index"], compared))
 
     def _raise_commit(self) -> None:

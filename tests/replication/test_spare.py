@@ -16,6 +16,8 @@ from consensus.policy import Limit
 from node.blobs.arrivals import FilesystemArrivals
 from node.blobs.filesystem import FilesystemStore
 from replication.peers import BlobStream
+from replication.pieces import Pieces
+from replication.schedule import Schedule
 from replication.sources import Urgency, Wanted
 from replication.spare import FLOWS, LEAST_BYTES, MOST_BYTES, Spare
 from replication.transfer import Transfer
@@ -143,3 +145,11 @@ async def test_only_a_repair_yields_that_has_no_limit_and_no_client(tmp_path: Pa
         assert source.asked[0] == LEAST_BYTES
     else:
         assert set(source.asked) == {MIB}
+
+
+def test_a_first_chunk_does_not_use_up_the_flows_that_would_overtake() -> None:
+    schedule = Schedule(Pieces(8 * MIB, MIB), [EU], distance=lambda _: 0.1, most_flows=1)
+    flow = schedule.next([], 100.0)
+    assert flow
+    schedule.brought(flow, LEAST_BYTES, 100.5)
+    assert schedule.next([], 100.5001) is None

@@ -1,6 +1,7 @@
 """The engine passes the suite of every log, alone and as one of three; what only it promises comes below."""
 
 import asyncio
+import random
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
@@ -11,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from consensus import clock
+from consensus import clock, entropy
 from consensus.errors import LogUnavailable, StateRefused
 from consensus.log import Entry, Log
 from consensus.raft import engine, member
@@ -228,8 +229,11 @@ async def test_a_member_that_was_away_catches_up(tmp_path: Path) -> None:
         assert len(await read(logs[away], 0, 200)) == 200
 
 
-async def test_what_was_not_committed_is_not_after_a_start_either(tmp_path: Path) -> None:
+async def test_what_was_not_committed_is_not_after_a_start_either(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """All that is committed fills whole segments, and those may go."""
+    monkeypatch.setattr(entropy, "fraction", lambda: random.uniform(0.75, 1))  # elections come late
     hub = Hub()
     async with cluster(tmp_path, hub) as logs:
         (old,) = (name for name in NAMES if logs[name].status.is_steward)
@@ -243,7 +247,9 @@ async def test_what_was_not_committed_is_not_after_a_start_either(tmp_path: Path
         await logs[old].close()
         logs[old] = open_member(tmp_path, hub, old, applied=committed)
         assert logs[old].status.commit == committed
-        kept = await logs[next(name for name in NAMES if name != old)].append(b"kept")
+        other = logs[next(name for name in NAMES if name != old)]
+        await until_usable(other)  # an election may wait for longer than the append did
+        kept = await other.append(b"kept")
         hub.cut = set()
         await until_usable(logs[old])
         assert await read(logs[old], committed, 1) == [Entry(kept, b"kept")]

@@ -131,3 +131,33 @@ def test_without_another_holder_a_pull_is_refused_and_works_once_it_is_back(narr
         start(narrow, "eu")
         found = eventually(lambda: (got := us.get(f"/v2/team/app/blobs/{digest}")).status_code == 200 and got)
         assert found.content == layer
+
+
+@pytest.mark.timeout(480)
+def test_a_repair_from_afar_outlives_a_cut_and_a_kill(restored: Lab) -> None:
+    """No limit is set, so it takes what the line has to spare; and no client asks for the blob."""
+    layer, node = random.Random(7).randbytes(16 * MIB), restored.nodes["us"]
+    with client(restored, "us") as us, client(restored, "eu") as eu:
+        digest = push_blob(us, layer)
+        assert eu.get(f"/v2/team/app/blobs/{digest}").content == layer
+    node.kill()
+    (file,) = (node.folders.data / "blobs").glob(f"*/*/{digest.partition(':')[2]}")
+    file.unlink()
+    restored.set(rate_mbit=10)
+
+    def until_more_has_come() -> None:
+        goal = (restored.counters()["eu", "us"].bytes or 0) + 2 * MIB
+        eventually(lambda: (restored.counters()["eu", "us"].bytes or 0) > goal, 100)
+        assert not file.exists()
+
+    start(restored, "us")
+    until_more_has_come()
+    restored.set("eu", "us", both=True, cut=True)
+    time.sleep(5)
+    restored.set("eu", "us", both=True, cut=False)
+    until_more_has_come()
+    node.kill()
+    restored.set(rate_mbit=100)
+    start(restored, "us")
+    eventually(file.exists, 100)
+    assert file.read_bytes() == layer

@@ -24,6 +24,7 @@ from consensus.raft.inbox import Inbox
 from consensus.raft.journal import REGULAR, Journal, decode
 from consensus.raft.links import Transport
 from consensus.raft.member import Member
+from consensus.raft.pinned import now
 from consensus.tail import OVERHEAD_BYTES, Tail
 from consensus.wal import DEFAULT_SEGMENT_BYTES
 
@@ -288,6 +289,7 @@ class RaftLog:
 
     def _work(self) -> None:
         self._await_work()
+        listened_at = now()
         worked_at, self._worked_at = self._worked_at, clock.monotonic()
         if (asleep := self._worked_at - worked_at) > _ASLEEP_SECONDS:
             self._member.core.slept(asleep)
@@ -297,7 +299,7 @@ class RaftLog:
         for order in self._take_orders():
             order()
         self._retime()
-        self._member.step()
+        self._member.step(listened_at)
         self._tell_standing()
 
     def _await_work(self) -> None:

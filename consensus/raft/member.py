@@ -123,9 +123,10 @@ class Member:
             return core.transfer(peer)
         return core.leader is not None and core.send(core.leader, {"type": "appoint", "term": core.term, "peer": peer})
 
-    def step(self) -> None:
-        """Everything that is due. Raises LogUnavailable when the journal has failed for good, LogCorrupt."""
-        self.core.listened_at = now()
+    def step(self, listened_at: float = math.inf) -> None:
+        """Everything that is due. What others have sent since `listened_at` may not be received yet: they were not
+        silent for that. Raises LogUnavailable when the journal has failed for good, LogCorrupt."""
+        self.core.listened_at = min(now(), listened_at)
         try:
             self._take_messages()
             self.core.acknowledge()

@@ -177,16 +177,28 @@ async def test_a_leader_that_is_cut_off_acknowledges_nothing_and_the_others_go_o
         assert await read(logs[leader], 0, 1) == [Entry(kept, b"kept")]
 
 
-async def test_a_machine_that_was_paused_keeps_its_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("when", ["at any time", "while the leader carries out an order"])
+async def test_a_machine_that_was_paused_keeps_its_leader(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, when: str
+) -> None:
     """Each found that it had heard nobody for longer than an election waits."""
     paused = 0.0
+
+    def pause() -> int:
+        nonlocal paused
+        paused += 4.0
+        return 0
+
     monkeypatch.setattr(clock, "monotonic", lambda: time.monotonic() + paused)
     use_clock(clock.monotonic)
     try:
         async with cluster(tmp_path) as logs:
             before = logs["a"].status
             for number in range(5):
-                paused += 4.0
+                if when == "at any time":
+                    pause()
+                else:
+                    await logs[str(before.steward)]._ask(lambda done: done(pause()))
                 await asyncio.gather(*(log.append(b"%d" % number) for log in logs.values()))
                 await asyncio.sleep(0.1)
             assert {(log.status.term, log.status.steward) for log in logs.values()} == {(before.term, before.steward)}

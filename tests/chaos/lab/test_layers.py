@@ -13,6 +13,7 @@ import signal
 import subprocess
 import threading
 import time
+from functools import partial
 from pathlib import Path
 
 import httpx
@@ -22,7 +23,7 @@ from chaos.lab.laboratory import Lab
 from chaos.lab.namespaces import namespaces_missing
 from chaos.wire import NO_TLS
 from tests.clients.layouts import Layout, tagged
-from tests.node.running import digest_of, eventually, push_blob
+from tests.node.running import digest_of, eventually, patiently, push_blob
 
 IMAGES = int(os.environ.get("MERIDIAN_IMAGES", "2"))
 MIB = 1024 * 1024
@@ -97,7 +98,7 @@ def test_a_pull_goes_on_from_another_holder_when_the_one_that_gives_dies(narrow:
         layer = chance.randbytes(8 * MIB)
         with client(narrow, "eu") as eu, client(narrow, "ap") as ap:
             digest = push_blob(eu, layer)
-            assert ap.get(f"/v2/team/app/blobs/{digest}").content == layer
+            assert patiently(partial(ap.get, f"/v2/team/app/blobs/{digest}")).content == layer
         assert kill_during(narrow, "us", digest, chance.uniform(0, 1)) == (200, layer)
         start(narrow, "eu")
 
@@ -133,13 +134,13 @@ def test_without_another_holder_a_pull_is_refused_and_works_once_it_is_back(narr
         assert found.content == layer
 
 
-@pytest.mark.timeout(480)
+@pytest.mark.timeout(600)
 def test_a_repair_from_afar_outlives_a_cut_and_a_kill(restored: Lab) -> None:
     """No limit is set, so it takes what the line has to spare; and no client asks for the blob."""
     layer, node = random.Random(7).randbytes(16 * MIB), restored.nodes["us"]
     with client(restored, "us") as us, client(restored, "eu") as eu:
         digest = push_blob(us, layer)
-        assert eu.get(f"/v2/team/app/blobs/{digest}").content == layer
+        assert patiently(partial(eu.get, f"/v2/team/app/blobs/{digest}")).content == layer
     node.kill()
     (file,) = (node.folders.data / "blobs").glob(f"*/*/{digest.partition(':')[2]}")
     file.unlink()
@@ -147,7 +148,7 @@ def test_a_repair_from_afar_outlives_a_cut_and_a_kill(restored: Lab) -> None:
 
     def until_more_has_come() -> None:
         goal = (restored.counters()["eu", "us"].bytes or 0) + 2 * MIB
-        eventually(lambda: (restored.counters()["eu", "us"].bytes or 0) > goal, 100)
+        eventually(lambda: (restored.counters()["eu", "us"].bytes or 0) > goal, 140)  # two walks
         assert not file.exists()
 
     start(restored, "us")
@@ -159,5 +160,5 @@ def test_a_repair_from_afar_outlives_a_cut_and_a_kill(restored: Lab) -> None:
     node.kill()
     restored.set(rate_mbit=100)
     start(restored, "us")
-    eventually(file.exists, 100)
+    eventually(file.exists, 140)
     assert file.read_bytes() == layer

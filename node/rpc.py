@@ -1,4 +1,4 @@
-"""Calls between a node's gateways and its keeper: gRPC on a Unix socket, msgpack bodies, no generated code.
+"""Calls between a node's gateways and its keeper: `node.calls` with msgpack bodies, `[name, arguments...]`.
 
 What a call can come to is in its answer, `[status, value]`; exceptions do not cross the wire. A call that breaks off is
 LogUnavailable: it may have happened. Nothing here repeats a call; `consensus.proposer` does, under the same request id.
@@ -6,17 +6,15 @@ LogUnavailable: it may have happened. Nothing here repeats a call; `consensus.pr
 
 from __future__ import annotations
 
+import logging
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import astuple, dataclass
 from enum import StrEnum
 from pathlib import Path
 from typing import Any, Protocol
-from urllib.parse import quote
 
-import grpc
-import grpc.aio
 import msgpack
 import msgspec
 
@@ -24,34 +22,18 @@ from consensus.codec import decode_command, decode_outcome, encode_command, enco
 from consensus.commands import Command, Outcome
 from consensus.errors import InvalidCommand, LogCutOff, LogFull, LogUnavailable
 from consensus.log import LogStatus
+from node.calls import Caller, answering
 from node.lease_report import LeaseReport
 
-SERVICE = "meridian.Keeper"
-MAX_MESSAGE_BYTES = 1024 * 1024
 MAX_IN_FLIGHT = 1024
 CALL_SECONDS = 5.0
 STATUS_SECONDS = 1.0
 STOP_SECONDS = 3.0
 
-BOUNDS = [
-    ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
-    ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
-]
-# gRPC itself drops calls by chance, as CANCELLED, from 1,000 on that a busy loop has not taken up yet; ours has to be
-# the bound that is met first, as its answer says what happened. Above the second number it drops all of them.
-_PENDING = [
-    ("grpc.server.max_pending_requests", 16 * MAX_IN_FLIGHT),
-    ("grpc.server.max_pending_requests_hard_limit", 32 * MAX_IN_FLIGHT),
-]
-RECONNECT = [
-    ("grpc.initial_reconnect_backoff_ms", 50),
-    ("grpc.min_reconnect_backoff_ms", 50),
-    ("grpc.max_reconnect_backoff_ms", 500),
-]
-
-
 Call = Callable[..., Awaitable[Any]]
 Appoint = Callable[[str], Awaitable[None]]
+
+log = logging.getLogger(__name__)
 
 
 class Answer(StrEnum):
@@ -108,41 +90,40 @@ class _Service:
     def __init__(self, keeper: Keeper, leases: Callable[[], LeaseReport] | None, appoint: Appoint | None) -> None:
         self._keeper = keeper
         self._leases = leases
-        self._appoint = appoint
         self._in_flight = 0
-
-    def handler(self) -> grpc.GenericRpcHandler[bytes, bytes]:
-        calls: dict[str, Call] = {
+        self._calls: dict[str, Call] = {
             "Enrol": self._enrol,
             "Propose": self._propose,
             "Sync": self._sync,
             "Status": self._status,
             "Leases": self._report_leases,
+            "Appoint": appoint or _appoint_nobody,
         }
-        if self._appoint:
-            calls["Appoint"] = self._appoint
-        methods = {name: grpc.unary_unary_rpc_method_handler(self._answering(call)) for name, call in calls.items()}
-        return grpc.method_handlers_generic_handler(SERVICE, methods)
 
-    def _answering(self, call: Call) -> Callable[[bytes, Any], Awaitable[bytes]]:
-        async def answer(request: bytes, _: Any) -> bytes:
-            if self._in_flight >= MAX_IN_FLIGHT:
-                return pack((Answer.UNAVAILABLE, f"{MAX_IN_FLIGHT} calls are under way already"))
-            self._in_flight += 1
-            try:
-                return pack((Answer.OK, await call(*unpack(request))))
-            except LogFull as error:
-                return pack((Answer.FULL, str(error)))
-            except LogCutOff as error:
-                return pack((Answer.CUT_OFF, str(error)))
-            except LogUnavailable as error:
-                return pack((Answer.UNAVAILABLE, str(error)))
-            except (InvalidCommand, TypeError) as error:
-                return pack((Answer.INVALID, str(error)))
-            finally:
-                self._in_flight -= 1
+    async def answer(self, request: bytes) -> bytes:
+        if self._in_flight >= MAX_IN_FLIGHT:
+            return pack((Answer.UNAVAILABLE, f"{MAX_IN_FLIGHT} calls are under way already"))
+        self._in_flight += 1
+        try:
+            return pack((Answer.OK, await self._call(*unpack(request))))
+        except LogFull as error:
+            return pack((Answer.FULL, str(error)))
+        except LogCutOff as error:
+            return pack((Answer.CUT_OFF, str(error)))
+        except LogUnavailable as error:
+            return pack((Answer.UNAVAILABLE, str(error)))
+        except (InvalidCommand, TypeError) as error:
+            return pack((Answer.INVALID, str(error)))
+        except Exception as error:
+            log.exception("call_failed")
+            return pack((Answer.UNAVAILABLE, f"the keeper has failed at it: {error!r}"))
+        finally:
+            self._in_flight -= 1
 
-        return answer
+    def _call(self, name: str, *arguments: object) -> Awaitable[Any]:
+        if name not in self._calls:
+            raise InvalidCommand(f"there is no call {name!r:.40}")
+        return self._calls[name](*arguments)
 
     async def _enrol(self, name: str) -> int:
         return await self._keeper.enrol(name)
@@ -155,14 +136,14 @@ class _Service:
         return await self._keeper.sync()
 
     async def _status(self) -> tuple[object, ...]:
-        log = self._keeper.status
+        standing = self._keeper.status
         status = KeeperStatus(
             pid=os.getpid(),
             applied=self._keeper.applied,
-            commit=log.commit,
-            first=log.first,
-            term=log.term,
-            steward=log.steward,
+            commit=standing.commit,
+            first=standing.first,
+            term=standing.term,
+            steward=standing.steward,
             current=self._keeper.current,
         )
         return astuple(status)
@@ -171,14 +152,17 @@ class _Service:
         return msgspec.to_builtins(self._leases()) if self._leases else None
 
 
+async def _appoint_nobody(_: str) -> None:
+    raise LogUnavailable("this node is no member of a cluster")
+
+
 @asynccontextmanager
 async def serve_keeper(
     keeper: Keeper, socket: Path, leases: Callable[[], LeaseReport] | None = None, appoint: Appoint | None = None
 ) -> AsyncIterator[None]:
     """Answers gateways while the block runs; calls under way at its end have STOP_SECONDS. `leases` reports of those of
-    a member, `appoint` has another member lead. The socket's path must be free. Raises OSError."""
-    handler = _Service(keeper, leases, appoint).handler()
-    async with serving(handler, socket, options=_PENDING, stop_seconds=STOP_SECONDS):
+    a member, `appoint` has another member lead. Raises OSError."""
+    async with answering(_Service(keeper, leases, appoint).answer, socket, stop_seconds=STOP_SECONDS):
         yield
 
 
@@ -187,9 +171,7 @@ class KeeperClient:
 
     def __init__(self, socket: Path, *, call_seconds: float = CALL_SECONDS) -> None:
         self._call_seconds = call_seconds
-        self._channel = grpc.aio.insecure_channel(uri_of(socket), options=[*BOUNDS, *RECONNECT])
-        names = ("Enrol", "Propose", "Sync", "Status", "Leases", "Appoint")
-        self._calls = {name: self._channel.unary_unary(f"/{SERVICE}/{name}", None, None) for name in names}
+        self._caller = Caller(socket)
 
     async def enrol(self, name: str) -> int:
         """See Channel."""
@@ -222,16 +204,15 @@ class KeeperClient:
 
     async def close(self) -> None:
         """Calls under way end with LogUnavailable."""
-        await self._channel.close(None)
+        await self._caller.close()
 
     async def _call(self, name: str, *arguments: object, seconds: float | None = None) -> Any:
         timeout = seconds or self._call_seconds
         try:
-            answer = await self._calls[name](pack(arguments), timeout=timeout, wait_for_ready=True)
-            status, value = unpack(answer)
-        except grpc.aio.AioRpcError as error:
-            raise LogUnavailable(f"no answer from the keeper: {error.details() or error.code().name}") from error
-        except (grpc.aio.UsageError, InvalidCommand, ValueError) as error:
+            status, value = unpack(await self._caller.call(pack((name, *arguments)), timeout))
+        except TimeoutError as error:
+            raise LogUnavailable(f"no answer from the keeper within {timeout:g} s") from error
+        except (OSError, InvalidCommand, ValueError) as error:
             raise LogUnavailable(f"no answer from the keeper: {error}") from error
         match status:
             case Answer.OK:
@@ -244,35 +225,6 @@ class KeeperClient:
                 raise InvalidCommand(value)
             case _:
                 raise LogUnavailable(value)
-
-
-@asynccontextmanager
-async def serving(
-    handler: grpc.GenericRpcHandler[bytes, bytes],
-    socket: Path,
-    *,
-    options: Sequence[tuple[str, int]] = (),
-    stop_seconds: float | None = None,
-) -> AsyncIterator[None]:
-    """Answers calls while the block runs; those under way at its end have `stop_seconds`. The socket's path must be
-    free. Raises OSError."""
-    server = grpc.aio.server(options=[*BOUNDS, *options])
-    server.add_generic_rpc_handlers((handler,))
-    try:
-        server.add_insecure_port(uri_of(socket))
-    except RuntimeError as error:
-        raise OSError(f"cannot listen on {socket}: {error}") from error
-    await server.start()
-    try:
-        yield
-    finally:
-        await server.stop(stop_seconds)
-
-
-def uri_of(socket: Path) -> str:
-    """Of a Unix socket. gRPC reads an address as a URI: what a path may hold (% ? # , and more) would mean something
-    else there."""
-    return f"unix:{quote(os.fsencode(socket))}"
 
 
 def pack(values: object) -> bytes:

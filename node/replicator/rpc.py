@@ -28,7 +28,8 @@ from consensus import clock
 from consensus.errors import UNDECODABLE, InvalidCommand, InvalidName
 from consensus.names import Digest, StoreId
 from consensus.parts import are_parts_of
-from node.rpc import BOUNDS, RECONNECT, STATUS_SECONDS, pack, serving, unpack, uri_of
+from node.replicator.channel import channel_to, serving
+from node.rpc import STATUS_SECONDS, pack, unpack
 from replication import sources, stores
 from replication.directory import Directory
 from replication.fetcher import Fetcher, FetcherStatus
@@ -193,7 +194,7 @@ class ReplicatorClient:
     """A gateway's way to the replicator; reconnects by itself."""
 
     def __init__(self, socket: Path) -> None:
-        self._channel = grpc.aio.insecure_channel(uri_of(socket), options=[*BOUNDS, *RECONNECT])
+        self._channel = channel_to(socket)
         self._follow = self._channel.unary_stream(f"/{SERVICE}/Follow", None, None)
         self._ahead = self._channel.unary_unary(f"/{SERVICE}/Ahead", None, None)
         self._pay = self._channel.unary_unary(f"/{SERVICE}/Pay", None, None)

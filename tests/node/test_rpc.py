@@ -7,8 +7,6 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-import grpc
-import grpc.aio
 import msgpack
 import pytest
 import uvloop
@@ -23,6 +21,7 @@ from consensus.replica import Replica
 from consensus.solo import SoloLog
 from consensus.state import State
 from node import rpc
+from node.calls import MAX_MESSAGE_BYTES, Caller
 from node.counter import Counter
 from node.rpc import KeeperClient, KeeperStatus, serve_keeper
 
@@ -62,8 +61,12 @@ class Scripted:
         return 42
 
 
-def channel_to(socket: Path) -> grpc.aio.Channel:
-    return grpc.aio.insecure_channel(f"unix:{socket}")
+async def called(socket: Path, request: bytes) -> bytes:
+    caller = Caller(socket)
+    try:
+        return await caller.call(request, 30)
+    finally:
+        await caller.close()
 
 
 async def done() -> Outcome:
@@ -154,7 +157,7 @@ async def test_calls_under_way_are_unavailable_when_the_keeper_is_not_answering(
         call = asyncio.create_task(client.propose(1, 2, 1, COMMAND))
         await client.sync()
         await client.close()
-        with pytest.raises((LogUnavailable, asyncio.CancelledError)):
+        with pytest.raises(LogUnavailable):
             await call
         with pytest.raises(LogUnavailable):
             await client.sync()
@@ -171,7 +174,6 @@ async def test_calls_under_way_are_bounded(tmp_path: Path) -> None:
 
     keeper = Scripted(wait)
     async with serve_keeper(keeper, tmp_path / "s"), client_of(tmp_path / "s") as client:
-        # Far more than gRPC would let wait before it began to drop some by chance.
         too_many = 2 * rpc.MAX_IN_FLIGHT
         calls = [asyncio.create_task(client.propose(1, n, 0, COMMAND)) for n in range(rpc.MAX_IN_FLIGHT + too_many)]
         for refused in islice(asyncio.as_completed(calls), too_many):
@@ -184,22 +186,32 @@ async def test_calls_under_way_are_bounded(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     "request_bytes",
-    [b"", b"\xc1", msgpack.packb(7), msgpack.packb([]), msgpack.packb([1, 2, 3, b"x"]), msgpack.packb([1, 2, 3, 4])],
+    [b"", b"\xc1", *map(msgpack.packb, (7, [], [{}], ["Other"], ["Propose"]))]
+    + [msgpack.packb(["Propose", 1, 2, 3, command]) for command in (b"x", 4)],
 )
 @on_uvloop
 async def test_requests_that_do_not_parse_are_invalid(tmp_path: Path, request_bytes: bytes) -> None:
-    async with serve_keeper(Scripted(done), tmp_path / "s"), channel_to(tmp_path / "s") as channel:
-        answer = await channel.unary_unary(f"/{rpc.SERVICE}/Propose", None, None)(request_bytes, timeout=5)
-        assert msgpack.unpackb(answer)[0] == "invalid"
+    async with serve_keeper(Scripted(done), tmp_path / "s"):
+        assert msgpack.unpackb(await called(tmp_path / "s", request_bytes))[0] == "invalid"
 
 
 @on_uvloop
 async def test_messages_are_bounded(tmp_path: Path) -> None:
-    async with serve_keeper(Scripted(done), tmp_path / "s"), channel_to(tmp_path / "s") as channel:
-        call = channel.unary_unary(f"/{rpc.SERVICE}/Enrol", None, None)
-        with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await call(b"a" * (rpc.MAX_MESSAGE_BYTES + 1), timeout=5)
-        assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+    async with serve_keeper(Scripted(done), tmp_path / "s"), client_of(tmp_path / "s") as client:
+        with pytest.raises(ConnectionError):
+            await called(tmp_path / "s", b"a" * (MAX_MESSAGE_BYTES + 1))
+        assert await client.sync() == 42
+
+
+@on_uvloop
+async def test_a_fault_of_the_keeper_is_logged_and_answered(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async def fail() -> Outcome:
+        raise KeyError
+
+    async with serve_keeper(Scripted(fail), tmp_path / "s"), client_of(tmp_path / "s") as client:
+        with pytest.raises(LogUnavailable, match="KeyError"):
+            await client.propose(1, 2, 1, COMMAND)
+    assert caplog.messages == ["call_failed"]
 
 
 @on_uvloop
@@ -222,5 +234,5 @@ async def test_a_proposer_changes_a_real_replica_through_it(tmp_path: Path) -> N
 
 
 def test_commands_fit_into_messages() -> None:
-    assert len(encode_command(EnrolProposer("a" * 255))) < rpc.MAX_MESSAGE_BYTES
-    assert len(encode_command(RECORD)) < rpc.MAX_MESSAGE_BYTES
+    assert len(encode_command(EnrolProposer("a" * 255))) < MAX_MESSAGE_BYTES
+    assert len(encode_command(RECORD)) < MAX_MESSAGE_BYTES

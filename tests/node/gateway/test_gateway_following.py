@@ -20,8 +20,9 @@ from node.blobs.arrivals import FilesystemArrivals
 from node.blobs.filesystem import FilesystemStore
 from node.gateway.following import Follower
 from node.gateway.news import News
+from node.replicator.channel import serving
 from node.replicator.rpc import SERVICE, ReplicatorClient
-from node.rpc import pack, serving
+from node.rpc import pack
 from replication.sources import TransferEnded, Wanted
 from tests.node.gateway.rig import STORE_ID, digest_of
 from tests.node.gateway.test_gateway_fetching import noise

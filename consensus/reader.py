@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
+from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,10 +20,14 @@ _MAX_ATTEMPTS = 100  # each but the last was overtaken by an installed generatio
 
 
 class Reader:
-    """The connection of one reading thread. Raises StateRefused while there is no state, or it is of another schema."""
+    """The connection of one reading thread. `settled` is that of the writer's `consensus.tally`. Raises StateRefused
+    while there is no state, or it is of another schema."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, settled: Callable[[], int | None] = lambda: None) -> None:
         self._folder = folder
+        self._settled = settled
+        self._version: tuple[object, int] = (None, 0)
+        self._version_at: int | None = None  # the count before it was asked for
         self._seen, self._opened = _open(folder)
 
     @property
@@ -42,8 +47,12 @@ class Reader:
     def version(self) -> tuple[object, int]:
         """Which database is in force, and a number: both as before only if nothing was committed since. Raises as
         `connection`."""
-        connection = self.connection()
-        return connection, connection.execute("PRAGMA data_version").fetchone()[0]
+        count = self._settled()
+        if count is None or count != self._version_at:
+            connection = self.connection()
+            self._version = connection, connection.execute("PRAGMA data_version").fetchone()[0]
+            self._version_at = count
+        return self._version
 
     def close(self) -> None:
         """Idempotent."""

@@ -1,6 +1,6 @@
 """What tags and digests stand for, kept for as long as the state says that it is so.
 
-SQLite is asked each time whether anything was committed, which takes a fraction of what a snapshot does. If so, change
+Each time it is seen whether anything was committed, which takes a fraction of what a snapshot does. If so, change
 indexes and tombstones say which names that touched, and these are forgotten. So what is recalled is what a snapshot
 would find at that moment, with the same indexes, and nobody has to say what a command makes untrue.
 """

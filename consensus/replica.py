@@ -230,7 +230,8 @@ class Replica:
             self._publish(fresh, outcomes)
 
     def _apply(self, entries: Sequence[Entry]) -> tuple[list[Outcome], Seen]:
-        return self._state.apply(entries), _look(self._state)
+        outcomes = self._state.apply(entries)
+        return outcomes, _look(self._state, self._seen)
 
     async def _cross_gaps(self, bridge: Bridge) -> None:
         while True:
@@ -307,8 +308,9 @@ class Replica:
                 future.set_exception(LogUnavailable(self._stopped))
 
 
-def _look(state: State) -> Seen:
-    holders, changed = frozenset(state.lease_holders()), state.lease_holders_changed()
+def _look(state: State, before: Seen | None = None) -> Seen:
+    changed = state.lease_holders_changed()
+    holders = before.holders if before and before.holders_changed == changed else frozenset(state.lease_holders())
     return Seen(state.applied, state.generation, 0, holders, changed)
 
 

@@ -23,6 +23,7 @@ from consensus.fingerprint import fingerprint
 from consensus.log import Entry
 from consensus.snapshot import VerifiedSnapshot
 from consensus.step import Step
+from consensus.tally import Tally
 
 MAX_RISE_MS = 60_000  # how far one command may move log time: a wrong clock cannot expire everything at once
 
@@ -30,27 +31,31 @@ MAX_RISE_MS = 60_000  # how far one command may move log time: a wrong clock can
 class State:
     """The writing side of the state; one thread at a time."""
 
-    def __init__(self, folder: Path, cluster_id: str, path: Path) -> None:
+    def __init__(self, folder: Path, cluster_id: str, path: Path, tally: Tally) -> None:
+        self._tally = tally
         self._folder = folder
         self._cluster_id = cluster_id
         self._copying: Copying | None = None
         self._use(path)
 
     @classmethod
-    def open(cls, folder: Path, cluster_id: str) -> State:
+    def open(cls, folder: Path, cluster_id: str, tally: Tally | None = None) -> State:
         """The state in `folder`, made empty where there is none. Raises StateRefused for another cluster's state, a
-        schema of another version or an unusable CURRENT; sqlite3.Error and OSError as the disk has it."""
-        path = generation.current(folder)
-        if path is None:
-            path = generation.create(folder, cluster_id)
-        else:
-            generation.settle(folder)
-        return cls(folder, cluster_id, path)
+        schema of another version or an unusable CURRENT; sqlite3.Error and OSError as the disk has it. `tally` counts
+        its changes for readers."""
+        tally = tally or Tally()
+        with tally.changing():  # it may be another one than was there before
+            path = generation.current(folder)
+            if path is None:
+                path = generation.create(folder, cluster_id)
+            else:
+                generation.settle(folder)
+            return cls(folder, cluster_id, path, tally)
 
     @property
     def applied(self) -> int:
         """The index of the last entry applied and committed; 0 before the first."""
-        return self._applied
+        return self._meta.applied
 
     @property
     def generation(self) -> int:
@@ -72,8 +77,8 @@ class State:
             return []
         self._backfill.step()
         with self._transaction():
-            outcomes = self._apply_all(entries)
-        self._applied = entries[-1].index
+            outcomes, meta = self._apply_all(entries)
+        self._meta = meta
         return outcomes
 
     def forget_tombstones(self, upto: int) -> bool:
@@ -88,7 +93,7 @@ class State:
 
     def lease_holders_changed(self) -> int:
         """Where in the log that list last changed; 0 before the first was admitted."""
-        return generation.read_meta(self._connection).lease_holders_changed
+        return self._meta.lease_holders_changed
 
     def checkpoint(self) -> int:
         """Makes all that is applied durable; returns the index up to which the log may be trimmed. Raises
@@ -105,7 +110,7 @@ class State:
             self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
         finally:
             self._connection.execute("PRAGMA busy_timeout = 5000")
-        return self._applied
+        return self.applied
 
     def copy_to(self, target: Path, *, step_seconds: float = STEP_SECONDS) -> Copying:
         """Begins a copy into a new file; its steps are taken in the state's thread, between batches. One at a time: one
@@ -122,12 +127,13 @@ class State:
         (OSError, sqlite3.Error, StateRefused) the state in force is the old or the new one, whole, and the process has
         to start anew.
         """
-        if snapshot.manifest.applied <= self._applied:
+        if snapshot.manifest.applied <= self.applied:
             raise SnapshotRefused(
-                f"the snapshot ends at entry {snapshot.manifest.applied}, the state is at {self._applied} already"
+                f"the snapshot ends at entry {snapshot.manifest.applied}, the state is at {self.applied} already"
             )
         self._abandon_copying()
-        path = generation.install(self._folder, snapshot.path)
+        with self._tally.changing():
+            path = generation.install(self._folder, snapshot.path)
         self._backfill.close()
         self._connection.close()
         self._use(path)
@@ -148,14 +154,15 @@ class State:
         self._connection = generation.open_writer(path, self._cluster_id)
         self._generation = generation.number(path)
         self._backfill = Backfill(self._connection, partial(generation.open_writer, path, self._cluster_id))
-        self._applied = generation.read_meta(self._connection).applied
+        self._meta = generation.read_meta(self._connection)  # nobody else writes it
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
         self._connection.execute("BEGIN IMMEDIATE")
         try:
             yield
-            self._connection.execute("COMMIT")
+            with self._tally.changing():
+                self._connection.execute("COMMIT")
         except BaseException:
             if self._connection.in_transaction:
                 self._connection.execute("ROLLBACK")
@@ -166,8 +173,8 @@ class State:
             self._copying.abandon()
             self._copying = None
 
-    def _apply_all(self, entries: Sequence[Entry]) -> list[Outcome]:
-        meta = generation.read_meta(self._connection)
+    def _apply_all(self, entries: Sequence[Entry]) -> tuple[list[Outcome], generation.Meta]:
+        meta = self._meta
         step = Step(self._connection, meta)
         outcomes = []
         index = meta.applied
@@ -180,7 +187,7 @@ class State:
             "UPDATE meta SET applied = ?, log_time_ms = ?, catalog_changed = ?, lease_holders_changed = ?",
             (index, step.now_ms, step.catalog_changed, step.lease_holders_changed),
         )
-        return outcomes
+        return outcomes, generation.read_meta(self._connection)
 
 
 def _apply_entry(step: Step, entry: Entry) -> Outcome:

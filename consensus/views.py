@@ -358,11 +358,11 @@ class Snapshot:
 
 class Views:
     """Reads the state in `folder`; one thread at a time. Raises StateRefused while there is no state yet, or it is of
-    another version; any method may raise sqlite3.Error when the disk refuses."""
+    another version; any method may raise sqlite3.Error when the disk refuses. For `settled` see Reader."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, settled: Callable[[], int | None] = lambda: None) -> None:
         self._folder = folder
-        self._reader = Reader(folder)
+        self._reader = Reader(folder, settled)
         self.version = self._reader.version
         self.cluster_id = generation.read_meta(self._reader.connection()).cluster_id
 

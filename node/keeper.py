@@ -86,7 +86,8 @@ async def opened(launch: Launch) -> AsyncIterator[tuple[Replica, engines.Engine]
     identity = Identity.of(config)
     async with engines.opened(config, identity) as engine:
         bridge = engine.member.bridge if engine.member else None
-        state = State.open(config.data / "state", identity.cluster_id)
+        tally = launch.open_tally() if launch.tally_descriptor >= 0 else None
+        state = State.open(config.data / "state", identity.cluster_id, tally)
         try:
             async with Replica.open(
                 MeasuredLog(engine.log), state, keep_bytes=config.log.keep_bytes, bridge=bridge

@@ -11,6 +11,8 @@ from pathlib import Path
 
 import msgspec
 
+from consensus.leases.page import open_page
+from consensus.tally import Tally
 from node.sections import Config
 
 KEEPER_SOCKET = "keeper.sock"
@@ -35,6 +37,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     admin_descriptor: int = -1
     transfers_descriptor: int = -1
     page_descriptor: int = -1
+    tally_descriptor: int = -1
 
     @property
     def keeper_socket(self) -> Path:
@@ -45,6 +48,10 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     def replicator_socket(self) -> Path:
         """Where the replicator listens, in a cluster."""
         return Path(self.runtime, REPLICATOR_SOCKET)
+
+    def open_tally(self) -> Tally:
+        """Where the keeper counts the changes of the state, for gateways. Raises OSError."""
+        return Tally(open_page(self.tally_descriptor))
 
     def report_ready(self) -> None:
         """Tells the supervisor that the process does its work from now on. Called once."""

@@ -37,8 +37,8 @@ class PremisesRefused(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Premises:
-    """`registry`, `admin` and `transfers` listen already; nobody accepts yet. `page` is the descriptor of memory that
-    keeper and gateways share. A node alone has no `transfers` and no `page` (-1)."""
+    """`registry`, `admin` and `transfers` listen already; nobody accepts yet. `page` and `tally` are descriptors of
+    memory that keeper and gateways share. A node alone has no `transfers` and no `page` (-1)."""
 
     identity: Identity
     runtime: Path
@@ -46,6 +46,7 @@ class Premises:
     admin: socket.socket
     transfers: socket.socket | None = None
     page: int = -1
+    tally: int = -1
 
 
 @contextlib.contextmanager
@@ -68,13 +69,14 @@ def occupied(config: Config) -> Iterator[Premises]:
         transfers = None if alone else stack.enter_context(_listening(config.listen.transfers))
         if transfers and config.cluster.congestion_control:
             _control_congestion(transfers, config.cluster.congestion_control)
-        page = -1 if alone else stack.enter_context(_shared_page())
-        yield Premises(identity, runtime, registry, admin, transfers, page)
+        page = -1 if alone else stack.enter_context(_shared_memory("leases"))
+        tally = stack.enter_context(_shared_memory("tally"))
+        yield Premises(identity, runtime, registry, admin, transfers, page, tally)
 
 
 @contextlib.contextmanager
-def _shared_page() -> Iterator[int]:
-    descriptor = os.memfd_create("meridian-leases")
+def _shared_memory(name: str) -> Iterator[int]:
+    descriptor = os.memfd_create(f"meridian-{name}")
     try:
         os.ftruncate(descriptor, PAGE_BYTES)
         yield descriptor

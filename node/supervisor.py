@@ -168,6 +168,7 @@ class Supervisor:
             started_ms=self._started_ms,
             ready_descriptor=ready,
             page_descriptor=self._premises.page,
+            tally_descriptor=self._premises.tally,
         )
 
     # Changes

@@ -12,7 +12,6 @@ import socket
 import sqlite3
 import sys
 from contextlib import AsyncExitStack
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -119,7 +118,7 @@ async def _open_registry(
     identity = Identity.of(config)
     blobs = await open_depot(config, identity, stack)
     uploads = open_uploads(launch, blobs)
-    views = await _open_views(config.data / "state", stopping)
+    views = await _open_views(launch, stopping)
     if views is None:
         return None
     stack.callback(views.close)
@@ -160,15 +159,16 @@ async def _open_registry(
     return registry, around, link_of(config, blobs)
 
 
-async def _open_views(folder: Path, stopping: asyncio.Event) -> Views | None:
+async def _open_views(launch: Launch, stopping: asyncio.Event) -> Views | None:
     """The keeper makes the state when it first starts."""
+    folder = launch.config.data / "state"
     while generation.current(folder) is None:
         log.info("gateway_waiting", extra={"reason": f"there is no state in {folder} yet"})
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(STATE_POLL_SECONDS):
                 await stopping.wait()
                 return None
-    return Views(folder)
+    return Views(folder, launch.open_tally().settled)
 
 
 async def _first(*events: asyncio.Event) -> None:

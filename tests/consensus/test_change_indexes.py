@@ -34,6 +34,7 @@ from consensus.names import Digest, RepositoryName, StoreId, Tag
 from consensus.parts import MIN_PARTED_BYTES, parts_of
 from consensus.snapshot import VerifiedSnapshot
 from consensus.state import State
+from consensus.tally import Tally
 from consensus.views import Snapshot, Views
 from tests.consensus.test_state_properties import ARTIFACT, BLOBS, DIGESTS, FACTS, OPAQUE, digest_of, logs
 
@@ -165,8 +166,8 @@ def test_and_where_a_snapshot_was_installed(entries: list[Entry], data: st.DataO
 class Node:
     """A state and its views; every command comes to DONE."""
 
-    def __init__(self, folder: Path) -> None:
-        self.state = State.open(folder, "cluster")
+    def __init__(self, folder: Path, tally: Tally | None = None) -> None:
+        self.state = State.open(folder, "cluster", tally)
         self.views = Views(folder)
         self.state.apply([Entry(1, encode(Envelope(0, 0, 0, 1, EnrolProposer("test"))))])
 

@@ -87,8 +87,11 @@ class UploadRecord:
     def read(cls, path: Path) -> UploadRecord | None:
         """None if there is none that can be used."""
         try:
-            with path.open("rb") as file:
-                return cls.decode(file.read(_MOST_BYTES))
+            descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            try:
+                return cls.decode(os.read(descriptor, _MOST_BYTES))
+            finally:
+                os.close(descriptor)
         except OSError:
             return None
 
@@ -98,5 +101,5 @@ def _sum(parts: bytes) -> bytes:
 
 
 def _write(descriptor: int, content: bytes, position: int) -> None:
-    if os.pwrite(descriptor, content, position) != len(content):
+    if content and os.pwrite(descriptor, content, position) != len(content):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

@@ -19,7 +19,7 @@ from typing import NoReturn
 from consensus.commands import BlobFact
 from consensus.disk import sync_file
 from consensus.names import Digest
-from consensus.parts import PartsHash, are_parts_of
+from consensus.parts import PartsHash, are_parts_of, parts_of
 from node.blobs.depot import Depot, disk_errors
 from node.blobs.hashing import RunningHash, new_hash, restore_hash
 from node.blobs.record import UploadRecord
@@ -79,7 +79,11 @@ def _touched(folder: Path) -> float:
 
 def _remove(folder: Path) -> None:
     with disk_errors("removing an upload"), suppress(FileNotFoundError):
-        shutil.rmtree(folder)
+        try:  # most are committed: their record is all that is left
+            os.unlink(f"{folder}/state")
+            os.rmdir(folder)
+        except OSError:
+            shutil.rmtree(folder)
 
 
 def _hashed(running: RunningHash, chunks: Sequence[bytes]) -> RunningHash:
@@ -144,8 +148,9 @@ class HeldUpload:
         """Whether the bytes have become a blob."""
         return self._committed is not None
 
-    def append(self, chunks: Sequence[bytes]) -> None:
-        """All of `chunks` or none. Raises StoreFull, StoreFailed, and the same ever after."""
+    def append(self, chunks: Sequence[bytes], *, last: bool = False) -> None:
+        """All of `chunks` or none; behind the `last` comes `commit`. Raises StoreFull, StoreFailed, and the same ever
+        after."""
         self._require_sound()
         size = sum(map(len, chunks))
         # The digest takes about as long as all the rest. It goes on in a copy, which counts once the bytes are written.
@@ -163,9 +168,10 @@ class HeldUpload:
             with suppress(OSError):
                 os.ftruncate(self._data, self.offset)
             raise
-        for chunk in chunks:
-            self._parts.update(chunk)
         self.offset += size
+        if not last or parts_of(self.offset):
+            for chunk in chunks:
+                self._parts.update(chunk)
         if self._store.keeps_files and self.offset - self._written_back >= _WRITE_BACK_BYTES:
             # The sync of a large upload would take as long as all its bytes need; so they are on their way already.
             start_write_back(self._data, self._written_back, self.offset - self._written_back)
@@ -202,9 +208,11 @@ class HeldUpload:
             except FileNotFoundError:
                 self._take_up_committed(record)
                 return
-            if record is None or os.fstat(self._data).st_size < record.offset:
+            size_bytes = os.fstat(self._data).st_size
+            if record is None or size_bytes < record.offset:
                 self._give_up()
-            os.ftruncate(self._data, record.offset)
+            if size_bytes > record.offset:
+                os.ftruncate(self._data, record.offset)
             # Within one start of the node the page cache is whole; a later start reads what the disk really has.
             self._go_on(record)
             if self._hash.hexdigest() != record.received:

@@ -161,7 +161,7 @@ def _suspend(held: HeldUpload, chunks: list[bytes]) -> StoreError | None:
 def _commit(held: HeldUpload, digest: Digest, chunks: list[bytes]) -> BlobFact:
     if held.failure is None and chunks:
         with suppress(StoreError):  # which `commit` raises
-            held.append(chunks)
+            held.append(chunks, last=True)
     return held.commit(digest)
 
 

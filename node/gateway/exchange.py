@@ -166,13 +166,20 @@ class Exchange:
             await self._waiter
         if self.broken or self.answered:
             return _DISCONNECT
-        chunks = self._chunks
-        body = chunks[0] if len(chunks) == 1 else b"".join(chunks)
-        chunks.clear()
-        self.taken_bytes, self.buffered_bytes = self.buffered_bytes, 0
+        body = self._take()
         self._connection.want_more()
-        self._told_end = self.received
-        return {"type": "http.request", "body": body, "more_body": not self.received}
+        self._told_end = self.received and not self._chunks
+        return {"type": "http.request", "body": body, "more_body": not self._told_end}
+
+    def _take(self) -> bytes:
+        """A large chunk goes by itself, as it is: to join is to copy."""
+        chunks = self._chunks
+        count = next((max(1, at) for at, chunk in enumerate(chunks) if len(chunk) > _JOIN_BYTES), len(chunks))
+        body = b"".join(chunks[:count])
+        del chunks[:count]
+        self.taken_bytes = len(body) + count * _CHUNK_BYTES
+        self.buffered_bytes -= self.taken_bytes
+        return body
 
     async def send(self, message: Message) -> None:
         """ASGI's send; raises ClientDisconnected once the client is gone."""

@@ -96,7 +96,8 @@ class Following(Guarded):
             if index > self.journal.last:
                 self.journal.add(command, index, term)
             compared = index
-        self._answer(node, message, compared + 1, success=True, reset=False)
+        if entries or not message.get("quiet"):
+            self._answer(node, message, compared + 1, success=True, reset=False)
         self._known_commit = max(self._known_commit, min(message["commit_index"], compared))
 
     def _raise_commit(self) -> None:

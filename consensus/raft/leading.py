@@ -72,6 +72,11 @@ class Leading(Guarded):
         if self.is_leader:
             self._SyncObj__sendAppendEntries()
 
+    def announce(self) -> None:
+        """Tells everybody what is committed. That is no round: whoever gets nothing else by it does not answer."""
+        for node in self._followers():
+            self._replicate(node, quiet=True)
+
     def tick(self) -> None:
         """See Guarded. A leader's part is done here: pysyncobj would look at every entry that is not committed yet."""
         if not self.is_leader:
@@ -136,18 +141,23 @@ class Leading(Guarded):
         if len(self._begun) < _MOST_UNPROVED:
             self._begun.append((self.round, self._boottime()))  # before anything of it leaves
         self._forget_begun()
-        for node in sorted(self._SyncObj__connectedNodes & self.otherNodes, key=lambda node: str(node.id)):
+        for node in self._followers():
             self._replicate(node)
+
+    def _followers(self) -> list[Node]:
+        return sorted(self._SyncObj__connectedNodes & self.otherNodes, key=lambda node: str(node.id))
 
     def _forget_begun(self) -> None:
         """All before the newest round that is proved."""
         while len(self._begun) > 1 and self.is_proved(self._begun[1][0]):
             self._begun.popleft()
 
-    def _replicate(self, node: Node) -> None:
+    def _replicate(self, node: Node, *, quiet: bool = False) -> None:
         """Sends a member what it lacks as far as there is room on its way, or else where this log ends."""
         following: dict[Node, int] = self._SyncObj__raftNextIndex
         heading = {"type": "append_entries", "term": self.term, "commit_index": self.commit, "round": self.round}
+        if quiet:
+            heading["quiet"] = True
         if following[node] <= self.journal.first:  # it may need a snapshot, and learns so by what is missing here
             self._number += 1
             self.send(node.id, heading | {"first": self.journal.first, "number": self._number})

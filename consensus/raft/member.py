@@ -270,7 +270,7 @@ class Member:
             due = range(self._commit + 1, commit + 1)
             self._commit = commit
             if self.core.is_leader:
-                self.core.broadcast()
+                self.core.announce()
             self._on_commit(commit)  # first: an answer must not overtake the commit it is about
             for index in due:
                 if waiting := self._entries.pop(index, None):

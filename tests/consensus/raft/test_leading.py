@@ -272,3 +272,25 @@ def test_new_timing_holds_from_the_next_timeout_on(rig: Rig) -> None:
     assert 5.0 <= core._SyncObj__generateRaftTimeout() <= 10.0
     assert core.conf.leaderFallbackTimeout == 5.0
     core.retime(Timing(0.2, 5.0, 10.0))
+
+
+def test_a_commit_is_told_at_once_and_nobody_answers_that(rig: Rig) -> None:
+    answered: list[str] = []
+    rig.propose("a", b"x")
+    for _ in range(6):  # the clock stands still, so there is no heartbeat
+        rig.deliver()
+        for member in rig.members.values():
+            member.step()
+        answered += [sender for sender, _, message in rig.flying if message["type"] == "next_node_idx"]
+    assert rig.log("a") == rig.log("b") == rig.log("c") != {}
+    assert answered == ["b", "c"]
+
+
+def test_who_lacks_what_is_announced_says_so(rig: Rig) -> None:
+    rig.propose("a", b"x")
+    rig.members["a"].step()
+    sent(rig, "c")
+    for name in "bac":
+        rig.deliver()
+        rig.members[name].step()
+    assert [message["reset"] for message in sent(rig, "a", "next_node_idx")] == [True]

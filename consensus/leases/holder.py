@@ -6,6 +6,8 @@ to be true of the gateways. `applied` is what new snapshots of the state show.
 
 from __future__ import annotations
 
+from itertools import takewhile
+
 from consensus.leases import D_SECONDS, NEVER
 from consensus.leases.messages import Ask, Grant, Published
 from consensus.leases.pace import Commits, patience
@@ -69,7 +71,8 @@ class Holder:
         if self.holds(now) and (self.draining or self._lags(now, applied)):
             self.give_up()
         self._nonce += 1
-        self._asked = {nonce: asked for nonce, asked in self._asked.items() if now - asked[0] < self._duration}
+        for nonce in [*takewhile(lambda nonce: now - self._asked[nonce][0] >= self._duration, self._asked)]:
+            del self._asked[nonce]
         self._asked[self._nonce] = (now, applied, self.gives_up)
         wants = not (self.draining or self.gives_up)
         return Ask(

@@ -31,7 +31,9 @@ from consensus.leases.lines import Desk, Line
 from consensus.leases.messages import Ask, Grant, Published, decode, encode
 from consensus.leases.pace import Conduct
 from consensus.leases.page import Page, PageWriter
+from consensus.leases.renewals import Renewals
 from consensus.leases.steward import Roll, Standing, Steward
+from consensus.leases.turns import Turns
 from consensus.log import LogStatus, Office, Stewardship
 from consensus.proposer import Proposer
 from consensus.raft.inbound import Membership
@@ -39,6 +41,7 @@ from consensus.replica import Replica, Seen
 
 ASK_SECONDS = D_SECONDS / 6
 REPORT_SECONDS = 0.002  # between two asks that report what was applied
+RENEW_SECONDS = 0.2  # between two grants that say no more than that a lease goes on
 PROOF_SECONDS = 1.0  # between two writes of the last proof
 RETIRE_SECONDS = 1.5  # a line to the next steward, and an answer on it: five round trips and a half
 HAND_OVER_SECONDS = 1.5
@@ -105,11 +108,12 @@ class Leases:
         self._tasks = asyncio.TaskGroup()
         self._loop = asyncio.get_running_loop()
         self._failed: asyncio.Future[Exception] = self._loop.create_future()
-        self._called = asyncio.Event()
+        self._turns = Turns(self._turn)
         self._followers: dict[asyncio.Future[None], int] = {}
         self._roll = Roll(frozenset(), 0, clock.boottime())
         self._page: Page | None = None
         self._published: dict[str, tuple[int, int]] = {}  # to each member: term, elsewhere
+        self._renewals = Renewals(RENEW_SECONDS)
         self._ask_due = 0.0
         self._asked: tuple[float, int] = (0.0, 0)  # when, and what was applied
         self._reason = "none was asked for yet"
@@ -148,7 +152,7 @@ class Leases:
     def confirmed(self, asked_at: float, index: int) -> None:
         """A read index was asked for at `asked_at`, and what came is applied: the node was current then."""
         self._holder.confirmed(clock.boottime(), asked_at, index)
-        self._called.set()
+        self._turns.call()
 
     async def retire(self) -> None:
         """Before a planned stop: this node holds no lease any more, and the steward knows, so that nobody waits for it.
@@ -186,12 +190,7 @@ class Leases:
                 tasks.create_task(self._call_at_each(self._log.office_changed))
                 tasks.create_task(self._call_at_each(self._next_applied))
                 tasks.create_task(self._keep_proof())
-                while True:
-                    self._called.clear()
-                    due = self._turn()
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(max(0.0, due - clock.boottime())):
-                            await self._called.wait()
+                await self._turns.run()
         except* Exception as group:
             log.error("leases_failed", exc_info=group.exceptions[0])  # noqa: TRY400
             self._failed.set_result(group.exceptions[0])
@@ -251,7 +250,7 @@ class Leases:
         grant = steward.on_ask(now, ask)
         if ask.node == self._me:
             self._take(now, grant)
-        else:
+        elif self._renewals.is_news(now, ask.node, grant):
             self._desk.send(ask.node, encode(grant))
         if ask.wants and ask.node not in self._roll.names | self._admitting:
             self._admitting.add(ask.node)
@@ -298,7 +297,7 @@ class Leases:
         if message.term > self._log.status.term:
             return  # the next process would not know of it, and a steward counts on it
         self._take(clock.boottime(), message)
-        self._called.set()
+        self._turns.call()
 
     def _take(self, now: float, message: Grant | Published) -> None:
         if isinstance(message, Published):
@@ -311,16 +310,16 @@ class Leases:
 
     def _ask_at_once(self) -> None:
         self._ask_due = 0.0
-        self._called.set()
+        self._turns.call()
 
     def _called_from_any_thread(self) -> None:
         with suppress(RuntimeError):  # a loop that is closed has nobody left to be told
-            self._loop.call_soon_threadsafe(self._called.set)
+            self._loop.call_soon_threadsafe(self._turns.call)
 
     async def _call_at_each(self, change: Callable[[], Awaitable[None]]) -> None:
         while True:
             await change()
-            self._called.set()
+            self._turns.call()
 
     async def _next_applied(self) -> None:
         await self._replica.wait_applied(self._replica.applied + 1)

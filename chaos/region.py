@@ -24,6 +24,7 @@ _PRODUCT = Path(__file__).resolve().parent.parent
 _SERVE = "from node.cli import main; main()"
 _POLL_SECONDS = 0.02
 _KILL_SECONDS = 10.0
+_LOG_BLOCK_BYTES = 1 << 20
 _LOG_TAIL_BYTES = 6000
 
 
@@ -175,11 +176,11 @@ class RegionNode:
 
     def events(self, name: str) -> int:
         """How often it has logged that event, over all starts."""
-        return len(re.findall(rf'"event": ?"{name}"'.encode(), self._log.read_bytes()))
+        return self._count(rf'"event": ?"{name}"'.encode())
 
     def errors_logged(self) -> int:
         """How many lines of its log tell of an error."""
-        return len(re.findall(rb'"level": ?"(error|critical)"', self._log.read_bytes()))
+        return self._count(rb'"level": ?"(error|critical)"')
 
     @property
     def first_kept(self) -> int:
@@ -196,6 +197,14 @@ class RegionNode:
         with self._log.open("rb") as log:
             log.seek(max(0, self._log.stat().st_size - _LOG_TAIL_BYTES))
             return log.read().decode(errors="replace")
+
+    def _count(self, pattern: bytes) -> int:
+        """In its log, which after an hour of work has gigabytes."""
+        found = 0
+        with self._log.open("rb") as log:
+            while lines := log.read(_LOG_BLOCK_BYTES) + log.readline():
+                found += len(re.findall(pattern, lines))
+        return found
 
     def _configuration(self, settings: Settings) -> str:
         return f"""\

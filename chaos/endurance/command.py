@@ -28,7 +28,8 @@ def endure_command(minutes: float, load: float, customers: int, work: Path | Non
     folder = work or Path(tempfile.mkdtemp(prefix="meridian-endurance-"))
     plan = Plan(minutes * 60, load, customers)
     report = asyncio.run(_run(folder, plan))
-    click.echo(f"{report.done:.1f} turns a second for {minutes:g} minutes")
+    part = report.done / report.possible
+    click.echo(f"{report.done:.1f} turns a second for {minutes:g} minutes: {part:.1%} of what is possible")
     for kept, words in report.verdicts:
         click.echo(f"{'holds' if kept else 'BROKEN'}: {words}")
     for trouble in report.troubles[:10]:

@@ -12,7 +12,7 @@ import statistics
 import sys
 import tempfile
 from collections.abc import Collection, Iterator
-from contextlib import AsyncExitStack, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -23,9 +23,10 @@ from bench.leases.silence import PUSH_RATE, pushes
 from bench.load import Load
 from bench.report import replace_section
 from chaos import processes
-from chaos.lab.laboratory import Lab, lab
+from chaos.lab.laboratory import lab
 from chaos.lab.topology import load as topology
 from chaos.lab.wan import best_kind
+from chaos.regions import Nodes, regions
 
 HEADING = "Reads beside pushes"
 CONNECTIONS = 16
@@ -36,17 +37,26 @@ ALLOWED_SHARE, ALLOWED_P99_MS = 0.8, 20.0
 @dataclass(frozen=True, slots=True)
 class Setting:
     """`rate` images are pushed a second. `apart`: they get other tags than those that are read. `own_core`: the gateway
-    that is read from shares its core with no other process of the benchmark."""
+    that is read from shares its core with no other process of the benchmark. `local`: the cluster is that of `make up`,
+    without distances and with a gateway for each core, not that of the lab."""
 
     rate: float
     apart: bool
     own_core: bool
+    local: bool
 
     @property
     def heading(self) -> str:
         """Each has a section of its own."""
         rate = "" if self.rate == PUSH_RATE else f", {self.rate:g} a second"
-        return f"{HEADING}{' of other tags' * self.apart}{rate}{', on a core of their own' * self.own_core}"
+        where = ", without distances" * self.local + ", on a core of their own" * self.own_core
+        return f"{HEADING}{' of other tags' * self.apart}{rate}{where}"
+
+    def cluster(self, work: Path) -> AbstractContextManager[Nodes]:
+        """Nothing runs yet."""
+        if self.local:
+            return regions(work, log="", relayed=False, gateways=0)
+        return lab(topology(), work, kind=best_kind()[0])
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +124,7 @@ def _confine(pid: int, cores: Collection[int]) -> None:
             os.sched_setaffinity(int(thread.name), cores)
 
 
-async def measure(it: Lab, seconds: float, rounds: int, setting: Setting) -> list[Beside]:
+async def measure(it: Nodes, seconds: float, rounds: int, setting: Setting) -> list[Beside]:
     """In each region in turn."""
     tags = [f"{number}" for number in range(TAGS)]
     pushed = [f"other-{tag}" for tag in tags] if setting.apart else tags
@@ -147,9 +157,10 @@ def as_section(found: list[Beside], setting: Setting) -> str:
     rows = "\n".join(each.row() for each in found)
     which = "other" if setting.apart else "the same"
     where = " The gateway that is read from has one core, everything else the rest." * setting.own_core
+    how = "as `make up` has them" if setting.local else "at 80, 150 and 220 ms"
     today = datetime.datetime.now(datetime.UTC).date().isoformat()
     return f"""\
-`{command}`, {today}, load average {os.getloadavg()[0]:.1f}. Three regions at 80, 150 and 220 ms on
+`{command}`, {today}, load average {os.getloadavg()[0]:.1f}. Three regions {how} on
 one machine of {os.cpu_count()} cores, which clients share with them. {CONNECTIONS} connections read {TAGS:,} tags in
 one region; meanwhile, or not, {setting.rate:g} images a second are pushed under {which} tags in all regions together.
 The p99 that is judged is wrk's, which counts requests that a connection did not make while it waited for a tag that was
@@ -175,11 +186,12 @@ def main() -> int:
     parser.add_argument(
         "--own-core", action="store_true", help="keep all else off the core of the gateway that is read"
     )
+    parser.add_argument("--local", action="store_true", help="regions as `make up` has them, not those of the lab")
     options = parser.parse_args()
     if options.own_core and len(os.sched_getaffinity(0)) < 2:
         parser.error("--own-core: there is only one")
-    setting = Setting(options.rate, options.apart, options.own_core)
-    with tempfile.TemporaryDirectory() as folder, lab(topology(), Path(folder), kind=best_kind()[0]) as it:
+    setting = Setting(options.rate, options.apart, options.own_core, options.local)
+    with tempfile.TemporaryDirectory() as folder, setting.cluster(Path(folder)) as it:
         found = asyncio.run(measure(it, options.seconds, options.rounds, setting))
     section = as_section(found, setting)
     print(section)

@@ -161,10 +161,10 @@ class Regions(Nodes):
 
 @contextlib.contextmanager
 def regions(
-    work: Path, *, lossy: bool = False, log: str = SHORT_LOG, seed: int = 1, relayed: bool = True
+    work: Path, *, lossy: bool = False, log: str = SHORT_LOG, seed: int = 1, relayed: bool = True, gateways: int = 1
 ) -> Iterator[Regions]:
     """A cluster in `work`, with its relays, and its disks where they are lossy; close it within the context. Where they
-    are not relayed the nodes reach each other directly, and there are no ways to shape."""
+    are not relayed the nodes reach each other directly, and there are no ways to shape. `gateways` as in `[node]`."""
     free = free_addresses(2 * len(NAMES))
     members = dict(zip(NAMES, zip(free[::2], free[1::2], strict=True), strict=True))
     authority = Authority.create()
@@ -177,7 +177,7 @@ def regions(
             if lossy:
                 mounts[name] = stack.enter_context(LossyMount(folder / "disk"))
             settings = Settings(
-                node=f'region = "{name}"\nname = "{name}"\ngateways = 1',
+                node=f'region = "{name}"\nname = "{name}"\ngateways = {gateways}',
                 listen=f'peers = "{peers}"\ntransfers = "{transfers}"',
                 log=log,
                 more=membership(

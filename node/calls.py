@@ -3,6 +3,8 @@
 A frame is a head (length of the body, number of the call, deadline) and the body. Both ends have the same clock, so the
 deadline is a moment: what a process finds after it has stood still is dropped, not carried out for nobody. Everything
 happens on the event loop, which is the point of it (decision 27). Nothing is repeated here.
+
+A process that stops says so first, by a frame of number 0: later calls wait for the next one.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ MAX_MESSAGE_BYTES = 1024 * 1024
 RECONNECT_SECONDS = 0.05
 
 _HEAD = struct.Struct("<IQd")
+_FAREWELL = 0
 
 Answering = Callable[[bytes], Awaitable[bytes]]
 
@@ -32,9 +35,10 @@ class Caller:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._numbers = itertools.count()
+        self._numbers = itertools.count(_FAREWELL + 1)
         self._connecting = asyncio.Lock()
         self._line: _Line | None = None
+        self._listening: set[asyncio.Task[None]] = set()  # to that one, and to those that are about to end
         self._closed = False
 
     async def call(self, request: bytes, seconds: float) -> bytes:
@@ -48,16 +52,16 @@ class Caller:
         """Calls under way, and later ones, end with ConnectionError. Idempotent."""
         self._closed = True
         async with self._connecting:
-            if self._line:
-                await self._line.close()
+            await _cancel(self._listening)
 
     async def _connected(self) -> _Line:
         async with self._connecting:
             while not self._closed:
-                if self._line and self._line.is_open and not self._line.is_hung_up():
+                if self._line and self._line.takes_calls():
                     return self._line
                 try:
                     self._line = _Line(*await _connect(self._path))
+                    _keep(self._line.listening, self._listening)
                 except OSError:
                     await asyncio.sleep(RECONNECT_SECONDS)
         raise ConnectionError("the caller is closed")
@@ -72,22 +76,22 @@ class _Line:
         self._hang_up.register(writer.get_extra_info("socket").fileno(), select.POLLHUP)
         self._sending = asyncio.Lock()
         self._waiting: dict[int, asyncio.Future[bytes | None]] = {}
-        self._listening = asyncio.create_task(self._listen(reader), name="answers")
-        self._listening.add_done_callback(self._end)
+        self._is_ending = False
+        self.listening = asyncio.create_task(self._listen(reader), name="answers")
+        self.listening.add_done_callback(self._end)
 
     @property
     def is_open(self) -> bool:
-        return not (self._listening.done() or self._writer.is_closing())
+        return not (self.listening.done() or self._writer.is_closing())
 
-    def is_hung_up(self) -> bool:
-        """The kernel knows before the loop does: a call is not to fail for a process that was gone when it was made."""
-        return bool(self._hang_up.poll(0))
+    def takes_calls(self) -> bool:
+        """The kernel knows of a death before the loop does: no call is to fail for one that came before it."""
+        return self.is_open and not self._is_ending and not self._hang_up.poll(0)
 
     async def ask(self, number: int, deadline: float, request: bytes) -> bytes:
         async with self._sending:
             await self._writer.drain()  # before: nothing piles up for a process that stands still
-            if self.is_open:
-                self._writer.write(_frame(number, deadline, request))
+            _send(self._writer, number, deadline, request)
         answer = None
         if self.is_open:
             self._waiting[number] = asyncio.get_running_loop().create_future()
@@ -99,13 +103,10 @@ class _Line:
             raise ConnectionError("the connection has ended")
         return answer
 
-    async def close(self) -> None:
-        self._listening.cancel()
-        await asyncio.wait([self._listening])
-
     async def _listen(self, reader: asyncio.StreamReader) -> None:
         while frame := await _read(reader):
             number, _, answer = frame
+            self._is_ending |= number == _FAREWELL
             if (waiting := self._waiting.get(number)) and not waiting.done():
                 waiting.set_result(answer)
 
@@ -122,6 +123,7 @@ class _Answerer:
     def __init__(self, answer: Answering) -> None:
         self._answer = answer
         self._is_stopping = False
+        self._writers: set[asyncio.StreamWriter] = set()
         self._connections: set[asyncio.Task[None]] = set()
         self._calls: set[asyncio.Task[None]] = set()
 
@@ -129,43 +131,50 @@ class _Answerer:
         if self._is_stopping:
             writer.close()
             return
+        self._writers.add(writer)
         connection = asyncio.create_task(self._serve(reader, writer), name="calls")
-        connection.add_done_callback(lambda _: writer.transport.abort())
+        connection.add_done_callback(lambda _: self._hang_up(writer))
         _keep(connection, self._connections)
 
     async def stop(self, seconds: float) -> None:
         self._is_stopping = True
+        for writer in self._writers:
+            _send(writer, _FAREWELL, 0.0, b"")
         try:
             if self._calls:
                 await asyncio.wait(self._calls, timeout=seconds)
         finally:
-            left = self._calls | self._connections
-            for task in left:
-                task.cancel()
-            await asyncio.gather(*left, return_exceptions=True)
+            await _cancel(self._calls | self._connections)
             await asyncio.sleep(0)  # in which the loop closes their sockets
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with suppress(OSError):
-            while frame := await _read(reader):
-                if not self._is_stopping:
-                    _keep(asyncio.create_task(self._carry_out(writer, *frame), name="call"), self._calls)
-                await writer.drain()
+        calls: set[asyncio.Task[None]] = set()
+        try:
+            with suppress(OSError):
+                while frame := await _read(reader):
+                    if not self._is_stopping:
+                        _keep(asyncio.create_task(self._carry_out(writer, *frame), name="call"), calls, self._calls)
+                    await writer.drain()
+        finally:
+            await _cancel(calls)
+
+    def _hang_up(self, writer: asyncio.StreamWriter) -> None:
+        self._writers.discard(writer)
+        writer.transport.abort()
 
     async def _carry_out(self, writer: asyncio.StreamWriter, number: int, deadline: float, request: bytes) -> None:
         if (seconds := deadline - clock.monotonic()) > 0:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
                     answer = await self._answer(request)
-                if not writer.is_closing():
-                    writer.write(_frame(number, deadline, answer))
+                _send(writer, number, deadline, answer)
 
 
 @asynccontextmanager
 async def answering(answer: Answering, path: Path, *, stop_seconds: float) -> AsyncIterator[None]:
     """Answers calls while the block runs; those under way at its end have `stop_seconds`. `answer` raises nothing,
-    bounds how many it takes at a time, and is cancelled at the deadline. Takes the path from whoever left it behind.
-    Raises OSError."""
+    bounds how many it takes at a time, and is cancelled at the deadline, or when its caller has gone. Takes the path
+    from whoever left it behind. Raises OSError."""
     answerer = _Answerer(answer)
     path.unlink(missing_ok=True)  # noqa: ASYNC240  once, at the start
     with socket.socket(socket.AF_UNIX) as listener:
@@ -188,8 +197,9 @@ async def _connect(path: Path) -> tuple[asyncio.StreamReader, asyncio.StreamWrit
         raise
 
 
-def _frame(number: int, deadline: float, body: bytes) -> bytes:
-    return _HEAD.pack(len(body), number, deadline) + body
+def _send(writer: asyncio.StreamWriter, number: int, deadline: float, body: bytes) -> None:
+    if not writer.is_closing():
+        writer.write(_HEAD.pack(len(body), number, deadline) + body)
 
 
 async def _read(reader: asyncio.StreamReader) -> tuple[int, float, bytes] | None:
@@ -201,6 +211,14 @@ async def _read(reader: asyncio.StreamReader) -> tuple[int, float, bytes] | None
     return None
 
 
-def _keep(task: asyncio.Task[None], tasks: set[asyncio.Task[None]]) -> None:
-    tasks.add(task)
-    task.add_done_callback(tasks.discard)
+def _keep(task: asyncio.Task[None], *places: set[asyncio.Task[None]]) -> None:
+    for tasks in places:
+        tasks.add(task)
+        task.add_done_callback(tasks.discard)
+
+
+async def _cancel(tasks: set[asyncio.Task[None]]) -> None:
+    for task in tasks:
+        task.cancel()
+    if tasks:
+        await asyncio.wait(tasks)

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from node.calls import Caller, answering
+from tests.node.http_server import until
 from tests.node.test_rpc import on_uvloop
 
 COUNTING = """
@@ -90,8 +91,9 @@ async def test_nothing_piles_up_for_a_process_that_stands_still_nor_is_done_late
         assert await caller.call(b"c", 60) == b"ac"
 
 
+@pytest.mark.parametrize("why", ["the deadline has passed", "the caller has gone"])
 @on_uvloop
-async def test_what_nobody_waits_for_any_more_is_cancelled(tmp_path: Path) -> None:
+async def test_what_nobody_waits_for_any_more_is_cancelled(tmp_path: Path, why: str) -> None:
     begun, ended = asyncio.Event(), asyncio.Event()
 
     async def never(_: bytes) -> bytes:
@@ -102,6 +104,12 @@ async def test_what_nobody_waits_for_any_more_is_cancelled(tmp_path: Path) -> No
             ended.set()
 
     async with answering(never, tmp_path / "s", stop_seconds=0), calling(tmp_path / "s") as caller:
+        if why == "the caller has gone":
+            call = asyncio.create_task(caller.call(b"", 3600))
+            await begun.wait()
+            await caller.close()
+            with pytest.raises(ConnectionError):
+                await call
         while not begun.is_set():
             with pytest.raises(TimeoutError):
                 await caller.call(b"", 0.1)
@@ -109,16 +117,22 @@ async def test_what_nobody_waits_for_any_more_is_cancelled(tmp_path: Path) -> No
 
 
 @on_uvloop
-async def test_calls_under_way_at_the_end_are_answered(tmp_path: Path) -> None:
-    begun = asyncio.Event()
+async def test_at_a_stop_calls_under_way_are_answered_and_later_ones_wait_for_the_next(tmp_path: Path) -> None:
+    begun, go_on = asyncio.Event(), asyncio.Event()
 
     async def slowly(request: bytes) -> bytes:
         begun.set()
-        await asyncio.sleep(0.1)
+        await go_on.wait()
         return request
+
+    async def later() -> bytes:
+        await until(lambda: caller._line is not None and not caller._line.takes_calls())
+        go_on.set()
+        return await caller.call(b"next", 60)
 
     async with calling(tmp_path / "s") as caller:
         async with answering(slowly, tmp_path / "s", stop_seconds=60):
-            call = asyncio.create_task(caller.call(b"last", 60))
+            calls = asyncio.gather(caller.call(b"last", 60), later())
             await begun.wait()
-        assert await call == b"last"
+        async with answering(slowly, tmp_path / "s", stop_seconds=0):
+            assert list(await calls) == [b"last", b"next"]

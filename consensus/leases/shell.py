@@ -250,7 +250,7 @@ class Leases:
         grant = steward.on_ask(now, ask)
         if ask.node == self._me:
             self._take(now, grant)
-        elif self._renewals.is_news(now, ask.node, grant):
+        elif self._renewals.is_news(now, ask, grant):
             self._desk.send(ask.node, encode(grant))
         if ask.wants and ask.node not in self._roll.names | self._admitting:
             self._admitting.add(ask.node)

@@ -10,6 +10,8 @@ from collections.abc import Callable
 
 from consensus import clock
 
+_GRAIN_SECONDS = 0.001  # of the loop's clock
+
 
 class Turns:
     """`turn` does the work, and says when it is due again (CLOCK_BOOTTIME). Belongs to one event loop."""
@@ -33,11 +35,12 @@ class Turns:
                 self._timer.cancel()
 
     def _call_by(self, due: float) -> None:
-        if self._timer is None or due < self._timer_at:
+        loop = asyncio.get_running_loop()
+        at = loop.time() + due - clock.boottime()  # the loop's clock stands while the machine sleeps
+        if self._timer is None or at < self._timer_at - _GRAIN_SECONDS:
             if self._timer:
                 self._timer.cancel()
-            self._timer_at = due
-            self._timer = asyncio.get_running_loop().call_later(max(0.0, due - clock.boottime()), self._ring)
+            self._timer, self._timer_at = loop.call_at(at, self._ring), at
 
     def _ring(self) -> None:
         self._timer = None

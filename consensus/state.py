@@ -20,6 +20,7 @@ from consensus.commands import EnrolProposer, Outcome, Reason, Status
 from consensus.copying import STEP_SECONDS, Copying
 from consensus.errors import InvalidCommand, SnapshotRefused
 from consensus.fingerprint import fingerprint
+from consensus.generation import Meta
 from consensus.log import Entry
 from consensus.snapshot import VerifiedSnapshot
 from consensus.step import Step
@@ -36,6 +37,7 @@ class State:
         self._folder = folder
         self._cluster_id = cluster_id
         self._copying: Copying | None = None
+        self._meta: Meta
         self._use(path)
 
     @classmethod
@@ -173,7 +175,7 @@ class State:
             self._copying.abandon()
             self._copying = None
 
-    def _apply_all(self, entries: Sequence[Entry]) -> tuple[list[Outcome], generation.Meta]:
+    def _apply_all(self, entries: Sequence[Entry]) -> tuple[list[Outcome], Meta]:
         meta = self._meta
         step = Step(self._connection, meta)
         outcomes = []

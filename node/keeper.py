@@ -86,8 +86,7 @@ async def opened(launch: Launch) -> AsyncIterator[tuple[Replica, engines.Engine]
     identity = Identity.of(config)
     async with engines.opened(config, identity) as engine:
         bridge = engine.member.bridge if engine.member else None
-        tally = launch.open_tally() if launch.tally_descriptor >= 0 else None
-        state = State.open(config.data / "state", identity.cluster_id, tally)
+        state = State.open(config.data / "state", identity.cluster_id, launch.open_tally())
         try:
             async with Replica.open(
                 MeasuredLog(engine.log), state, keep_bytes=config.log.keep_bytes, bridge=bridge

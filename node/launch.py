@@ -49,9 +49,9 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
         """Where the replicator listens, in a cluster."""
         return Path(self.runtime, REPLICATOR_SOCKET)
 
-    def open_tally(self) -> Tally:
+    def open_tally(self) -> Tally | None:
         """Where the keeper counts the changes of the state, for gateways. Raises OSError."""
-        return Tally(open_page(self.tally_descriptor))
+        return Tally(open_page(self.tally_descriptor)) if self.tally_descriptor >= 0 else None
 
     def report_ready(self) -> None:
         """Tells the supervisor that the process does its work from now on. Called once."""

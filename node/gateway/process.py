@@ -168,7 +168,8 @@ async def _open_views(launch: Launch, stopping: asyncio.Event) -> Views | None:
             async with asyncio.timeout(STATE_POLL_SECONDS):
                 await stopping.wait()
                 return None
-    return Views(folder, launch.open_tally().settled)
+    tally = launch.open_tally()
+    return Views(folder, tally.settled) if tally else Views(folder)
 
 
 async def _first(*events: asyncio.Event) -> None:

@@ -23,7 +23,7 @@ from bench.leases.silence import PUSH_RATE, pushes
 from bench.load import Load
 from bench.report import replace_section
 from chaos import processes
-from chaos.lab.laboratory import lab
+from chaos.lab.laboratory import Stand, lab
 from chaos.lab.topology import load as topology
 from chaos.lab.wan import best_kind
 from chaos.regions import Nodes, regions
@@ -55,8 +55,8 @@ class Setting:
     def cluster(self, work: Path) -> AbstractContextManager[Nodes]:
         """Nothing runs yet."""
         if self.local:
-            return regions(work, log="", relayed=False, gateways=0)
-        return lab(topology(), work, kind=best_kind()[0])
+            return regions(work, log="", relayed=False, shipped=True)
+        return lab(topology(), work, kind=best_kind()[0], stand=Stand(access_log=True))
 
 
 @dataclass(frozen=True, slots=True)

@@ -48,9 +48,11 @@ class Settings:
     listen: str = ""
     log: str = "segment_bytes = 65536\nkeep_bytes = 65536"  # small, so that rounds of seconds see them made and trimmed
     more: str = ""
+    access_log: bool = False
 
 
 _ALONE = Settings()
+AS_SHIPPED = Settings(log="", access_log=True)  # on two cores
 
 
 class RegionNode:
@@ -219,7 +221,7 @@ admin = "{self.admin_address}"
 [log]
 {settings.log}
 [telemetry]
-access_log = false
+access_log = {str(settings.access_log).lower()}
 {settings.more}
 """
 

@@ -161,10 +161,11 @@ class Regions(Nodes):
 
 @contextlib.contextmanager
 def regions(
-    work: Path, *, lossy: bool = False, log: str = SHORT_LOG, seed: int = 1, relayed: bool = True, gateways: int = 1
+    work: Path, *, lossy: bool = False, log: str = SHORT_LOG, seed: int = 1, relayed: bool = True, shipped: bool = False
 ) -> Iterator[Regions]:
     """A cluster in `work`, with its relays, and its disks where they are lossy; close it within the context. Where they
-    are not relayed the nodes reach each other directly, and there are no ways to shape. `gateways` as in `[node]`."""
+    are not relayed the nodes reach each other directly, and there are no ways to shape.
+    `shipped` ones have a gateway for each core, and log each request."""
     free = free_addresses(2 * len(NAMES))
     members = dict(zip(NAMES, zip(free[::2], free[1::2], strict=True), strict=True))
     authority = Authority.create()
@@ -177,9 +178,10 @@ def regions(
             if lossy:
                 mounts[name] = stack.enter_context(LossyMount(folder / "disk"))
             settings = Settings(
-                node=f'region = "{name}"\nname = "{name}"\ngateways = {gateways}',
+                node=f'region = "{name}"\nname = "{name}"\ngateways = {0 if shipped else 1}',
                 listen=f'peers = "{peers}"\ntransfers = "{transfers}"',
                 log=log,
+                access_log=shipped,
                 more=membership(
                     authority.cluster_id,
                     {other: ways.addresses.get((name, other), listening) for other, listening in members.items()},

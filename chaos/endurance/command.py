@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 
 from chaos.endurance.run import READY_SECONDS, Plan, Report, endure
-from chaos.region import RegionFolders, RegionNode
+from chaos.region import AS_SHIPPED, RegionFolders, RegionNode
 
 
 @click.command(name="endure")
@@ -41,7 +41,7 @@ def endure_command(minutes: float, load: float, customers: int, work: Path | Non
 
 
 async def _run(folder: Path, plan: Plan) -> Report:
-    node = RegionNode(RegionFolders(data=folder / "data", work=folder / "node"))
+    node = RegionNode(RegionFolders(data=folder / "data", work=folder / "node"), settings=AS_SHIPPED)
     node.start()
     try:
         await node.wait_ready(READY_SECONDS)

@@ -41,11 +41,12 @@ _ENDS_WITH_US = ("setpriv", "--pdeathsig=KILL")
 @dataclass(frozen=True, slots=True)
 class Stand:
     """How nodes stand: more of `[log]` in their configuration, where the data of some of them lie, by region (of the
-    others in the lab's folder), and variables of their environment."""
+    others in the lab's folder), variables of their environment, and whether they log each request."""
 
     log: str = ""
     data: Mapping[str, Path] = field(default_factory=dict)
     environment: Mapping[str, str] = field(default_factory=dict)
+    access_log: bool = False
 
 
 _PLAIN = Stand()
@@ -170,6 +171,7 @@ def _node(
         node=f'region = "{name}"\nname = "{name}"\ngateways = 1',
         listen=f'peers = "{place.peers}"\ntransfers = "{place.transfers}"\nallow_remote_open = true',
         log=stand.log,
+        access_log=stand.access_log,
         more=membership(authority.cluster_id, known, congestion_control=congestion_control),
     )
     return RegionNode(

@@ -10,7 +10,7 @@ from pathlib import Path
 from time import monotonic, sleep
 
 from chaos.processes import FEW_DESCRIPTORS, MemoryWatch, descriptors, memory_bytes
-from chaos.region import RegionFolders, RegionNode
+from chaos.region import AS_SHIPPED, RegionFolders, RegionNode
 from chaos.siege.attackers import Attackers
 from chaos.siege.attacks import Attack
 from chaos.siege.bystander import Bystander
@@ -47,7 +47,7 @@ class Verdict:
 
 def besiege(attack: Attack, work: Path, hold_seconds: float) -> Verdict:
     """Lays the attack to a node in `work`, holds it for so long, and lets go. Raises NodeRefused, Surprise."""
-    node = RegionNode(RegionFolders(data=work / "data", work=work / "node"))
+    node = RegionNode(RegionFolders(data=work / "data", work=work / "node"), settings=AS_SHIPPED)
     node.start()
     try:
         asyncio.run(node.wait_ready(READY_SECONDS))

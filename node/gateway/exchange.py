@@ -158,7 +158,7 @@ class Exchange:
         if self._continue and not self.started:
             self._continue = False
             self._connection.write_continue()
-        if self.taken_bytes:
+        if self.taken_bytes and not self._chunks:
             self.taken_bytes = 0
             self._connection.want_more()
         while not (self._chunks or self.broken or self.answered or (self.received and not self._told_end)):
@@ -167,7 +167,8 @@ class Exchange:
         if self.broken or self.answered:
             return _DISCONNECT
         body = self._take()
-        self._connection.want_more()
+        if not self._chunks:  # one read may bring many times what was taken
+            self._connection.want_more()
         self._told_end = self.received and not self._chunks
         return {"type": "http.request", "body": body, "more_body": not self._told_end}
 

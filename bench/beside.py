@@ -11,17 +11,18 @@ import shlex
 import statistics
 import sys
 import tempfile
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from bench import load
+from bench import load, spending
 from bench.leases.clients import REPOSITORY, Answer, Record, clients, going_on, seed, settled
 from bench.leases.silence import PUSH_RATE, pushes
 from bench.load import Load
 from bench.report import replace_section
+from bench.spending import Cores, Spending
 from chaos import processes
 from chaos.lab.laboratory import Stand, lab
 from chaos.lab.topology import load as topology
@@ -62,12 +63,13 @@ class Setting:
 @dataclass(frozen=True, slots=True)
 class Beside:
     """Stretches of reads in one region, without and with pushes, one of each in turn. `pushed` are the answers to all
-    requests of these pushes."""
+    requests of these pushes; `spent` is whom the processors worked for, in the stretches without and with them."""
 
     region: str
     idle: tuple[Load, ...]
     pushing: tuple[Load, ...]
     pushed: tuple[Answer, ...]
+    spent: tuple[Sequence[Cores], Sequence[Cores]]
 
     @property
     def share(self) -> float:
@@ -139,14 +141,16 @@ async def measure(it: Nodes, seconds: float, rounds: int, setting: Setting) -> l
         await settled(it, each)
         for region, node in it.nodes.items():
             idle, pushing = list[Load](), list[Load]()
+            processors, spent = Spending(it.nodes, region), (list[Cores](), list[Cores]())
             record.answers.clear()
             with _alone(node.pids_of("gateway")) if setting.own_core else nullcontext():
                 for number in range(2 * rounds):
                     is_pushing = number % 4 in {1, 2}  # neither is always the later one
                     async with going_on(*pushes(list(each.values()), pushed, setting.rate * is_pushing)):
-                        one = await asyncio.to_thread(read, f"http://{node.address}/")
+                        with processors.watched(spent[is_pushing]):
+                            one = await asyncio.to_thread(read, f"http://{node.address}/")
                     (pushing if is_pushing else idle).append(one)
-            found.append(Beside(region, tuple(idle), tuple(pushing), tuple(record.answers)))
+            found.append(Beside(region, tuple(idle), tuple(pushing), tuple(record.answers), spent))
             print(found[-1].row(), file=sys.stderr, flush=True)
     return found
 
@@ -159,6 +163,7 @@ def as_section(found: list[Beside], setting: Setting) -> str:
     where = " The gateway that is read from has one core, everything else the rest." * setting.own_core
     how = "as `make up` has them" if setting.local else "at 80, 150 and 220 ms"
     today = datetime.datetime.now(datetime.UTC).date().isoformat()
+    idle, pushing = ([cores for each in found for cores in each.spent[kind]] for kind in (0, 1))
     return f"""\
 `{command}`, {today}, load average {os.getloadavg()[0]:.1f}. Three regions {how} on
 one machine of {os.cpu_count()} cores, which clients share with them. {CONNECTIONS} connections read {TAGS:,} tags in
@@ -170,6 +175,8 @@ being moved; "of requests made" is without these.{where}
 | pushes | manifest PUT, p50 ms | failed |
 | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |
 {rows}
+
+{spending.as_table({"without pushes": idle, "with pushes": pushing})}
 
 {"Both goals are reached." if all(each.reached for each in found) else "Not every goal is reached."}
 """

@@ -58,9 +58,12 @@ end
 """
 IN_TURN = """
 local paths, last = {%s}, 0
+init = function()
+  for number, path in ipairs(paths) do paths[number] = wrk.format("GET", path) end
+end
 request = function()
   last = last %% #paths + 1
-  return wrk.format("GET", paths[last])
+  return paths[last]
 end
 """
 

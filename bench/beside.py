@@ -177,7 +177,6 @@ being moved; "of requests made" is without these.{where}
 {rows}
 
 {spending.as_table({"without pushes": idle, "with pushes": pushing})}
-
 {"Both goals are reached." if all(each.reached for each in found) else "Not every goal is reached."}
 """
 

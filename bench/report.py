@@ -119,7 +119,7 @@ def _list(lines: Sequence[str]) -> str:
     return "".join(f"- {line}\n" for line in lines)
 
 
-def _table(columns: Sequence[str], rows: Sequence[Sequence[str]], *, words: int = 1) -> str:
+def table(columns: Sequence[str], rows: Sequence[Sequence[str]], *, words: int = 1) -> str:
     """A Markdown table whose first columns hold words and all others numbers."""
     rule = ["---"] * words + ["---:"] * (len(columns) - words)
     return "".join(f"| {' | '.join(row)} |\n" for row in (columns, rule, *rows))
@@ -138,7 +138,7 @@ def _goals(outcome: Outcome) -> str:
         if (found := ratio(outcome.found, goal)) is not None
     ]
     return "## Goals\n\n" + (
-        _table(["", "Meridian against", "is", "goal", "reached"], rows, words=2) or "None measured.\n"
+        table(["", "Meridian against", "is", "goal", "reached"], rows, words=2) or "None measured.\n"
     )
 
 
@@ -155,7 +155,7 @@ def _speed(outcome: Outcome) -> str:
         shown = "" if beside is None else f"**{beside:.2f}x**"
         rows.append([case.name, case.unit, *_cells(outcome, case, speed), shown])
     columns = ["", "unit", *outcome.servers, "Meridian / fastest other registry"]
-    return "## Speed\n\nThe goal is more than 1x in the last column.\n\n" + _table(columns, rows, words=2)
+    return "## Speed\n\nThe goal is more than 1x in the last column.\n\n" + table(columns, rows, words=2)
 
 
 def _latency(outcome: Outcome) -> str:
@@ -164,7 +164,7 @@ def _latency(outcome: Outcome) -> str:
 
     rows = [[case.name, *_cells(outcome, case, p99)] for case in outcome.cases]
     told = "Milliseconds of whole requests, the median of the rounds; empty where a load ended before any was whole."
-    return f"## Latency, p99\n\n{told}\n\n" + _table(["", *outcome.servers], rows)
+    return f"## Latency, p99\n\n{told}\n\n" + table(["", *outcome.servers], rows)
 
 
 def _cost(outcome: Outcome) -> str:
@@ -173,7 +173,7 @@ def _cost(outcome: Outcome) -> str:
         figure = functools.partial(cost, unit=case.unit)
         rows.append([case.name, "GB" if case.unit == "MB/s" else "10,000", *_cells(outcome, case, figure)])
     told = "CPU-seconds of all the server's processes for each GB, or for 10,000 requests."
-    return f"## Processor time\n\n{told}\n\n" + _table(["", "for each", *outcome.servers], rows, words=2)
+    return f"## Processor time\n\n{told}\n\n" + table(["", "for each", *outcome.servers], rows, words=2)
 
 
 def _memory(outcome: Outcome) -> str:
@@ -196,7 +196,7 @@ def _memory(outcome: Outcome) -> str:
 all the server's processes, sampled every 100 ms; idle is before the first request. The goal is under
 {ALLOWED_BYTES / MB:.0f} MB above idle.
 
-{_table(["", "idle MB", "peak MB", "above idle MB", "seconds", "CPU-s a GB"], rows)}"""
+{table(["", "idle MB", "peak MB", "above idle MB", "seconds", "CPU-s a GB"], rows)}"""
 
 
 def _failures(outcome: Outcome) -> str:

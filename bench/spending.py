@@ -6,8 +6,8 @@ import os
 import statistics
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from pathlib import Path
 
+from bench.report import table
 from chaos import processes
 from chaos.region import RegionNode
 from consensus import clock
@@ -48,22 +48,14 @@ class Spending:
         found.append(cores | {ELSE: (os.cpu_count() or 1) - sum(cores.values())})
 
     def _seconds(self) -> dict[str, float]:
-        ticks = {payee: sum(_ticks(pid, 11) for pid in pids) for payee, pids in self._pids.items()}
-        idle, waiting = Path("/proc/stat").read_text().split(maxsplit=6)[4:6]
-        ticks |= {READER: _ticks(os.getpid(), 13), IDLE: int(idle) + int(waiting)}
-        return {payee: count / processes.TICKS for payee, count in ticks.items()}
-
-
-def _ticks(pid: int, field: int) -> int:
-    """User and system time: a process's own from field 11 on, that of its ended children from 13."""
-    return sum(map(int, processes.stat(pid)[field : field + 2]))
+        seconds = {payee: sum(map(processes.own_seconds, pids)) for payee, pids in self._pids.items()}
+        return seconds | {READER: processes.children_seconds(os.getpid()), IDLE: processes.idle_seconds()}
 
 
 def as_table(spent: Mapping[str, Sequence[Cores]]) -> str:
     """A row of means for each name."""
-    rows = [["cores", *PAYEES], ["---", *["---:"] * len(PAYEES)]]
-    rows += [
+    rows = [
         [name, *(f"{statistics.mean(each[payee] for each in some):.2f}" for payee in PAYEES)]
         for name, some in spent.items()
     ]
-    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+    return table(["cores", *PAYEES], rows)

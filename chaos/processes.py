@@ -37,6 +37,21 @@ def cpu_seconds(root: int) -> float:
     return sum(sum(map(int, fields[11:15])) for pid in tree(root) if (fields := stat(pid))) / TICKS
 
 
+def own_seconds(pid: int) -> float:
+    """User and system time of one process so far; 0 when it is gone."""
+    return sum(map(int, stat(pid)[11:13])) / TICKS
+
+
+def children_seconds(pid: int) -> float:
+    """The same of its children that have ended and were awaited."""
+    return sum(map(int, stat(pid)[13:15])) / TICKS
+
+
+def idle_seconds() -> float:
+    """How long the machine's cores, all together, have had nothing to do or waited for a disk."""
+    return sum(map(int, Path("/proc/stat").read_text().split(maxsplit=6)[4:6])) / TICKS
+
+
 def memory_bytes(root: int) -> int:
     """Proportional set size (PSS) of the tree: pages shared between its processes count once."""
     return sum(pss_bytes(pid) for pid in tree(root))

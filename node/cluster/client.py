@@ -4,56 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Collection, Sequence
-from dataclasses import dataclass
-from typing import TypeVar
+from dataclasses import dataclass, replace
+from typing import Any
 
 import msgspec
 
 from consensus.errors import DECODE_ERRORS
 from consensus.model.names import Digest
-from node.cluster.local import PLAN_SECONDS, LocalMember
-from node.schemas.replication import (
-    MAX_DIGESTS,
-    BlobPresence,
-    DigestsRequest,
-    FetchBlobsResponse,
-    MemberLeases,
-    MemberPlan,
-    MemberPullStats,
-    MemberStatus,
-    PolicyDraft,
-    RepositoryRequest,
-    Schema,
-    StoreCopiesRequest,
-    StoreCopiesResponse,
-    UploadMirrorRequest,
-    UploadMirrorResponse,
-)
+from node.cluster import calls
+from node.cluster.calls import PeerCall, Q, R
+from node.cluster.local import LocalMember
+from node.schemas.replication import MAX_DIGESTS, BlobPresence, DigestsRequest, FetchBlobsResponse
 from replication.peers.directory import PeerError, PeerProtocolError, PeerUnreachable
 from replication.peers.messages import PeerRequest, PeerRequester, PeerResponse
 from replication.reports import MemberReport
 
 REQUEST_TIMEOUT_SECONDS = 4.0  # Many clients time out after 5 s in total.
-STATUS_PATH = "/meridian/peer/v1/replication"
-BLOB_PRESENCE_PATH = "/meridian/peer/v1/blobs/presence"
-FETCHES_PATH = "/meridian/peer/v1/fetches"
-LEASES_PATH = "/meridian/peer/v1/leases"
-PLANS_PATH = "/meridian/peer/v1/plans"
-COPIES_PATH = "/meridian/peer/v1/copies"
-UPLOAD_MIRRORS_PATH = "/meridian/peer/v1/upload-mirrors"
-PULL_STATS_PATH = "/meridian/peer/v1/pull-stats"
-
-ResponseBody = TypeVar(
-    "ResponseBody",
-    MemberStatus,
-    BlobPresence,
-    FetchBlobsResponse,
-    MemberLeases,
-    MemberPlan,
-    StoreCopiesResponse,
-    UploadMirrorResponse,
-    MemberPullStats,
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,38 +59,40 @@ class ClusterClient:
         self._others = sorted(others)
         self._peers = peers
 
-    async def statuses(self) -> list[MemberStatus | UnreachableMember]:
-        """Return the replication status of every member."""
-        # Query this member first. That refreshes the known members, which are needed to describe unreachable ones.
-        local_result = await self._local.status()
-        others = await asyncio.gather(*(self._call(each, "GET", STATUS_PATH, MemberStatus) for each in self._others))
-        return [local_result, *others]
+    async def call(self, member: str, call: PeerCall[Any, Q, R], request: Q) -> R | UnreachableMember:
+        """Send a request to another member and return its reply, or the reason why there is none."""
+        seconds = REQUEST_TIMEOUT_SECONDS + call.processing_seconds(request)
+        assert self._peers
+        try:
+            async with asyncio.timeout(seconds):
+                try:
+                    response = await self._peers.request(member, build_request(call, request, seconds))
+                except PeerUnreachable:  # Retry once, because a pooled connection may have been closed.
+                    response = await self._peers.request(member, build_request(call, request, seconds))
+            reply = _decode_response(member, response, call.reply_type)
+        except TimeoutError:
+            return UnreachableMember(member, self._region(member), f"no response within {seconds:.0f} s")
+        except PeerError as error:
+            return UnreachableMember(member, self._region(member), str(error).removeprefix(f"{member}: "))
+        if member not in self._local.known_members:
+            self._local.known_members[member] = MemberReport(member=member, region=reply.region, store="")
+        return reply
 
-    async def leases(self) -> list[MemberLeases | UnreachableMember]:
-        """Return the read lease status of every member."""
-        local_result = self._local.leases()
-        others = (self._call(each, "GET", LEASES_PATH, MemberLeases) for each in self._others)
-        return list(await asyncio.gather(local_result, *others))
+    async def call_others(self, call: PeerCall[Any, Q, R], request: Q) -> list[R | UnreachableMember]:
+        """Send a request to all other members concurrently, and return the results in the order of their names."""
+        return await asyncio.gather(*(self.call(member, call, request) for member in self._others))
 
-    async def plans(self, draft: PolicyDraft) -> list[MemberPlan | UnreachableMember]:
-        """Return the blobs that each member would have to fetch under a policy.
+    async def call_all(self, call: PeerCall[LocalMember, Q, R], request: Q) -> list[R | UnreachableMember]:
+        """Send a request to all members concurrently, and return this member's reply first.
 
-        Raises:
-            StoreError, StateRejected, sqlite3.Error: this member's own store or state failed.
+        An error from this member's own handler is raised.
         """
-        local_result = self._local.plan(draft.policy)
-        others = (
-            self._call(each, "POST", PLANS_PATH, MemberPlan, draft, processing_seconds=PLAN_SECONDS)
-            for each in self._others
-        )
-        return list(await asyncio.gather(local_result, *others))
-
-    async def pull_stats(self, repository: str) -> list[MemberPullStats]:
-        """Return the pull statistics for a repository from every member that responds."""
-        payload = RepositoryRequest(repository=repository)
-        others = (self._call(each, "POST", PULL_STATS_PATH, MemberPullStats, payload) for each in self._others)
-        results = await asyncio.gather(self._local.pull_stats(repository), *others)
-        return [each for each in results if isinstance(each, MemberPullStats)]
+        local, others = await asyncio.gather(call.handler(self._local, request), self.call_others(call, request))
+        # The local handler may have learned the region of a member after the call to that member failed.
+        return [
+            replace(each, region=self._region(each.member)) if isinstance(each, UnreachableMember) else each
+            for each in (local, *others)
+        ]
 
     @property
     def regions(self) -> set[str]:
@@ -154,18 +122,6 @@ class ClusterClient:
         chosen = [each for each in (self._local.member, *self._others) if members is None or each in members]
         return list(await asyncio.gather(*(self._request_member_fetch(each, batches) for each in chosen)))
 
-    async def store_copies(self, member: str, request: StoreCopiesRequest) -> StoreCopiesResponse | UnreachableMember:
-        """Request that another member store copies of blobs, and return which ones it has stored."""
-        return await self._call(
-            member, "POST", COPIES_PATH, StoreCopiesResponse, request, processing_seconds=request.wait_seconds
-        )
-
-    async def announce_upload(
-        self, member: str, upload: UploadMirrorRequest
-    ) -> UploadMirrorResponse | UnreachableMember:
-        """Announce a local upload to another member, so that the member can mirror it."""
-        return await self._call(member, "POST", UPLOAD_MIRRORS_PATH, UploadMirrorResponse, upload)
-
     @property
     def others(self) -> Sequence[str]:
         """The names of all members except this one."""
@@ -178,9 +134,7 @@ class ClusterClient:
     async def _query_presence(self, member: str, batches: Sequence[Sequence[Digest]]) -> PresenceReply:
         results: list[BlobPresence] = []
         for batch in batches:
-            response = await self._call(
-                member, "POST", BLOB_PRESENCE_PATH, BlobPresence, _digests_request(batch, include_report=not results)
-            )
+            response = await self.call(member, calls.blob_presence, _digests_request(batch, include_report=not results))
             if isinstance(response, UnreachableMember):
                 return self._record_presence(member, None, response.reason)
             results.append(response)
@@ -195,7 +149,7 @@ class ClusterClient:
             if member == self._local.member:
                 results.append(await self._local.request_fetch(batch))
                 continue
-            response = await self._call(member, "POST", FETCHES_PATH, FetchBlobsResponse, _digests_request(batch))
+            response = await self.call(member, calls.fetches, _digests_request(batch))
             if isinstance(response, UnreachableMember):
                 return response
             results.append(response)
@@ -217,64 +171,28 @@ class ClusterClient:
         known = self._local.known_members.get(member)
         return PresenceReply(member, known.region if known else "", known.store if known else "", None, reason)
 
-    async def _call(
-        self,
-        member: str,
-        method: str,
-        path: str,
-        response_type: type[ResponseBody],
-        content: Schema | None = None,
-        *,
-        processing_seconds: float = 0.0,
-    ) -> ResponseBody | UnreachableMember:
-        """Send a request to a member and decode the response.
-
-        The timeout is extended by `processing_seconds`, the longest time that the member may spend on the request.
-        """
-        body = msgspec.json.encode(content) if content else None
-        seconds = REQUEST_TIMEOUT_SECONDS + processing_seconds
-        try:
-            async with asyncio.timeout(seconds):
-                response = await self._send_with_retry(member, method, path, body)
-            result = _decode_response(member, response, response_type)
-        except TimeoutError:
-            return UnreachableMember(member, self._region(member), f"no response within {seconds:.0f} s")
-        except PeerError as error:
-            return UnreachableMember(member, self._region(member), str(error).removeprefix(f"{member}: "))
-        if member not in self._local.known_members:
-            self._local.known_members[member] = MemberReport(member=member, region=result.region, store="")
-        return result
-
     def _region(self, member: str) -> str:
         """Return the region of a member, or an empty string if it is unknown."""
         known = self._local.known_members.get(member)
         return self._local.region if member == self._local.member else known.region if known else ""
-
-    async def _send_with_retry(self, member: str, method: str, path: str, body: bytes | None) -> PeerResponse:
-        """Send a request, and retry once on failure because a pooled connection may have been closed."""
-        assert self._peers
-        try:
-            return await self._peers.request(member, _build_request(method, path, body))
-        except PeerUnreachable:
-            return await self._peers.request(member, _build_request(method, path, body))
 
 
 def _digests_request(digests: Sequence[Digest], *, include_report: bool = False) -> DigestsRequest:
     return DigestsRequest(digests=tuple(map(str, digests)), include_report=include_report)
 
 
-def _build_request(method: str, path: str, body: bytes | None) -> PeerRequest:
-    async def body_chunks() -> AsyncIterator[bytes]:
-        yield body or b""
+def build_request(call: PeerCall[Any, Q, Any], request: Q, timeout_seconds: float) -> PeerRequest:
+    """Build the HTTP request for a call. It can be sent only once."""
+    body = msgspec.json.encode(request)
 
-    headers = [("content-type", "application/json"), ("content-length", str(len(body)))] if body is not None else []
-    chunks = body_chunks() if body is not None else None
-    return PeerRequest(
-        method, path, headers, chunks, expect_continue=False, timeout_seconds=PLAN_SECONDS + REQUEST_TIMEOUT_SECONDS
-    )
+    async def chunks() -> AsyncIterator[bytes]:
+        yield body
+
+    headers = [("content-type", "application/json"), ("content-length", str(len(body)))]
+    return PeerRequest("POST", call.path, headers, chunks(), expect_continue=False, timeout_seconds=timeout_seconds)
 
 
-def _decode_response(member: str, response: PeerResponse, response_type: type[ResponseBody]) -> ResponseBody:
+def _decode_response(member: str, response: PeerResponse, response_type: type[R]) -> R:
     if response.status != 200:
         raise PeerProtocolError(f"{member} responded with HTTP status {response.status}")
     try:

@@ -15,6 +15,7 @@ from node.api.oci.upload_proxy import UploadProxy
 from node.api.peer.app import IdentityResponse, create_peer_app
 from node.api.peer.routes import peer_routes
 from node.api.peer.uploads import upload_tail_route
+from node.cluster.calls import LOCAL_CALLS
 from node.cluster.client import ClusterClient
 from node.cluster.inventory_db import advertised_locations, inventory_file
 from node.cluster.local import LocalMember
@@ -26,7 +27,7 @@ from node.metadata.rpc import MetadataClient
 from node.pki.peer_tls import PeerVerifier, server_context
 from node.registry.durability.announce import UploadAnnouncer
 from node.registry.durability.gate import DurabilityGate
-from node.registry.durability.replica import CopyHolder
+from node.registry.durability.replica import COPY_CALLS, CopyHolder
 from node.registry.remote.blobs import RemoteBlobs
 from node.registry.service import Registry, RemoteRegions
 from node.replicator.rpc import ReplicatorClient
@@ -128,7 +129,8 @@ async def serve_peer_api(
         config=config,
         inventory=inventory,
         extra_routes={
-            **peer_routes(services.local, services.copy_holder),
+            **peer_routes(*(call.bind(services.local) for call in LOCAL_CALLS)),
+            **peer_routes(*(call.bind(services.copy_holder) for call in COPY_CALLS)),
             f"{UPLOADS_PATH}/".encode(): upload_tail_route(services.upload_tails),
         },
         observe=observe,

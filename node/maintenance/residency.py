@@ -31,6 +31,7 @@ from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.local import LocalMember
 from node.maintenance.sweep import sweep, throttle
 from node.metadata.background_reads import BackgroundReader, run_with_reader
+from node.registry.durability import replica
 from node.runtime import threads
 from node.schemas.replication import StoreCopiesRequest
 from node.storage.base import NodeStore
@@ -182,7 +183,7 @@ class ResidencyEnforcer:
             return None
         requested = tuple((str(digest), blob.size_bytes) for digest, blob in blobs.items())
         request = StoreCopiesRequest(repository=_representative_repository(blobs), blobs=requested, wait_seconds=0.0)
-        response = await self._members.store_copies(member, request)
+        response = await self._members.call(member, replica.copies, request)
         if isinstance(response, UnreachableMember):
             self._unresponsive.add(member)
             return None

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -22,7 +22,8 @@ from consensus.model.names import Digest, StoreId
 from consensus.state.gc_queries import grace_seconds
 from consensus.state.view import ReadTxn
 from consensus.system import clock
-from node.cluster.client import BLOB_PRESENCE_PATH
+from node.cluster import calls
+from node.cluster.client import build_request
 from node.config.schema import Config
 from node.metadata.background_reads import BackgroundReader, run_with_reader
 from node.metadata.consistency import CatchUpStatus
@@ -221,23 +222,13 @@ class CacheEvictor:
         member = await self._peers.directory.find_by_store(store)
         if member is None:
             return set()
+        query = DigestsRequest(digests=tuple(map(str, digests)), include_report=False)
+        request = build_request(calls.blob_presence, query, RESPONSE_TIMEOUT_SECONDS)
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_SECONDS):
-                response = await self._peers.request(member, _presence_request(digests))
+                response = await self._peers.request(member, request)
             presence = msgspec.json.decode(response.body, type=BlobPresence) if response.status == 200 else None
         except (PeerError, TimeoutError, *DECODE_ERRORS):
             return set()
         present = {*presence.present} if presence and presence.store_id == store else set[str]()
         return {digest for digest in digests if str(digest) in present}
-
-
-def _presence_request(digests: Sequence[Digest]) -> PeerRequest:
-    body = msgspec.json.encode(DigestsRequest(digests=tuple(map(str, digests)), include_report=False))
-
-    async def chunks() -> AsyncIterator[bytes]:
-        yield body
-
-    headers = [("content-type", "application/json"), ("content-length", str(len(body)))]
-    return PeerRequest(
-        "POST", BLOB_PRESENCE_PATH, headers, chunks(), expect_continue=False, timeout_seconds=RESPONSE_TIMEOUT_SECONDS
-    )

@@ -11,6 +11,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from consensus.model.parts import valid_part_digests
 from consensus.model.policy import DurabilityRule, ReplicationPolicy
 from node.schemas.leases import LeaseReport
 from node.schemas.scrub import ScrubReport
@@ -28,6 +29,10 @@ DigestText = Annotated[str, Meta(max_length=160)]
 
 class Schema(msgspec.Struct, frozen=True, kw_only=True):
     """The base class of all JSON request and response bodies."""
+
+
+class NoArguments(Schema, frozen=True):
+    """The request of a call that takes no arguments."""
 
 
 class DigestsRequest(Schema, frozen=True):
@@ -148,6 +153,10 @@ class CompletedUpload(Schema, frozen=True):
     digest: DigestText
     size_bytes: Annotated[int, Meta(ge=0)]
     parts: bytes
+
+    def __post_init__(self) -> None:
+        if not valid_part_digests(self.parts, self.size_bytes):
+            raise ValueError("the part digests do not match the size of the blob")
 
 
 class UploadMirrorRequest(Schema, frozen=True):

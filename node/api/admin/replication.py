@@ -15,6 +15,7 @@ from consensus.state.view import ManifestView, ReadTxn
 from node.api.admin.explain import BlobDetails, lost_stores, member_blob_status, member_image_status
 from node.api.admin.gc import gc_status
 from node.api.admin.placement import explain_placement, policy_warnings
+from node.cluster import calls
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.local import BlobRecord, LocalMember
 from node.errors import StateUnconfirmed
@@ -36,10 +37,12 @@ from node.schemas.replication import (
     MemberPullStats,
     MemberStatus,
     MemberStatuses,
+    NoArguments,
     PolicyDraft,
     PolicyExplanation,
     PolicyPlan,
     PolicyStatus,
+    RepositoryRequest,
 )
 from node.telemetry.logs import MAX_FIELD_CHARACTERS
 from replication.placement.pull_model import tag_pattern_of
@@ -111,12 +114,13 @@ class ReplicationStatus:
 
     async def statuses(self) -> MemberStatuses:
         """Return the replication status of all members."""
-        result = await self._cluster.statuses()
+        result = await self._cluster.call_all(calls.replication, NoArguments())
         return MemberStatuses(members=tuple(map(_to_member_status, result)))
 
     async def leases(self) -> ClusterLeases:
         """Return the read lease status of all members."""
-        return ClusterLeases(members=tuple(map(_to_member_leases, await self._cluster.leases())))
+        result = await self._cluster.call_all(calls.leases, NoArguments())
+        return ClusterLeases(members=tuple(map(_to_member_leases, result)))
 
     async def move_leader(self, member: str) -> LeaderName:
         """Transfer leadership to `member`.
@@ -204,7 +208,7 @@ class ReplicationStatus:
 
     async def plan(self, policy: ReplicationPolicy) -> PolicyPlan:
         """Estimate the blobs that each member would have to fetch under `policy`."""
-        result = await self._cluster.plans(PolicyDraft(policy=policy))
+        result = await self._cluster.call_all(calls.plans, PolicyDraft(policy=policy))
         return PolicyPlan(
             members=tuple(map(_to_member_plan, result)),
             **await self._warning_fields(policy),
@@ -239,12 +243,13 @@ class ReplicationStatus:
             else []
         )
         tag_patterns = {tag_pattern_of(name, tag).tags for each in selectors for tag in each.tags}
+        request = RepositoryRequest(repository=name)
         return [
             msgspec.structs.replace(
                 result, pull_stats=tuple(each for each in result.pull_stats if each.tags in tag_patterns)
             )
-            for result in (await self._cluster.pull_stats(name) if tag_patterns else ())
-            if allows_prefetch(policy, name, result.region)
+            for result in (await self._cluster.call_all(calls.pull_stats, request) if tag_patterns else ())
+            if isinstance(result, MemberPullStats) and allows_prefetch(policy, name, result.region)
         ]
 
     async def gc_status(self) -> GcStatus:

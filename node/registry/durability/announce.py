@@ -17,6 +17,7 @@ from consensus.state.commands import BlobDescriptor
 from node.cluster.candidates import recipients
 from node.cluster.client import ClusterClient
 from node.cluster.local import LocalMember
+from node.registry.durability import replica
 from node.schemas.replication import CompletedUpload, UploadMirrorRequest
 
 MAX_ANNOUNCEMENTS = 64
@@ -84,4 +85,4 @@ class UploadAnnouncer:
             upload_id=signed_id,
             blob=blob,
         )
-        await asyncio.gather(*(self._cluster.announce_upload(member, announcement) for member in chosen))
+        await asyncio.gather(*(self._cluster.call(member, replica.upload_mirrors, announcement) for member in chosen))

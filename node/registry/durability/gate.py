@@ -29,6 +29,7 @@ from node.cluster.local import BlobRecord, LocalMember
 from node.config.schema import LimitsConfig
 from node.errors import WriteQuorumNotMet
 from node.http.errors import ClientLimitExceeded, Overloaded
+from node.registry.durability import replica
 from node.registry.durability.replica import CopyHolder
 from node.registry.manifest_push import ManifestPush
 from node.runtime.fair_share import PerClientUsage
@@ -211,7 +212,7 @@ class _Push:
         deadline = clock.monotonic() + UNRESPONSIVE_SECONDS
         try:
             request = StoreCopiesRequest(repository=self._repository.value, blobs=(), wait_seconds=0.0)
-            while isinstance(reply := await self._cluster.store_copies(member, request), UnreachableMember):
+            while isinstance(reply := await self._cluster.call(member, replica.copies, request), UnreachableMember):
                 if clock.monotonic() >= deadline:
                     quorum.add_candidate(QuorumCandidate(member, reply.region), reply.reason)
                     return
@@ -234,7 +235,7 @@ class _Push:
         else:
             blobs = tuple((str(digest), size_bytes) for digest, size_bytes in sizes.items())
             request = StoreCopiesRequest(repository=self._repository.value, blobs=blobs, wait_seconds=wait_seconds)
-            reply = await self._cluster.store_copies(member, request)
+            reply = await self._cluster.call(member, replica.copies, request)
         now = clock.monotonic()
         if isinstance(reply, UnreachableMember) or reply.denied:
             quorum.on_failure(member, digests, now, reply.reason, excluded=isinstance(reply, StoreCopiesResponse))

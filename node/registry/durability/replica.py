@@ -15,11 +15,12 @@ from functools import partial
 from typing import Any, Protocol
 
 from consensus.errors import StateRejected
-from consensus.model.names import Digest, RepositoryName
+from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.system import clock
+from node.cluster.calls import PeerCall, peer_call
 from node.cluster.local import LocalMember
 from node.runtime import threads
-from node.schemas.replication import StoreCopiesResponse, UploadMirrorResponse
+from node.schemas.replication import StoreCopiesRequest, StoreCopiesResponse, UploadMirrorRequest, UploadMirrorResponse
 from node.storage.base import NodeStore
 from replication.fetch.fetcher import MAX_TRANSFERS
 from replication.fetch.sources import BlobRequest, TransferError
@@ -154,3 +155,24 @@ class CopyHolder:
                 missing.discard(request.digest)
         except (TransferError, StoreError) as error:
             reasons.append(f"{type(error).__name__}: {error}")
+
+
+@peer_call("copies", processing_seconds=lambda request: request.wait_seconds)
+async def copies(holder: CopyHolder, request: StoreCopiesRequest) -> StoreCopiesResponse:
+    """Store copies of blobs at the member, and return which ones it has stored."""
+    blobs = {Digest.parse(text): size_bytes for text, size_bytes in request.blobs}
+    return await holder.store_copies(RepositoryName.parse(request.repository), blobs, request.wait_seconds)
+
+
+@peer_call("upload-mirrors")
+async def upload_mirrors(holder: CopyHolder, request: UploadMirrorRequest) -> UploadMirrorResponse:
+    """Announce an upload to the member, so that the member can mirror it."""
+    upload = RemoteUpload(request.member, RepositoryName.parse(request.repository).value, request.upload_id)
+    blob = None
+    if completed := request.blob:
+        locations = (StoreId(request.store_id),)
+        blob = BlobRequest(Digest.parse(completed.digest), completed.size_bytes, locations, completed.parts)
+    return await holder.mirror_upload(upload, blob)
+
+
+COPY_CALLS: tuple[PeerCall[CopyHolder, Any, Any], ...] = (copies, upload_mirrors)

@@ -12,8 +12,9 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import DurabilityRule, ReplicationPolicy, ReplicationRule, ResidencyRule
 from consensus.state.commands import BlobDescriptor
 from consensus.system import clock
-from node.cluster.client import COPIES_PATH, ClusterClient
+from node.cluster.client import ClusterClient
 from node.maintenance.residency import ResidencyEnforcer
+from node.registry.durability import replica
 from replication.peers.messages import PeerRequest, PeerRequester, PeerResponse
 from replication.stores import StoreFailed
 from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster
@@ -40,7 +41,7 @@ class InterceptingPeers:
 
     async def request(self, member: str, request: PeerRequest) -> PeerResponse:
         answer = await self._peers.request(member, request)
-        if request.target == COPIES_PATH and self._callback:
+        if request.target == replica.copies.path and self._callback:
             callback, self._callback = self._callback, None
             await callback()
         return answer

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from consensus.model.names import StoreId
-from node.cluster.client import BLOB_PRESENCE_PATH
+from node.cluster import calls
 from node.config.schema import LimitsConfig
 from node.http.request import Receive, Scope, Send
 from node.http.server import HttpServer
@@ -96,7 +96,7 @@ class FakePeer:
             headers = [(b"content-length", b"%d" % len(body))]
             await send({"type": "http.response.start", "status": 200, "headers": headers})
             await send({"type": "http.response.body", "body": body})
-        elif path.startswith("/meridian/peer/v1/blobs/") and path != BLOB_PRESENCE_PATH:
+        elif path.startswith("/meridian/peer/v1/blobs/") and path != calls.blob_presence.path:
             first, last = map(int, dict(scope["headers"])[b"range"].removeprefix(b"bytes=").split(b"-"))
             self.offsets.append(first)
             await self.blob_handler(RangeRequest(first, last + 1, send, self.resume))

@@ -32,7 +32,7 @@ async def test_status_and_presence_are_reported_without_fetching(cluster: InProc
         remote = await eu.push(b"only in eu")
         await us.record_blob(b"only in eu", eu.store_id)
         local = await us.push(b"in us")
-        status = (await client.get(STATUS)).json()
+        status = (await client.post(STATUS, json={})).json()
         assert (status["member"], status["region"], status["state"]) == ("us", "us", "ok")
         assert status["replication"]["transfers"] == []
         response = await client.post(PRESENCE, json={"digests": [local, remote, ABSENT, local]})
@@ -97,7 +97,7 @@ async def test_malformed_digest_lists_are_rejected(cluster: InProcessCluster) ->
             assert (await client.delete(path)).status_code == 405
         assert (await client.post(FETCHES + "/")).status_code == 404
         assert (await client.post(PRESENCE + "/")).status_code == 405  # This matches the blob route, which has no POST.
-        assert (await client.post(STATUS)).status_code == 405
+        assert (await client.get(STATUS)).status_code == 405
         many = [digest_of(b"absent %d" % number) for number in range(MAX_DIGESTS)]
         response = await client.post(PRESENCE, json={"digests": many})
         assert (response.status_code, response.json()["present"]) == (200, [])

@@ -1,0 +1,141 @@
+"""The JSON calls between members. One declaration serves both `ClusterClient` and the peer API's routes.
+
+To add a call, decorate its handler with `peer_call` and add it to `LOCAL_CALLS`. A call to a service other than
+`LocalMember` is declared beside that service and bound in `node.gateway.cluster_wiring`.
+
+Every call is a POST request. Members may run different releases during an upgrade, so both sides ignore unknown fields,
+and a new field needs a default value.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, Generic, Protocol, TypeVar, get_type_hints
+
+from consensus.model.names import Digest
+from node.cluster.local import PLAN_SECONDS, LocalMember
+from node.schemas.replication import (
+    BlobPresence,
+    DigestsRequest,
+    FetchBlobsResponse,
+    MemberLeases,
+    MemberPlan,
+    MemberPullStats,
+    MemberStatus,
+    NoArguments,
+    PolicyDraft,
+    RepositoryRequest,
+    Schema,
+)
+
+
+class MemberReply(Protocol):
+    """The fields that every reply has."""
+
+    @property
+    def member(self) -> str:
+        """The name of the member that sent the reply."""
+
+    @property
+    def region(self) -> str:
+        """The region of that member."""
+
+
+S = TypeVar("S")
+Q = TypeVar("Q", bound=Schema)
+R = TypeVar("R", bound=MemberReply, covariant=True)  # noqa: PLC0105
+
+
+@dataclass(frozen=True, slots=True)
+class PeerCall(Generic[S, Q, R]):
+    """A call that sends a request `Q` to a member's service `S` and returns a reply `R`.
+
+    `processing_seconds` returns the longest time that the member may spend on a request. The caller adds that time to
+    its timeout.
+    """
+
+    path: str
+    request_type: type[Q]
+    reply_type: type[R]
+    handler: Callable[[S, Q], Awaitable[R]]
+    processing_seconds: Callable[[Q], float]
+
+    def bind(self, service: S) -> BoundCall[S, Q, R]:
+        """Pair this call with the service that handles it on this member."""
+        return BoundCall(self, service)
+
+
+@dataclass(frozen=True, slots=True)
+class BoundCall(Generic[S, Q, R]):
+    """A call and the service that handles it on this member."""
+
+    call: PeerCall[S, Q, R]
+    service: S
+
+
+def peer_call(
+    path: str, *, processing_seconds: Callable[[Any], float] = lambda _: 0.0
+) -> Callable[[Callable[[S, Q], Awaitable[R]]], PeerCall[S, Q, R]]:
+    """Declare a handler as the call at `/meridian/peer/v1/<path>`, with the types in its annotations.
+
+    The name of the handler becomes the name of the route in logs and metrics.
+    """
+
+    def declare(handler: Callable[[S, Q], Awaitable[R]]) -> PeerCall[S, Q, R]:
+        types = get_type_hints(handler)
+        _, request = inspect.signature(handler).parameters
+        return PeerCall(f"/meridian/peer/v1/{path}", types[request], types["return"], handler, processing_seconds)
+
+    return declare
+
+
+@peer_call("replication")
+async def replication(local: LocalMember, request: NoArguments) -> MemberStatus:
+    """Return the member's replication status."""
+    return await local.status()
+
+
+@peer_call("leases")
+async def leases(local: LocalMember, request: NoArguments) -> MemberLeases:
+    """Return the member's read lease status."""
+    return await local.leases()
+
+
+@peer_call("blobs/presence")
+async def blob_presence(local: LocalMember, request: DigestsRequest) -> BlobPresence:
+    """Return which of the blobs the member has."""
+    return await local.presence(_unique_digests(request), include_report=request.include_report)
+
+
+@peer_call("fetches")
+async def fetches(local: LocalMember, request: DigestsRequest) -> FetchBlobsResponse:
+    """Queue the blobs that the member is missing."""
+    return await local.request_fetch(_unique_digests(request))
+
+
+@peer_call("plans", processing_seconds=lambda _: PLAN_SECONDS)
+async def plans(local: LocalMember, request: PolicyDraft) -> MemberPlan:
+    """Estimate the blobs that the member would have to fetch under a policy."""
+    return await local.plan(request.policy)
+
+
+@peer_call("pull-stats")
+async def pull_stats(local: LocalMember, request: RepositoryRequest) -> MemberPullStats:
+    """Return the member's pull statistics for a repository."""
+    return await local.pull_stats(request.repository)
+
+
+LOCAL_CALLS: tuple[PeerCall[LocalMember, Any, Any], ...] = (
+    replication,
+    leases,
+    blob_presence,
+    fetches,
+    plans,
+    pull_stats,
+)
+
+
+def _unique_digests(request: DigestsRequest) -> list[Digest]:
+    return [Digest.parse(text) for text in dict.fromkeys(request.digests)]

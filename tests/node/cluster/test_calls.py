@@ -1,0 +1,76 @@
+"""Tests for the declarations of the calls between members, and for sending them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from types import SimpleNamespace
+from typing import Any, cast
+
+import msgspec
+import pytest
+
+from node.cluster import calls
+from node.cluster.calls import LOCAL_CALLS, PeerCall, peer_call
+from node.cluster.client import ClusterClient, UnreachableMember
+from node.cluster.local import LocalMember
+from node.registry.durability.replica import COPY_CALLS
+from node.schemas.replication import MemberLeases, NoArguments
+from replication.peers.directory import PeerUnreachable
+from replication.peers.messages import PeerRequest, PeerResponse
+from replication.reports import MemberReport
+
+ALL_CALLS: tuple[PeerCall[Any, Any, Any], ...] = (*LOCAL_CALLS, *COPY_CALLS)
+
+
+class FakePeers:
+    """Member "us" runs a newer release, and member "ap" is down."""
+
+    def __init__(self) -> None:
+        self.failed = asyncio.Event()
+
+    async def request(self, member: str, request: PeerRequest) -> PeerResponse:
+        if member == "ap":
+            self.failed.set()
+            raise PeerUnreachable("ap: connection refused")
+        reply = {"member": member, "region": "america", "state": "ok", "added_later": [1]}
+        return PeerResponse(200, [], json.dumps(reply).encode())
+
+
+def cluster_client(peers: FakePeers) -> ClusterClient:
+    local = cast(LocalMember, SimpleNamespace(member="eu", region="europe", known_members={}))
+    return ClusterClient(local, ["us", "ap"], peers)
+
+
+def test_declaration_takes_types_from_annotations() -> None:
+    declared = (calls.leases.path, calls.leases.request_type, calls.leases.reply_type)
+    assert declared == ("/meridian/peer/v1/leases", NoArguments, MemberLeases)
+
+
+def test_paths_are_unique() -> None:
+    assert len({call.path for call in ALL_CALLS}) == len(ALL_CALLS)
+
+
+@pytest.mark.parametrize("call", ALL_CALLS, ids=lambda call: call.handler.__name__)
+def test_no_part_of_a_reply_rejects_unknown_fields(call: PeerCall[Any, Any, Any]) -> None:
+    assert '"additionalProperties": false' not in json.dumps(msgspec.json.schema(call.reply_type))
+
+
+async def test_other_members_reply_or_are_reported_as_unreachable() -> None:
+    assert await cluster_client(FakePeers()).call_others(calls.leases, NoArguments()) == [
+        UnreachableMember("ap", "", "connection refused"),
+        MemberLeases(member="us", region="america", state="ok"),
+    ]
+
+
+async def test_local_reply_comes_first_and_can_supply_the_region_of_an_unreachable_member() -> None:
+    peers = FakePeers()
+
+    @peer_call("example")
+    async def example(local: LocalMember, request: NoArguments) -> MemberLeases:
+        await peers.failed.wait()
+        local.known_members["ap"] = MemberReport(member="ap", region="asia", store="")
+        return MemberLeases(member=local.member, region=local.region, state="ok")
+
+    results = await cluster_client(peers).call_all(example, NoArguments())
+    assert [(each.member, each.region) for each in results] == [("eu", "europe"), ("ap", "asia"), ("us", "america")]

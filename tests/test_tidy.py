@@ -19,6 +19,8 @@ from pathlib import Path, PurePosixPath
 
 import pytest
 
+from node.supervisor.supervisor import MEMBER_MODULES, MODULES, S3_MODULES
+
 ROOT = Path(__file__).parent.parent
 LAYERS = ("consensus", "replication", "node", "chaos")  # Each package may import the packages before it.
 PRODUCT = LAYERS[:3]
@@ -399,6 +401,13 @@ def _packages_loaded_by(*modules: str) -> set[str]:
 def test_supervisor_and_config_do_not_load_grpc() -> None:
     loaded = _packages_loaded_by("node.config.loader", "node.supervisor.supervisor")
     assert not loaded & {"aiohttp", "grpc", "starlette", "opentelemetry", "chaos"}
+
+
+def test_gateway_maintenance_and_replicator_do_not_load_grpc() -> None:
+    modules = (*MODULES, *MEMBER_MODULES, *S3_MODULES)
+    own = [name for name in modules if not name.startswith(("node.metadata.", "consensus."))]
+    assert {"node.gateway.process", "node.maintenance.process", "node.replicator.process"} <= {*own}
+    assert "grpc" not in _packages_loaded_by(*own)
 
 
 def test_cli_does_not_load_heavy_packages() -> None:

@@ -1,8 +1,9 @@
-"""RPC from a node's gateways to its replicator: gRPC on a Unix socket, with MessagePack bodies.
+"""RPC from a node's gateways to its replicator, using msgpack over `node.runtime.ipc`.
 
-The encoding is the same as in `node.metadata.rpc`. gRPC is used because `Subscribe` needs a response stream.
+A request is `[name, arguments...]`, as in `node.metadata.rpc`. `Subscribe` and `Acquire` are streams, because they have
+no deadline and must end when the caller gives up.
 
-That stream carries only small tuples. Gateways read the blob's bytes directly from the partial download on disk. The
+`Subscribe` sends only small tuples. Gateways read the blob's bytes directly from the partial download on disk. The
 first message is sent immediately, and further messages follow at least every few seconds:
 
     ("wait",)               the request was accepted
@@ -16,15 +17,12 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import astuple, dataclass
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
-from urllib.parse import quote
 
-import grpc
-import grpc.aio
 import msgspec
 
 from consensus.errors import DECODE_ERRORS, InvalidCommand, InvalidName
@@ -32,11 +30,11 @@ from consensus.model.names import Digest, StoreId
 from consensus.model.parts import valid_part_digests
 from consensus.system import clock
 from node.metadata.rpc import STATUS_TIMEOUT_SECONDS, pack, unpack
-from node.runtime.ipc import MAX_MESSAGE_BYTES
+from node.runtime.ipc import IpcClient, serve_ipc
 from replication import stores
 from replication.durability.upload_mirror import UploadMirror
 from replication.fetch import sources
-from replication.fetch.fetcher import Fetcher, FetcherStatus
+from replication.fetch.fetcher import Fetcher
 from replication.fetch.progress import HEARTBEAT_SECONDS
 from replication.fetch.sources import BlobRequest, ReplicatorUnavailable, TransferError
 from replication.peers.directory import PeerDirectory
@@ -44,58 +42,13 @@ from replication.peers.messages import RemoteUpload
 from replication.reports import MemberReport, PullStatsReport, ReplicatorReport
 from replication.stores import StoreError
 
-_SIZE_OPTIONS = [
-    ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
-    ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
-]
-_RECONNECT_OPTIONS = [
-    ("grpc.initial_reconnect_backoff_ms", 50),
-    ("grpc.min_reconnect_backoff_ms", 50),
-    ("grpc.max_reconnect_backoff_ms", 500),
-]
-
-
-@asynccontextmanager
-async def serve_grpc(handler: grpc.GenericRpcHandler[bytes, bytes], socket: Path) -> AsyncIterator[None]:
-    """Serve `handler` on the Unix socket for the duration of the block. The socket path must be unused.
-
-    Raises:
-        OSError: the socket could not be bound.
-    """
-    server = grpc.aio.server(options=_SIZE_OPTIONS)
-    server.add_generic_rpc_handlers((handler,))
-    try:
-        server.add_insecure_port(_uri_of(socket))
-    except RuntimeError as error:
-        raise OSError(f"cannot listen on {socket}: {error}") from error
-    await server.start()
-    try:
-        yield
-    finally:
-        await server.stop(None)
-
-
-def open_channel(socket: Path) -> grpc.aio.Channel:
-    """Return a channel to the socket that reconnects automatically. The caller must close it."""
-    return grpc.aio.insecure_channel(_uri_of(socket), options=[*_SIZE_OPTIONS, *_RECONNECT_OPTIONS])
-
-
-def _uri_of(socket: Path) -> str:
-    """Return the gRPC address of the socket, percent-encoded because gRPC parses it as a URI.
-
-    Characters such as % ? # and the comma are valid in a path but have a special meaning in a URI.
-    """
-    return f"unix:{quote(os.fsencode(socket))}"
-
-
-SERVICE = "meridian.Replicator"
 CONNECT_TIMEOUT_SECONDS = 6.0  # Long enough for a crashed replicator to be restarted.
 SILENCE_SECONDS = 3 * HEARTBEAT_SECONDS
 UNLIMITED_CACHE_SECONDS = 1.0  # How long to skip `Acquire` calls after finding no limit or getting no response.
 # After this many failed status checks, the replicator is considered hung. Each check, and each interval between checks,
 # takes STATUS_TIMEOUT_SECONDS.
 MAX_FAILED_CHECKS = 3
-TIMEOUT_STEPS = 6  # The number of steps into which `_wait_in_steps` divides a timeout.
+TIMEOUT_STEPS = 6  # The number of steps into which `_timeout_in_steps` divides a timeout.
 MAX_PREFETCH_BLOBS = 256  # Per call.
 MAX_PREFETCH_PARTS_BYTES = 256 * 1024  # Bytes of part digests per message.
 
@@ -146,22 +99,28 @@ class _Service:
         self._directory = directory
         self._extend_report = extend_report
         self._read_tracker = read_tracker
-
-    def handler(self) -> grpc.GenericRpcHandler[bytes, bytes]:
-        methods: dict[str, Any] = {
-            "Subscribe": grpc.unary_stream_rpc_method_handler(self._subscribe),
-            "Prefetch": grpc.unary_unary_rpc_method_handler(self._prefetch),
-            "Acquire": grpc.unary_unary_rpc_method_handler(self._acquire),
-            "MirrorUpload": grpc.unary_unary_rpc_method_handler(self._mirror_upload),
-            "RecordReads": grpc.unary_unary_rpc_method_handler(self._record_reads),
-            "PullStats": grpc.unary_unary_rpc_method_handler(self._pull_stats),
-            "Report": grpc.unary_unary_rpc_method_handler(self._report),
-            "Status": grpc.unary_unary_rpc_method_handler(self._status),
+        self._calls: dict[str, Callable[..., Awaitable[object]]] = {
+            "Prefetch": self._prefetch,
+            "MirrorUpload": self._mirror_upload,
+            "RecordReads": self._record_reads,
+            "PullStats": self._pull_stats,
+            "Report": self._report,
+            "Status": self._status,
         }
-        return grpc.method_handlers_generic_handler(SERVICE, methods)
+        self._streams: dict[str, Callable[..., AsyncGenerator[bytes, None]]] = {
+            "Subscribe": self._subscribe,
+            "Acquire": self._acquire,
+        }
 
-    async def _subscribe(self, request: bytes, _: Any) -> AsyncIterator[bytes]:
-        blob, start, stop = unpack(request)
+    async def handle_call(self, request: bytes) -> bytes:
+        name, *arguments = unpack(request)
+        return msgspec.msgpack.encode(await self._calls[name](*arguments))
+
+    def handle_stream(self, request: bytes) -> AsyncGenerator[bytes, None]:
+        name, *arguments = unpack(request)
+        return self._streams[name](*arguments)
+
+    async def _subscribe(self, blob: object, start: int, stop: int) -> AsyncGenerator[bytes, None]:
         blob_request = _decode(blob)
         yield pack(("wait",))
         try:
@@ -188,45 +147,39 @@ class _Service:
         finally:
             subscription.unsubscribe()
 
-    async def _prefetch(self, request: bytes, _: Any) -> bytes:
-        self._fetcher.prefetch([_decode(blob) for blob in unpack(request)[:MAX_PREFETCH_BLOBS]])
-        return pack(())
+    async def _acquire(self, store: StoreId, count: int) -> AsyncGenerator[bytes, None]:
+        yield pack((await self._fetcher.acquire_bandwidth(store, count),))
 
-    async def _acquire(self, request: bytes, _: Any) -> bytes:
-        store, count = unpack(request)
-        return pack((await self._fetcher.acquire_bandwidth(StoreId(store), count),))
+    async def _prefetch(self, *blobs: object) -> bool:
+        self._fetcher.prefetch([_decode(blob) for blob in blobs[:MAX_PREFETCH_BLOBS]])
+        return True
 
-    async def _mirror_upload(self, request: bytes, _: Any) -> bytes:
-        (*remote_upload, blob), accepted = unpack(request), False
-        if self._upload_mirror and blob:
-            self._upload_mirror.finish(RemoteUpload(*remote_upload), _decode(blob))
-            accepted = True
-        elif self._upload_mirror:
-            accepted = self._upload_mirror.start(RemoteUpload(*remote_upload))
-        return pack((accepted,))
+    async def _mirror_upload(self, upload: tuple[str, str, str], blob: object) -> bool:
+        if self._upload_mirror is None:
+            return False
+        if blob is None:
+            return self._upload_mirror.start(RemoteUpload(*upload))
+        self._upload_mirror.finish(RemoteUpload(*upload), _decode(blob))
+        return True
 
-    async def _record_reads(self, request: bytes, _: Any) -> bytes:
+    async def _record_reads(self, *reads: tuple[str, bytes]) -> bool:
         if self._read_tracker:
-            await self._read_tracker.record_reads(
-                [(repository, Digest.from_bytes(packed)) for repository, packed in unpack(request)]
-            )
-        return pack(())
+            await self._read_tracker.record_reads([(name, Digest.from_bytes(packed)) for name, packed in reads])
+        return True
 
-    async def _pull_stats(self, request: bytes, _: Any) -> bytes:
-        (repository,) = unpack(request)
-        return msgspec.msgpack.encode(self._read_tracker.pull_stats(repository) if self._read_tracker else [])
+    async def _pull_stats(self, repository: str) -> list[PullStatsReport]:
+        return self._read_tracker.pull_stats(repository) if self._read_tracker else []
 
-    async def _status(self, request: bytes, _: Any) -> bytes:
-        status: FetcherStatus = self._fetcher.status
-        return pack((os.getpid(), *astuple(status)))
+    async def _status(self) -> ReplicatorStatus:
+        return ReplicatorStatus(os.getpid(), *astuple(self._fetcher.status))
 
-    async def _report(self, request: bytes, _: Any) -> bytes:
+    async def _report(self) -> ReplicatorReport:
         identities = self._directory.last_known.values() if self._directory else ()
         members = [
             MemberReport(member=identity.member, region=identity.region, store=identity.store_id)
             for identity in identities
         ]
-        return msgspec.msgpack.encode(self._extend_report(self._fetcher.report(os.getpid(), members)))
+        return self._extend_report(self._fetcher.report(os.getpid(), members))
 
 
 @asynccontextmanager
@@ -239,7 +192,7 @@ async def serve_replicator(
     upload_mirror: UploadMirror | None = None,
     read_tracker: ReadTracker | None = None,
 ) -> AsyncIterator[None]:
-    """Serve the gateways' calls for the duration of the block. The socket path must be unused.
+    """Serve the gateways' calls for the duration of the block.
 
     `directory` provides the other members for the report, and `extend_report` adds the fields that the fetcher does not
     know. `upload_mirror` mirrors uploads, and `read_tracker` receives the client reads.
@@ -247,7 +200,8 @@ async def serve_replicator(
     Raises:
         OSError: the socket could not be bound.
     """
-    async with serve_grpc(_Service(fetcher, directory, extend_report, upload_mirror, read_tracker).handler(), socket):
+    service = _Service(fetcher, directory, extend_report, upload_mirror, read_tracker)
+    async with serve_ipc(service.handle_call, socket, stop_seconds=0, stream_handler=service.handle_stream):
         yield
 
 
@@ -255,15 +209,7 @@ class ReplicatorClient:
     """A gateway's client for the replicator. It reconnects automatically."""
 
     def __init__(self, socket: Path) -> None:
-        self._channel = open_channel(socket)
-        self._subscribe = self._channel.unary_stream(f"/{SERVICE}/Subscribe", None, None)
-        self._prefetch = self._channel.unary_unary(f"/{SERVICE}/Prefetch", None, None)
-        self._acquire = self._channel.unary_unary(f"/{SERVICE}/Acquire", None, None)
-        self._mirror_upload = self._channel.unary_unary(f"/{SERVICE}/MirrorUpload", None, None)
-        self._status = self._channel.unary_unary(f"/{SERVICE}/Status", None, None)
-        self._record_reads = self._channel.unary_unary(f"/{SERVICE}/RecordReads", None, None)
-        self._pull_stats = self._channel.unary_unary(f"/{SERVICE}/PullStats", None, None)
-        self._report = self._channel.unary_unary(f"/{SERVICE}/Report", None, None)
+        self._ipc = IpcClient(socket)
         self._unlimited_until: dict[StoreId, float] = {}
 
     async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[tuple[Any, ...], None]:
@@ -274,12 +220,13 @@ class ReplicatorClient:
             ReplicatorUnavailable: the replicator did not respond within CONNECT_TIMEOUT_SECONDS, disconnected, or sent
                 nothing for SILENCE_SECONDS.
         """
-        call = self._subscribe(pack((_encode(request), start, stop)), wait_for_ready=True)
+        responses = self._ipc.stream(pack(("Subscribe", _encode(request), start, stop)))
         seconds = CONNECT_TIMEOUT_SECONDS
         try:
             while True:
-                payload = await _wait_in_steps(seconds, call.read())
-                if not isinstance(payload, bytes):  # The stream has ended.
+                async with _timeout_in_steps(seconds):
+                    payload = await anext(responses, None)
+                if payload is None:
                     raise ReplicatorUnavailable("the replicator process disconnected; retry shortly", request.digest)
                 seconds = SILENCE_SECONDS
                 match message := unpack(payload):
@@ -289,22 +236,18 @@ class ReplicatorClient:
                         pass
                     case _:
                         yield message
-        except (grpc.aio.AioRpcError, grpc.aio.UsageError, TimeoutError, InvalidCommand) as error:
+        except (OSError, InvalidCommand) as error:  # TimeoutError is an OSError.
             raise ReplicatorUnavailable(
                 "the replicator process is not responding; retry shortly", request.digest
             ) from error
         finally:
-            call.cancel()
+            await responses.aclose()
 
     async def prefetch(self, requests: Sequence[BlobRequest]) -> bool:
         """Queue blobs that will probably be requested soon. Return False, without raising, if the call fails."""
-        try:
-            for batch in _batches(requests[:MAX_PREFETCH_BLOBS]):
-                await self._prefetch(
-                    pack([_encode(blob_request) for blob_request in batch]), timeout=STATUS_TIMEOUT_SECONDS
-                )
-        except (grpc.aio.AioRpcError, grpc.aio.UsageError):
-            return False
+        for batch in _batches(requests[:MAX_PREFETCH_BLOBS]):
+            if not await self._call(bool, "Prefetch", *map(_encode, batch)):
+                return False
         return True
 
     async def acquire_bandwidth(self, store: StoreId, count: int) -> None:
@@ -316,7 +259,7 @@ class ReplicatorClient:
         if clock.monotonic() < self._unlimited_until.get(store, 0.0):
             return
         is_limited = False
-        with suppress(grpc.aio.AioRpcError, grpc.aio.UsageError, InvalidCommand, TimeoutError):
+        with suppress(OSError, InvalidCommand):
             is_limited = await self._call_acquire(store, count)
         if not is_limited:
             self._unlimited_until[store] = clock.monotonic() + UNLIMITED_CACHE_SECONDS
@@ -325,11 +268,13 @@ class ReplicatorClient:
         """Call `Acquire`, and return whether a limit applies.
 
         Raises:
-            TimeoutError: the replicator is hung.
+            OSError: the replicator is not running, or is hung.
         """
 
         async def acquire() -> bool:
-            return bool(unpack(await self._acquire(pack((store, count))))[0])
+            responses = self._ipc.stream(pack(("Acquire", store, count)), wait_for_server=False)
+            async with aclosing(responses):
+                return bool(unpack(await anext(responses))[0])
 
         task, failed_checks = asyncio.get_running_loop().create_task(acquire()), 0
         try:
@@ -346,70 +291,56 @@ class ReplicatorClient:
 
         Return False, without raising, if the upload is not mirrored.
         """
-        request = pack((*astuple(upload), _encode(blob) if blob else None))
-        try:
-            return bool(unpack(await self._mirror_upload(request, timeout=STATUS_TIMEOUT_SECONDS))[0])
-        except (grpc.aio.AioRpcError, grpc.aio.UsageError, InvalidCommand):
-            return False
+        return bool(await self._call(bool, "MirrorUpload", astuple(upload), _encode(blob) if blob else None))
 
     async def record_reads(self, blobs: Sequence[BlobRead]) -> bool:
         """Report recent client reads. Return False, without raising, if the call fails."""
-        try:
-            await self._record_reads(
-                pack([(repository, digest.packed) for repository, digest in blobs]), timeout=STATUS_TIMEOUT_SECONDS
-            )
-        except (grpc.aio.AioRpcError, grpc.aio.UsageError):
-            return False
-        return True
+        return bool(await self._call(bool, "RecordReads", *((name, digest.packed) for name, digest in blobs)))
 
     async def pull_stats(self, repository: str) -> list[PullStatsReport]:
         """Return the repository's pull statistics, or an empty list after STATUS_TIMEOUT_SECONDS without a response."""
-        try:
-            response = await self._pull_stats(pack((repository,)), timeout=STATUS_TIMEOUT_SECONDS, wait_for_ready=True)
-            return msgspec.msgpack.decode(response, type=list[PullStatsReport])
-        except (grpc.aio.AioRpcError, grpc.aio.UsageError, *DECODE_ERRORS):
-            return []
+        return await self._call(list[PullStatsReport], "PullStats", repository, wait_for_server=True) or []
 
     async def status(self) -> ReplicatorStatus | None:
         """Return the replicator's status, or None if there is no response in STATUS_TIMEOUT_SECONDS."""
-        try:
-            return ReplicatorStatus(
-                *unpack(await self._status(pack(()), timeout=STATUS_TIMEOUT_SECONDS, wait_for_ready=True))
-            )
-        except (grpc.aio.AioRpcError, grpc.aio.UsageError, InvalidCommand, TypeError):
-            return None
+        return await self._call(ReplicatorStatus, "Status", wait_for_server=True)
 
     async def report(self) -> ReplicatorReport | None:
         """Return the replicator's full report, or None if there is no response in STATUS_TIMEOUT_SECONDS."""
-        try:
-            response = await self._report(pack(()), timeout=STATUS_TIMEOUT_SECONDS, wait_for_ready=True)
-            return msgspec.msgpack.decode(response, type=ReplicatorReport)
-        except (grpc.aio.AioRpcError, grpc.aio.UsageError, *DECODE_ERRORS):
-            return None
+        return await self._call(ReplicatorReport, "Report", wait_for_server=True)
 
     async def close(self) -> None:
-        """Close the channel, which cancels the calls in progress."""
-        await self._channel.close(None)
+        """Close the connection, which fails the calls in progress."""
+        await self._ipc.close()
+
+    async def _call(self, result_type: type[T], *request: object, wait_for_server: bool = False) -> T | None:
+        """Return the result of a call, or None if it fails or takes longer than STATUS_TIMEOUT_SECONDS."""
+        try:
+            response = await self._ipc.call(pack(request), STATUS_TIMEOUT_SECONDS, wait_for_server=wait_for_server)
+            return msgspec.msgpack.decode(response, type=result_type)
+        except (OSError, *DECODE_ERRORS):
+            return None
 
 
-async def _wait_in_steps(seconds: float, coroutine: Coroutine[Any, Any, T]) -> T:
-    """Await `coroutine` with a timeout that tolerates a pause of this process or its machine.
+@asynccontextmanager
+async def _timeout_in_steps(seconds: float) -> AsyncIterator[None]:
+    """Like `asyncio.timeout`, but tolerate a pause of this process or its machine.
 
     The timeout is divided into steps. A pause of any length uses up only one step, so the process still has time to
     read a message that arrived during the pause.
-
-    Raises:
-        TimeoutError: all the steps have passed.
     """
-    task = asyncio.get_running_loop().create_task(coroutine)
-    try:
+
+    async def expire() -> None:
         for _ in range(TIMEOUT_STEPS):
-            done, _ = await asyncio.wait({task}, timeout=seconds / TIMEOUT_STEPS)
-            if done:
-                return task.result()
-        raise TimeoutError
-    finally:
-        task.cancel()
+            await asyncio.sleep(seconds / TIMEOUT_STEPS)
+        timeout.reschedule(0)
+
+    async with asyncio.timeout(None) as timeout:
+        timer = asyncio.create_task(expire())
+        try:
+            yield
+        finally:
+            timer.cancel()
 
 
 def _batches(blob_requests: Sequence[BlobRequest]) -> Iterator[list[BlobRequest]]:

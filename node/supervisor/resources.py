@@ -132,7 +132,7 @@ def _try_lock(descriptor: int) -> bool:
 def runtime_directory(config: Config) -> Path:
     """Return the directory for the node's Unix sockets.
 
-    This is `node.runtime_dir` if that is set, otherwise `<data>/run`. If that path is not valid for a socket, it is a
+    This is `node.runtime_dir` if that is set, otherwise `<data>/run`. If that path is too long for a socket, it is a
     directory under /tmp.
     """
     if config.node.runtime_dir:
@@ -155,18 +155,14 @@ def _prepare_runtime(directory: Path) -> None:
         (directory / name).unlink(missing_ok=True)
     if not _is_valid_socket_directory(directory):
         raise ResourceUnavailable(
-            f"{directory}: a socket path must be at most {MAX_SOCKET_PATH_BYTES} bytes long and contain no comma; "
+            f"{directory}: a socket path must be at most {MAX_SOCKET_PATH_BYTES} bytes long; "
             "set node.runtime_dir to another directory"
         )
 
 
 def _is_valid_socket_directory(directory: Path) -> bool:
-    """Return whether socket paths in this directory are short enough and free of commas.
-
-    gRPC treats a comma as a separator between addresses, even if it is escaped.
-    """
-    path = os.fsencode(directory / max(SOCKETS, key=len))
-    return len(path) <= MAX_SOCKET_PATH_BYTES and b"," not in path
+    """Return whether socket paths in this directory are short enough."""
+    return len(os.fsencode(directory / max(SOCKETS, key=len))) <= MAX_SOCKET_PATH_BYTES
 
 
 @contextlib.contextmanager

@@ -207,7 +207,7 @@ async def test_malformed_requests_are_reported_as_invalid(tmp_path: Path, reques
 
 
 @on_uvloop
-async def test_oversized_message_closes_only_its_connection(tmp_path: Path) -> None:
+async def test_oversized_message_fails_only_its_call(tmp_path: Path) -> None:
     async with (
         serve_metadata(FakeBackend(respond_immediately), tmp_path / "s"),
         connected_client(tmp_path / "s") as client,

@@ -1,4 +1,4 @@
-"""Tests for the bandwidth calls from gateways to the replicator, and for the fallback to pass-through."""
+"""Tests for the calls from gateways to the replicator: bandwidth, message sizes and the fallback to pass-through."""
 
 from __future__ import annotations
 
@@ -8,19 +8,26 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from consensus.model.names import Digest, StoreId
-from consensus.model.policy import MIN_BYTES_PER_SECOND, BandwidthLimit
+from consensus.model.parts import MAX_PARTS, PART_DIGEST_BYTES
+from consensus.model.policy import MAX_RULES, MIN_BYTES_PER_SECOND, BandwidthLimit
 from consensus.system import clock
+from node.metadata.rpc import pack
 from node.registry.remote.blobs import RemoteBlobs
 from node.replicator import rpc
 from node.replicator.rpc import ReplicatorClient, serve_replicator
+from node.runtime.ipc import MAX_MESSAGE_BYTES
+from node.schemas.replication import MAX_MEMBERS
 from node.storage.downloads import FilesystemDownloads
 from node.storage.filesystem import FilesystemStore
-from replication.fetch.fetcher import Fetcher, TransferRecord
+from replication import reports
+from replication.fetch.fetcher import BACKGROUND_TRANSFERS, MAX_PREFETCH_QUEUE, MAX_TRANSFERS, Fetcher, TransferRecord
 from replication.fetch.passthrough import PassthroughManager
 from replication.fetch.ratelimit import BandwidthLimiter
+from replication.fetch.sources import BlobRequest, ReplicatorUnavailable
 from replication.stores import BlobDenied, StoreError, StoreFull
 from tests.support.content import noise
 from tests.support.fetching import PIECE, STORE, GatedSource, empty_store
@@ -48,7 +55,7 @@ class CountingFetcher(Fetcher):
 @pytest.fixture
 def socket() -> Iterator[Path]:
     with tempfile.TemporaryDirectory() as short:
-        yield Path(short) / "socket"
+        yield Path(short) / "a,b%20?#"  # No character has a special meaning in a socket path.
 
 
 @asynccontextmanager
@@ -135,3 +142,59 @@ async def test_passthrough_is_used_for_full_store_but_not_denied_blob(
         await remote_blobs.close()
         await passthrough.close()
         await client.close()
+
+
+LONGEST_DIGEST = "sha512:" + "0" * 128
+LARGE = 2**62
+
+
+def test_largest_prefetch_batch_fits_into_a_message() -> None:
+    """Many blobs stay just below the limit on part digests, and the last one has the most parts possible."""
+    sources = (StoreId("0" * 32),) * MAX_MEMBERS
+    sizes = [rpc.MAX_PREFETCH_PARTS_BYTES // rpc.MAX_PREFETCH_BLOBS] * (rpc.MAX_PREFETCH_BLOBS - 1)
+    sizes.append(MAX_PARTS * PART_DIGEST_BYTES)
+    (batch,) = rpc._batches(
+        [BlobRequest(Digest.parse(LONGEST_DIGEST), LARGE, sources, bytes(size), LARGE) for size in sizes]
+    )
+    assert len(pack(("Prefetch", *map(rpc._encode, batch)))) <= MAX_MESSAGE_BYTES
+
+
+def test_largest_report_fits_into_a_message() -> None:
+    name, store, errors = "n" * 63, "0" * 32, {f"{number:040}": LARGE for number in range(20)}
+    transfer = reports.TransferReport(
+        digest=LONGEST_DIGEST,
+        size_bytes=LARGE,
+        received_bytes=LARGE,
+        verified_bytes=LARGE,
+        bytes_per_second=0.1,
+        seconds=0.1,
+        readers=LARGE,
+        requests=LARGE,
+        sources=(reports.SourceReport(store=store, member=name, requests=LARGE),) * MAX_MEMBERS,
+        source_errors=errors,
+    )
+    reason = "\U0010ffff" * reports.MAX_REASON_CHARACTERS
+    failure = reports.FailureReport(digest=LONGEST_DIGEST, cause=name, reason=reason, attempts=LARGE, at_ms=LARGE)
+    window = reports.SloWindowReport(images=LARGE, late=LARGE, burn_rate=0.1)
+    slo = reports.SloReport(rule=name, deadline_seconds=LARGE, slo=0.1, hour=window, day=window)
+    report = reports.ReplicatorReport(
+        pid=LARGE,
+        since_ms=LARGE,
+        waiting=(LONGEST_DIGEST,) * MAX_PREFETCH_QUEUE,
+        transfers=(transfer,) * (MAX_TRANSFERS + BACKGROUND_TRANSFERS),
+        totals=reports.TotalsReport(misses=LARGE, stored=LARGE, failed=errors, received_bytes=LARGE),
+        failures=(failure,) * reports.MAX_FAILURES,
+        lag=reports.LagReport(count=LARGE, p50_seconds=0.1, p99_seconds=0.1),
+        members=(reports.MemberReport(member=name, region=name, store=store),) * MAX_MEMBERS,
+        backlog=reports.BacklogReport(policy=1, blobs=1, size_bytes=1, complete=True, slos=(slo,) * MAX_RULES),
+        repair=reports.RepairReport(lost_digests=(LONGEST_DIGEST,) * reports.MAX_LOST_DIGESTS),
+    )
+    assert len(msgspec.msgpack.encode(report)) <= MAX_MESSAGE_BYTES
+
+
+async def test_missing_replicator_fails_a_subscription(socket: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rpc, "CONNECT_TIMEOUT_SECONDS", 0.06)
+    client = ReplicatorClient(socket)
+    with pytest.raises(ReplicatorUnavailable, match="not responding"):
+        await anext(client.subscribe(BlobRequest(Digest.parse(LONGEST_DIGEST), 1, ()), 0, 1))
+    await client.close()

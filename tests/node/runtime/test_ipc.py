@@ -4,14 +4,14 @@ import asyncio
 import os
 import signal
 import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 
 import pytest
 
 from consensus.system import clock
-from node.runtime.ipc import IpcClient, serve_ipc
+from node.runtime.ipc import _HEADER, MAX_MESSAGE_BYTES, STREAM_WINDOW, IpcClient, _Kind, serve_ipc
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
 
@@ -24,7 +24,10 @@ async def main():
     async def answer(request):
         calls.append(request[:1])
         return b"".join(calls)
-    async with serve_ipc(answer, pathlib.Path(sys.argv[1]), stop_seconds=0):
+    async def stream(request):
+        yield request
+        await asyncio.Future()
+    async with serve_ipc(answer, pathlib.Path(sys.argv[1]), stop_seconds=0, stream_handler=stream):
         await asyncio.sleep(600)
 
 uvloop.run(main())
@@ -139,3 +142,129 @@ async def test_stopping_server_finishes_calls_and_new_calls_wait_for_the_next(tm
             await started.wait()
         async with serve_ipc(slow_echo, tmp_path / "s", stop_seconds=0):
             assert list(await calls) == [b"last", b"next"]
+
+
+class CountingServer:
+    """Handlers that echo a call, and stream as many numbers as the request says."""
+
+    def __init__(self) -> None:
+        self.produced = 0
+        self.open_streams = 0
+
+    async def call(self, request: bytes) -> bytes:
+        if request == b"raise":
+            raise ValueError(request)
+        return bytes(MAX_MESSAGE_BYTES + 1) if request == b"oversize" else request
+
+    async def stream(self, request: bytes) -> AsyncGenerator[bytes, None]:
+        self.open_streams += 1
+        try:
+            for number in range(int(request) if request.isdigit() else 1):
+                self.produced += 1
+                yield b"%d" % number
+            if request == b"hang":
+                await asyncio.Future()
+            if not request.isdigit():
+                yield await self.call(request)
+        finally:
+            self.open_streams -= 1
+
+
+@asynccontextmanager
+async def counting_server(directory: Path) -> AsyncIterator[tuple[CountingServer, IpcClient]]:
+    server, path = CountingServer(), directory / "s"
+    async with serve_ipc(server.call, path, stop_seconds=0, stream_handler=server.stream), ipc_client(path) as client:
+        yield server, client
+
+
+@on_uvloop
+async def test_concurrent_streams_deliver_every_response_in_order(tmp_path: Path) -> None:
+    async def read(request: bytes) -> list[bytes]:
+        return [response async for response in client.stream(request)]
+
+    counts = [0, 1, STREAM_WINDOW - 1, STREAM_WINDOW, STREAM_WINDOW + 1, 10 * STREAM_WINDOW]
+    async with counting_server(tmp_path) as (_, client):
+        results = await asyncio.gather(*(read(b"%d" % count) for count in counts))
+        assert results == [[b"%d" % number for number in range(count)] for count in counts]
+        assert await read(b"") == [b"0", b""]  # An empty response does not end the stream.
+
+
+@on_uvloop
+async def test_slow_reader_pauses_only_its_own_stream(tmp_path: Path) -> None:
+    async with counting_server(tmp_path) as (server, client), aclosing(client.stream(b"1000000")) as responses:
+        for windows in (1, 2):
+            for _ in range(STREAM_WINDOW):
+                await anext(responses)
+            assert await client.call(b"other", 60) == b"other"
+            assert server.produced == windows * STREAM_WINDOW
+
+
+@pytest.mark.parametrize("request_body", [b"hang", b"1000000"], ids=["idle", "paused"])
+@pytest.mark.parametrize("reason", ["stream closed", "client disconnected"])
+@on_uvloop
+async def test_abandoned_stream_is_cancelled_on_the_server(tmp_path: Path, request_body: bytes, reason: str) -> None:
+    async with counting_server(tmp_path) as (server, client), aclosing(client.stream(request_body)) as responses:
+        await anext(responses)
+        assert server.open_streams == 1
+        await (responses.aclose() if reason == "stream closed" else client.close())
+        await until(lambda: server.open_streams == 0)
+
+
+@on_uvloop
+async def test_timeout_of_a_read_cancels_the_stream(tmp_path: Path) -> None:
+    async with counting_server(tmp_path) as (server, client):
+        responses = client.stream(b"hang")
+        await anext(responses)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(anext(responses), 0.01)
+        await until(lambda: server.open_streams == 0)
+        assert client._connection
+        assert not client._connection._pending
+
+
+@on_uvloop
+async def test_server_death_fails_a_stream_and_the_next_stream_waits_for_a_new_server(tmp_path: Path) -> None:
+    async with ipc_client(tmp_path / "s") as client:
+        for _ in range(2):
+            async with server_process(tmp_path / "s"):
+                responses = client.stream(b"a")
+                assert await anext(responses) == b"a"
+            with pytest.raises(ConnectionError):
+                await anext(responses)
+
+
+@pytest.mark.parametrize("request_body", [b"raise", b"oversize", bytes(MAX_MESSAGE_BYTES + 1)], ids=len)
+@on_uvloop
+async def test_failure_affects_only_its_own_call_or_stream(tmp_path: Path, request_body: bytes) -> None:
+    async with counting_server(tmp_path) as (_, client), aclosing(client.stream(b"100")) as other:
+        await anext(other)
+        with pytest.raises(OSError, match=r"handler failed|the limit is"):
+            await client.call(request_body, 60)
+        with pytest.raises(OSError, match=r"handler failed|the limit is"):
+            assert not [response async for response in client.stream(request_body)]
+        assert len([response async for response in other]) == 99
+        assert len(await client.call(bytes(MAX_MESSAGE_BYTES), 60)) == MAX_MESSAGE_BYTES
+
+
+@on_uvloop
+async def test_call_that_does_not_wait_fails_while_another_waits_for_the_server(tmp_path: Path) -> None:
+    async with ipc_client(tmp_path / "s") as client:
+        waiting = asyncio.create_task(client.call(b"a", 60))
+        await asyncio.sleep(0)
+        with pytest.raises(FileNotFoundError):
+            await client.call(b"b", 60, wait_for_server=False)
+        with pytest.raises(FileNotFoundError):
+            await anext(client.stream(b"1", wait_for_server=False))
+        async with counting_server(tmp_path):
+            assert await waiting == b"a"
+
+
+@on_uvloop
+async def test_oversized_frame_closes_only_its_connection(tmp_path: Path) -> None:
+    async with counting_server(tmp_path) as (_, client):
+        assert await client.call(b"a", 60) == b"a"
+        reader, writer = await asyncio.open_unix_connection(tmp_path / "s")
+        writer.write(_HEADER.pack(MAX_MESSAGE_BYTES + 1, _Kind.CALL, 1, 0.0))
+        assert await reader.read() == b""
+        writer.close()
+        assert await client.call(b"b", 60) == b"b"

@@ -84,7 +84,7 @@ def test_runtime_directory_falls_back_to_tmp_for_unusable_socket_paths(tmp_path:
     assert directory == runtime_directory(configuration(data))
     assert directory != runtime_directory(configuration(data / "other"))
     assert runtime_directory(configuration(data, str(tmp_path))) == tmp_path
-    assert runtime_directory(configuration(Path("/a,b"))).parent == Path("/tmp")
+    assert runtime_directory(configuration(Path("/a,b"))) == Path("/a,b/run")
 
 
 def test_data_directory_path_too_long_for_sqlite_is_rejected(tmp_path: Path) -> None:
@@ -99,9 +99,8 @@ def test_data_directory_path_too_long_for_sqlite_is_rejected(tmp_path: Path) -> 
         pass
 
 
-@pytest.mark.parametrize("name", ["d" * MAX_SOCKET_PATH_BYTES, "a,b"])
-def test_runtime_directory_with_an_invalid_socket_path_is_rejected(tmp_path: Path, name: str) -> None:
-    config = configuration(tmp_path, str(tmp_path / name))
+def test_runtime_directory_with_an_invalid_socket_path_is_rejected(tmp_path: Path) -> None:
+    config = configuration(tmp_path, str(tmp_path / ("d" * MAX_SOCKET_PATH_BYTES)))
     with pytest.raises(ResourceUnavailable, match="at most"), acquire_resources(config):
         pass
 

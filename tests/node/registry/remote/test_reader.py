@@ -7,12 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
-from typing import Any
 
-import grpc
 import pytest
 
 from chaos.harness.images import digest_of
@@ -21,7 +19,8 @@ from consensus.system import clock, entropy
 from node.metadata.rpc import pack
 from node.registry.remote.progress import ProgressFanout
 from node.registry.remote.reader import DownloadReader
-from node.replicator.rpc import CONNECT_TIMEOUT_SECONDS, SERVICE, ReplicatorClient, serve_grpc
+from node.replicator.rpc import CONNECT_TIMEOUT_SECONDS, ReplicatorClient
+from node.runtime.ipc import serve_ipc
 from node.storage.downloads import FilesystemDownloads
 from node.storage.filesystem import FilesystemStore
 from replication.fetch.sources import BlobRequest, TransferAborted
@@ -64,7 +63,10 @@ class ScriptedReplicator:
         for message in messages:
             self.messages.put_nowait(message)
 
-    async def subscribe(self, request: bytes, _: Any) -> AsyncIterator[bytes]:
+    async def call(self, request: bytes) -> bytes:
+        raise AssertionError("a reader only subscribes")
+
+    async def subscribe(self, request: bytes) -> AsyncGenerator[bytes, None]:
         self.subscribed.set()
         yield pack(("wait",))
         while message := await self.messages.get():
@@ -82,9 +84,8 @@ async def open_reader(
     with closing(FilesystemStore.at(blobs, store_id=STORE_ID, min_free_bytes=0)) as store:
         replicator = ScriptedReplicator(store, directory / "downloads", content)
         downloads = FilesystemDownloads.open(directory / "downloads", store, incarnation="test")
-        method = grpc.unary_stream_rpc_method_handler(replicator.subscribe)
-        handler = grpc.method_handlers_generic_handler(SERVICE, {"Subscribe": method})
-        async with asyncio.timeout(TIMEOUT_SECONDS), serve_grpc(handler, directory / "socket"):
+        server = serve_ipc(replicator.call, directory / "socket", stop_seconds=0, stream_handler=replicator.subscribe)
+        async with asyncio.timeout(TIMEOUT_SECONDS), server:
             client = ReplicatorClient(directory / "socket")
             with closing(
                 DownloadReader(ProgressFanout(client.subscribe), store, downloads, blob_request, start=0, stop=SIZE)

@@ -17,7 +17,7 @@ theme:
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
 
-# Fills in the CLI, configuration and metrics reference pages from the code.
+# Fills in the reference pages for the CLI, the configuration, the metrics, the resource kinds and the API from the code.
 hooks:
   - docs/generate.py
 exclude_docs: |
@@ -44,6 +44,10 @@ nav:
   - How-to guides:
       - Run a node: how-to/run-a-node.md
       - Set up a cluster: how-to/set-up-a-cluster.md
+      - Upgrade a cluster: how-to/upgrade.md
+      - Manage resources: how-to/manage-resources.md
+      - Follow events: how-to/follow-events.md
+      - Roll back tags: how-to/roll-back-tags.md
       - Move the leader: how-to/move-the-leader.md
       - Run behind a load balancer: how-to/run-behind-a-load-balancer.md
       - Store blobs in S3: how-to/store-blobs-in-s3.md
@@ -60,8 +64,11 @@ nav:
   - Reference:
       - Command line: reference/cli.md
       - Configuration: reference/configuration.md
+      - Resources: reference/resources.md
       - Replication policy: reference/replication-policy.md
+      - Events: reference/events.md
       - HTTP API: reference/http-api.md
+      - Management API: reference/management-api.md
       - Metrics: reference/metrics.md
       - Logs: reference/logs.md
       - Data directory: reference/data-directory.md
@@ -71,8 +78,11 @@ nav:
       - Consistency: explanation/consistency.md
       - Replication: explanation/replication.md
       - Storage: explanation/storage.md
+      - Management: explanation/management.md
+      - Upgrades: explanation/upgrades.md
       - Denial-of-service protection: explanation/dos-protection.md
   - Development:
+      - Add a feature: development/add-a-feature.md
       - Testing: development/testing.md
       - WAN lab: development/wan-lab.md
       - Design decisions:
@@ -106,3 +116,5 @@ nav:
           - decisions/0027-unix-socket-ipc.md
           - decisions/0028-commit-counter-and-fewer-messages.md
           - decisions/0029-test-tiers-layout-and-vocabulary.md
+          - decisions/0030-cluster-versions.md
+          - decisions/0031-resources-events-and-controllers.md

@@ -20,13 +20,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-import httpx
-
 from bench.fetch import LINK_BYTES_PER_SECOND, MB, ROUND_TRIP_SECONDS, RegionClientProcess, lab_cluster
 from bench.harness.load import LoadFailed
 from bench.harness.region_client import REPOSITORY
 from bench.harness.report import add_page_option, replace_section
-from chaos.harness.client import NO_TLS
 from chaos.lab.cluster import Lab
 from consensus.system import clock
 
@@ -68,12 +65,7 @@ class CrashSurvival:
 
 def set_durability_policy(lab: Lab) -> None:
     """Set a replication policy that requires `COPIES` copies of every push to the repository."""
-    url = f"http://{lab.nodes['eu'].admin_address}/meridian/v1/replication/policy"
-    rule = {"repositories": [REPOSITORY], "copies": COPIES}
-    with httpx.Client(timeout=30, trust_env=False, verify=NO_TLS) as client:
-        expected = client.get(url).raise_for_status().json()["version"]
-        change = {"expected": expected, "policy": {"durability": [rule]}}
-        client.put(url, json=change).raise_for_status()
+    lab.nodes["eu"].set_policy({"durability": [{"repositories": [REPOSITORY], "copies": COPIES}]})
 
 
 def measure_pushes(lab: Lab, clients: dict[str, RegionClientProcess], size_bytes: int, count: int) -> PushTimings:

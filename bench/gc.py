@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import datetime
+import json
 import os
 import re
 import statistics
@@ -139,6 +140,7 @@ def measure(directory: Path, blobs: int) -> GcResult:
     """Fill a node while garbage collection is disabled, then restart it with collection enabled."""
     contents = [SyntheticBlob.create(f"unused {number}", BLOB_BYTES) for number in range(blobs)]
     with start(with_grace_period(0), directory) as server:
+        _disable_rollback_window(server.address)
         load.run_concurrently(server.address, contents, _push, clients=FILL_CLIENTS)
         with BackgroundClients(server.address) as clients:
             deadline = clock.monotonic() + BASELINE_SECONDS
@@ -159,6 +161,14 @@ def measure(directory: Path, blobs: int) -> GcResult:
 def with_grace_period(seconds: float) -> ServerSpec:
     """Return a Meridian server with this `gc.grace_seconds`. 0 disables garbage collection."""
     return replace(MERIDIAN, config=f"{MERIDIAN.config}[gc]\ngrace_seconds = {seconds}\n")
+
+
+def _disable_rollback_window(address: str) -> None:
+    """Let garbage collection take the layers of deleted images, so that it competes with the clients' pushes."""
+    body = json.dumps({"spec": {"rollback_window_seconds": 0}})
+    with closing(load.connect(address)) as connection:
+        connection.request("PUT", "/api/v1/resources/HistoryPolicy/default", body, {"Content-Type": "application/json"})
+        load.expect(connection.getresponse(), 200)
 
 
 def _push(connection: HTTPConnection, content: SyntheticBlob) -> None:

@@ -28,12 +28,10 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-import httpx
-
 from bench.fetch import LINK_BYTES_PER_SECOND, MB, RegionClientProcess, lab_cluster, warm_up
 from bench.harness.load import LoadFailed
 from bench.harness.report import add_page_option, replace_section
-from chaos.harness.client import NO_TLS
+from chaos.harness.policy import replace_policy_request
 from chaos.lab.cluster import Lab
 from consensus.system import clock
 
@@ -53,7 +51,6 @@ UPLOAD_RATE_FACTOR = 1.5  # The upload rate, as a multiple of the limit.
 READY_TIMEOUT_SECONDS = 120.0  # A node compares its blob store with the log once per minute.
 MAX_OVERSHOOT = 0.05
 MAX_ADDED_LATENCY = 0.1
-POLICY_PATH, STATUS_PATH = "/meridian/v1/replication/policy", "/meridian/v1/replication"
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +121,7 @@ def measure(
     time.sleep(2)  # Give the replicator in us time to read the policy.
     idle_latencies = [_time_to_first_byte(clients, next(layers)) for _ in range(PROBES)]
     _delete_blobs(lab)
-    rule = {"name": "all", "repositories": ["*"], "tags": ["wanted-*"], "regions": ["us"]}
+    rule = {"name": "all", "repositories": ["**"], "tags": ["wanted-*"], "regions": ["us"]}
     durable = {"repositories": [DURABLE_REPOSITORY], "copies": 3}
     _set_policy(lab, {"rules": [rule], "limits": limits, "durability": [durable]})
     _wait_for_backlog(lab, mixed=mixed)
@@ -223,9 +220,9 @@ def _wait_for_backlog(lab: Lab, *, mixed: bool) -> None:
         LoadFailed: that did not happen within `READY_TIMEOUT_SECONDS`.
     """
     deadline = clock.monotonic() + READY_TIMEOUT_SECONDS
-    with _admin(lab, "us") as client:
+    with lab.nodes["us"].api_client() as client:
         while clock.monotonic() < deadline:
-            status = client.get(STATUS_PATH).json().get("replication") or {}
+            status = client.get("/replication").json().get("replication") or {}
             backlog, repair = status.get("backlog") or {}, status.get("repair") or {}
             if (backlog.get("blobs") or not mixed) and repair.get("missing", 0) > repair.get("lost", 0):
                 return
@@ -239,19 +236,13 @@ def _set_policy(lab: Lab, policy: dict[str, Any]) -> None:
     Raises:
         HTTPStatusError: every attempt was rejected.
     """
-    with _admin(lab, "eu") as client:
+    with lab.nodes["eu"].api_client() as client:
         for _ in range(50):
-            version = client.get(POLICY_PATH).json().get("version", 0)
-            response = client.put(POLICY_PATH, json={"expected": version, "policy": policy})
+            response = client.post("/apply", json=replace_policy_request(policy))
             if response.is_success:
                 return
             time.sleep(0.2)
         response.raise_for_status()
-
-
-def _admin(lab: Lab, region: str) -> httpx.Client:
-    address = f"http://{lab.nodes[region].admin_address}"
-    return httpx.Client(base_url=address, timeout=30, trust_env=False, verify=NO_TLS)
 
 
 def format_section(command: str, results: Sequence[LimitResult], *, mixed: bool = True) -> str:

@@ -20,15 +20,11 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
-
-import httpx
 
 from bench.fetch import MB, RegionClientProcess, lab_cluster
 from bench.harness.load import LoadFailed
 from bench.harness.region_client import REPOSITORY
 from bench.harness.report import add_page_option, replace_section
-from chaos.harness.client import NO_TLS
 from chaos.harness.node import NodeProcess
 from chaos.lab.cluster import Lab
 from consensus.system import clock
@@ -37,7 +33,6 @@ HEADING = "Repair time"
 CORRUPT_ONE_IN = 10  # One in this many blobs is corrupted.
 POLL_SECONDS = 0.5
 TIMEOUT_SECONDS = 600.0
-POLICY_PATH, STATUS_PATH = "/meridian/v1/replication/policy", "/meridian/v1/replication"
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +84,7 @@ class StoreUnderTest:
             if clock.monotonic() > started + TIMEOUT_SECONDS:
                 raise LoadFailed(f"{description}: {self.count_damaged()} blobs were not repaired in time")
             time.sleep(POLL_SECONDS)
-        seconds, status = clock.monotonic() - started, _admin(self._lab, "us", STATUS_PATH)
+        seconds, status = clock.monotonic() - started, self.node.api("/replication").raise_for_status().json()
         quarantined, repaired = status["scrub"]["corrupt_blobs"], status["replication"]["repair"]["repaired"]
         reported = f"{quarantined} quarantined, {repaired} repaired"
         return RepairResult(description, blobs, seconds, reported)
@@ -117,8 +112,7 @@ def measure(lab: Lab, clients: dict[str, RegionClientProcess], images: int, back
 
     The backup that the last case restores is taken after half of the images have been pushed.
     """
-    policy = {"rules": [{"name": "both", "repositories": [REPOSITORY], "regions": ["eu", "us"]}]}
-    _admin(lab, "us", POLICY_PATH, {"expected": _admin(lab, "us", POLICY_PATH)["version"], "policy": policy})
+    lab.nodes["us"].set_policy({"rules": [{"name": "both", "repositories": [REPOSITORY], "regions": ["eu", "us"]}]})
     for number in range(images):
         if number == images // 2:
             shutil.copytree(lab.nodes["us"].data_dir / "blobs", backup)
@@ -144,13 +138,6 @@ def _digest_of(file: Path) -> str:
         return hashlib.sha256(file.read_bytes()).hexdigest()
     except FileNotFoundError:  # The node has just quarantined the file.
         return ""
-
-
-def _admin(lab: Lab, region: str, path: str, change: object = None) -> dict[str, Any]:
-    url = f"http://{lab.nodes[region].admin_address}{path}"
-    with httpx.Client(timeout=30, trust_env=False, verify=NO_TLS) as client:
-        response = client.put(url, json=change) if change else client.get(url)
-        return dict(response.raise_for_status().json())
 
 
 def format_section(command: str, images: int, results: list[RepairResult]) -> str:

@@ -3,10 +3,13 @@
     ConsensusError
     ├── InvalidName          a digest, repository, tag, region or media type does not parse
     ├── InvalidManifest      a manifest is malformed and must not be stored
-    ├── InvalidCommand       a command is unknown to this version, or too large
+    ├── InvalidCommand       a command is malformed, too large, or not allowed by the cluster version
     ├── InvalidPolicy        a replication policy does not parse, or contradicts itself
     ├── InvalidMessage       a lease message does not decode
-    ├── StateRejected        a state database belongs to another cluster, schema or future version
+    ├── StateRejected        a state database belongs to another cluster or is damaged
+    │   └── VersionUnsupported   the state or a log entry needs another release of Meridian
+    ├── CursorExpired        the events that follow a cursor or a time have been trimmed
+    ├── CursorUnknown        a cursor is beyond the newest event
     ├── SnapshotError
     │   ├── SnapshotRejected     it belongs to another cluster or schema, or is no newer than the local state
     │   ├── SnapshotDamaged      its bytes do not match its metadata and must be fetched again
@@ -48,7 +51,7 @@ class InvalidManifest(ConsensusError, ValueError):
 
 
 class InvalidCommand(ConsensusError, ValueError):
-    """A command does not decode as any known version, or is larger than `MAX_COMMAND_BYTES`."""
+    """A command is malformed, is larger than its `max_bytes`, or needs a higher cluster version."""
 
 
 class InvalidPolicy(ConsensusError, ValueError):
@@ -64,6 +67,18 @@ class InvalidMessage(ConsensusError, ValueError):
 
 class StateRejected(ConsensusError):
     """A state database must not be opened by this version or on this node."""
+
+
+class VersionUnsupported(StateRejected):
+    """The state or a log entry needs another release of Meridian. The message says which, if that is known."""
+
+
+class CursorExpired(ConsensusError):
+    """The events that follow a cursor or a time have been trimmed."""
+
+
+class CursorUnknown(ConsensusError):
+    """A cursor is beyond the newest event."""
 
 
 class SnapshotError(ConsensusError):

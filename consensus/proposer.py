@@ -9,10 +9,11 @@ can delete those results.
 from __future__ import annotations
 
 import asyncio
+from contextvars import ContextVar
 from typing import Protocol
 
 from consensus.errors import LogFull, LogPartitioned, LogUnavailable
-from consensus.state.commands import Command, CommandResult, ResultReason
+from consensus.state.commands import SYSTEM, Actor, Command, CommandResult, ResultReason
 
 DEFAULT_DEADLINE_SECONDS = 10.0
 MAX_IN_FLIGHT = 1024
@@ -22,6 +23,9 @@ _MAX_SESSIONS = 3  # Sessions to try for one command.
 _MIN_BACKOFF_SECONDS = 0.02
 _MAX_BACKOFF_SECONDS = 1.0
 _NOT_APPLIED = {ResultReason.PROPOSER_UNKNOWN, ResultReason.ALREADY_ACKNOWLEDGED}
+
+current_actor: ContextVar[Actor] = ContextVar("current_actor", default=SYSTEM)
+"""The actor that is recorded for the commands of the current request or controller."""
 
 
 class ProposalChannel(Protocol):
@@ -36,7 +40,9 @@ class ProposalChannel(Protocol):
             LogUnavailable: the log is unavailable.
         """
 
-    async def propose(self, proposer: int, sequence: int, acknowledged: int, command: Command) -> CommandResult:
+    async def propose(
+        self, proposer: int, sequence: int, acknowledged: int, command: Command, actor: Actor = SYSTEM
+    ) -> CommandResult:
         """Propose a command and return its result.
 
         Raises:
@@ -105,7 +111,9 @@ class Proposer:
         backoff = _MIN_BACKOFF_SECONDS
         while True:
             try:
-                result = await self._channel.propose(session.proposer, sequence, session.acknowledged, command)
+                result = await self._channel.propose(
+                    session.proposer, sequence, session.acknowledged, command, current_actor.get()
+                )
             except LogFull:
                 # This attempt definitely failed, but an earlier attempt may still have been applied.
                 if not maybe_applied:

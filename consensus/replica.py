@@ -22,10 +22,19 @@ from consensus.db.snapshot import VerifiedSnapshot
 from consensus.errors import InvalidCommand, LogCompacted, LogUnavailable, StateRejected
 from consensus.log.port import Entry, Log, LogStatus
 from consensus.snapshots.sync import SnapshotSync
-from consensus.state.codec import encode
-from consensus.state.commands import Command, CommandResult, Envelope, RegisterProposer, ResultStatus
+from consensus.state.codec import command_name, encode
+from consensus.state.commands import (
+    SYSTEM,
+    Actor,
+    Command,
+    CommandResult,
+    Envelope,
+    RaiseClusterVersion,
+    RegisterProposer,
+)
 from consensus.state.machine import StateMachine
 from consensus.system import clock
+from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 
 DEFAULT_KEEP_BYTES = 256 * 1024 * 1024
 DEFAULT_CHECKPOINT_SECONDS = 300.0
@@ -55,7 +64,8 @@ class AppliedState:
 class Replica:
     """A log and the state machine that follows it. Create it with `open`, and use it from one event loop."""
 
-    def __init__(self, log: Log, state: StateMachine, keep_bytes: int) -> None:
+    def __init__(self, log: Log, state: StateMachine, keep_bytes: int, region: str = "") -> None:
+        self._region = region
         self._log = log
         self._state = state
         self._keep_bytes = keep_bytes
@@ -82,6 +92,7 @@ class Replica:
         keep_bytes: int = DEFAULT_KEEP_BYTES,
         checkpoint_seconds: float = DEFAULT_CHECKPOINT_SECONDS,
         snapshot_sync: SnapshotSync | None = None,
+        region: str = "",
     ) -> AsyncIterator[Replica]:
         """Run a replica for the duration of the block, starting with the entries that the state has not applied.
 
@@ -90,14 +101,15 @@ class Replica:
 
         A checkpoint is taken after `keep_bytes` / 4 of log entries, or after `checkpoint_seconds` if anything was
         applied. The log is then trimmed to its newest `keep_bytes`. With `snapshot_sync`, this node fetches a snapshot
-        when the entries that it needs have been trimmed, and serves snapshots to other nodes.
+        when the entries that it needs have been trimmed, and serves snapshots to other nodes. `region` is recorded in
+        the entries that this replica proposes.
 
         Raises:
             StateRejected: the state is ahead of the log.
             LogCompacted: the log no longer has the entries that the state needs.
         """
         _check_log_matches_state(log.status, state.applied)
-        replica = cls(log, state, keep_bytes)
+        replica = cls(log, state, keep_bytes, region)
         running = asyncio.create_task(replica._run(checkpoint_seconds, snapshot_sync), name="replica")
         try:
             yield replica
@@ -111,6 +123,11 @@ class Replica:
     def applied(self) -> int:
         """The index of the last entry that is applied, committed and visible to readers."""
         return self._applied_state.applied
+
+    @property
+    def cluster_version(self) -> int:
+        """The cluster version as of the last applied entry."""
+        return self._state.cluster_version
 
     @property
     def applied_state(self) -> AppliedState:
@@ -137,24 +154,27 @@ class Replica:
             LogFull: the disk is full.
             LogUnavailable: the log or the replica is unavailable.
         """
-        result = await self.propose(0, 0, 0, RegisterProposer(name))
-        if result.status is not ResultStatus.DONE:
-            raise InvalidCommand(f"cannot register a proposer with this name: {result.reason}")
-        return result.index
+        return (await self.propose(0, 0, 0, RegisterProposer(name))).index
 
-    async def propose(self, proposer: int, sequence: int, acknowledged: int, command: Command) -> CommandResult:
+    async def propose(
+        self, proposer: int, sequence: int, acknowledged: int, command: Command, actor: Actor = SYSTEM
+    ) -> CommandResult:
         """Propose a command, and return its result once it is durable in the log and committed in the state.
 
         A retry with the same proposer and sequence, even after a restart, returns the same result without applying the
         command again. This holds until a later call passes an `acknowledged` of at least `sequence`.
 
         Raises:
-            InvalidCommand: the command is larger than `MAX_COMMAND_BYTES`. It was not applied.
+            InvalidCommand: the command is invalid, too large or not allowed by the cluster version. It was not applied.
             LogFull: the disk is full. The command was not applied and never will be.
             LogUnavailable: the command may have been applied, or may still be. Retry with the same sequence.
         """
         self._check_running()
-        payload = encode(Envelope(proposer, sequence, acknowledged, clock.wall_ms(), command))
+        if isinstance(command, RaiseClusterVersion) and command.version > MAX_CLUSTER_VERSION:
+            raise InvalidCommand(f"Meridian {RELEASE} does not support cluster version {command.version}")
+        if command.since > self.cluster_version:
+            await self._require_cluster_version(command)
+        payload = encode(Envelope(proposer, sequence, acknowledged, clock.wall_ms(), command, actor, self._region))
         self._appending += 1
         try:
             index = await self._log.append(payload)
@@ -206,6 +226,14 @@ class Replica:
     def request_checkpoint(self) -> None:
         """Request a checkpoint, which makes the applied state durable."""
         self._checkpoint_due.set()
+
+    async def _require_cluster_version(self, command: Command) -> None:
+        await self.sync()  # The version may have been raised by an entry that this node has not applied yet.
+        if command.since > self.cluster_version:
+            raise InvalidCommand(
+                f"{command_name(command)} needs cluster version {command.since}, but the cluster is at version "
+                f"{self.cluster_version}: finish upgrading all members first"
+            )
 
     async def _wait_for_result(self, index: int) -> CommandResult:
         unclaimed = self._unclaimed.pop(index, None)

@@ -1,4 +1,4 @@
-"""An MkDocs hook that generates the CLI, configuration and metrics reference from the code.
+"""An MkDocs hook that generates the reference for the CLI, configuration, metrics, resource kinds and management API.
 
 It replaces each `<!-- generated: NAME -->` line of a page with the output of `GENERATORS[NAME]`. The module does not
 import MkDocs, so the tests and the type checker can load it without the documentation tools.
@@ -7,8 +7,10 @@ import MkDocs, so the tests and the type checker can load it without the documen
 from __future__ import annotations
 
 import html
+import inspect
+import json
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import click
@@ -17,11 +19,19 @@ from node.cli.config import format_toml, key_description
 from node.cli.main import cli
 from node.config.loader import describe_accepted_values, key_types, section_types
 from node.config.schema import Config
+from node.features.enabled import KINDS, OPERATIONS
+from node.management.operation import PREFIX
 from node.supervisor import reload
 from node.telemetry.metrics import PolicyMetrics, metrics
 
 HELP_COLUMNS = 88
 MARKER = re.compile(r"^<!-- generated: (\w+) -->$", re.MULTILINE)
+BOUNDS = {  # JSON Schema keywords, and their descriptions.
+    "minimum": "at least {}",
+    "exclusiveMinimum": "above {}",
+    "maximum": "at most {}",
+    "exclusiveMaximum": "below {}",
+}
 
 
 def on_page_markdown(markdown: str, **_: object) -> str:
@@ -71,6 +81,49 @@ def metrics_reference() -> Iterator[str]:
         yield f"| `{name}` | {family.type} | {description} |"
 
 
+def kinds_reference() -> Iterator[str]:
+    """Yield one section per resource kind, with a table of its fields."""
+    for kind in sorted(KINDS, key=lambda kind: kind.name):
+        count = "at most one, named `default`" if kind.singleton else f"at most {kind.max_count:,}"
+        yield f"### {kind.name}\n\n{inspect.getdoc(kind.spec_type)}\n"
+        yield f"This kind needs cluster version {kind.since}. A cluster can have {count}.\n"
+        yield "| Field | Default | Description |\n| --- | --- | --- |"
+        for name, schema in kind.schema["properties"].items():
+            default = "required" if name in kind.schema["required"] else f"`{json.dumps(schema.get('default'))}`"
+            sentences = [schema.get("description", ""), f"Accepts {_describe_schema(schema)}."]
+            sentences += ["This field is secret."] if name in kind.secret_fields else []
+            sentences += [f"It needs cluster version {schema['x-since']}."] if "x-since" in schema else []
+            yield f"| `{name}` | {default} | {' '.join(sentences).strip()} |"
+        yield ""
+
+
+def operations_reference() -> Iterator[str]:
+    """Yield a table of all operations of the management API, sorted by path."""
+    yield "| Request | Description |\n| --- | --- |"
+    for operation in sorted(OPERATIONS, key=lambda operation: operation.path):
+        summary = (inspect.getdoc(operation.handler) or "").partition("\n")[0]
+        fields = [name for name in operation.request_type.__struct_fields__ if name not in operation.path_parameters]
+        names = ", ".join(f"`{name}`" for name in fields)
+        details = f"<br>{'Body' if operation.has_body else 'Query'}: {names}" if fields else ""
+        yield f"| `{operation.method} {operation.path.removeprefix(PREFIX)}` | {summary}{details} |"
+
+
+def _describe_schema(schema: Mapping[str, Any]) -> str:
+    """Describe the values that a JSON Schema accepts, as a noun phrase."""
+    if "anyOf" in schema:
+        return " or ".join(_describe_schema(each) for each in schema["anyOf"] if each.get("type") != "null")
+    if "enum" in schema:
+        return " or ".join(f"`{value}`" for value in schema["enum"])
+    if schema.get("type") == "array":
+        low, high = schema.get("minItems", 0), schema.get("maxItems")
+        count = "" if high is None else f"{high} " if low == high else f"{low} to {high} "
+        return f"a list of {count}items, each {_describe_schema(schema['items'] or schema['prefixItems'][0])}"
+    nouns = {"string": "a string", "integer": "an integer", "number": "a number", "boolean": "`true` or `false`"}
+    bounds = " and ".join(text.format(f"{schema[key]:,}") for key, text in BOUNDS.items() if key in schema)
+    example = f" such as `{schema['examples'][-1]}`" if "examples" in schema else ""
+    return nouns.get(schema.get("type", ""), "an object") + example + (f" that is {bounds}" if bounds else "")
+
+
 def _collectors(group: object) -> Iterator[Any]:
     for value in vars(group).values():
         if isinstance(value, PolicyMetrics):
@@ -94,5 +147,7 @@ def _escape(text: str) -> str:
 GENERATORS: dict[str, Callable[[], Iterator[str]]] = {
     "cli": cli_reference,
     "configuration": configuration_reference,
+    "kinds": kinds_reference,
     "metrics": metrics_reference,
+    "operations": operations_reference,
 }

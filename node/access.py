@@ -20,6 +20,8 @@ class Action(StrEnum):
     PULL = "pull"
     PUSH = "push"
     DELETE = "delete"
+    INSPECT = "inspect"  # Reading the cluster's status, resources and events.
+    MANAGE = "manage"  # Changing the cluster and its resources.
 
 
 @dataclass(frozen=True, slots=True)

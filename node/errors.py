@@ -1,4 +1,4 @@
-"""Errors raised by registry operations. They know nothing about HTTP: the caller chooses the response.
+"""Errors raised by registry operations. Except for ManagementError, the caller chooses the HTTP response.
 
     RegistryError
     ├── RepositoryUnknown       nothing has ever been pushed to the repository
@@ -15,21 +15,22 @@
     ├── ManifestIncomplete      the manifest references blobs or manifests that are not in the repository
     ├── WriteQuorumNotMet       the pushed blobs are in fewer regions than the replication policy requires
     ├── RegionDenied            the repository's blobs may not be stored in this region or pass through it
-    ├── PolicyVersionConflict   the current replication policy version is not the expected one
     ├── SizeConflict            the digest is already recorded with a different size
     ├── TagConflict             the tag does not point to the expected manifest
     ├── ConditionFailed         the digest does not satisfy If-Match or If-None-Match
     ├── OperationDisabled       the configuration disables the operation
     ├── OutcomeUnknown          the command may or may not have been applied; retry
-    └── StateUnconfirmed        this node's state may be out of date; retry, or use another region
+    ├── StateUnconfirmed        this node's state may be out of date; retry, or use another region
+    └── ManagementError         the errors of the management API, each of which has its own status and code
 
 Registry operations also propagate `ConsensusError` (names, manifests, the log) and `StoreError` (blob storage).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from typing import ClassVar, NamedTuple
 
 from consensus.model.names import Digest, Reference, RepositoryName
 from replication.durability.quorum import MissingCopies
@@ -169,17 +170,6 @@ class RegionDenied(RegistryError):
         super().__init__(f"the replication policy does not allow {subject} in region {region}. Use another region.")
 
 
-class PolicyVersionConflict(RegistryError):
-    """The replication policy is at version `current` (0 if none is set), not at the expected version."""
-
-    def __init__(self, current: int) -> None:
-        super().__init__(
-            f"the replication policy is at version {current}, not the expected version. "
-            "Review the current policy, then retry."
-        )
-        self.current = current
-
-
 class SizeConflict(RegistryError):
     """The digest is already recorded with a different size."""
 
@@ -214,3 +204,84 @@ class OutcomeUnknown(RegistryError):
 
 class StateUnconfirmed(RegistryError):
     """No leader confirmed in time that this node's state is up to date, and no stale result may be served."""
+
+
+class Problem(NamedTuple):
+    """One thing that is wrong with a request. `field` is its path there, such as `resources[2].spec.copies`."""
+
+    message: str
+    field: str = ""
+
+
+class ManagementError(RegistryError):
+    """Base class of the errors of the management API. An error lists one or more problems."""
+
+    status: ClassVar[int]
+    code: ClassVar[str]
+
+    def __init__(self, *problems: Problem | str) -> None:
+        self.problems = tuple(Problem(each) if isinstance(each, str) else each for each in problems)
+        super().__init__("; ".join(problem.message for problem in self.problems))
+
+
+class InvalidRequest(ManagementError):
+    """The request is malformed, or contradicts the cluster's configuration."""
+
+    status, code = 400, "INVALID"
+
+
+class MemberUnknown(InvalidRequest):
+    """The given names are not members of this cluster."""
+
+    code = "UNKNOWN"
+
+    def __init__(self, members: Collection[str]) -> None:
+        super().__init__(f"not a member of this cluster: {', '.join(each[:63] for each in members)}")
+
+
+class NotLocal(ManagementError):
+    """Authentication is off, and the request does not come directly from this machine."""
+
+    status, code = 403, "DENIED"
+
+
+class NotFound(ManagementError):
+    """The subject of the request does not exist."""
+
+    status, code = 404, "UNKNOWN"
+
+
+class Conflict(ManagementError):
+    """The state does not allow the request, or has changed since the client read it. Nothing was changed."""
+
+    status, code = 409, "CONFLICT"
+
+
+class Gone(ManagementError):
+    """The request needs events that have been trimmed."""
+
+    status, code = 410, "EXPIRED"
+
+
+class TooLarge(ManagementError):
+    """The request, or the change that it would make, exceeds a size limit."""
+
+    status, code = 413, "TOO_LARGE"
+
+
+class UnsupportedBody(ManagementError):
+    """The request body is not declared as JSON."""
+
+    status, code = 415, "INVALID"
+
+
+class TooManyRequests(ManagementError):
+    """The gateway is serving its maximum number of management requests or streams."""
+
+    status, code = 429, "TOOMANYREQUESTS"
+
+
+class SecretUnavailable(ManagementError):
+    """A secret cannot be encrypted or decrypted now."""
+
+    status, code = 503, "UNAVAILABLE"

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
+import runpy
 import shlex
 import textwrap
 import tomllib
@@ -12,16 +14,26 @@ from pathlib import Path
 import click
 import msgspec
 import pytest
+import yaml
 
-from consensus.model.policy import ReplicationPolicy
+from consensus.model import globs
+from consensus.state.events import EventType
+from consensus.version import MAX_CLUSTER_VERSION
 from docs.generate import on_page_markdown
-from node.api.admin.operations import OPERATIONS, PREFIX
 from node.cli.main import cli
 from node.config.schema import Config
+from node.errors import InvalidRequest
+from node.features.enabled import KINDS, OPERATIONS
+from node.features.history.events import EventRecord
+from node.management.operation import PREFIX
+from node.resources.validation import validate
+from node.schemas.resources import ResourceDocument
 
 ROOT = Path(__file__).parent.parent
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+FEATURE_GUIDE = ROOT / "docs/development/add-a-feature.md"  # It defines a kind of its own, and has its own test.
 CODE_BLOCK = re.compile(r"^( *)```(\w*)\n(.*?)^\1```$", re.MULTILINE | re.DOTALL)
+HERE_DOCUMENT = re.compile(r"\.yaml <<'EOF'\n(.*?)^EOF$", re.MULTILINE | re.DOTALL)
 # `meridian` at the start of a line or after a shell operator, up to the next operator or comment.
 COMMAND_LINE = re.compile(r"(?:^|[|;&(])\s*(?:\w+=\S+\s+|sudo\s+)*(?:\.venv/bin/)?meridian ([^|;&#<>)\n]*)")
 
@@ -41,6 +53,29 @@ def _command_lines(markdown: str) -> Iterator[str]:
         for line in text.replace("\\\n", " ").splitlines():
             if language != "console" or line.startswith("$ "):
                 yield from COMMAND_LINE.findall(line.removeprefix("$ "))
+
+
+def _resource_examples(markdown: str) -> Iterator[object]:
+    """Yield each document in the YAML code blocks, and in the here-documents that write YAML files."""
+    for language, text in _code_blocks(markdown):
+        for source in [text] if language == "yaml" else HERE_DOCUMENT.findall(text):
+            yield from yaml.safe_load_all(source)
+
+
+def _resource_error(example: object) -> str | None:
+    """Return the reason why a cluster would reject a resource document, or None if it is valid."""
+    try:
+        validate(msgspec.convert(example, ResourceDocument), {kind.name: kind for kind in KINDS}, MAX_CLUSTER_VERSION)
+    except (msgspec.ValidationError, InvalidRequest) as error:
+        return str(error)
+    return None
+
+
+def _table_keys(markdown: str, heading: str) -> list[str]:
+    """Return the names in backticks in the first column of the table under a heading."""
+    section = markdown.partition(f"# {heading}\n")[2].partition("\n#")[0]
+    cells = re.findall(r"^\| (`.+?`) \|", section, re.MULTILINE)
+    return re.findall(r"`(.+?)`", " ".join(cells))
 
 
 def _usage_error(arguments: str) -> str | None:
@@ -77,7 +112,7 @@ def _declared_metrics() -> set[str]:
 def test_cli_reference_has_every_command() -> None:
     documented = re.findall(r"^#+ (meridian.*)$", _reference("cli"), re.MULTILINE)
     assert documented == list(_command_paths(cli, "meridian"))
-    assert {"meridian chaos crash", "meridian lab up", "meridian replication policy set"} <= set(documented)
+    assert {"meridian chaos crash", "meridian lab up", "meridian replication policy show"} <= set(documented)
 
 
 def test_configuration_reference_has_every_key() -> None:
@@ -89,9 +124,38 @@ def test_metrics_reference_has_every_metric() -> None:
     assert set(re.findall(r"^\| `(\w+)`", _reference("metrics"), re.MULTILINE)) == _declared_metrics()
 
 
-def test_http_reference_has_every_admin_operation() -> None:
-    documented = set(re.findall(r"^\| `([A-Z]+) (/\S+)`", _reference("http-api"), re.MULTILINE))
-    assert documented == {(operation.method.upper(), operation.path.removeprefix(PREFIX)) for operation in OPERATIONS}
+def test_management_api_reference_has_every_operation() -> None:
+    documented = _table_keys(_reference("management-api"), "Operations")
+    assert sorted(documented) == sorted(f"{each.method} {each.path.removeprefix(PREFIX)}" for each in OPERATIONS)
+
+
+def test_resources_reference_has_every_field() -> None:
+    page = _reference("resources")
+    assert sorted(_table_keys(page, "Document format")) == sorted(ResourceDocument.__struct_fields__)
+    for kind in KINDS:
+        assert _table_keys(page, kind.name) == list(kind.spec_type.__struct_fields__)
+
+
+def test_glob_examples_are_correct() -> None:
+    examples = re.findall(r"\| `(\S+)` \| `(\S+)` \| `(\S+)` \|$", _reference("resources"), re.MULTILINE)
+    assert examples
+    for pattern, matching, other in examples:
+        assert globs.matches((pattern,), matching)
+        assert not globs.matches((pattern,), other)
+
+
+def test_events_reference_has_every_type_and_field() -> None:
+    page = _reference("events")
+    assert _table_keys(page, "Types") == list(EventType)
+    assert _table_keys(page, "Fields") == list(EventRecord.__struct_fields__)
+
+
+def test_documented_hash_function_reproduces_the_hash_of_a_recorded_event(tmp_path: Path) -> None:
+    blocks = dict(_code_blocks(_reference("events")))
+    script = tmp_path / "example.py"
+    script.write_text(blocks["python"])
+    first_event = json.loads(blocks["json"])
+    assert runpy.run_path(str(script))["event_hash"]("00" * 32, first_event) == first_event["hash"]
 
 
 def test_guides_name_only_existing_metrics() -> None:
@@ -99,13 +163,34 @@ def test_guides_name_only_existing_metrics() -> None:
     assert set(re.findall(r"`(meridian_\w+)", text)) <= _declared_metrics()
 
 
-def test_toml_examples_in_guides_are_valid_configurations_or_policies() -> None:
+def test_toml_examples_in_guides_are_valid_configurations() -> None:
     text = "\n".join(page.read_text() for page in PAGES if page.parent.name in {"how-to", "reference"})
     examples = [tomllib.loads(block) for language, block in _code_blocks(text) if language == "toml"]
     assert examples
     for example in examples:
-        is_config = all(isinstance(section, dict) for section in example.values())
-        msgspec.convert(example, Config if is_config else ReplicationPolicy)
+        msgspec.convert(example, Config)
+
+
+def test_resource_examples_are_valid() -> None:
+    pages = [page for page in PAGES if page != FEATURE_GUIDE]
+    examples = [(page.relative_to(ROOT), each) for page in pages for each in _resource_examples(page.read_text())]
+    assert examples
+    assert not [f"{page}: {example}: {error}" for page, example in examples if (error := _resource_error(example))]
+
+
+@pytest.mark.parametrize(
+    ("markdown", "valid"),
+    [
+        (
+            "```yaml\n{kind: UpgradePolicy, name: default, spec: {}}\n---\n{kind: X, name: x, spec: {}}\n```",
+            [True, False],
+        ),
+        ("1. Write:\n\n    ```yaml\n    {kind: UpgradePolicy, name: default, spec: {held: true}}\n    ```", [False]),
+        ("```sh\ncat > a.yaml <<'EOF'\n{kind: UpgradePolicy, spec: {}}\nEOF\n```", [False]),
+    ],
+)
+def test_resource_check_on_examples(markdown: str, valid: list[bool]) -> None:
+    assert [_resource_error(example) is None for example in _resource_examples(markdown)] == valid
 
 
 def test_example_commands_exist() -> None:

@@ -29,7 +29,7 @@ UNSHIPPED = ("bench", "tests")  # These may import any layer, and no layer may i
 # The sub-packages and modules of each package, lowest first. Each may import only from the rows above its own.
 SUB_LAYERS = {
     "consensus": (
-        "errors",
+        "errors version",
         "system model",
         "db log transport",
         "raft state",
@@ -45,7 +45,10 @@ SUB_LAYERS = {
         "cluster",
         "replicator",
         "registry",
-        "api",
+        "resources",
+        "controllers",
+        "management",
+        "api features",
         "cli gateway maintenance",
     ),
     "chaos": (

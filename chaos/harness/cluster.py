@@ -25,7 +25,6 @@ from chaos.harness.ports import free_addresses
 from chaos.network.control import Links, LinkShape, Pair
 from consensus.state.view import StateReader
 from consensus.system.clock import monotonic
-from node.api.admin.operations import MOVE_LEADER
 from node.pki.ca import CertificateAuthority, create_directory_atomically
 
 REGION_NAMES = ("eu", "us", "ap")
@@ -113,7 +112,7 @@ class ProcessCluster:
     async def raft_status(self, name: str) -> NodeRaftStatus | None:
         """Return a node's Raft status, or None if the node does not report one."""
         try:
-            response = await self._client.get(f"http://{self.nodes[name].admin_address}/meridian/v1/status")
+            response = await self._client.get(f"http://{self.nodes[name].admin_address}/status")
             body = response.raise_for_status().json()
         except (httpx.HTTPError, ValueError):
             return None
@@ -124,7 +123,7 @@ class ProcessCluster:
     async def metadata_pid(self, name: str) -> int:
         """Return the pid of a node's metadata server, or 0 if the node does not report one."""
         try:
-            response = await self._client.get(f"http://{self.nodes[name].admin_address}/meridian/v1/status")
+            response = await self._client.get(f"http://{self.nodes[name].admin_address}/status")
             return int(response.raise_for_status().json().get("metadata_pid") or 0)
         except (httpx.HTTPError, ValueError):
             return 0
@@ -150,9 +149,10 @@ class ProcessCluster:
         Raises:
             NodeNotReady: the transfer was rejected, or the cluster has no leader.
         """
-        url = f"http://{self.nodes[name].admin_address}{MOVE_LEADER.path}"
         while await self.leader() != name:
-            response = await self._client.post(url, json={"member": name}, timeout=_MOVE_LEADER_TIMEOUT_SECONDS)
+            response = await asyncio.to_thread(
+                self.nodes[name].api, "/cluster/leader", {"member": name}, timeout=_MOVE_LEADER_TIMEOUT_SECONDS
+            )
             if response.is_error:
                 raise NodeNotReady(response.text)
             await asyncio.sleep(_POLL_SECONDS)

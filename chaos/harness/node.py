@@ -22,9 +22,12 @@ import httpx
 
 from chaos.harness import procfs
 from chaos.harness.client import NO_TLS
+from chaos.harness.policy import replace_policy_request
 from chaos.harness.ports import free_addresses
+from consensus.model.policy import ReplicationPolicy
 from consensus.system.clock import monotonic
 from node.config.schema import Config, NodeConfig
+from node.runtime.launch import API_SOCKET
 from node.supervisor.resources import runtime_directory
 
 Settings = Mapping[str, object]  # Values of meridian.toml, by "section.key".
@@ -99,6 +102,11 @@ class NodeProcess:
         """Change keys in the configuration file. A running node reads them when it receives SIGHUP."""
         self._settings.update(changes)
         self.config_file.write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in self._settings.items()))
+
+    def use_source_root(self, source_root: Path | None) -> None:
+        """Choose the source tree that the next `start` runs, as installing another release would. None is this one."""
+        assert not self.is_running
+        self._source_root = source_root or _SOURCE_ROOT
 
     def start(self) -> None:
         """Start the node and return immediately. Use `wait_ready` to wait until it serves requests."""
@@ -219,8 +227,36 @@ class NodeProcess:
         return httpx.Client(base_url=f"http://{self.address}", timeout=30, trust_env=False, verify=NO_TLS)
 
     def admin(self, path: str, *, timeout: float = 10.0) -> httpx.Response:
-        """Send a GET request to the admin API."""
+        """Send a GET request to the admin address."""
         return httpx.get(f"http://{self.admin_address}{path}", timeout=timeout, trust_env=False, verify=NO_TLS)
+
+    @property
+    def api_socket(self) -> Path:
+        """The Unix socket of the management API. It works even if the node is in another network namespace."""
+        return self.runtime_dir / API_SOCKET
+
+    def api_client(self, *, timeout: float = 30.0) -> httpx.Client:
+        """Return a new client of the management API, which the caller must close. Paths are relative to /api/v1."""
+        transport = httpx.HTTPTransport(uds=str(self.api_socket), verify=NO_TLS)
+        return httpx.Client(transport=transport, base_url="http://localhost/api/v1", timeout=timeout, trust_env=False)
+
+    def api(self, path: str, body: object = None, *, method: str = "", timeout: float = 30.0) -> httpx.Response:
+        """Send a request to the management API: by default a GET, or a POST if there is a JSON `body`."""
+        with self.api_client(timeout=timeout) as client:
+            return client.request(method or ("GET" if body is None else "POST"), path, json=body)
+
+    def apply(self, *documents: Mapping[str, Any]) -> None:
+        """Create or replace resources, which must succeed."""
+        self._apply({"resources": documents})
+
+    def set_policy(self, policy: ReplicationPolicy | Mapping[str, Any]) -> None:
+        """Replace the replication policy, which must succeed."""
+        self._apply(replace_policy_request(policy))
+
+    def _apply(self, request: Mapping[str, Any]) -> None:
+        response = self.api("/apply", request)
+        if response.status_code != 200:
+            raise NodeNotReady(f"the resources were not applied: {response.status_code} {response.text}")
 
     def events(self, name: str) -> list[dict[str, Any]]:
         """Return the log records of the named event since the last start, ignoring a partly written last line."""

@@ -13,17 +13,21 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote
 
-from consensus.errors import StateRejected
+from consensus.errors import StateRejected, VersionUnsupported
 from consensus.system import disk
+from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION, RELEASE
 
-SCHEMA_VERSION = 6
+SCHEMA_VERSION = 7  # This no longer changes. The cluster version determines the schema.
 # Read on import, so that it matches the code even if the files on disk are upgraded later.
 SCHEMA = Path(__file__).with_name("schema.sql").read_text(encoding="utf-8")
 CACHED_STATEMENTS = 512
 
 CURRENT = "CURRENT"
 _NAME = re.compile(r"db-([1-9][0-9]{0,17})\.sqlite")
-_META = "SELECT schema_version, cluster_id, applied, log_time_ms, catalog_mod_index, lease_holders_mod_index FROM meta"
+_META = (
+    "SELECT schema_version, cluster_id, applied, log_time_ms, catalog_mod_index, lease_holders_mod_index,"
+    " cluster_version FROM meta"
+)
 _PRIMARY_CODE_MASK = 0xFF  # Extracts the primary code from an extended SQLite result code.
 _CORRUPTION_CODES = (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT)
 _MIN_SQLITE_VERSION = (3, 37, 0)  # The first version with STRICT tables.
@@ -38,6 +42,7 @@ class StateMeta(NamedTuple):
     log_time_ms: int
     catalog_mod_index: int
     lease_holders_mod_index: int
+    cluster_version: int
 
 
 def current(directory: Path) -> Path | None:
@@ -146,12 +151,12 @@ def read_meta(connection: sqlite3.Connection) -> StateMeta:
     """Read the `meta` row.
 
     Raises:
-        StateRejected: the schema version is unsupported, or the file is damaged or not a state database.
+        VersionUnsupported: this build does not support the state's cluster version.
+        StateRejected: the file is damaged or not a state database.
     """
     try:
         (version,) = connection.execute("SELECT schema_version FROM meta").fetchone()
-        if version == SCHEMA_VERSION:
-            return StateMeta(*connection.execute(_META).fetchone())
+        meta = StateMeta(*connection.execute(_META).fetchone()) if version == SCHEMA_VERSION else None
     except (sqlite3.DatabaseError, TypeError) as error:
         if getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & _PRIMARY_CODE_MASK in _CORRUPTION_CODES:
             path = Path(connection.execute("PRAGMA database_list").fetchone()[2])
@@ -159,9 +164,21 @@ def read_meta(connection: sqlite3.Connection) -> StateMeta:
                 f"{path} is damaged, or not a state database: {error}; {_repair_hint(path.parent)}"
             ) from error
         raise
-    raise StateRejected(
-        f"the state has schema {version}, but this version of Meridian supports schema {SCHEMA_VERSION}: "
-        "run the version that wrote the state"
+    if meta is None:
+        raise VersionUnsupported(
+            f"the state has schema {version}, which Meridian {RELEASE} cannot read or upgrade: run the release that "
+            "wrote the state, and copy its images to a new cluster"
+        )
+    if meta.cluster_version > MAX_CLUSTER_VERSION:
+        raise unsupported_cluster_version(meta.cluster_version)
+    return meta
+
+
+def unsupported_cluster_version(version: int) -> VersionUnsupported:
+    """Return the error for a cluster version that is too high for this build."""
+    return VersionUnsupported(
+        f"the cluster has been upgraded to cluster version {version}, but Meridian {RELEASE} supports versions up to "
+        f"{MAX_CLUSTER_VERSION}: install Meridian 0.{version} or later on this node. Its data is unchanged"
     )
 
 
@@ -176,7 +193,7 @@ def open_writer(path: Path, cluster_id: str) -> sqlite3.Connection:
     Commits become durable only at checkpoints. Commits lost in a crash are replayed from the replicated log.
 
     Raises:
-        StateRejected: the state has another schema version or belongs to another cluster.
+        StateRejected: the state has an unsupported version or belongs to another cluster.
     """
     connection = _connect(path, "rw")
     try:
@@ -197,7 +214,7 @@ def open_reader(path: Path) -> sqlite3.Connection:
     """Open a read-only connection for one thread at a time. It keeps working if the writer dies.
 
     Raises:
-        StateRejected: the state has another schema version.
+        StateRejected: the state has an unsupported version.
     """
     connection = _connect(path, "ro")
     try:
@@ -240,7 +257,8 @@ def _write_empty(path: Path, cluster_id: str) -> None:
     try:
         connection.execute("PRAGMA synchronous = OFF")
         connection.executescript(f"BEGIN; {SCHEMA}")
-        connection.execute("INSERT INTO meta VALUES (1, ?, ?, 0, 0, 0, 0, 0)", (SCHEMA_VERSION, cluster_id))
+        values = (SCHEMA_VERSION, INITIAL_CLUSTER_VERSION, cluster_id)
+        connection.execute("INSERT INTO meta VALUES (1, ?, ?, ?, 0, 0, 0, 0, 0)", values)
         connection.execute("COMMIT")
     finally:
         connection.close()

@@ -1,4 +1,8 @@
-"""A hash of the whole replicated state, used to check that nodes agree."""
+"""A hash of the whole replicated state, used to check that nodes agree.
+
+The hash depends only on the data and on the schema of the cluster version, never on the build. It covers every table
+that the database has, so a migration needs no change here.
+"""
 
 from __future__ import annotations
 
@@ -7,37 +11,25 @@ import sqlite3
 
 import msgpack
 
-# Each table is read in key order. Manifest bytes are omitted, because their digest is included and was verified when
-# the command was applied. Tombstones and the compacted index are omitted because they are local to each node.
-_QUERIES = (
-    "SELECT schema_version, cluster_id, applied, log_time_ms, catalog_mod_index, lease_holders_mod_index FROM meta",
-    "SELECT * FROM repositories ORDER BY id",
-    "SELECT * FROM stores ORDER BY id",
-    "SELECT * FROM blobs ORDER BY id",
-    "SELECT * FROM blob_locations ORDER BY blob, store",
-    "SELECT * FROM links ORDER BY repository, blob",
-    "SELECT * FROM gc_marks ORDER BY repository, blob",
-    "SELECT id, digest, size_bytes FROM contents ORDER BY id",
-    "SELECT * FROM manifests ORDER BY content, repository",
-    "SELECT * FROM manifest_blobs ORDER BY repository, blob, content",
-    "SELECT * FROM manifest_children ORDER BY content, repository, child",
-    "SELECT * FROM tags ORDER BY repository, name",
-    "SELECT * FROM referrers ORDER BY repository, subject, digest",
-    "SELECT * FROM subjects ORDER BY repository, digest",
-    "SELECT * FROM staged ORDER BY entry",
-    "SELECT * FROM proposers ORDER BY id",
-    "SELECT * FROM results ORDER BY proposer, sequence",
-    "SELECT * FROM lease_holders ORDER BY name",
-    "SELECT * FROM policy",
-)
+# Tombstones and the compacted index are local to each node. Manifest bytes are omitted because their digest is included
+# and was verified when the command was applied.
+_OMITTED_TABLES = {"tombstones"}
+_OMITTED_COLUMNS = {("meta", "compacted_index"), ("contents", "bytes")}
+
+_TABLES = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB 'sqlite_*' ORDER BY name"
 
 
 def state_hash(connection: sqlite3.Connection) -> str:
     """Return the hex SHA-256 of all replicated rows. If a writer is active, the caller must hold a transaction."""
     hasher = hashlib.sha256()
     pack = msgpack.Packer().pack
-    for query in _QUERIES:
-        hasher.update(pack(query))
-        for row in connection.execute(query):
+    for (table,) in connection.execute(_TABLES).fetchall():
+        if table in _OMITTED_TABLES:
+            continue
+        described = connection.execute("SELECT name, pk FROM pragma_table_info(?) ORDER BY cid", (table,)).fetchall()
+        columns = ", ".join(name for name, _ in described if (table, name) not in _OMITTED_COLUMNS)
+        key = ", ".join(name for name, position in sorted(described, key=lambda column: column[1]) if position)
+        hasher.update(pack(table))
+        for row in connection.execute(f"SELECT {columns} FROM {table} ORDER BY {key or columns}"):  # noqa: S608
             hasher.update(pack(row))
     return hasher.hexdigest()

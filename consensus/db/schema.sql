@@ -1,11 +1,14 @@
--- The replicated state. Every row is determined by the log, except for `tombstones` and `meta.compacted_index`, which
+-- The schema of the initial cluster version. Do not edit it: add a migration to consensus.db.migrations instead.
+--
+-- Every row is determined by the log, except for `tombstones` and `meta.compacted_index`, which
 -- are local to each node (see consensus.state.tombstones). Digests are stored packed (see Digest.packed). Ids are
 -- assigned in log order, so they are the same on every node. `mod_index` is the log index of the last change that is
 -- visible to readers.
 
 CREATE TABLE meta (
   one INTEGER PRIMARY KEY CHECK (one = 1),
-  schema_version INTEGER NOT NULL,
+  schema_version INTEGER NOT NULL, -- always 7, which makes release 0.1 refuse the file
+  cluster_version INTEGER NOT NULL,
   cluster_id TEXT NOT NULL,
   applied INTEGER NOT NULL,
   log_time_ms INTEGER NOT NULL,
@@ -15,12 +18,18 @@ CREATE TABLE meta (
 ) STRICT;
 
 -- A repository is created by its first blob, mount or manifest (at `mod_index`) and is never deleted.
--- `tags_mod_index` is the mod index of its list of tag names.
+-- `tags_mod_index` is the mod index of its list of tag names. `size_bytes` is the total size of its linked blobs, and
+-- `updated_ms` is the time of the last change to its tags or manifests.
 CREATE TABLE repositories (
   id INTEGER PRIMARY KEY,
   name TEXT NOT NULL UNIQUE,
   mod_index INTEGER NOT NULL,
-  tags_mod_index INTEGER NOT NULL
+  tags_mod_index INTEGER NOT NULL,
+  created_ms INTEGER NOT NULL,
+  updated_ms INTEGER NOT NULL,
+  tags INTEGER NOT NULL DEFAULT 0,
+  manifests INTEGER NOT NULL DEFAULT 0,
+  size_bytes INTEGER NOT NULL DEFAULT 0
 ) STRICT;
 
 CREATE TABLE stores (
@@ -55,6 +64,17 @@ CREATE TABLE links (
 
 CREATE INDEX links_by_blob ON links (blob);
 
+-- The upper limit only prevents an integer overflow.
+CREATE TRIGGER link_added AFTER INSERT ON links BEGIN
+  UPDATE repositories SET size_bytes = min(size_bytes + (SELECT size_bytes FROM blobs WHERE id = new.blob), 1 << 62)
+  WHERE id = new.repository;
+END;
+
+CREATE TRIGGER link_removed AFTER DELETE ON links BEGIN
+  UPDATE repositories SET size_bytes = max(size_bytes - (SELECT size_bytes FROM blobs WHERE id = old.blob), 0)
+  WHERE id = old.repository;
+END;
+
 -- Links that are marked for garbage collection (see consensus.state.gc). `time_ms` is when the mark was made, according
 -- to the proposer's clock.
 CREATE TABLE gc_marks (
@@ -64,7 +84,7 @@ CREATE TABLE gc_marks (
   PRIMARY KEY (repository, blob)
 ) STRICT, WITHOUT ROWID;
 
--- Manifest bytes, stored once for all repositories. A row is deleted with the last manifest that uses it.
+-- Manifest bytes, stored once for all repositories. A row is removed when the last manifest that uses it expires.
 CREATE TABLE contents (
   id INTEGER PRIMARY KEY,
   digest BLOB NOT NULL UNIQUE,
@@ -73,17 +93,23 @@ CREATE TABLE contents (
 ) STRICT;
 
 -- The key starts with `content`, so that a prefix lookup shows whether any repository still has that content.
+-- `image_bytes` is the size of the manifest, its blobs and its children. `time_ms` and `actor` describe the first push.
 CREATE TABLE manifests (
   content INTEGER NOT NULL,
   repository INTEGER NOT NULL,
   media_type TEXT NOT NULL,
   subject BLOB,
   mod_index INTEGER NOT NULL,
+  artifact_type TEXT,
+  image_bytes INTEGER NOT NULL,
+  time_ms INTEGER NOT NULL,
+  actor TEXT NOT NULL,
   PRIMARY KEY (content, repository)
 ) STRICT, WITHOUT ROWID;
 
 -- Lets the placement controller scan manifests in push order, forwards or backwards.
 CREATE INDEX manifests_by_mod_index ON manifests (mod_index);
+CREATE INDEX manifests_by_repository ON manifests (repository, content);
 
 -- The blobs that each manifest references. The primary key shows whether a blob is in use, and the index finds the rows
 -- to delete with a manifest.
@@ -107,11 +133,39 @@ CREATE TABLE manifest_children (
 
 CREATE INDEX manifest_children_by_child ON manifest_children (repository, child);
 
+-- Manifests that were deleted at `time_ms` and can still be restored (see consensus.state.history). `annotations` is as
+-- in `referrers`, and `children` is a msgpack array of digests.
+CREATE TABLE deleted_manifests (
+  content INTEGER NOT NULL,
+  repository INTEGER NOT NULL,
+  time_ms INTEGER NOT NULL,
+  media_type TEXT NOT NULL,
+  artifact_type TEXT,
+  subject BLOB,
+  annotations BLOB,
+  children BLOB NOT NULL,
+  PRIMARY KEY (content, repository)
+) STRICT, WITHOUT ROWID;
+
+CREATE INDEX deleted_manifests_by_time ON deleted_manifests (time_ms);
+
+CREATE TABLE deleted_manifest_blobs (
+  repository INTEGER NOT NULL,
+  blob INTEGER NOT NULL,
+  content INTEGER NOT NULL,
+  PRIMARY KEY (repository, blob, content)
+) STRICT, WITHOUT ROWID;
+
+CREATE INDEX deleted_manifest_blobs_by_content ON deleted_manifest_blobs (content, repository);
+
+-- `time_ms` and `actor` describe the last change.
 CREATE TABLE tags (
   repository INTEGER NOT NULL,
   name TEXT NOT NULL,
   content INTEGER NOT NULL,
   mod_index INTEGER NOT NULL,
+  time_ms INTEGER NOT NULL,
+  actor TEXT NOT NULL,
   PRIMARY KEY (repository, name)
 ) STRICT, WITHOUT ROWID;
 
@@ -171,13 +225,52 @@ CREATE TABLE lease_holders (
   since INTEGER NOT NULL
 ) STRICT, WITHOUT ROWID;
 
--- The current replication policy (see consensus.model.policy). The table has one row, or none if no policy was ever
--- set. `version` is the log index of the entry that set the policy.
-CREATE TABLE policy (
-  version INTEGER PRIMARY KEY,
-  set_ms INTEGER NOT NULL,
-  content BLOB NOT NULL
+-- Cluster-wide configuration (see consensus.state.resources).
+CREATE TABLE resources (
+  kind TEXT NOT NULL,
+  name TEXT NOT NULL,
+  spec BLOB NOT NULL,
+  version INTEGER NOT NULL,
+  owner TEXT NOT NULL,
+  time_ms INTEGER NOT NULL,
+  actor TEXT NOT NULL,
+  PRIMARY KEY (kind, name)
+) STRICT, WITHOUT ROWID;
+
+-- The index and time of the last change to any resource of each kind, including deletions.
+CREATE TABLE resource_kinds (
+  kind TEXT PRIMARY KEY,
+  mod_index INTEGER NOT NULL,
+  time_ms INTEGER NOT NULL
+) STRICT, WITHOUT ROWID;
+
+-- See consensus.state.events. The first row is the anchor of the hash chain.
+CREATE TABLE events (
+  cursor INTEGER PRIMARY KEY,
+  entry INTEGER NOT NULL,
+  time_ms INTEGER NOT NULL,
+  type TEXT NOT NULL,
+  actor TEXT NOT NULL,
+  address TEXT NOT NULL,
+  region TEXT NOT NULL,
+  repository TEXT NOT NULL,
+  tag TEXT NOT NULL,
+  digest BLOB NOT NULL,
+  previous BLOB NOT NULL,
+  resource TEXT NOT NULL,
+  detail TEXT NOT NULL,
+  hash BLOB NOT NULL
 ) STRICT;
+
+CREATE INDEX events_by_tag ON events (repository, tag) WHERE tag <> '';
+
+INSERT INTO events VALUES (0, 0, 0, '', '', '', '', '', '', x'', x'', '', '', zeroblob(32));
+
+-- The cursor of the last event that each controller has handled.
+CREATE TABLE cursors (
+  controller TEXT PRIMARY KEY,
+  cursor INTEGER NOT NULL
+) STRICT, WITHOUT ROWID;
 
 -- Deletions and their log indexes. `kind` tells whether `name` is a tag name (text), a manifest digest, or the digest
 -- of a blob that was linked to the repository.

@@ -18,7 +18,7 @@ from typing import Any
 import msgpack
 
 from consensus.db import files
-from consensus.errors import SnapshotDamaged, SnapshotRejected, StateRejected
+from consensus.errors import SnapshotDamaged, SnapshotRejected, StateRejected, VersionUnsupported
 
 CHUNK_BYTES = 1024 * 1024
 MAX_CHUNKS = 30_000  # Keeps the encoded metadata below 1 MiB.
@@ -124,6 +124,7 @@ def verify(path: Path, metadata: SnapshotMeta, cluster_id: str) -> VerifiedSnaps
 
     Raises:
         SnapshotRejected: the snapshot belongs to another cluster or has another schema version.
+        VersionUnsupported: the snapshot has a cluster version that this build does not support.
         SnapshotDamaged: the file does not match the metadata, or is not a valid database.
         OSError: the file cannot be read.
     """
@@ -146,6 +147,8 @@ def verify(path: Path, metadata: SnapshotMeta, cluster_id: str) -> VerifiedSnaps
         with closing(files.open_immutable(path)) as connection:
             (check_result,) = connection.execute("PRAGMA quick_check(1)").fetchone()
             meta = files.read_meta(connection)
+    except VersionUnsupported:
+        raise
     except (sqlite3.Error, StateRejected) as error:
         raise SnapshotDamaged(f"snapshot {metadata.name} is not a valid database: {error}") from error
     if check_result != "ok":

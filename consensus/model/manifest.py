@@ -16,12 +16,12 @@ import re
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, NoReturn
+from typing import Annotated, Any, NoReturn
 
 import msgspec
 
 from consensus.errors import DECODE_ERRORS, InvalidManifest, InvalidName
-from consensus.model.names import Digest
+from consensus.model.names import MEDIA_TYPE, Digest
 
 OCI_MANIFEST = "application/vnd.oci.image.manifest.v1+json"
 OCI_INDEX = "application/vnd.oci.image.index.v1+json"
@@ -61,8 +61,7 @@ def is_opaque(media_type: str) -> bool:
     return media_type not in _IMAGES and media_type not in _INDEXES and media_type != OCI_ARTIFACT
 
 
-@dataclass(frozen=True, slots=True)
-class ManifestFacts:
+class ManifestFacts(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True):
     """The fields that the gateway extracts from a manifest, so that the state machine never parses JSON.
 
     `blobs` lists the config and the layers that must exist, which excludes non-distributable layers. `manifests` lists
@@ -72,8 +71,8 @@ class ManifestFacts:
     config, and None means that the field must be omitted.
     """
 
-    media_type: str
-    artifact_type: str | None
+    media_type: Annotated[str, msgspec.Meta(pattern=rf"^{MEDIA_TYPE.pattern}\Z")]
+    artifact_type: Annotated[str, msgspec.Meta(pattern=rf"^{_TYPE_TEXT.pattern}\Z")] | None
     subject: Digest | None
     blobs: tuple[Digest, ...]
     manifests: tuple[Digest, ...]

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from functools import lru_cache
-from typing import NewType
+from functools import lru_cache, total_ordering
+from typing import Final, NewType, Self
 
 from consensus.errors import InvalidName
 
@@ -23,15 +23,22 @@ _HEX = re.compile(r"[0-9a-f]+")
 _REPOSITORY = re.compile(r"[a-z0-9]+(?:(?:\.|_|__|-+)[a-z0-9]+)*(?:/[a-z0-9]+(?:(?:\.|_|__|-+)[a-z0-9]+)*)*")
 _TAG = re.compile(r"[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}")
 _REGION = re.compile(r"[a-z][a-z0-9-]{0,31}")
-_MEDIA_TYPE = re.compile(r"[A-Za-z0-9][A-Za-z0-9!#$&^_.+-]{0,126}/[A-Za-z0-9][A-Za-z0-9!#$&^_.+-]{0,126}")
+MEDIA_TYPE = re.compile(r"[A-Za-z0-9][A-Za-z0-9!#$&^_.+-]{0,126}/[A-Za-z0-9][A-Za-z0-9!#$&^_.+-]{0,126}")
 
 
-@dataclass(frozen=True, slots=True, order=True)
+# Digests, repository names and tags are plain classes, because msgspec would encode a dataclass field by field and
+# decode it without validation. `consensus.state.codec` gives them a compact encoding and parses them.
+
+
+@total_ordering
 class Digest:
     """A content address: `sha256:<64 hex>` or `sha512:<128 hex>`, in lower case."""
 
-    algorithm: str
-    hex: str
+    __slots__ = ("algorithm", "hex")
+
+    def __init__(self, algorithm: str, hex: str) -> None:
+        self.algorithm: Final = algorithm
+        self.hex: Final = hex
 
     @classmethod
     def parse(cls, text: str) -> Digest:
@@ -62,6 +69,18 @@ class Digest:
     def __str__(self) -> str:
         return f"{self.algorithm}:{self.hex}"
 
+    def __repr__(self) -> str:
+        return f"Digest({self.algorithm!r}, {self.hex!r})"
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Digest) and self.hex == other.hex and self.algorithm == other.algorithm
+
+    def __lt__(self, other: Digest) -> bool:
+        return (self.algorithm, self.hex) < (other.algorithm, other.hex)
+
+    def __hash__(self) -> int:
+        return hash(self.hex)
+
 
 @lru_cache(maxsize=4096)
 def _parse_digest(text: str) -> Digest:
@@ -76,11 +95,35 @@ def _parse_digest(text: str) -> Digest:
     return Digest(algorithm, encoded)
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class RepositoryName:
+@total_ordering
+class _Name:
+    """Text that compares equal only to text of the same class."""
+
+    __slots__ = ("value",)
+
+    def __init__(self, value: str) -> None:
+        self.value: Final = value
+
+    def __str__(self) -> str:
+        return self.value
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.value!r})"
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, type(self)) and self.value == other.value
+
+    def __lt__(self, other: Self) -> bool:
+        return self.value < other.value
+
+    def __hash__(self) -> int:
+        return hash(self.value)
+
+
+class RepositoryName(_Name):
     """A repository name (`<name>` in the specification): any number of path components, up to 255 characters."""
 
-    value: str
+    __slots__ = ()
 
     @classmethod
     def parse(cls, text: str) -> RepositoryName:
@@ -90,9 +133,6 @@ class RepositoryName:
             InvalidName: the name is malformed or too long.
         """
         return _parse_repository(text)
-
-    def __str__(self) -> str:
-        return self.value
 
 
 @lru_cache(maxsize=4096)
@@ -106,11 +146,10 @@ def _parse_repository(text: str) -> RepositoryName:
     return RepositoryName(text)
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class Tag:
+class Tag(_Name):
     """A name for a manifest within a repository, up to 128 characters long."""
 
-    value: str
+    __slots__ = ()
 
     @classmethod
     def parse(cls, text: str) -> Tag:
@@ -120,9 +159,6 @@ class Tag:
             InvalidName: the tag is malformed or too long.
         """
         return _parse_tag(text)
-
-    def __str__(self) -> str:
-        return self.value
 
 
 @lru_cache(maxsize=4096)
@@ -174,6 +210,6 @@ def parse_media_type(text: str) -> str:
         InvalidName: the text is not a media type.
     """
     bare = text.partition(";")[0].strip()
-    if not _MEDIA_TYPE.fullmatch(bare):
+    if not MEDIA_TYPE.fullmatch(bare):
         raise InvalidName("media type", text, "expected type/subtype")
     return bare

@@ -1,47 +1,38 @@
 """The replication policy: which regions must store which images, which must not, and how fast blobs may move.
 
-A policy is validated when it is parsed. In name patterns, `*` matches any characters, including slashes, and `?`
-matches one character. `replication.placement.rules` evaluates a policy for a single image.
+The policy is the combination of the resources of six kinds, so that different teams can own different rules.
+`consensus.model.globs` has the syntax of name patterns. `replication.placement.rules` evaluates a policy for one image.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
-from functools import lru_cache
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
 
 from consensus.errors import DECODE_ERRORS, InvalidPolicy
-from consensus.model.names import Region
+from consensus.model.globs import END, Glob, RepositoryGlob
+from consensus.model.spec import ResourceName, ResourceSpec
 
-MAX_RULES = 64
+MAX_RULES = 256  # Per kind.
 MAX_PATTERNS = 32
 MAX_REGIONS = 32
 MAX_DEADLINE_SECONDS = 30 * 24 * 3600
 MAX_PUSH_SECONDS = 600  # The longest that a push may be delayed. The client's connection stays open for that long.
-MIN_BYTES_PER_SECOND = (
-    256 * 1024
-)  # In bytes per second. A slower transfer would be indistinguishable from a stalled one.
+MIN_BYTES_PER_SECOND = 256 * 1024  # A slower transfer would be indistinguishable from a stalled one.
 
-_END = r"$(?!\n)"  # Python's `$` allows a trailing newline, and JSON Schema patterns have no `\Z`.
-Name = Annotated[str, Meta(min_length=1, max_length=63, pattern=f"^[A-Za-z0-9][A-Za-z0-9 ._-]*{_END}")]
-Pattern = Annotated[str, Meta(min_length=1, max_length=255, pattern=f"^[A-Za-z0-9*?/._+-]+{_END}")]
-Patterns = Annotated[tuple[Pattern, ...], Meta(max_length=MAX_PATTERNS)]
-# A pattern must have the form of a repository name. Otherwise a residency rule could match nothing and silently have no
-# effect.
-_COMPONENT = r"[a-z0-9*?]+((\.|__?|-+)[a-z0-9*?]+)*"
-_REPOSITORIES = f"^{_COMPONENT}(/{_COMPONENT})*{_END}"
-RepositoryPattern = Annotated[str, Meta(min_length=1, max_length=255, pattern=_REPOSITORIES)]
-Repositories = Annotated[tuple[RepositoryPattern, ...], Meta(max_length=MAX_PATTERNS)]
-RegionName = Annotated[str, Meta(min_length=1, max_length=32)]
+Patterns = Annotated[tuple[Glob, ...], Meta(max_length=MAX_PATTERNS)]
+Repositories = Annotated[tuple[RepositoryGlob, ...], Meta(min_length=1, max_length=MAX_PATTERNS)]
+RegionName = Annotated[str, Meta(pattern=f"^[a-z][a-z0-9-]{{0,31}}{END}", examples=["eu", "us-east"])]
 Hour = Annotated[int, Meta(ge=0, le=24)]
 Regions = Annotated[tuple[RegionName, ...], Meta(max_length=MAX_REGIONS)]
 TrafficClass = Literal["demand", "policy", "repair"]
 
 
-class ReplicationRule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+class ReplicationRuleSpec(ResourceSpec, frozen=True, kw_only=True):
     """A rule that requires `regions` to store matching manifests, with their blobs, children and referrers.
 
     Without `tags` and `types` (media types or artifact types), the rule matches every manifest in the repositories. If
@@ -52,8 +43,7 @@ class ReplicationRule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     99%.
     """
 
-    name: Name
-    repositories: Annotated[Repositories, Meta(min_length=1)]
+    repositories: Repositories
     regions: Annotated[Regions, Meta(min_length=1)]
     tags: Patterns = ()
     types: Patterns = ()
@@ -62,19 +52,32 @@ class ReplicationRule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     deadline_seconds: Annotated[int, Meta(ge=1, le=MAX_DEADLINE_SECONDS)] | None = None
     slo: Annotated[float, Meta(gt=0, lt=1)] | None = None
 
+    def __post_init__(self) -> None:
+        _require_distinct(self.regions)
+        if self.copies and self.copies > len(self.regions):
+            raise ValueError(f"copies is {self.copies}, but the rule lists only {len(self.regions)} regions")
+        if self.slo and not self.deadline_seconds:
+            raise ValueError("slo requires deadline_seconds")
 
-class ResidencyRule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+
+class ReplicationRule(ReplicationRuleSpec, frozen=True, kw_only=True):
+    """A replication rule together with the name of its resource, by which reports and metrics refer to it."""
+
+    name: ResourceName
+
+
+class ResidencyRule(ResourceSpec, frozen=True, kw_only=True):
     """A rule that forbids the blobs of some repositories from being stored in, or passing through, `regions`.
 
     It overrides every replication rule. It applies to whole repositories, because a blob is uploaded before any
     manifest shows which image it belongs to.
     """
 
-    repositories: Annotated[Repositories, Meta(min_length=1)]
+    repositories: Repositories
     regions: Annotated[Regions, Meta(min_length=1)]
 
 
-class BandwidthLimit(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+class BandwidthLimit(ResourceSpec, frozen=True, kw_only=True):
     """A bandwidth limit on the blobs that each node in `targets` receives from all of `sources` combined.
 
     An empty list of regions means all regions. `hours` restricts the limit to a daily period in UTC, from the first
@@ -97,7 +100,7 @@ class BandwidthLimit(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         return (hour - first) % 24 < ((stop - first) % 24 or 24)
 
 
-class DurabilityRule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+class DurabilityRule(ResourceSpec, frozen=True, kw_only=True):
     """A rule that accepts a manifest only after all its blobs are stored in `copies` regions.
 
     The region that receives the push counts if it has the blobs. If the copies do not exist `deadline_seconds` after
@@ -105,71 +108,71 @@ class DurabilityRule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     one with the most copies applies, and the longest deadline breaks a tie.
     """
 
-    repositories: Annotated[Repositories, Meta(min_length=1)]
+    repositories: Repositories
     copies: Annotated[int, Meta(ge=2, le=MAX_REGIONS)]
     deadline_seconds: Annotated[int, Meta(ge=1, le=MAX_PUSH_SECONDS)] = 60
+
+
+class PullOnlyRule(ResourceSpec, frozen=True, kw_only=True):
+    """A rule that makes `regions` store only what is pulled there.
+
+    Nothing is replicated to them in advance, no replication rule may name them, and they do not count towards
+    durability.
+    """
+
+    regions: Annotated[Regions, Meta(min_length=1)]
+
+
+class PrefetchRule(ResourceSpec, frozen=True, kw_only=True):
+    """A rule that lets each region prefetch the new images of `repositories` that resemble those it usually pulls."""
+
+    repositories: Repositories
+
+
+POLICY_KINDS: dict[str, type[ResourceSpec]] = {
+    "ReplicationRule": ReplicationRuleSpec,
+    "ResidencyRule": ResidencyRule,
+    "BandwidthLimit": BandwidthLimit,
+    "DurabilityRule": DurabilityRule,
+    "PullOnlyRule": PullOnlyRule,
+    "PrefetchRule": PrefetchRule,
+}
 
 
 class ReplicationPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """The cluster's replication policy. An empty policy requires nothing.
 
-    Regions in `pull_only` store only what is pulled there. Nothing is replicated to them in advance, no replication
-    rule may name them, and they do not count towards durability.
-
-    For repositories that match `prefetch`, every other region prefetches new images that resemble the ones it usually
-    pulls (see `replication.placement.pull_model`).
+    `pull_only` and `prefetch` are the unions of all rules of those kinds.
     """
 
     rules: Annotated[tuple[ReplicationRule, ...], Meta(max_length=MAX_RULES)] = ()
     residency: Annotated[tuple[ResidencyRule, ...], Meta(max_length=MAX_RULES)] = ()
-    pull_only: Regions = ()
-    prefetch: Repositories = ()
+    pull_only: Annotated[tuple[RegionName, ...], Meta(max_length=MAX_RULES * MAX_REGIONS)] = ()
+    prefetch: Annotated[tuple[RepositoryGlob, ...], Meta(max_length=MAX_RULES * MAX_PATTERNS)] = ()
     limits: Annotated[tuple[BandwidthLimit, ...], Meta(max_length=MAX_RULES)] = ()
     durability: Annotated[tuple[DurabilityRule, ...], Meta(max_length=MAX_RULES)] = ()
 
     def __post_init__(self) -> None:
-        """Check that the policy is consistent.
-
-        Raises:
-            ValueError: the policy contradicts itself.
-        """
-        _require_distinct("rules", [rule.name for rule in self.rules])
-        for regions in self._region_lists():
-            _require_distinct("regions", [Region.parse(region).value for region in regions])
         for rule in self.rules:
-            if rule.copies and rule.copies > len(rule.regions):
-                raise ValueError(
-                    f"rule {rule.name!r} requires {rule.copies} copies but lists only {len(rule.regions)} regions"
-                )
-            if rule.slo and not rule.deadline_seconds:
-                raise ValueError(f"rule {rule.name!r} sets slo, which requires deadline_seconds")
             if pull_only_targets := {*rule.regions} & {*self.pull_only}:
-                raise ValueError(f"rule {rule.name!r} replicates to {min(pull_only_targets)}, which is pull-only")
+                raise ValueError(
+                    f"ReplicationRule {rule.name} replicates to {min(pull_only_targets)}, which is pull-only"
+                )
 
     @property
     def named_regions(self) -> set[str]:
         """All regions that the policy mentions."""
-        return {region for regions in self._region_lists() for region in regions}
-
-    def _region_lists(self) -> list[Regions]:
-        lists = [
-            self.pull_only,
-            *(rule.regions for rule in self.rules),
-            *(residency_rule.regions for residency_rule in self.residency),
-        ]
-        return lists + [regions for limit in self.limits for regions in (limit.sources, limit.targets)]
-
-    def encode(self) -> bytes:
-        """Encode the policy as stored in the log and the state. Equal policies have equal encodings."""
-        return msgspec.msgpack.encode(self)
+        lists = [self.pull_only, *(rule.regions for rule in self.rules), *(rule.regions for rule in self.residency)]
+        lists += [regions for limit in self.limits for regions in (limit.sources, limit.targets)]
+        return {region for regions in lists for region in regions}
 
 
 @dataclass(frozen=True, slots=True)
 class CurrentPolicy:
     """The current policy with its version.
 
-    `version` is the index of the entry that set the policy, and `set_ms` is the log time of that entry. Both are 0 if
-    no policy was ever set.
+    `version` is the log index of the last change to any of the policy's resources, and `set_ms` is the time of that
+    change. Both are 0 if there has been none.
     """
 
     version: int
@@ -188,22 +191,36 @@ class ManifestSelectors:
     tags: tuple[str, ...]
 
 
-@lru_cache(maxsize=16)
-def decode_policy(packed: bytes) -> ReplicationPolicy:
-    """Decode a policy that `ReplicationPolicy.encode` produced.
+def build_policy(resources: Iterable[tuple[str, str, bytes]]) -> ReplicationPolicy:
+    """Combine resources of the POLICY_KINDS into a policy. Each is given as its kind, its name and its JSON spec.
 
     Raises:
-        InvalidPolicy: the bytes are not a valid policy.
+        InvalidPolicy: a spec is invalid, or the rules contradict each other.
     """
+    specs: dict[str, dict[str, Any]] = {kind: {} for kind in POLICY_KINDS}
     try:
-        return msgspec.msgpack.decode(packed, type=ReplicationPolicy)
-    except DECODE_ERRORS as error:
-        raise InvalidPolicy(f"invalid replication policy: {error}") from error
+        for kind, name, spec in sorted(resources):
+            specs[kind][name] = msgspec.json.decode(spec, type=POLICY_KINDS[kind])
+        return ReplicationPolicy(
+            rules=tuple(
+                ReplicationRule(name=name, **msgspec.structs.asdict(spec))
+                for name, spec in specs["ReplicationRule"].items()
+            ),
+            residency=tuple(specs["ResidencyRule"].values()),
+            pull_only=tuple(dict.fromkeys(each for rule in specs["PullOnlyRule"].values() for each in rule.regions)),
+            prefetch=tuple(
+                dict.fromkeys(each for rule in specs["PrefetchRule"].values() for each in rule.repositories)
+            ),
+            limits=tuple(specs["BandwidthLimit"].values()),
+            durability=tuple(specs["DurabilityRule"].values()),
+        )
+    except (*DECODE_ERRORS, ValueError) as error:
+        raise InvalidPolicy(str(error)) from error
 
 
-def _require_distinct(label: str, names: list[str]) -> None:
-    if len(names) != len({*names}):
-        raise ValueError(f"two {label} have the same name: {max(names, key=names.count)!r}")
+def _require_distinct(regions: tuple[str, ...]) -> None:
+    if len(regions) != len({*regions}):
+        raise ValueError(f"regions lists {max(regions, key=regions.count)} twice")
 
 
 NO_POLICY = CurrentPolicy(0, 0, ReplicationPolicy())

@@ -1,43 +1,12 @@
-"""Command dispatch, and the handlers for blob, tag deletion, lease roster and policy commands.
-
-Every handler validates before it writes, so a result other than DONE means that nothing visible to readers has changed.
-
-A result that reports a missing record still has a mod index. It is 0 for records that are never deleted (repositories
-and rows of `blobs`). For other records it is the index of the current entry, because they may have been deleted
-earlier.
-
-The caller, `consensus.state.machine`, handles deduplication, log time and transactions. The manifest handlers are in
-`consensus.state.manifests`.
-"""
+"""The command handlers that record, mount and delete blobs."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import replace
-from typing import Any
+from msgspec.structs import replace
 
 from consensus.model.names import Digest, StoreId
-from consensus.state import gc, manifests, tombstones
-from consensus.state.commands import (
-    AddLeaseHolder,
-    BlobDescriptor,
-    Command,
-    CommandResult,
-    DeleteBlob,
-    DeleteManifest,
-    DeleteTag,
-    DropBlobLocations,
-    MarkBlobs,
-    MountBlob,
-    PutManifest,
-    RecordBlobs,
-    RemoveLeaseHolder,
-    ResultReason,
-    ResultStatus,
-    SetPolicy,
-    StageContent,
-    SweepBlobs,
-)
+from consensus.state import events, gc, tombstones
+from consensus.state.commands import BlobDescriptor, CommandResult, DeleteBlob, MountBlob, RecordBlobs, ResultReason
 from consensus.state.context import (
     MAX_RESULT_DIGESTS,
     ApplyContext,
@@ -45,11 +14,7 @@ from consensus.state.context import (
     get_or_create_repository,
     select_in,
 )
-
-
-def apply_command(ctx: ApplyContext, command: Command) -> CommandResult:
-    """Apply any command except `RegisterProposer`, and return its result."""
-    return _HANDLERS[type(command)](ctx, command)
+from consensus.state.events import EventType
 
 
 def record_blobs(ctx: ApplyContext, command: RecordBlobs) -> CommandResult:
@@ -112,7 +77,10 @@ def mount_blob(ctx: ApplyContext, command: MountBlob) -> CommandResult:
 
 
 def delete_blob(ctx: ApplyContext, command: DeleteBlob) -> CommandResult:
-    """Unlink a blob from the repository, unless a manifest in that repository references it."""
+    """Unlink a blob from the repository, unless a manifest in that repository references it.
+
+    A deleted manifest does not prevent this, and can no longer be restored afterwards.
+    """
     repository = find_repository(ctx, command.repository)
     if repository is None:
         return ctx.not_found(ResultReason.REPOSITORY_UNKNOWN, mod_index=0)
@@ -139,54 +107,8 @@ def delete_blob(ctx: ApplyContext, command: DeleteBlob) -> CommandResult:
     ctx.write("DELETE FROM links WHERE repository = ? AND blob = ?", repository, link[0])
     gc.unmark(ctx, repository, [link[0]])
     tombstones.add(ctx, repository, tombstones.LINK, command.digest.packed)
+    events.record(ctx, EventType.BLOB_DELETED, command.repository, digest=command.digest)
     return ctx.done(ctx.index)
-
-
-def delete_tag(ctx: ApplyContext, command: DeleteTag) -> CommandResult:
-    """Delete a tag, but keep the manifest that it points to."""
-    repository = ctx.row("SELECT id, tags_mod_index FROM repositories WHERE name = ?", command.repository.value)
-    if repository is None:
-        return ctx.not_found(ResultReason.REPOSITORY_UNKNOWN, mod_index=0)
-    key = (repository[0], command.tag.value)
-    tag = ctx.row(
-        "SELECT digest, mod_index FROM tags CROSS JOIN contents ON id = content WHERE repository = ? AND name = ?", *key
-    )
-    if tag is None:
-        return ctx.not_found(ResultReason.TAG_UNKNOWN, mod_index=repository[1])
-    if command.expected and tag[0] != command.expected.packed:
-        return ctx.conflict(tag[1], (Digest.from_bytes(tag[0]),))
-    ctx.write("DELETE FROM tags WHERE repository = ? AND name = ?", *key)
-    tombstones.add(ctx, repository[0], tombstones.TAG, command.tag.value)
-    ctx.write("UPDATE repositories SET tags_mod_index = ? WHERE id = ?", ctx.index, repository[0])
-    return ctx.done(ctx.index)
-
-
-def add_lease_holder(ctx: ApplyContext, command: AddLeaseHolder) -> CommandResult:
-    """Add a member to the lease roster, unless it is already listed."""
-    if not ctx.write("INSERT OR IGNORE INTO lease_holders VALUES (?, ?)", command.member, ctx.index):
-        return ctx.done(ctx.lease_holders_mod_index)
-    ctx.lease_holders_mod_index = ctx.index
-    return ctx.done(ctx.index, created=True)
-
-
-def remove_lease_holder(ctx: ApplyContext, command: RemoveLeaseHolder) -> CommandResult:
-    """Remove a member from the lease roster, if it is listed."""
-    if ctx.write("DELETE FROM lease_holders WHERE name = ?", command.member):
-        ctx.lease_holders_mod_index = ctx.index
-    return ctx.done(ctx.lease_holders_mod_index)
-
-
-def set_policy(ctx: ApplyContext, command: SetPolicy) -> CommandResult:
-    """Replace the current policy if it has the expected version. Setting an identical policy is a no-op."""
-    packed = command.policy.encode()
-    version, content = ctx.row("SELECT version, content FROM policy") or (0, None)
-    if content == packed:
-        return ctx.done(version)
-    if version != command.expected:
-        return CommandResult(ResultStatus.CONFLICT, ctx.index, version, ResultReason.POLICY_CHANGED)
-    ctx.write("DELETE FROM policy")
-    ctx.write("INSERT INTO policy VALUES (?, ?, ?)", ctx.index, ctx.now_ms, packed)
-    return ctx.done(ctx.index, created=True)
 
 
 def _add_blob(ctx: ApplyContext, digest: bytes, size_bytes: int) -> int:
@@ -217,20 +139,3 @@ def _linked_blobs(ctx: ApplyContext, command: RecordBlobs) -> tuple[BlobDescript
 def _link_mod_index(ctx: ApplyContext, repository: int | None, blob: int) -> int | None:
     row = ctx.row("SELECT mod_index FROM links WHERE repository = ? AND blob = ?", repository, blob)
     return row[0] if row else None
-
-
-_HANDLERS: dict[type[Command], Callable[[ApplyContext, Any], CommandResult]] = {
-    RecordBlobs: record_blobs,
-    MountBlob: mount_blob,
-    StageContent: manifests.stage,
-    PutManifest: manifests.put_manifest,
-    DeleteTag: delete_tag,
-    DeleteManifest: manifests.delete_manifest,
-    DeleteBlob: delete_blob,
-    AddLeaseHolder: add_lease_holder,
-    RemoveLeaseHolder: remove_lease_holder,
-    SetPolicy: set_policy,
-    MarkBlobs: gc.mark_blobs,
-    SweepBlobs: gc.sweep_blobs,
-    DropBlobLocations: gc.drop_blob_locations,
-}

@@ -1,24 +1,40 @@
 """The commands that the log can carry, and the results of applying them.
 
-A command is a frozen dataclass. It is encoded as versioned msgpack inside an envelope: `[version, shard, proposer,
-sequence, acknowledged, time_ms, kind, fields]`. An unknown version, shard or kind is rejected.
+A command is a frozen msgspec Struct, and `consensus.state.codec` derives its encoding and validation from the type. To
+add one, declare it here with the cluster version that introduces it, and list its handler in `consensus.state.machine`.
+Never rename or change a released command, because members must be able to apply old logs. Add a new one instead.
 
-A command touches at most one repository and takes at most `MAX_COMMAND_BYTES` when encoded. A manifest that does not
-fit is sent as `StageContent` parts, followed by a `PutManifest` without content.
+A manifest that does not fit in one command is sent as `StageContent` parts, followed by a `PutManifest` without
+content.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import re
 from enum import Enum, StrEnum
+from typing import Annotated, ClassVar, Generic, TypeVar
 
-from consensus.model.manifest import ManifestFacts
+import msgspec
+from msgspec import Meta
+
+from consensus.errors import InvalidCommand
+from consensus.model.manifest import MAX_INTEGER, MAX_MANIFEST_BYTES, ManifestFacts
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
-from consensus.model.policy import ReplicationPolicy
+from consensus.model.parts import valid_part_digests
+from consensus.version import INITIAL_CLUSTER_VERSION
 
-VERSION = 2
-MAX_COMMAND_BYTES = 128 * 1024
+MAX_COMMAND_BYTES = 128 * 1024  # For the commands of pushes, which must not delay each other on a slow link.
+MAX_BULK_COMMAND_BYTES = 1_000_000  # For an administrator's atomic changes. This fits in one IPC message.
 MAX_STAGED_PART_BYTES = 96 * 1024
+MAX_PARTS = 64  # Per staged manifest. The largest one, 4 MiB, needs 43 parts of 96 KiB.
+MAX_TIME_MS = 253_402_300_799_999  # The end of the year 9999, which is the latest time that RFC 3339 can express.
+MAX_BLOB_BYTES = 2**50
+
+Index = Annotated[int, Meta(ge=0, le=MAX_INTEGER)]
+TimeMs = Annotated[int, Meta(ge=0, le=MAX_TIME_MS)]
+Label = Annotated[str, Meta(pattern=r"^[ -~]{1,255}\Z")]
+OptionalLabel = Annotated[str, Meta(pattern=r"^[ -~]{0,255}\Z")]
+Store = Annotated[StoreId, Meta(pattern=r"^[0-9a-f]{32}\Z")]
 
 
 class Absent(Enum):
@@ -31,8 +47,25 @@ ABSENT = Absent.ABSENT
 TagPrecondition = Digest | Absent | None  # None means that the write is unconditional.
 
 
-@dataclass(frozen=True, slots=True)
-class BlobDescriptor:
+def _snake_case(name: str) -> str:
+    return re.sub(r"(?<!^)(?=[A-Z])", "_", name).lower()
+
+
+class Command(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag=_snake_case):
+    """The base class of all commands.
+
+    `since` is the lowest cluster version that allows the command, and `max_bytes` limits its encoded size.
+    """
+
+    since: ClassVar[int] = INITIAL_CLUSTER_VERSION
+    max_bytes: ClassVar[int] = MAX_COMMAND_BYTES
+
+
+class _Item(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=True):
+    """An element of a list in a command. It is encoded without field names."""
+
+
+class BlobDescriptor(_Item, frozen=True):
     """The digest, size and part digests of a verified blob.
 
     `parts` is the concatenation of the part digests (see `consensus.model.parts`). It is empty if the blob has no parts
@@ -40,35 +73,38 @@ class BlobDescriptor:
     """
 
     digest: Digest
-    size_bytes: int
+    size_bytes: Annotated[int, Meta(ge=0, le=MAX_BLOB_BYTES)]
     parts: bytes = b""
 
+    def __post_init__(self) -> None:
+        if not valid_part_digests(self.parts, self.size_bytes):
+            raise InvalidCommand(
+                f"{len(self.parts)} bytes of part digests do not match a blob of {self.size_bytes} bytes"
+            )
 
-@dataclass(frozen=True, slots=True)
-class RegisterProposer:
+
+class RegisterProposer(Command, frozen=True):
     """A command that opens a client session for a process that will propose commands.
 
     The index of this entry becomes the proposer's id. `name` is only a human-readable label.
     """
 
-    name: str
+    name: Label
 
 
-@dataclass(frozen=True, slots=True)
-class RecordBlobs:
+class RecordBlobs(Command, frozen=True):
     """A command that records that blobs are fsynced on `store`, and links them to the repository.
 
     If `create_links` is false, the command skips blobs that are not already linked to the repository.
     """
 
     repository: RepositoryName
-    store: StoreId
-    blobs: tuple[BlobDescriptor, ...]
+    store: Store
+    blobs: Annotated[tuple[BlobDescriptor, ...], Meta(min_length=1)]
     create_links: bool = True
 
 
-@dataclass(frozen=True, slots=True)
-class MountBlob:
+class MountBlob(Command, frozen=True):
     """A command that links a known blob to the repository.
 
     If `source` is given, the blob must be linked to that repository.
@@ -79,8 +115,7 @@ class MountBlob:
     source: RepositoryName | None
 
 
-@dataclass(frozen=True, slots=True)
-class StageContent:
+class StageContent(Command, frozen=True):
     """A command that uploads one part of a manifest that is too large for a single command.
 
     `part` is the zero-based part number, and `parts` is the total number of parts.
@@ -88,32 +123,40 @@ class StageContent:
 
     repository: RepositoryName
     digest: Digest
-    part: int
-    parts: int
-    content: bytes
+    part: Index
+    parts: Annotated[int, Meta(ge=1, le=MAX_PARTS)]
+    content: Annotated[bytes, Meta(min_length=1, max_length=MAX_STAGED_PART_BYTES)]
+
+    def __post_init__(self) -> None:
+        if self.part >= self.parts:
+            raise InvalidCommand(f"a manifest of {self.parts} parts has no part {self.part}")
 
 
-@dataclass(frozen=True, slots=True)
-class PutManifest:
+class PutManifest(Command, frozen=True):
     """A command that atomically makes a manifest visible and points its tags at it.
 
-    `content` is None if the content was staged. `expected` is first compared with the current digest of each tag; a tag
-    that already points at this manifest is not a conflict. `sparse` allows an index whose children are not all in the
-    repository.
+    `content` is None if the content was staged. Each tag must currently point at `expected` if that is given, and must
+    not exist if `create_only` is true. A tag that already points at this manifest is never a conflict. `sparse` allows
+    an index whose children are not all in the repository.
     """
 
     repository: RepositoryName
     digest: Digest
-    size_bytes: int
+    size_bytes: Annotated[int, Meta(ge=0, le=MAX_MANIFEST_BYTES)]
     content: bytes | None
     facts: ManifestFacts
     tags: tuple[Tag, ...]
-    expected: TagPrecondition
-    sparse: bool
+    expected: Digest | None = None
+    sparse: bool = False
+    create_only: bool = False
+
+    def expecting(self, precondition: TagPrecondition) -> PutManifest:
+        """Return a copy of the command with the given precondition on its tags."""
+        expected = precondition if isinstance(precondition, Digest) else None
+        return msgspec.structs.replace(self, expected=expected, create_only=precondition is ABSENT)
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteTag:
+class DeleteTag(Command, frozen=True):
     """A command that deletes a tag but keeps its manifest.
 
     If `expected` is given and the tag points at a different digest, the result is a conflict.
@@ -124,16 +167,17 @@ class DeleteTag:
     expected: Digest | None
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteManifest:
-    """A command that deletes a manifest and every tag that points at it."""
+class DeleteManifest(Command, frozen=True):
+    """A command that deletes a manifest and every tag that points at it.
+
+    `MoveTags` can restore the manifest until `ExpireManifests` removes it.
+    """
 
     repository: RepositoryName
     digest: Digest
 
 
-@dataclass(frozen=True, slots=True)
-class DeleteBlob:
+class DeleteBlob(Command, frozen=True):
     """A command that unlinks a blob from the repository.
 
     It is rejected with BLOB_IN_USE while a manifest in the repository references the blob. The blob's content stays in
@@ -144,40 +188,73 @@ class DeleteBlob:
     digest: Digest
 
 
-@dataclass(frozen=True, slots=True)
-class AddLeaseHolder:
+class TagMove(_Item, frozen=True):
+    """The move of a tag from `current` to `target`. None stands for a tag that does not exist."""
+
+    repository: RepositoryName
+    tag: Tag
+    current: Digest | None
+    target: Digest | None
+
+
+class MoveTags(Command, frozen=True):
+    """A command that moves, creates and deletes tags atomically, and restores the deleted manifests that they need.
+
+    `reason` becomes the detail of the events. `sparse` has the same meaning as in `PutManifest`.
+    """
+
+    max_bytes: ClassVar[int] = MAX_BULK_COMMAND_BYTES
+
+    moves: tuple[TagMove, ...]
+    reason: Label
+    sparse: bool = False
+
+
+class AddLeaseHolder(Command, frozen=True):
     """A command that adds a member to the lease roster, so that it can be granted read leases.
 
     It is a no-op if the member is already listed.
     """
 
-    member: str
+    member: Label
 
 
-@dataclass(frozen=True, slots=True)
-class RemoveLeaseHolder:
+class RemoveLeaseHolder(Command, frozen=True):
     """A command that removes a member from the lease roster, so that it is granted no more read leases.
 
     It is a no-op if the member is not listed.
     """
 
-    member: str
+    member: Label
 
 
-@dataclass(frozen=True, slots=True)
-class SetPolicy:
-    """A command that replaces the replication policy, provided that its current version is `expected`.
+class ResourceWrite(_Item, frozen=True):
+    """A put of one resource, or its deletion if `spec` is None.
 
-    A version is the index of the entry that set the policy, or 0 if none has been set. If the new policy equals the
-    current one, the command succeeds without a change, whatever `expected` is.
+    `spec` is JSON that the proposer has validated. `expected` is the version that the resource must have: 0 if it must
+    not exist, or None for no condition.
     """
 
-    expected: int
-    policy: ReplicationPolicy
+    kind: Label
+    name: Label
+    spec: bytes | None
+    expected: Index | None = None
+    owner: OptionalLabel = ""
 
 
-@dataclass(frozen=True, slots=True)
-class MarkBlobs:
+class WriteResources(Command, frozen=True):
+    """A command that puts and deletes resources atomically.
+
+    `unchanged` maps each kind on which the proposer's validation relied to the mod index that it must still have.
+    """
+
+    max_bytes: ClassVar[int] = MAX_BULK_COMMAND_BYTES
+
+    writes: tuple[ResourceWrite, ...]
+    unchanged: dict[Label, Index] = {}  # noqa: RUF012
+
+
+class MarkBlobs(Command, frozen=True):
     """A command that marks blobs in a repository for garbage collection (see `consensus.state.gc`).
 
     It skips blobs that a manifest in the repository references, and blobs that were linked after `scanned_index`.
@@ -185,20 +262,18 @@ class MarkBlobs:
 
     repository: RepositoryName
     digests: tuple[Digest, ...]
-    scanned_index: int
+    scanned_index: Index
 
 
-@dataclass(frozen=True, slots=True)
-class SweepBlobs:
+class SweepBlobs(Command, frozen=True):
     """A command that unlinks blobs that were marked at or before `before_ms` and are still marked."""
 
     repository: RepositoryName
     digests: tuple[Digest, ...]
-    before_ms: int
+    before_ms: TimeMs
 
 
-@dataclass(frozen=True, slots=True)
-class DropBlobLocations:
+class DropBlobLocations(Command, frozen=True):
     """A command that removes `store` from the locations of blobs that the store is about to delete.
 
     Normally it skips blobs that are linked to any repository. If `denied` is true, meaning that a residency rule
@@ -206,43 +281,71 @@ class DropBlobLocations:
     keep every blob that was skipped.
     """
 
-    store: StoreId
+    store: Store
     digests: tuple[Digest, ...]
     denied: bool
 
 
-Command = (
-    RegisterProposer
-    | RecordBlobs
-    | MountBlob
-    | StageContent
-    | PutManifest
-    | DeleteTag
-    | DeleteManifest
-    | DeleteBlob
-    | AddLeaseHolder
-    | RemoveLeaseHolder
-    | SetPolicy
-    | MarkBlobs
-    | SweepBlobs
-    | DropBlobLocations
-)
+class ExpireManifests(Command, frozen=True):
+    """A command that permanently removes one batch of the manifests that were deleted at or before `before_ms`.
+
+    `policy_version` is the version of the history policy from which the proposer computed that time.
+    """
+
+    before_ms: TimeMs
+    policy_version: Index
 
 
-@dataclass(frozen=True, slots=True)
-class Envelope:
-    """A command together with the session fields that make it apply exactly once.
+class TrimEvents(Command, frozen=True):
+    """A command that removes the events up to and including the cursor `upto`.
+
+    `policy_version` is the version of the history policy from which the proposer computed that cursor.
+    """
+
+    upto: Index
+    policy_version: Index
+
+
+class SaveCursor(Command, frozen=True):
+    """A command that records that a controller has handled the events up to `cursor`. A cursor never moves back."""
+
+    controller: Label
+    cursor: Index
+
+
+class RaiseClusterVersion(Command, frozen=True):
+    """A command that migrates the state to `version`. It is a no-op if the cluster version is already that high."""
+
+    version: Index
+
+
+class Actor(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The user or component on whose behalf a command is proposed, with the client's IP address if there is one."""
+
+    name: Annotated[str, Meta(pattern=r"^[^\x00-\x1f]{1,255}\Z")]
+    address: OptionalLabel = ""
+
+
+SYSTEM = Actor("system")
+
+C_co = TypeVar("C_co", bound=Command, covariant=True)
+
+
+class Envelope(msgspec.Struct, Generic[C_co], frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """A command together with its origin and the session fields that make it apply exactly once.
 
     `proposer` is the session id; it is 0 only for `RegisterProposer`. `sequence` numbers the command within the
     session. `acknowledged` is the proposer's watermark: every sequence number up to it is settled and will not be
-    retried.
+    retried. `time_ms` and `region` are the clock and the region of the member that proposed the command.
     """
 
-    proposer: int
-    sequence: int
-    acknowledged: int
-    time_ms: int
-    command: Command
+    proposer: Index
+    sequence: Index
+    acknowledged: Index
+    time_ms: TimeMs
+    command: C_co
+    actor: Actor = SYSTEM
+    region: OptionalLabel = ""
 
 
 class ResultStatus(StrEnum):
@@ -259,7 +362,7 @@ class ResultReason(StrEnum):
 
     NONE = ""
     TAG_MOVED = "tag_moved"  # CONFLICT: `digests` holds the current digest, or is empty if the tag does not exist.
-    POLICY_CHANGED = "policy_changed"  # CONFLICT: the policy has a different version, given in `mod_index`.
+    RESOURCE_CHANGED = "resource_changed"  # CONFLICT: a resource or a kind does not have the expected version.
     REPOSITORY_UNKNOWN = "repository_unknown"  # NOT_FOUND
     BLOB_UNKNOWN = "blob_unknown"  # NOT_FOUND: `digests` lists the missing blobs or child manifests.
     MANIFEST_UNKNOWN = "manifest_unknown"  # NOT_FOUND
@@ -269,11 +372,10 @@ class ResultReason(StrEnum):
     STAGE_INCOMPLETE = "stage_incomplete"  # REJECTED: staged parts of the manifest are missing. Stage them again.
     PROPOSER_UNKNOWN = "proposer_unknown"  # REJECTED: the session does not exist or has expired. Register again.
     ALREADY_ACKNOWLEDGED = "already_acknowledged"  # REJECTED: the sequence is at or below the watermark.
-    MALFORMED = "malformed"  # REJECTED: this version cannot decode the entry.
+    MALFORMED = "malformed"  # REJECTED: the sequence is too far above the watermark, or a list repeats an item.
 
 
-@dataclass(frozen=True, slots=True)
-class CommandResult:
+class CommandResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The result of applying a command. The state stores it until the proposer acknowledges it.
 
     `index` is the log index at which the command was first applied. `created` is true if something new became visible.
@@ -284,8 +386,8 @@ class CommandResult:
     """
 
     status: ResultStatus
-    index: int
-    mod_index: int = 0
+    index: Index
+    mod_index: Index = 0
     reason: ResultReason = ResultReason.NONE
     digests: tuple[Digest, ...] = ()
     created: bool = False

@@ -9,12 +9,10 @@ from typing import Any
 
 from consensus.db.files import StateMeta
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.commands import CommandResult, ResultReason, ResultStatus
+from consensus.state.commands import SYSTEM, CommandResult, ResultReason, ResultStatus
 
 MAX_RESULT_DIGESTS = 100
-IN_CHUNK_SIZE = (
-    100  # Values per IN (...) clause. This bounds the statement length and the number of distinct statements.
-)
+IN_CHUNK_SIZE = 100  # Values per IN (...) clause. This bounds the length and the number of distinct statements.
 
 
 class ApplyContext:
@@ -22,9 +20,11 @@ class ApplyContext:
 
     `index` increases with each entry. `now_ms` is log time, which never goes back and can lag by days on a cluster with
     few writes. `proposed_ms` is the time at which the entry was proposed, according to the proposer's clock.
-    """
+    `actor` and `region` are those of the entry's envelope.
 
-    __slots__ = ("catalog_mod_index", "connection", "index", "lease_holders_mod_index", "now_ms", "proposed_ms")
+    A handler that behaves differently from a released one must check `cluster_version`, because members of the previous
+    release apply the same entry, and because old logs are replayed.
+    """
 
     def __init__(self, connection: sqlite3.Connection, meta: StateMeta) -> None:
         self.connection = connection
@@ -32,6 +32,10 @@ class ApplyContext:
         self.now_ms = self.proposed_ms = meta.log_time_ms
         self.catalog_mod_index = meta.catalog_mod_index
         self.lease_holders_mod_index = meta.lease_holders_mod_index
+        self.cluster_version = meta.cluster_version
+        self.actor = SYSTEM
+        self.region = ""
+        self.last_event: tuple[int, int, bytes] | None = None  # Its cursor, time and hash, once they have been read.
 
     def row(self, query: str, *values: object) -> Any:
         """Run a query and return its only row, or None."""
@@ -92,8 +96,10 @@ def get_or_create_repository(ctx: ApplyContext, name: RepositoryName) -> int:
     if repository_id is not None:
         return repository_id
     ctx.catalog_mod_index = ctx.index
-    query = "INSERT INTO repositories (name, mod_index, tags_mod_index) VALUES (?1, ?2, ?2)"
-    return ctx.insert(query, name.value, ctx.index)
+    query = (
+        "INSERT INTO repositories (name, mod_index, tags_mod_index, created_ms, updated_ms) VALUES (?1, ?2, ?2, ?3, ?3)"
+    )
+    return ctx.insert(query, name.value, ctx.index, ctx.proposed_ms)
 
 
 def find_content(ctx: ApplyContext, digest: Digest) -> tuple[int, int] | None:

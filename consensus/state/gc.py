@@ -1,8 +1,8 @@
 """The command handlers for garbage collection, which removes a blob first from repositories and then from stores.
 
-1. Mark. A blob that no manifest in a repository references is marked in that repository. Clients that check for the
-   blob before a push soon get "not found" and upload it again, while all other requests still find it. Pushing,
-   mounting or referencing the blob removes the mark.
+1. Mark. A blob that no manifest in a repository references is marked in that repository. A deleted manifest counts
+   until it expires. Clients that check for the blob before a push soon get "not found" and upload it again, while all
+   other requests still find it. Pushing, mounting or referencing the blob removes the mark.
 2. Sweep. A client that found the blob before it was marked has until the end of the grace period to push a manifest
    that references it. After that, the blob is unlinked from the repository.
 3. Drop the location. A store drops its location of a blob that is linked to no repository, and only then may delete the
@@ -22,6 +22,7 @@ _MARK = (
     "INSERT OR IGNORE INTO gc_marks SELECT l.repository, l.blob, ? FROM blobs b CROSS JOIN links l"
     " ON l.repository = ? AND l.blob = b.id WHERE l.mod_index <= ?"
     " AND NOT EXISTS (SELECT 1 FROM manifest_blobs n WHERE n.repository = l.repository AND n.blob = b.id)"
+    " AND NOT EXISTS (SELECT 1 FROM deleted_manifest_blobs d WHERE d.repository = l.repository AND d.blob = b.id)"
     " AND b.digest IN"
 )
 _SWEEPABLE = (

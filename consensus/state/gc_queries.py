@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.state import queries
-from consensus.state.codec import MAX_TIME_MS
+from consensus.state.commands import MAX_TIME_MS
 from consensus.state.context import in_chunks
 from consensus.state.view import ReadTxn
 
@@ -32,7 +32,8 @@ class RecordedBlob(NamedTuple):
 class LinkedBlob(NamedTuple):
     """A blob that has been linked to a repository since entry `mod_index`.
 
-    `referenced` is true if a manifest in that repository references the blob.
+    `referenced` is true if a manifest in that repository references the blob, even a deleted one that can still be
+    restored.
     """
 
     cursor: LinkCursor
@@ -89,6 +90,11 @@ def marked_blobs(
         ((repository, blob), RepositoryName(name), Digest.from_bytes(packed))
         for repository, blob, name, packed in txn.query(queries.MARKED, *after, before_ms, limit)
     ]
+
+
+def has_expired_manifests(txn: ReadTxn, before_ms: int) -> bool:
+    """Return whether any manifest that was deleted at or before `before_ms` is still kept."""
+    return bool(txn.query("SELECT 1 FROM deleted_manifests WHERE time_ms <= ? LIMIT 1", before_ms))
 
 
 def is_marked(txn: ReadTxn, repository: RepositoryName, digest: Digest, before_ms: int = MAX_TIME_MS) -> bool:

@@ -41,7 +41,7 @@ class CachedLookup(Generic[T]):
 class LookupCache(Generic[R, T]):
     """A cache of lookups in one `StateReader`. Use it only from that reader's thread.
 
-    The `lookup` function must return a small value that depends only on the policy and on what `ReadTxn.resolve` or
+    The `lookup` function must return a small value that depends only on resources and on what `ReadTxn.resolve` or
     `ReadTxn.blob` return for its arguments. It must return None when they find nothing.
     """
 

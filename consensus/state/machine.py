@@ -4,16 +4,23 @@ The state is a deterministic function of the log. Applying an entry uses no cloc
 row order that SQLite is free to choose. However the same entries are split into batches, they produce the same rows,
 which `hash` can confirm.
 
-The content of a command never causes an exception. Disk errors (`sqlite3.Error`, `OSError`) always propagate, and stop
-the process that owns the state.
+Every handler validates before it writes, so a result other than DONE means that nothing visible to readers has changed.
+A result that reports a missing record still has a mod index. It is 0 for records that are never deleted (repositories
+and rows of `blobs`). For other records it is the index of the current entry, because they may have been deleted
+earlier.
+
+The content of a valid command never causes an exception. An entry that this build cannot apply is never skipped: it
+raises `VersionUnsupported`. That error and disk errors (`sqlite3.Error`, `OSError`) stop the process that owns the
+state.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from consensus.db import files
 from consensus.db.backup import STEP_SECONDS, OnlineBackup
@@ -22,15 +29,37 @@ from consensus.db.commit_counter import CommitCounter
 from consensus.db.files import StateMeta
 from consensus.db.hash import state_hash
 from consensus.db.snapshot import VerifiedSnapshot
-from consensus.errors import InvalidCommand, SnapshotRejected
+from consensus.errors import InvalidCommand, SnapshotRejected, VersionUnsupported
 from consensus.log.port import Entry
-from consensus.state import sessions, tombstones
-from consensus.state.blobs import apply_command
-from consensus.state.codec import decode
-from consensus.state.commands import CommandResult, RegisterProposer, ResultReason, ResultStatus
+from consensus.state import blobs, cluster, commands, gc, history, manifests, resources, sessions, tags, tombstones
+from consensus.state.codec import command_name, decode
+from consensus.state.commands import Command, CommandResult, Envelope, ResultStatus
 from consensus.state.context import ApplyContext
+from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 
 MAX_TIME_STEP_MS = 60_000  # Limit per command, so that one wrong clock cannot advance log time and expire everything.
+
+# The handler of every command except `RegisterProposer`, which has no session yet.
+HANDLERS: dict[type[Command], Callable[[ApplyContext, Any], CommandResult]] = {
+    commands.RecordBlobs: blobs.record_blobs,
+    commands.MountBlob: blobs.mount_blob,
+    commands.DeleteBlob: blobs.delete_blob,
+    commands.StageContent: manifests.stage,
+    commands.PutManifest: manifests.put_manifest,
+    commands.DeleteManifest: manifests.delete_manifest,
+    commands.DeleteTag: tags.delete_tag,
+    commands.MoveTags: history.move_tags,
+    commands.ExpireManifests: history.expire_manifests,
+    commands.TrimEvents: history.trim_events,
+    commands.SaveCursor: history.save_cursor,
+    commands.WriteResources: resources.write_resources,
+    commands.MarkBlobs: gc.mark_blobs,
+    commands.SweepBlobs: gc.sweep_blobs,
+    commands.DropBlobLocations: gc.drop_blob_locations,
+    commands.AddLeaseHolder: cluster.add_lease_holder,
+    commands.RemoveLeaseHolder: cluster.remove_lease_holder,
+    commands.RaiseClusterVersion: cluster.raise_cluster_version,
+}
 
 
 class StateMachine:
@@ -51,7 +80,7 @@ class StateMachine:
         `commit_counter` lets readers detect changes without querying SQLite.
 
         Raises:
-            StateRejected: the state belongs to another cluster or has another schema version, or CURRENT is unusable.
+            StateRejected: the state belongs to another cluster or has an unsupported version, or CURRENT is unusable.
             sqlite3.Error, OSError: a disk operation failed.
         """
         commit_counter = commit_counter or CommitCounter()
@@ -67,6 +96,11 @@ class StateMachine:
     def applied(self) -> int:
         """The index of the last entry that was applied and committed, or 0 before the first."""
         return self._meta.applied
+
+    @property
+    def cluster_version(self) -> int:
+        """The cluster version as of the last applied entry."""
+        return self._meta.cluster_version
 
     @property
     def generation(self) -> int:
@@ -86,14 +120,18 @@ class StateMachine:
 
         Raises:
             ValueError: the indexes do not increase, or are not all greater than `applied`.
+            VersionUnsupported: this build cannot apply one of the entries. Only those before it were applied.
             sqlite3.Error: a disk operation failed. No entry of the batch was applied.
         """
         if not entries:
             return []
         self._checkpointer.step()
         with self._transaction():
-            results, meta = self._apply_all(entries)
+            results, unsupported = self._apply_all(entries)
+            meta = files.read_meta(self._connection)
         self._meta = meta
+        if unsupported:
+            raise unsupported
         return results
 
     def compact_tombstones(self, upto: int) -> bool:
@@ -210,39 +248,55 @@ class StateMachine:
             self._backup.abandon()
             self._backup = None
 
-    def _apply_all(self, entries: Sequence[Entry]) -> tuple[list[CommandResult], StateMeta]:
-        meta = self._meta
-        ctx = ApplyContext(self._connection, meta)
-        results = []
-        index = meta.applied
+    def _apply_all(self, entries: Sequence[Entry]) -> tuple[list[CommandResult], VersionUnsupported | None]:
+        """Apply entries up to the first one that this build does not support, and return the error for that one."""
+        ctx = ApplyContext(self._connection, self._meta)
+        results, index, unsupported = [], self._meta.applied, None
         for entry in entries:
             if entry.index <= index:
                 raise ValueError(f"entry {entry.index} is out of order: its index must be greater than {index}")
+            try:
+                envelope = None if entry.is_noop else _decode_entry(entry, ctx.cluster_version)
+            except VersionUnsupported as error:
+                unsupported = error
+                break
             index = ctx.index = entry.index
-            results.append(_apply_entry(ctx, entry))
+            results.append(_apply_envelope(ctx, envelope) if envelope else CommandResult(ResultStatus.DONE, index))
         self._connection.execute(
             "UPDATE meta SET applied = ?, log_time_ms = ?, catalog_mod_index = ?, lease_holders_mod_index = ?",
             (index, ctx.now_ms, ctx.catalog_mod_index, ctx.lease_holders_mod_index),
         )
-        return results, files.read_meta(self._connection)
+        return results, unsupported
 
 
-def _apply_entry(ctx: ApplyContext, entry: Entry) -> CommandResult:
-    if entry.is_noop:
-        return CommandResult(ResultStatus.DONE, entry.index)
+def _decode_entry(entry: Entry, cluster_version: int) -> Envelope[Command]:
     try:
         envelope = decode(entry.payload)
-    except InvalidCommand:
-        return CommandResult(ResultStatus.REJECTED, entry.index, reason=ResultReason.MALFORMED)
-    log_time_ms = envelope.time_ms
+    except InvalidCommand as error:
+        raise VersionUnsupported(
+            f"Meridian {RELEASE} cannot decode log entry {entry.index} ({error}), and has stopped applying the log: "
+            "install the release that the other members run"
+        ) from error
+    command = envelope.command
+    if isinstance(command, commands.RaiseClusterVersion) and command.version > MAX_CLUSTER_VERSION:
+        raise files.unsupported_cluster_version(command.version)
+    if command.since > cluster_version:  # Members of the previous release stop here as well.
+        raise VersionUnsupported(
+            f"log entry {entry.index} is a {command_name(command)} command, which cluster version {cluster_version} "
+            "does not allow; this node has stopped applying the log"
+        )
+    return envelope
+
+
+def _apply_envelope(ctx: ApplyContext, envelope: Envelope[Command]) -> CommandResult:
+    log_time_ms, command = envelope.time_ms, envelope.command
     if ctx.now_ms:
         log_time_ms = max(ctx.now_ms, min(log_time_ms, ctx.now_ms + MAX_TIME_STEP_MS))
-    ctx.now_ms = log_time_ms
-    ctx.proposed_ms = envelope.time_ms
-    if isinstance(envelope.command, RegisterProposer):
-        return sessions.register(ctx.connection, entry.index, ctx.now_ms, envelope.command.name)
-    result = sessions.check_request(ctx.connection, entry.index, ctx.now_ms, envelope)
+    ctx.now_ms, ctx.proposed_ms, ctx.actor, ctx.region = log_time_ms, envelope.time_ms, envelope.actor, envelope.region
+    if isinstance(command, commands.RegisterProposer):
+        return sessions.register(ctx.connection, ctx.index, ctx.now_ms, command.name)
+    result = sessions.check_request(ctx.connection, ctx.index, ctx.now_ms, envelope)
     if result is None:
-        result = apply_command(ctx, envelope.command)
+        result = HANDLERS[type(command)](ctx, command)
         sessions.store_result(ctx.connection, envelope, result)
     return result

@@ -1,7 +1,7 @@
 """The command handlers that stage, put and delete manifests.
 
 A row of `manifests` is inserted and deleted together with its rows in `manifest_blobs`, `manifest_children` and
-`referrers`. The manifest's bytes in `contents` are deleted when the last repository deletes the manifest.
+`referrers`. A deleted manifest moves to `deleted_manifests` (see `consensus.state.history`).
 """
 
 from __future__ import annotations
@@ -13,15 +13,36 @@ import msgpack
 
 from consensus.model.manifest import ManifestFacts
 from consensus.model.names import Digest, RepositoryName
-from consensus.state import gc, tombstones
-from consensus.state.commands import Absent, CommandResult, DeleteManifest, PutManifest, ResultReason, StageContent
+from consensus.state import events, gc, tags, tombstones
+from consensus.state.commands import CommandResult, DeleteManifest, PutManifest, ResultReason, StageContent
 from consensus.state.context import ApplyContext, find_content, find_repository, get_or_create_repository, select_in
+from consensus.state.events import EventType
 
 # Staged parts of large manifests are kept for an hour of log time, within limits on their total size and count.
 
 STAGED_TTL_MS = 3600 * 1000
 MAX_STAGED_BYTES = 64 * 1024 * 1024
 MAX_STAGED_PARTS = 2048
+
+_MAX_IMAGE_BYTES = 2**62  # Nested indexes that share children could otherwise overflow the total.
+_PUT = (
+    "INSERT INTO manifests VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET"
+    " (media_type, subject, mod_index, artifact_type, image_bytes)"
+    " = (excluded.media_type, excluded.subject, excluded.mod_index, excluded.artifact_type, excluded.image_bytes)"
+)
+_SIZES = (
+    "SELECT size_bytes FROM contents WHERE id = ?1"
+    " UNION ALL SELECT b.size_bytes FROM manifest_blobs n CROSS JOIN blobs b ON b.id = n.blob"
+    " WHERE n.content = ?1 AND n.repository = ?2"
+    " UNION ALL SELECT m.image_bytes FROM manifest_children k CROSS JOIN contents c ON c.digest = k.child"
+    " CROSS JOIN manifests m ON m.content = c.id AND m.repository = ?2 WHERE k.content = ?1 AND k.repository = ?2"
+)
+_KEEP_DELETED = (
+    "INSERT INTO deleted_manifests SELECT content, repository, ?3, media_type, artifact_type, subject, (SELECT"
+    " annotations FROM referrers f WHERE f.repository = ?2 AND f.subject = m.subject AND f.digest = ?4), ?5"
+    " FROM manifests m WHERE content = ?1 AND repository = ?2"
+)
+_COUNT = "UPDATE repositories SET manifests = manifests + ?, updated_ms = ? WHERE id = ?"
 
 
 def stage(ctx: ApplyContext, command: StageContent) -> CommandResult:
@@ -75,10 +96,14 @@ def _drop_oldest(ctx: ApplyContext) -> None:
         total, count = total - size, count - 1
 
 
-class _TagRow(NamedTuple):
-    name: str
-    digest: bytes | None  # None if the tag does not exist.
-    mod_index: int
+class ManifestRows(NamedTuple):
+    """A manifest to write, with the ids of its repository, its content and its blobs. `facts.blobs` is not used."""
+
+    repository: int
+    content: int
+    digest: Digest
+    facts: ManifestFacts
+    blobs: list[int]
 
 
 class _References(NamedTuple):
@@ -103,17 +128,20 @@ def put_manifest(ctx: ApplyContext, command: PutManifest) -> CommandResult:
     references = _find_references(ctx, repository, command)
     if references.missing:
         return ctx.not_found(ResultReason.BLOB_UNKNOWN, references.missing, mod_index=ctx.index if repository else 0)
-    tags = _find_tags(ctx, repository, command)
-    for tag in tags:
+    tag_rows = tags.find_tags(ctx, repository, command.tags)
+    for tag in tag_rows:
         if _fails_precondition(tag, command):
-            return ctx.conflict(tag.mod_index, (Digest.from_bytes(tag.digest),) if tag.digest else ())
+            return ctx.conflict(tag.mod_index, (tag.digest,) if tag.digest else ())
     if command.content is None:
         drop_staged(ctx, command.repository, command.digest)
     repository = get_or_create_repository(ctx, command.repository)
     content_id = stored[0] if stored else _insert_content(ctx, command.digest, content or b"")
-    mod_index, created = _write_manifest(ctx, repository, content_id, command, references.blobs)
-    tags_mod_index = _write_tags(ctx, repository, content_id, command.digest, tags)
-    return ctx.done(max(mod_index, tags_mod_index, references.mod_index), created=created)
+    rows = ManifestRows(repository, content_id, command.digest, command.facts, references.blobs)
+    mod_index, created = write_manifest(ctx, rows)
+    if mod_index == ctx.index:
+        events.record(ctx, EventType.MANIFEST_PUSHED, command.repository, digest=command.digest)
+    tag_indexes = [tags.write_tag(ctx, (repository, command.repository), tag, command.digest) for tag in tag_rows]
+    return ctx.done(max(mod_index, references.mod_index, *tag_indexes), created=created)
 
 
 def delete_manifest(ctx: ApplyContext, command: DeleteManifest) -> CommandResult:
@@ -129,15 +157,35 @@ def delete_manifest(ctx: ApplyContext, command: DeleteManifest) -> CommandResult
     if row is None:
         return ctx.not_found(ResultReason.MANIFEST_UNKNOWN, [command.digest], mod_index=ctx.index)
     content, subject = row
-    tombstones.add_tags(ctx, repository, content)
-    if ctx.write("DELETE FROM tags WHERE repository = ? AND content = ?", repository, content):
-        ctx.write("UPDATE repositories SET tags_mod_index = ? WHERE id = ?", ctx.index, repository)
+    _keep_deleted(ctx, repository, content, command.digest)
+    query = (
+        "SELECT name, mod_index FROM tags INDEXED BY tags_by_content WHERE repository = ? AND content = ? ORDER BY name"
+    )
+    for name, mod_index in ctx.rows(query, repository, content):
+        tags.write_tag(ctx, (repository, command.repository), tags.TagRow(name, command.digest, mod_index), None)
     _remove_references(ctx, repository, content, command.digest, subject)
     ctx.write("DELETE FROM manifests WHERE content = ? AND repository = ?", content, repository)
     tombstones.add(ctx, repository, tombstones.MANIFEST, command.digest.packed)
-    if ctx.row("SELECT 1 FROM manifests WHERE content = ? LIMIT 1", content) is None:
-        ctx.write("DELETE FROM contents WHERE id = ?", content)
+    ctx.write(_COUNT, -1, events.event_time(ctx), repository)
+    events.record(ctx, EventType.MANIFEST_DELETED, command.repository, digest=command.digest)
     return ctx.done(ctx.index)
+
+
+def forget_deleted(ctx: ApplyContext, repository: int, content: int) -> None:
+    """Remove the record of a deleted manifest, if there is one."""
+    if ctx.write("DELETE FROM deleted_manifests WHERE content = ? AND repository = ?", content, repository):
+        ctx.write("DELETE FROM deleted_manifest_blobs WHERE content = ? AND repository = ?", content, repository)
+
+
+def _keep_deleted(ctx: ApplyContext, repository: int, content: int, digest: Digest) -> None:
+    """Record everything that is needed to restore a manifest that is about to be deleted."""
+    key = (content, repository)
+    rows = ctx.rows("SELECT child FROM manifest_children WHERE content = ? AND repository = ? ORDER BY child", *key)
+    children = msgpack.packb([child for (child,) in rows])
+    time_ms = max(ctx.proposed_ms, events.last_event(ctx)[1])  # A slow clock must not shorten the rollback window.
+    ctx.write(_KEEP_DELETED, *key, time_ms, digest.packed, children)
+    query = "INSERT INTO deleted_manifest_blobs SELECT * FROM manifest_blobs WHERE content = ? AND repository = ?"
+    ctx.write(query, *key)
 
 
 def _content_matches(command: PutManifest, content: bytes | None, stored_bytes: int) -> bool:
@@ -173,23 +221,10 @@ def _find_references(ctx: ApplyContext, repository: int | None, command: PutMani
     return _References([blob for blob, _ in blobs.values()], missing, max(mod_indexes, default=0))
 
 
-def _find_tags(ctx: ApplyContext, repository: int | None, command: PutManifest) -> list[_TagRow]:
-    names = dict.fromkeys(tag.value for tag in command.tags)
-    query = (
-        "SELECT name, digest, mod_index FROM tags CROSS JOIN contents ON id = content WHERE repository = ? AND name IN"
-    )
-    existing = {row[0]: _TagRow(*row) for row in select_in(ctx.connection, query, (repository,), list(names))}
-    if len(existing) == len(names):
-        return [existing[name] for name in names]
-    repository_row = ctx.row("SELECT tags_mod_index FROM repositories WHERE id = ?", repository)
-    return [existing.get(name) or _TagRow(name, None, repository_row[0] if repository_row else 0) for name in names]
-
-
-def _fails_precondition(tag: _TagRow, command: PutManifest) -> bool:
-    expected = command.expected
-    if expected is None or tag.digest == command.digest.packed:
+def _fails_precondition(tag: tags.TagRow, command: PutManifest) -> bool:
+    if tag.digest == command.digest:
         return False
-    return tag.digest is not None if isinstance(expected, Absent) else tag.digest != expected.packed
+    return tag.digest is not None if command.create_only else command.expected not in (None, tag.digest)
 
 
 def _insert_content(ctx: ApplyContext, digest: Digest, content: bytes) -> int:
@@ -198,35 +233,32 @@ def _insert_content(ctx: ApplyContext, digest: Digest, content: bytes) -> int:
     )
 
 
-def _write_manifest(
-    ctx: ApplyContext, repository: int, content: int, command: PutManifest, blobs: list[int]
-) -> tuple[int, bool]:
+def write_manifest(ctx: ApplyContext, rows: ManifestRows) -> tuple[int, bool]:
     """Write the manifest's rows, and return its mod index and whether it is new to the repository.
 
     The most recently pushed media type wins. If the manifest is pushed again with the same media type, it references
     the union of the blobs of all those pushes, because some blobs may have been uploaded only in between.
     """
-    facts = command.facts
+    repository, content, digest, facts, blobs = rows
     row = ctx.row(
         "SELECT media_type, subject, mod_index FROM manifests WHERE content = ? AND repository = ?", content, repository
     )
     is_known = bool(row) and row[0] == facts.media_type
     if row and not is_known:
-        _remove_references(ctx, repository, content, command.digest, row[1])
+        _remove_references(ctx, repository, content, digest, row[1])
     if not _add_references(ctx, repository, content, facts, blobs) and is_known:
         return row[2], False
     subject = facts.subject.packed if facts.subject else None
-    ctx.write(
-        "INSERT OR REPLACE INTO manifests VALUES (?, ?, ?, ?, ?)",
-        content,
-        repository,
-        facts.media_type,
-        subject,
-        ctx.index,
-    )
+    time_ms = events.event_time(ctx)
+    image_bytes = min(sum(size for (size,) in ctx.rows(_SIZES, content, repository)), _MAX_IMAGE_BYTES)
+    details = (facts.artifact_type, image_bytes, time_ms, ctx.actor.name)
+    ctx.write(_PUT, content, repository, facts.media_type, subject, ctx.index, *details)
+    if row is None:
+        ctx.write(_COUNT, 1, time_ms, repository)
+        forget_deleted(ctx, repository, content)
     if subject:
         annotations = msgpack.packb(facts.annotations)
-        referrer = (repository, subject, command.digest.packed, content, facts.artifact_type, annotations)
+        referrer = (repository, subject, digest.packed, content, facts.artifact_type, annotations)
         ctx.write("INSERT OR REPLACE INTO referrers VALUES (?, ?, ?, ?, ?, ?)", *referrer)
         _touch_subject(ctx, repository, subject)
     return ctx.index, row is None
@@ -260,15 +292,3 @@ def _remove_references(ctx: ApplyContext, repository: int, content: int, digest:
 
 def _touch_subject(ctx: ApplyContext, repository: int, subject: bytes) -> None:
     ctx.write("INSERT OR REPLACE INTO subjects VALUES (?, ?, ?)", repository, subject, ctx.index)
-
-
-def _write_tags(ctx: ApplyContext, repository: int, content: int, digest: Digest, tags: list[_TagRow]) -> int:
-    """Point the tags at the manifest, and return the highest mod index among them."""
-    moved = [tag for tag in tags if tag.digest != digest.packed]
-    if not moved:
-        return max((tag.mod_index for tag in tags), default=0)
-    rows = [(repository, tag.name, content, ctx.index) for tag in moved]
-    ctx.write_many("INSERT OR REPLACE INTO tags VALUES (?, ?, ?, ?)", rows)
-    if any(tag.digest is None for tag in moved):
-        ctx.write("UPDATE repositories SET tags_mod_index = ? WHERE id = ?", ctx.index, repository)
-    return ctx.index

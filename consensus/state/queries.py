@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-META = "SELECT applied, catalog_mod_index, lease_holders_mod_index, compacted_index FROM meta"
+META = "SELECT applied, catalog_mod_index, lease_holders_mod_index, compacted_index, cluster_version FROM meta"
 # The most frequent queries also select the applied index, so that such a read needs only one statement.
 BY_TAG = (
     "SELECT c.digest, m.media_type, c.size_bytes, max(m.mod_index, t.mod_index), (SELECT applied FROM meta)"
@@ -18,7 +18,7 @@ BY_DIGEST = (
 )
 WITH_BYTES = BY_DIGEST.replace(" FROM repositories", ", c.bytes FROM repositories", 1)
 BLOB = (
-    "SELECT b.size_bytes, l.mod_index, (SELECT applied FROM meta), (SELECT version FROM policy) FROM repositories r"
+    "SELECT b.size_bytes, l.mod_index, (SELECT applied FROM meta) FROM repositories r"
     " CROSS JOIN blobs b ON b.digest = ?2"
     " CROSS JOIN links l ON l.repository = r.id AND l.blob = b.id WHERE r.name = ?1"
 )
@@ -38,7 +38,8 @@ ORPHANS = (
 )
 ALL_LINKS = (
     "SELECT l.repository, l.blob, r.name, b.digest, b.size_bytes, l.mod_index,"
-    " EXISTS (SELECT 1 FROM manifest_blobs n WHERE n.repository = l.repository AND n.blob = l.blob),"
+    " EXISTS (SELECT 1 FROM manifest_blobs n WHERE n.repository = l.repository AND n.blob = l.blob)"
+    " OR EXISTS (SELECT 1 FROM deleted_manifest_blobs d WHERE d.repository = l.repository AND d.blob = l.blob),"
     " EXISTS (SELECT 1 FROM gc_marks c WHERE c.repository = l.repository AND c.blob = l.blob)"
     " FROM links l CROSS JOIN repositories r ON r.id = l.repository CROSS JOIN blobs b ON b.id = l.blob"
     " WHERE (l.repository, l.blob) > (?, ?) ORDER BY l.repository, l.blob LIMIT ?"
@@ -90,13 +91,18 @@ TAGGED = (
     " CROSS JOIN contents c ON c.id = t.content WHERE t.mod_index > ? AND t.mod_index <= ? ORDER BY t.mod_index LIMIT ?"
 )
 MANIFEST_TAGS = "SELECT name FROM tags WHERE repository = ? AND content = ? LIMIT ?"
+TAGS_OF_DIGEST = (
+    "SELECT name FROM tags INDEXED BY tags_by_content WHERE repository = ?"
+    " AND content = (SELECT id FROM contents WHERE digest = ?) LIMIT ?"
+)
 PUSHED_MANIFESTS = (
     "SELECT p.mod_index, r.name, c.digest FROM manifests p CROSS JOIN repositories r ON r.id = p.repository"
     " CROSS JOIN contents c ON c.id = p.content WHERE p.mod_index > ? AND p.mod_index <= ? ORDER BY p.mod_index LIMIT ?"
 )
 PUSHED_TAGS = PUSHED_MANIFESTS.replace("manifests p", "tags p")
 LAST_MANIFESTS, LAST_TAGS = (query.replace(" LIMIT", " DESC LIMIT") for query in (PUSHED_MANIFESTS, PUSHED_TAGS))
-POLICY = "SELECT version, set_ms, content FROM policy"
+RESOURCE_KINDS = "SELECT kind, mod_index, time_ms FROM resource_kinds"
+RESOURCE_SPECS = "SELECT kind, name, spec FROM resources WHERE kind IN"
 NEWEST_REFERENCING = (
     "SELECT content, repository FROM manifest_blobs WHERE repository = (SELECT id FROM repositories WHERE name = ?)"
     " AND blob = (SELECT id FROM blobs WHERE digest = ?) ORDER BY content DESC LIMIT ?"
@@ -149,4 +155,6 @@ CHANGED_NAMES = (
     " UNION ALL SELECT r.name, g.name FROM tombstones g CROSS JOIN repositories r ON r.id = g.repository"
     " WHERE g.mod_index > ?1 LIMIT ?2"
 )
-NEEDS_FULL_INVALIDATION = "SELECT 1 FROM meta WHERE compacted_index > ?1 OR (SELECT version FROM policy) > ?1"
+NEEDS_FULL_INVALIDATION = (
+    "SELECT 1 FROM meta WHERE compacted_index > ?1 OR (SELECT max(mod_index) FROM resource_kinds) > ?1"
+)

@@ -10,13 +10,11 @@ from __future__ import annotations
 import sqlite3
 
 from consensus.state.codec import decode_result, encode_result
-from consensus.state.commands import CommandResult, Envelope, ResultReason, ResultStatus
+from consensus.state.commands import Command, CommandResult, Envelope, ResultReason, ResultStatus
 
 MAX_PROPOSERS = 4096
 PROPOSER_IDLE_MS = 24 * 3600 * 1000
-MAX_SEQUENCE_WINDOW = (
-    65_536  # How far a sequence may exceed the watermark. This bounds the results stored per proposer.
-)
+MAX_SEQUENCE_WINDOW = 65_536  # How far a sequence may exceed the watermark. This bounds a session's stored results.
 
 
 def register(connection: sqlite3.Connection, index: int, now_ms: int, name: str) -> CommandResult:
@@ -35,7 +33,9 @@ def register(connection: sqlite3.Connection, index: int, now_ms: int, name: str)
     return CommandResult(ResultStatus.DONE, index, mod_index=index, created=True)
 
 
-def check_request(connection: sqlite3.Connection, index: int, now_ms: int, envelope: Envelope) -> CommandResult | None:
+def check_request(
+    connection: sqlite3.Connection, index: int, now_ms: int, envelope: Envelope[Command]
+) -> CommandResult | None:
     """Check a command against its session, and advance the session's watermark.
 
     Returns None if the command should be applied now. Otherwise returns its stored result or a rejection.
@@ -63,7 +63,7 @@ def check_request(connection: sqlite3.Connection, index: int, now_ms: int, envel
     return None
 
 
-def store_result(connection: sqlite3.Connection, envelope: Envelope, result: CommandResult) -> None:
+def store_result(connection: sqlite3.Connection, envelope: Envelope[Command], result: CommandResult) -> None:
     """Store a result until the proposer acknowledges it."""
     connection.execute(
         "INSERT INTO results VALUES (?, ?, ?)", (envelope.proposer, envelope.sequence, encode_result(result))

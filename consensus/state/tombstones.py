@@ -18,9 +18,6 @@ TAG, MANIFEST, LINK = 1, 2, 3
 
 _BATCH_SIZE = 500  # Tombstones compacted per call, which takes a few milliseconds.
 
-_ADD_TAGS = (
-    "INSERT OR REPLACE INTO tombstones SELECT repository, ?, name, ? FROM tags WHERE repository = ? AND content = ?"
-)
 _ADD_LINKS = "INSERT OR REPLACE INTO tombstones SELECT ?, ?, digest, ? FROM blobs WHERE id IN"
 _COMPACT = (
     "DELETE FROM tombstones WHERE (repository, kind, name) IN"
@@ -32,11 +29,6 @@ _COMPACT = (
 def add(ctx: ApplyContext, repository: int, kind: int, name: str | bytes) -> None:
     """Record the deletion of a tag, manifest or link at the current index."""
     ctx.write("INSERT OR REPLACE INTO tombstones VALUES (?, ?, ?, ?)", repository, kind, name, ctx.index)
-
-
-def add_tags(ctx: ApplyContext, repository: int, content: int) -> None:
-    """Record the deletion of every tag that points at a manifest."""
-    ctx.write(_ADD_TAGS, TAG, ctx.index, repository, content)
 
 
 def add_links(ctx: ApplyContext, repository: int, blobs: Sequence[int]) -> None:

@@ -13,13 +13,14 @@ The mod index of each kind of read is:
 - A repository, store or row of `blobs` that does not exist: 0, because these are never deleted.
 - `tags`, `repositories`, `referrers` and `lease_holders`: the mod index of the list, which also covers the item fields
   that the list returns.
-- `policy`: the policy's version.
+- `kind_mod_index`, `compiled` and `policy`: the last change to any resource of the kinds that were read.
 - `blob_locations` and `blob_metadata`: the mod index of the blob, which covers both.
 - `missing` and `check_references`: the highest mod index of all requested items, whether present or missing.
-- `query`, `repositories_with`, `manifests_referencing`, `image_blobs`, `related_manifests`, `pushed_manifests` and
-  `sibling_layers`: the transaction's applied index, because no mod index is maintained for these results.
+- `query`, `repositories_with`, `manifests_referencing`, `image_blobs`, `related_manifests`, `manifest_tags`,
+  `pushed_manifests` and `sibling_layers`: the transaction's applied index, because these results have no mod index.
 
-`applied`, `generation` and `hash` describe the node rather than data served to clients, and have no mod index.
+`applied`, `generation`, `cluster_version` and `hash` describe the node rather than data served to clients, and have no
+mod index.
 """
 
 from __future__ import annotations
@@ -37,13 +38,17 @@ from consensus.db.hash import state_hash
 from consensus.db.reader import DatabaseReader, open_reader
 from consensus.model.manifest import types_of
 from consensus.model.names import Digest, Reference, RepositoryName, StoreId, Tag
-from consensus.model.policy import NO_POLICY, CurrentPolicy, ManifestSelectors, decode_policy
+from consensus.model.policy import NO_POLICY, POLICY_KINDS, CurrentPolicy, ManifestSelectors, build_policy
 from consensus.state import queries, tombstones
 from consensus.state.context import select_in
 
 MAX_REFERENCING_MANIFESTS = 4
 
 T = TypeVar("T")
+ResourceRows = list[tuple[str, str, bytes]]  # The kind, name and JSON spec of each resource.
+_CompiledCache = dict[object, tuple[int, Any]]  # Maps kinds and a function to a mod index and the function's result.
+
+_POLICY_KINDS = tuple(POLICY_KINDS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +113,7 @@ class _Meta(NamedTuple):
     catalog_mod_index: int
     lease_holders_mod_index: int
     compacted_index: int
+    cluster_version: int
 
 
 class ReadTxn:
@@ -116,13 +122,14 @@ class ReadTxn:
     Use it in a `with` block that contains no `await`. Any method may raise `sqlite3.Error` if the disk fails.
     """
 
-    __slots__ = ("_applied", "_connection", "_meta", "_policy_version", "generation", "mod_index")
+    __slots__ = ("_applied", "_compiled", "_connection", "_kinds", "_meta", "generation", "mod_index")
 
-    def __init__(self, connection: sqlite3.Connection, generation: int) -> None:
+    def __init__(self, connection: sqlite3.Connection, generation: int, compiled: _CompiledCache) -> None:
         self._connection = connection
+        self._compiled = compiled
         self._meta: _Meta | None = None
         self._applied: int | None = None
-        self._policy_version: int | None = -1  # -1 means not read yet, and None means that no policy is set.
+        self._kinds: dict[str, tuple[int, int]] | None = None  # The index and time of each kind's last change.
         self.generation = generation
         self.mod_index = 0
 
@@ -143,6 +150,11 @@ class ReadTxn:
         """The index of the last entry that this transaction sees."""
         return self._read_meta().applied if self._applied is None else self._applied
 
+    @property
+    def cluster_version(self) -> int:
+        """The cluster version, which determines the tables that exist."""
+        return self._read_meta().cluster_version
+
     def resolve(self, repository: RepositoryName, reference: Reference) -> ManifestView | None:
         """Resolve a tag or digest to a manifest in the repository, or return None."""
         key: str | bytes
@@ -155,7 +167,7 @@ class ReadTxn:
             self._observe_missing(repository, kind, key)
             return None
         digest, media_type, size_bytes, mod_index, self._applied = row
-        self._observe(mod_index)
+        self.observe(mod_index)
         return ManifestView(Digest.from_bytes(digest), media_type, size_bytes, mod_index)
 
     def manifest(self, repository: RepositoryName, digest: Digest) -> tuple[ManifestView, bytes] | None:
@@ -165,12 +177,21 @@ class ReadTxn:
             self._observe_missing(repository, tombstones.MANIFEST, digest.packed)
             return None
         _, media_type, size_bytes, mod_index, _, content = row
-        self._observe(mod_index)
+        self.observe(mod_index)
         return ManifestView(digest, media_type, size_bytes, mod_index), content
 
     def has_repository(self, repository: RepositoryName) -> bool:
         """Return whether the repository exists. Its first blob, mount or manifest creates it, permanently."""
-        return self._repository(repository) is not None
+        return self.repository_id(repository) is not None
+
+    def repository_id(self, repository: RepositoryName) -> int | None:
+        """Return the id by which other tables refer to the repository, or None if it does not exist."""
+        row = self._row(queries.REPOSITORY, repository.value)
+        if row is None:
+            return None
+        self.observe(row[1])
+        repository_id: int = row[0]
+        return repository_id
 
     def blob(self, repository: RepositoryName, digest: Digest) -> BlobView | None:
         """Return the blob if it is linked to the repository, otherwise None."""
@@ -178,8 +199,8 @@ class ReadTxn:
         if row is None:
             self._observe_missing(repository, tombstones.LINK, digest.packed)
             return None
-        size_bytes, mod_index, self._applied, self._policy_version = row
-        self._observe(mod_index)
+        size_bytes, mod_index, self._applied = row
+        self.observe(mod_index)
         return BlobView(size_bytes, mod_index)
 
     def blob_locations(self, digest: Digest) -> list[StoreId]:
@@ -187,41 +208,46 @@ class ReadTxn:
 
         Use this only on behalf of a client that may read a repository to which the blob is linked.
         """
-        rows = self._rows(queries.BLOB_LOCATIONS, digest.packed)
-        self._observe(*(mod_index for _, mod_index in rows[:1]))
+        rows = self.rows(queries.BLOB_LOCATIONS, digest.packed)
+        self.observe(*(mod_index for _, mod_index in rows[:1]))
         return [StoreId(name) for name, _ in rows]
 
     def blobs_in_store(self, store: StoreId, digests: Sequence[Digest]) -> set[Digest]:
         """Return the subset of the blobs that the store is recorded as having."""
         packed = [digest.packed for digest in digests]
         mod_index_by_digest = dict(select_in(self._connection, queries.BLOBS_IN_STORE, (store,), packed))
-        self._observe(*mod_index_by_digest.values())
+        self.observe(*mod_index_by_digest.values())
         return set(map(Digest.from_bytes, mod_index_by_digest))
 
     def query(self, query: str, *values: object) -> list[Any]:
         """Run a query supplied by the caller and return its rows."""
-        self._observe(self.applied)
-        return self._rows(query, *values)
+        self.observe(self.applied)
+        return self.rows(query, *values)
+
+    def inspect(self, function: Callable[[sqlite3.Connection], T]) -> T:
+        """Call a function that only reads from the connection, such as the check that a command handler makes."""
+        self.observe(self.applied)
+        return function(self._connection)
 
     def blob_metadata(self, digest: Digest) -> BlobMetadata | None:
         """Return a blob's metadata, regardless of repository, or None if the blob is unknown."""
         row = self._row(queries.BLOB_METADATA, digest.packed)
         if row is None:
             return None
-        self._observe(row[3])
+        self.observe(row[3])
         return BlobMetadata(*row[:3])
 
     def repositories_with(self, digest: Digest, limit: int) -> list[str]:
         """Return up to `limit` repositories to which a blob is linked."""
-        self._observe(self.applied)
+        self.observe(self.applied)
         return self._names(queries.LINKS, digest.packed, limit)
 
     def manifests_referencing(self, digest: Digest, limit: int) -> list[tuple[str, Digest]]:
         """Return up to `limit` manifests that reference a blob, each with its repository."""
-        self._observe(self.applied)
+        self.observe(self.applied)
         return [
             (name, Digest.from_bytes(packed))
-            for name, packed in self._rows(queries.REFERENCING_MANIFESTS, digest.packed, limit)
+            for name, packed in self.rows(queries.REFERENCING_MANIFESTS, digest.packed, limit)
         ]
 
     def image_blobs(self, repository: RepositoryName, digest: Digest, limit: int) -> list[tuple[Digest, int]]:
@@ -229,8 +255,8 @@ class ReadTxn:
 
         The search covers the manifest, its descendants and their referrers, and visits at most `limit` manifests.
         """
-        self._observe(self.applied)
-        rows = self._rows(queries.IMAGE_BLOBS, self._repository(repository), digest.packed, limit)
+        self.observe(self.applied)
+        rows = self.rows(queries.IMAGE_BLOBS, self.repository_id(repository), digest.packed, limit)
         return [(Digest.from_bytes(packed), size) for packed, size in rows]
 
     def related_manifests(
@@ -241,8 +267,8 @@ class ReadTxn:
         The result covers up to `limit` manifests: the manifest itself, the indexes that contain it, and the subjects of
         any of them. Types are included only if `with_types` is true, because that requires reading each manifest.
         """
-        self._observe(self.applied)
-        repository_id = self._repository(repository)
+        self.observe(self.applied)
+        repository_id = self.repository_id(repository)
         # Iterate lazily, because one row may hold megabytes.
         rows = self._connection.execute(queries.RELATED_MANIFESTS, (repository_id, digest.packed, limit, with_types))
         return [
@@ -253,17 +279,22 @@ class ReadTxn:
             for content_id, media_type, content in rows
         ]
 
+    def manifest_tags(self, repository: RepositoryName, digest: Digest, limit: int) -> list[str]:
+        """Return up to `limit` of the tags that point at a manifest."""
+        self.observe(self.applied)
+        return self._names(queries.TAGS_OF_DIGEST, self.repository_id(repository), digest.packed, limit)
+
     def pushed_manifests(self, after: int, upto: int, limit: int, *, last: bool = False) -> list[PushedManifest]:
         """Return the manifests that were pushed or tagged at an index in the range (`after`, `upto`].
 
         Only the latest change to each manifest or tag is listed. The result holds the oldest matches or, if `last` is
         true, the newest matches in descending order. It has up to twice `limit` items.
         """
-        self._observe(self.applied)
+        self.observe(self.applied)
         matches: set[tuple[int, str, bytes]] = set()
         ascending = (queries.PUSHED_MANIFESTS, queries.PUSHED_TAGS)
         for query in (queries.LAST_MANIFESTS, queries.LAST_TAGS) if last else ascending:
-            rows = self._rows(query, after, upto, limit)
+            rows = self.rows(query, after, upto, limit)
             # Narrow the range, because results beyond this query's last row would be incomplete.
             if len(rows) == limit:
                 after, upto = (rows[-1][0] - 1, upto) if last else (after, rows[-1][0])
@@ -279,13 +310,13 @@ class ReadTxn:
         The result is empty if more than `MAX_REFERENCING_MANIFESTS` manifests in the repository reference the blob,
         because the blob is then a poor hint of which image a client is pulling.
         """
-        self._observe(self.applied)
-        referencing = self._rows(
+        self.observe(self.applied)
+        referencing = self.rows(
             queries.NEWEST_REFERENCING, repository.value, digest.packed, MAX_REFERENCING_MANIFESTS + 1
         )
         if not 0 < len(referencing) <= MAX_REFERENCING_MANIFESTS:
             return []
-        rows = self._rows(queries.MANIFEST_BLOBS, *referencing[0], limit + 1)
+        rows = self.rows(queries.MANIFEST_BLOBS, *referencing[0], limit + 1)
         blobs = [(Digest.from_bytes(packed), size_bytes) for packed, size_bytes in rows]
         return [blob for blob in blobs if blob[0] != digest][:limit]
 
@@ -295,12 +326,12 @@ class ReadTxn:
         if row is None:
             return None
         repository_id, _, tags_mod_index = row
-        self._observe(tags_mod_index)
+        self.observe(tags_mod_index)
         return self._names(queries.TAGS, repository_id, _text(after), limit)
 
     def repositories(self, after: str | None, limit: int) -> list[str]:
         """Return up to `limit` repositories that follow `after` in ASCII order, including empty ones."""
-        self._observe(self._read_meta().catalog_mod_index)
+        self.observe(self._read_meta().catalog_mod_index)
         return self._names(queries.REPOSITORIES, _text(after), limit)
 
     def referrers(
@@ -315,16 +346,16 @@ class ReadTxn:
         if artifact_type is not None:
             query = queries.REFERRERS_OF_TYPE
             values.append(_text(artifact_type))
-        self._observe(*(self._row(queries.SUBJECT, repository.value, subject.packed) or ()))
+        self.observe(*(self._row(queries.SUBJECT, repository.value, subject.packed) or ()))
         return [
             Referrer(Digest.from_bytes(digest), media_type, size_bytes, kind, dict(msgpack.unpackb(annotations)))
-            for digest, media_type, size_bytes, kind, annotations in self._rows(query, *values)
+            for digest, media_type, size_bytes, kind, annotations in self.rows(query, *values)
         ]
 
     def has_store(self, store: StoreId) -> bool:
         """Return whether the store has ever been recorded as the location of a blob."""
         row = self._row(queries.STORE, store)
-        self._observe(*(row or ()))
+        self.observe(*(row or ()))
         return row is not None
 
     def missing(self, repository: RepositoryName, blobs: Sequence[Digest], manifests: Sequence[Digest]) -> list[Digest]:
@@ -335,7 +366,7 @@ class ReadTxn:
         self, repository: RepositoryName, blobs: Sequence[Digest], manifests: Sequence[Digest]
     ) -> ReferenceCheck:
         """Return which of the blobs and manifests the repository lacks, and the sizes of the others."""
-        repository_id = self._repository(repository)
+        repository_id = self.repository_id(repository)
         if repository_id is None:
             return ReferenceCheck([*blobs, *manifests], {})
         linked = self._sizes(repository_id, queries.LINKED, tombstones.LINK, blobs)
@@ -346,31 +377,60 @@ class ReadTxn:
 
     def lease_holders(self) -> tuple[str, ...]:
         """Return the lease roster: the members that may be granted a read lease, sorted by name."""
-        self._observe(self._read_meta().lease_holders_mod_index)
+        self.observe(self._read_meta().lease_holders_mod_index)
         return tuple(self._names(queries.LEASE_HOLDERS))
 
     def policy(self) -> CurrentPolicy:
-        """Return the current replication policy.
-
-        After a successful call to `blob`, this needs no query if no policy was ever set.
-        """
-        row = self._row(queries.POLICY) if self._policy_version else None
-        if row is None:
+        """Return the current replication policy."""
+        changes = self._read_kinds()
+        if not changes:
             return NO_POLICY
-        version, set_ms, content = row
-        self._observe(version)
-        return CurrentPolicy(version, set_ms, decode_policy(content))
+        version, set_ms = max(changes.get(kind, (0, 0)) for kind in _POLICY_KINDS)
+        return CurrentPolicy(version, set_ms, self.compiled(_POLICY_KINDS, build_policy))
+
+    def kind_mod_index(self, *kinds: str) -> int:
+        """Return the index of the last change to any resource of the given kinds, or 0 if there has been none."""
+        changes = self._read_kinds()
+        mod_index = max((changes[kind][0] for kind in kinds if kind in changes), default=0)
+        self.observe(mod_index)
+        return mod_index
+
+    def compiled(self, kinds: tuple[str, ...], build: Callable[[ResourceRows], T]) -> T:
+        """Return `build` applied to all resources of the given kinds, in any order.
+
+        The result is cached until one of those resources changes, so `build` must be pure, and must be the same object
+        in every call.
+        """
+        mod_index, cached = self.kind_mod_index(*kinds), self._compiled.get((kinds, build))
+        if cached is None or cached[0] != mod_index:
+            cached = self._compiled[kinds, build] = mod_index, build(self.rows_in(queries.RESOURCE_SPECS, kinds))
+        result: T = cached[1]
+        return result
+
+    def rows(self, query: str, *values: object) -> list[Any]:
+        """Run a query and return its rows. Unlike with `query`, the caller must `observe` their mod index."""
+        return self._connection.execute(query, values).fetchall()
+
+    def rows_in(self, query: str, values: Sequence[object]) -> list[Any]:
+        """Run a query that ends in `IN` for any number of values. The caller must `observe` the rows' mod index."""
+        return list(select_in(self._connection, query, (), values))
+
+    def observe(self, *mod_indexes: int) -> None:
+        """Record that the result of this transaction depends on changes at the given log indexes."""
+        self.mod_index = max((self.mod_index, *mod_indexes))
+
+    def _read_kinds(self) -> dict[str, tuple[int, int]]:
+        if self._kinds is None:
+            self._kinds = {kind: (index, time_ms) for kind, index, time_ms in self.rows(queries.RESOURCE_KINDS)}
+        return self._kinds
 
     def _read_meta(self) -> _Meta:
         if self._meta is None:
             self._meta = _Meta(*self._row(queries.META))
         return self._meta
 
-    def _observe(self, *mod_indexes: int) -> None:
-        self.mod_index = max((self.mod_index, *mod_indexes))
-
     def _observe_missing(self, repository: RepositoryName, kind: int, key: str | bytes) -> None:
-        self._observe(
+        self.observe(
             self._read_meta().compacted_index, *(self._row(queries.TOMBSTONE, repository.value, kind, key) or ())
         )
 
@@ -379,29 +439,18 @@ class ReadTxn:
         absent = {digest.packed: digest for digest in digests}
         sizes = {}
         for key, mod_index, size_bytes in select_in(self._connection, query, (repository,), list(absent)):
-            self._observe(mod_index)
+            self.observe(mod_index)
             sizes[absent.pop(key)] = size_bytes
         if absent:
             tombstone_rows = select_in(self._connection, queries.TOMBSTONES, (repository, kind), list(absent))
-            self._observe(self._read_meta().compacted_index, *(mod_index for (mod_index,) in tombstone_rows))
+            self.observe(self._read_meta().compacted_index, *(mod_index for (mod_index,) in tombstone_rows))
         return sizes
-
-    def _repository(self, repository: RepositoryName) -> int | None:
-        row = self._row(queries.REPOSITORY, repository.value)
-        if row is None:
-            return None
-        self._observe(row[1])
-        repository_id: int = row[0]
-        return repository_id
 
     def _row(self, query: str, *values: object) -> Any:
         return self._connection.execute(query, values).fetchone()
 
-    def _rows(self, query: str, *values: object) -> list[Any]:
-        return self._connection.execute(query, values).fetchall()
-
     def _names(self, query: str, *values: object) -> list[str]:
-        return [name for (name,) in self._rows(query, *values)]
+        return [name for (name,) in self.rows(query, *values)]
 
 
 class StateReader:
@@ -410,12 +459,13 @@ class StateReader:
     `commit_count` is described in `DatabaseReader`. Any method may raise `sqlite3.Error` if the disk fails.
 
     Raises:
-        StateRejected: the state does not exist yet, or has another schema version.
+        StateRejected: the state does not exist yet, or has an unsupported version.
     """
 
     def __init__(self, directory: Path, commit_count: Callable[[], int | None] = lambda: None) -> None:
         self._directory = directory
         self._reader = DatabaseReader(directory, commit_count)
+        self._compiled: tuple[object, _CompiledCache] = (None, {})  # The cache, and the connection that filled it.
         self.version = self._reader.version
         self.cluster_id = files.read_meta(self._reader.connection()).cluster_id
 
@@ -425,7 +475,10 @@ class StateReader:
         Only one transaction may be open at a time. Do not await inside it, because an open transaction prevents SQLite
         from truncating its WAL.
         """
-        return ReadTxn(self._reader.connection(), self._reader.generation)
+        connection = self._reader.connection()
+        if self._compiled[0] is not connection:
+            self._compiled = connection, {}
+        return ReadTxn(connection, self._reader.generation, self._compiled[1])
 
     def read(self, function: Callable[[ReadTxn], T]) -> T:
         """Call a function in one read transaction and return its result. Its exceptions propagate."""

@@ -16,7 +16,7 @@ from enum import StrEnum
 
 from consensus.errors import ConsensusError
 
-PROTOCOL = 1
+PROTOCOL = 2  # Release 0.1 used protocol 1. Members of all later releases must be able to connect to each other.
 SUFFIX = ".meridian"
 
 _KEYS = ("meridian-protocol", "meridian-cluster", "meridian-incarnation", "meridian-generation")

@@ -1,4 +1,4 @@
-"""The `meridian cluster` commands, which create cluster certificates and transfer leadership."""
+"""The `meridian cluster` commands, which create cluster certificates, transfer leadership and show versions."""
 
 from __future__ import annotations
 
@@ -10,14 +10,12 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
-from node.api.admin.operations import MOVE_LEADER
-from node.cli.client import call_api, create_client, load_config
+from node.cli.client import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, pass_client
 from node.cli.config import format_toml
-from node.cli.main import config_option
-from node.cli.output import show_json, show_table
+from node.cli.output import json_option, row_of, show_json, show_table
 from node.config.addresses import split_address
 from node.config.schema import HostPort
-from node.schemas.replication import LeaderName
+from node.schemas.api import ApiRequest
 
 if TYPE_CHECKING:
     from node.pki.ca import CertificateAuthority, IssuedCertificate
@@ -37,7 +35,6 @@ def _translate_errors() -> Iterator[None]:
         raise click.ClickException(str(error)) from error
 
 
-_json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 _days_option = click.option(
     "--days",
     type=click.IntRange(1, 3650),
@@ -49,7 +46,7 @@ _days_option = click.option(
 
 @click.group("cluster")
 def cluster() -> None:
-    """Manage cluster certificates and leadership.
+    """Manage cluster certificates, leadership and versions.
 
     Nodes authenticate each other with mutual TLS. A node accepts a peer only if the peer is a configured member and has
     a certificate from the cluster's own certificate authority (CA).
@@ -65,9 +62,9 @@ def cluster() -> None:
 
 @cluster.command("move-leader")
 @click.argument("member")
-@config_option
-@_json_option
-def move_leader(member: str, path: Path | None, as_json: bool) -> None:
+@pass_client
+@json_option
+def move_leader(client: ApiClient, member: str, as_json: bool) -> None:
     """Transfer leadership to another member.
 
     MEMBER is the name of the member that should become the leader. Writes pause briefly during the transfer.
@@ -80,17 +77,45 @@ def move_leader(member: str, path: Path | None, as_json: bool) -> None:
     Example:
       meridian cluster move-leader us-1
     """
-    with create_client(f"http://{load_config(path).listen.admin}", None) as client:
-        result = call_api(client, MOVE_LEADER.path, LeaderName, LeaderName(member=member))
+    from node.features.cluster import api
+
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    result = client.call(api.move_leader, api.LeaderName(member=member))
     if as_json:
-        show_json(msgspec.to_builtins(result))
+        show_json(result)
     else:
         click.echo(f"{result.member} is now the leader")
 
 
+@cluster.command("version")
+@pass_client
+@json_option
+def version(client: ApiClient, as_json: bool) -> None:
+    """Show the cluster version and each member's release.
+
+    The cluster version determines which features and data formats are in use. It is raised automatically once every
+    member supports a higher one, unless the UpgradePolicy holds it. Until then, an upgraded member can be rolled back.
+
+    Exits with code 3 if a member does not respond.
+
+    \b
+    Example:
+      meridian cluster version
+    """
+    from node.features.cluster.upgrade import get_cluster_version
+
+    result = client.call(get_cluster_version, ApiRequest())
+    if as_json:
+        show_json(result)
+    else:
+        click.echo(f"cluster version {result.cluster_version}{', held by the UpgradePolicy' if result.held else ''}")
+        show_table(["member", "region", "release", "max cluster version", "reason"], [*map(row_of, result.members)])
+    click.get_current_context().exit(0 if all(each.max_cluster_version for each in result.members) else NOT_READY)
+
+
 @cluster.command("ca")
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
-@_json_option
+@json_option
 def ca(directory: Path, as_json: bool) -> None:
     """Create the certificate authority for a new cluster.
 
@@ -135,7 +160,7 @@ def ca(directory: Path, as_json: bool) -> None:
     help="Output directory. A subdirectory is created for each member.",
 )
 @_days_option
-@_json_option
+@json_option
 def cert(members: Sequence[str], ca_directory: Path, out: Path, days: int, as_json: bool) -> None:
     """Issue certificates for cluster members.
 
@@ -176,7 +201,7 @@ def cert(members: Sequence[str], ca_directory: Path, out: Path, days: int, as_js
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
 @click.argument("members", metavar="NAME=HOST:PORT...", nargs=-1, required=True)
 @_days_option
-@_json_option
+@json_option
 def init(directory: Path, members: Sequence[str], days: int, as_json: bool) -> None:
     """Create the CA and all node files for a new cluster.
 

@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import click
-import msgspec
 
-from node.api.admin.operations import GC_STATUS
-from node.cli.client import call_api, create_client, load_config
-from node.cli.main import config_option
-from node.cli.output import show_json, show_table
+from node.cli.client import SLOW_TIMEOUT_SECONDS, ApiClient, pass_client
+from node.cli.output import json_option, row_of, show_json, show_table
 from node.cli.progress import format_duration, format_size
-from node.cluster.local import PLAN_SECONDS
-from node.schemas.replication import GcStatus
+from node.features.gc.preview import get_gc_status
+from node.schemas.api import ApiRequest
 
 
 @click.group("gc")
@@ -22,13 +17,14 @@ def gc() -> None:
 
 
 @gc.command("status")
-@config_option
-@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
-def status(path: Path | None, as_json: bool) -> None:
+@pass_client
+@json_option
+def status(client: ApiClient, as_json: bool) -> None:
     """Show unreferenced blobs that are due for deletion.
 
     Garbage collection runs automatically, and this command changes nothing. A blob that no manifest references is
     marked, and is deleted gc.grace_seconds later unless it is pushed, mounted or referenced again before then.
+    The blobs of a deleted manifest count as referenced until the rollback window of the HistoryPolicy has passed.
 
     A blob that several repositories share is counted in each. Its disk space is freed when the last one drops it.
 
@@ -37,11 +33,10 @@ def status(path: Path | None, as_json: bool) -> None:
       meridian gc status
       meridian gc status --json
     """
-    with create_client(f"http://{load_config(path).listen.admin}", None) as client:
-        client.timeout = 2 * PLAN_SECONDS
-        result = call_api(client, GC_STATUS.path, GcStatus)
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    result = client.call(get_gc_status, ApiRequest())
     if as_json:
-        show_json(msgspec.to_builtins(result))
+        show_json(result)
         return
     suffix = "" if result.complete else " or more"
     click.echo(f"unreferenced blobs: {result.blobs}{suffix}, {format_size(result.size_bytes)}{suffix}")
@@ -50,5 +45,5 @@ def status(path: Path | None, as_json: bool) -> None:
     elif result.blobs:
         click.echo(f"grace period: {format_duration(result.grace_seconds)}; marked for deletion: {result.marked}")
     if result.repositories:
-        rows = [msgspec.structs.asdict(each) | {"bytes": format_size(each.size_bytes)} for each in result.repositories]
+        rows = [row_of(each, bytes=format_size(each.size_bytes)) for each in result.repositories]
         show_table(["repository", "blobs", "bytes"], rows)

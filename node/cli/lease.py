@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 
 import click
-import msgspec
 
-from node.api.admin.operations import LEASES
-from node.cli.client import NOT_READY, call_api, create_client, load_config
-from node.cli.main import config_option
-from node.cli.output import show_json, show_table
+from node.cli.client import NOT_READY, ApiClient, pass_client
+from node.cli.output import json_option, show_json, show_table
 from node.cli.progress import format_duration
-from node.schemas.replication import ClusterLeases, MemberLeases
+from node.features.cluster.api import get_leases
+from node.schemas.api import ApiRequest
+from node.schemas.replication import MemberLeases
 
 _MEMBER_COLUMNS = ["member", "region", "state", "leader", "lease", "confirmed", "applied", "stable", "reason"]
 _HOLDER_COLUMNS = ["holder", "last request", "lease", "applied", "behind", "delays writes", "suspended", "reason"]
@@ -25,10 +23,9 @@ def lease() -> None:
 
 
 @lease.command("status")
-@config_option
-@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
-@click.pass_context
-def status(ctx: click.Context, path: Path | None, as_json: bool) -> None:
+@pass_client
+@json_option
+def status(client: ApiClient, as_json: bool) -> None:
     """Show each member's read lease and any member that is delaying writes.
 
     A member with a lease serves reads without contacting the leader. CONFIRMED shows when the member was last confirmed
@@ -46,13 +43,12 @@ def status(ctx: click.Context, path: Path | None, as_json: bool) -> None:
       meridian lease status
       meridian lease status --json
     """
-    with create_client(f"http://{load_config(path).listen.admin}", None) as client:
-        result = call_api(client, LEASES.path, ClusterLeases)
+    result = client.call(get_leases, ApiRequest())
     if as_json:
-        show_json(msgspec.to_builtins(result))
+        show_json(result)
     else:
         _show(result.members)
-    ctx.exit(0 if all(map(_is_healthy, result.members)) else NOT_READY)
+    click.get_current_context().exit(0 if all(map(_is_healthy, result.members)) else NOT_READY)
 
 
 def _is_healthy(member: MemberLeases) -> bool:

@@ -1,7 +1,7 @@
 """The root `meridian` command and the entry point of the CLI.
 
 The exit code is 0 on success, 1 on failure (with a one-line reason on standard error), 2 for wrong usage or an invalid
-configuration, and 3 if the node or region is not ready.
+configuration, and 3 if the node or region is not ready or is overloaded.
 
 Each command imports its heavy dependencies itself, so that the CLI starts quickly. Higher-level packages add commands
 through the entry point group `meridian.commands`.
@@ -23,16 +23,22 @@ from node.config.loader import ConfigError, environment, load
 EXIT_FAILED, EXIT_USAGE, EXIT_INTERRUPTED = 1, 2, 130
 ENTRY_POINTS = "meridian.commands"
 _LAZY = {
+    "apply": "node.cli.resources:apply",
     "cluster": "node.cli.cluster:cluster",
     "config": "node.cli.config:config",
+    "delete": "node.cli.resources:delete",
+    "events": "node.cli.events:events",
+    "export": "node.cli.resources:export",
     "gc": "node.cli.gc:gc",
+    "get": "node.cli.resources:get",
     "local": "node.cli.local:local",
     "replication": "node.cli.replication:replication",
     "lease": "node.cli.lease:lease",
-    "repo": "node.cli.query:repo",
+    "manifest": "node.cli.catalog:manifest",
+    "repo": "node.cli.catalog:repo",
     "state": "node.cli.query:state",
     "status": "node.cli.query:status",
-    "tag": "node.cli.query:tag",
+    "tag": "node.cli.catalog:tag",
 }
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -87,7 +93,7 @@ def _entry_points() -> Any:
     return entry_points(group=ENTRY_POINTS)
 
 
-def config_option(command: Command) -> Command:
+def config_option(command: Command, **attributes: Any) -> Command:
     """Add the `--config FILE` option to a command, which receives it as `path` and passes it to `find_config`."""
     option = click.option(
         "--config",
@@ -95,7 +101,8 @@ def config_option(command: Command) -> Command:
         type=click.Path(path_type=Path, dir_okay=False),
         metavar="FILE",
         help="Configuration file. Defaults to $MERIDIAN_CONFIG, then ./meridian.toml, then built-in values. "
-        "Commands that query a node try the first region of `meridian local` before the built-in values.",
+        "Commands that query a node try the first running region of `meridian local` before the built-in values.",
+        **attributes,
     )
     return option(command)
 
@@ -145,12 +152,19 @@ def cli() -> None:
     Monitor replication between regions:
       meridian replication watch
       meridian replication explain sha256:...
-    Preview a policy that sets which regions store which images:
-      meridian replication policy set policy.toml --dry-run
+    Preview and apply resources, such as replication rules:
+      meridian apply -f rules.yaml --dry-run
+      meridian get ReplicationRule
+    See what changed, and undo a push:
+      meridian events --follow
+      meridian tag rollback team/app:latest
     Show read leases and any member that is delaying writes:
       meridian lease status
 
-    Exit codes: 0 done, 1 failed, 2 wrong usage or configuration, 3 not ready.
+    Commands that manage a cluster connect to --server or $MERIDIAN_SERVER. Without either, they connect to the
+    configured node, or to the local cluster.
+
+    Exit codes: 0 done, 1 failed, 2 wrong usage or configuration, 3 not ready or try again.
     """
 
 

@@ -7,11 +7,24 @@ import sys
 from collections.abc import Mapping, Sequence
 
 import click
+import msgspec
+
+json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 
 
 def show_json(value: object) -> None:
-    """Print a value as one JSON document."""
-    click.echo(json.dumps(value, indent=2))
+    """Print a value, which may contain Structs, as one JSON document."""
+    click.echo(json.dumps(msgspec.to_builtins(value), indent=2))
+
+
+def warn(message: str) -> None:
+    """Print a warning on standard error."""
+    click.echo(f"warning: {message}", err=True)
+
+
+def row_of(item: msgspec.Struct, **cells: object) -> dict[str, object]:
+    """Return a table row with a column for each field, with spaces for underscores, and the additional `cells`."""
+    return {name.replace("_", " "): value for name, value in msgspec.structs.asdict(item).items()} | cells
 
 
 def show_table(columns: Sequence[str], rows: Sequence[Mapping[str, object]]) -> None:
@@ -26,7 +39,7 @@ def show_table(columns: Sequence[str], rows: Sequence[Mapping[str, object]]) -> 
 
 
 def _format_cell(value: object) -> str:
-    if value is None:
+    if value is None or value == "":
         return "-"
     if isinstance(value, bool):
         return "yes" if value else "no"

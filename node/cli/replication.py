@@ -5,19 +5,17 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Sequence
-from contextlib import suppress
-from pathlib import Path
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
-import msgspec
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest
 from consensus.system import clock
-from node.cli.client import NOT_READY, call_api, create_client, load_config, parse_image
-from node.cli.main import LazyGroup, config_option
-from node.cli.output import show_json, show_table
+from node.cli.client import NOT_READY, ApiClient, connect, parse_image, pass_client
+from node.cli.main import LazyGroup
+from node.cli.output import json_option, show_json, show_table
 from node.cli.progress import (
     format_size,
     member_label,
@@ -29,14 +27,14 @@ from node.cli.progress import (
     transfer_row,
 )
 from node.cli.wait import ImageWaiter, print_timeout_report
-from node.schemas.replication import BlobStatus, MemberStatus, MemberStatuses
+from node.features.replication.api import BlobQuery, get_blob, get_cluster_replication, get_replication
+from node.schemas.api import ApiRequest
+from node.schemas.replication import MemberStatus, MemberStatuses
 from node.telemetry.logs import timestamp
 
 if TYPE_CHECKING:
-    import httpx
     from click.shell_completion import CompletionItem
 
-PATH = "/meridian/v1/replication"
 POLL_SECONDS = 1.0
 COMPLETION_TIMEOUT_SECONDS = 1.0
 _MEMBER_COLUMNS = [
@@ -77,13 +75,13 @@ def complete_regions(ctx: click.Context, param: click.Parameter, incomplete: str
 
     prefix, comma, last = incomplete.rpartition(",")
     names: list[str] = []
-    with suppress(Exception), _admin_client(ctx.params.get("path"), COMPLETION_TIMEOUT_SECONDS) as client:
-        result = call_api(client, f"{PATH}/regions", MemberStatuses).members
+    with suppress(Exception), closing(connect(ctx)) as client:
+        client.timeout = COMPLETION_TIMEOUT_SECONDS
+        result = client.call(get_cluster_replication, ApiRequest()).members
         names = sorted({name for each in result for name in (each.region, each.member) if name})
     return [CompletionItem(f"{prefix}{comma}{name}") for name in names if name.startswith(last)]
 
 
-_json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 _region_option = click.option(
     "--region", metavar="NAME", shell_complete=complete_regions, help="Show only this region or member."
 )
@@ -93,17 +91,16 @@ _region_option = click.option(
 def replication() -> None:
     """Monitor and manage replication between regions.
 
-    These commands connect to the admin address of the configured node, which queries the other members.
+    These commands connect to one node, which queries the other members.
     """
 
 
 @replication.command("status")
-@config_option
-@click.option("--all", "all_members", is_flag=True, help="Show all members instead of only the configured node.")
+@pass_client
+@click.option("--all", "all_members", is_flag=True, help="Show all members instead of only the node that responds.")
 @_region_option
-@_json_option
-@click.pass_context
-def status(ctx: click.Context, path: Path | None, all_members: bool, region: str | None, as_json: bool) -> None:
+@json_option
+def status(client: ApiClient, all_members: bool, region: str | None, as_json: bool) -> None:
     """Show in-flight fetches, lag and failures.
 
     Totals count from the start of each member's replicator.
@@ -117,19 +114,18 @@ def status(ctx: click.Context, path: Path | None, all_members: bool, region: str
       meridian replication status --all
       meridian replication status --region us --json
     """
-    with _admin_client(path) as client:
-        statuses = _get_statuses(client, all_members=all_members, region=region)
+    statuses = _get_statuses(client, all_members=all_members, region=region)
     if as_json:
-        show_json(msgspec.to_builtins(MemberStatuses(members=tuple(statuses))))
+        show_json(MemberStatuses(members=tuple(statuses)))
     else:
         _show_statuses(statuses)
-    ctx.exit(0 if all(each.state in {"ok", "standalone"} for each in statuses) else NOT_READY)
+    click.get_current_context().exit(0 if all(each.state in {"ok", "standalone"} for each in statuses) else NOT_READY)
 
 
 @replication.command("watch")
-@config_option
+@pass_client
 @_region_option
-def watch(path: Path | None, region: str | None) -> None:
+def watch(client: ApiClient, region: str | None) -> None:
     """Watch blob transfers live.
 
     Shows all members, or those selected by --region, until you press Ctrl-C. Prints plain lines instead of progress
@@ -144,7 +140,7 @@ def watch(path: Path | None, region: str | None) -> None:
     from rich.live import Live
 
     console = Console()
-    with suppress(KeyboardInterrupt), _admin_client(path) as client:
+    with suppress(KeyboardInterrupt):
         first = _get_statuses(client, all_members=True, region=region)
         if not console.is_terminal:
             _watch_lines(client, region, first)
@@ -156,9 +152,9 @@ def watch(path: Path | None, region: str | None) -> None:
 
 @replication.command("explain")
 @click.argument("digest")
-@config_option
-@_json_option
-def explain(digest: str, path: Path | None, as_json: bool) -> None:
+@pass_client
+@json_option
+def explain(client: ApiClient, digest: str, as_json: bool) -> None:
     """Show where a blob is stored and why it is missing elsewhere.
 
     DIGEST is the digest of the blob. Each member checks its store, and nothing is fetched. The RECORDED column shows
@@ -169,10 +165,9 @@ def explain(digest: str, path: Path | None, as_json: bool) -> None:
       meridian replication explain sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855
     """
     blob = _parse_digest(Digest, digest)
-    with _admin_client(path) as client:
-        result = call_api(client, f"{PATH}/blobs/{blob}", BlobStatus)
+    result = client.call(get_blob, BlobQuery(digest=str(blob)))
     if as_json:
-        show_json(msgspec.to_builtins(result))
+        show_json(result)
         return
     click.echo(f"{result.digest}: {format_size(result.size_bytes)}, pushed {timestamp(result.pushed_ms)}")
     click.echo(f"repositories: {', '.join(result.repositories) or 'none'}")
@@ -196,7 +191,7 @@ def explain(digest: str, path: Path | None, as_json: bool) -> None:
 
 @replication.command("wait")
 @click.argument("image", metavar="REF")
-@config_option
+@pass_client
 @click.option(
     "--regions",
     metavar="NAMES",
@@ -212,18 +207,8 @@ def explain(digest: str, path: Path | None, as_json: bool) -> None:
     help="Maximum time to wait, such as 90s, 5m or 1h.",
 )
 @click.option("--no-fetch", is_flag=True, help="Only wait. Do not trigger fetches of the missing blobs.")
-@_json_option
-@click.pass_context
-def wait(  # noqa: PLR0913
-    ctx: click.Context,
-    *,
-    image: str,
-    path: Path | None,
-    regions: str | None,
-    timeout: float,
-    no_fetch: bool,
-    as_json: bool,
-) -> None:
+@json_option
+def wait(client: ApiClient, *, image: str, regions: str | None, timeout: float, no_fetch: bool, as_json: bool) -> None:
     """Wait until an image is fully replicated.
 
     REF is REPOSITORY:TAG or REPOSITORY@DIGEST. For an image index, all child images are included. The regions start
@@ -239,11 +224,11 @@ def wait(  # noqa: PLR0913
     """
     deadline = clock.monotonic() + timeout
     repository, reference = parse_image(image)
-    with _admin_client(path) as client:
-        waiter = ImageWaiter(client, repository, reference, _parse_names(regions))
-        done = waiter.run(deadline, fetch=not no_fetch)
+    client.linearizable = True  # A stale tag could point to an older image that is already complete.
+    waiter = ImageWaiter(client, repository, reference, _parse_names(regions))
+    done = waiter.run(deadline, fetch=not no_fetch)
     if as_json:
-        show_json(msgspec.to_builtins(waiter.status))
+        show_json(waiter.status)
     elif done:
         for each in waiter.selected:
             click.echo(
@@ -252,7 +237,7 @@ def wait(  # noqa: PLR0913
             )
     if not done:
         print_timeout_report(waiter, image, timeout)
-        ctx.exit(NOT_READY)
+        click.get_current_context().exit(NOT_READY)
 
 
 def _show_statuses(statuses: Sequence[MemberStatus]) -> None:
@@ -283,7 +268,7 @@ def _show_statuses(statuses: Sequence[MemberStatus]) -> None:
         show_table(_FAILURE_COLUMNS, failures)
 
 
-def _get_statuses(client: httpx.Client, *, all_members: bool, region: str | None) -> list[MemberStatus]:
+def _get_statuses(client: ApiClient, *, all_members: bool, region: str | None) -> list[MemberStatus]:
     """Fetch the replication status of the selected members.
 
     Raises:
@@ -291,8 +276,8 @@ def _get_statuses(client: httpx.Client, *, all_members: bool, region: str | None
         RegionNotKnownYet: the region may belong to a member that has not been reached yet.
     """
     if not all_members and region is None:
-        return [call_api(client, PATH, MemberStatus)]
-    result = call_api(client, f"{PATH}/regions", MemberStatuses).members
+        return [client.call(get_replication, ApiRequest())]
+    result = client.call(get_cluster_replication, ApiRequest()).members
     statuses = [each for each in result if region in (None, each.region, each.member)]
     not_reached = [each.member for each in result if not each.region]
     if not statuses and not_reached:
@@ -307,7 +292,7 @@ def _get_statuses(client: httpx.Client, *, all_members: bool, region: str | None
     return statuses
 
 
-def _watch_lines(client: httpx.Client, region: str | None, statuses: Sequence[MemberStatus]) -> NoReturn:
+def _watch_lines(client: ApiClient, region: str | None, statuses: Sequence[MemberStatus]) -> NoReturn:
     previous: dict[str, str] = {}
     while True:
         show_lines(statuses, previous)
@@ -318,7 +303,7 @@ def _watch_lines(client: httpx.Client, region: str | None, statuses: Sequence[Me
             click.echo(f"meridian: {error.format_message()}", err=True)
 
 
-def _render_next_frame(client: httpx.Client, region: str | None) -> Any:
+def _render_next_frame(client: ApiClient, region: str | None) -> Any:
     """Render the next frame, or the error if the node does not respond, so that watching continues."""
     from rich.text import Text
 
@@ -326,13 +311,6 @@ def _render_next_frame(client: httpx.Client, region: str | None) -> Any:
         return render_statuses(_get_statuses(client, all_members=True, region=region))
     except click.ClickException as error:
         return Text(error.format_message(), style="bold red")
-
-
-def _admin_client(path: Path | None, seconds: float | None = None) -> httpx.Client:
-    client = create_client(f"http://{load_config(path).listen.admin}", None)
-    if seconds is not None:
-        client.timeout = seconds
-    return client
 
 
 def _parse_names(regions: str | None) -> list[str] | None:

@@ -6,20 +6,15 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
-from urllib.parse import quote
 
 import click
 
 from consensus.model.names import Digest, Reference, RepositoryName
 from consensus.system import clock
-from node.api.admin.operations import PREFIX
-from node.cli.client import REQUEST_TIMEOUT_SECONDS, ApiError, call_api, is_timeout
+from node.cli.client import REQUEST_TIMEOUT_SECONDS, ApiClient, ApiUnavailable, RequestFailed
 from node.cli.progress import format_size, image_progress, member_label
-from node.schemas.replication import FetchImageRequest, FetchImageResponse, ImageStatus, MemberImageStatus
-
-if TYPE_CHECKING:
-    import httpx
+from node.features.replication.api import FetchImageRequest, ImageQuery, fetch_image, get_image
+from node.schemas.replication import ImageStatus, MemberImageStatus
 
 POLL_SECONDS = 0.5
 REFETCH_SECONDS = 5.0
@@ -33,7 +28,7 @@ class ImageWaiter:
     `names` lists the regions or members to wait for. None selects all members.
     """
 
-    client: httpx.Client
+    client: ApiClient
     repository: RepositoryName
     reference: Reference
     names: Sequence[str] | None
@@ -84,20 +79,18 @@ class ImageWaiter:
         """Refresh `status`. Transient errors and timeouts are recorded, so that the next poll can retry."""
         self.client.timeout = max(MIN_TIMEOUT_SECONDS, min(REQUEST_TIMEOUT_SECONDS, deadline - clock.monotonic()))
         try:
-            self.status = call_api(self.client, self._path, ImageStatus)
+            self.status = self.client.call(get_image, ImageQuery(**self._image))
             self.last_error = ""
-        except ApiError as error:
-            if error.status != 503:
-                raise
+        except ApiUnavailable as error:
             self.last_error = error.message
-        except click.ClickException as error:
-            if self.status is None and not is_timeout(error):
+        except RequestFailed as error:
+            if self.status is None and not error.timed_out:
                 raise
             self.last_error = error.message
 
     def _request_fetch(self, members: Sequence[str]) -> None:
         with suppress(click.ClickException):  # Only the result of the next poll matters.
-            call_api(self.client, self._path, FetchImageResponse, FetchImageRequest(members=tuple(members)))
+            self.client.call(fetch_image, FetchImageRequest(**self._image, members=tuple(members)))
 
     def _pause(self, deadline: float) -> None:
         time.sleep(max(0.0, min(POLL_SECONDS, deadline - clock.monotonic())))
@@ -112,8 +105,8 @@ class ImageWaiter:
             )
 
     @property
-    def _path(self) -> str:
-        return f"{PREFIX}/replication/images/{self.repository}/manifests/{quote(str(self.reference), safe=':')}"
+    def _image(self) -> dict[str, str]:
+        return {"repository": str(self.repository), "reference": str(self.reference)}
 
 
 def print_timeout_report(waiter: ImageWaiter, image: str, timeout: float) -> None:

@@ -1,4 +1,4 @@
-"""The local member's side of the admin API and the peer API: its own store, state and replicator.
+"""The local member's side of the management API and the peer API: its own store, state and replicator.
 
 Nothing in this module contacts another node's gateways. Only `request_fetch` and `move_leader` have side
 effects.

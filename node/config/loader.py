@@ -262,7 +262,7 @@ def check_exposure(config: Config) -> None:
         return
     actions = {
         "address": "push and delete images",
-        "admin": "move the leader and replace the replication policy, which can remove blobs from a region",
+        "admin": "read the node's status and metrics",
     }
     for key, action in actions.items():
         address = getattr(listen, key)

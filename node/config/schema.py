@@ -66,10 +66,7 @@ class ListenConfig(Section, frozen=True):
     )
     admin: Annotated[
         HostPort,
-        Meta(
-            description="The address of the admin listener, which serves /livez, /readyz, /metrics and the admin API. "
-            "Its clients can move the leader and replace the replication policy, which can remove blobs from a region."
-        ),
+        Meta(description="The read-only address that serves /livez, /readyz, /status and /metrics."),
     ] = "127.0.0.1:5100"
     raft: Annotated[
         HostPort, Meta(description="The address on which this node accepts Raft connections from the other members.")
@@ -81,8 +78,8 @@ class ListenConfig(Section, frozen=True):
         bool,
         Meta(
             description="Whether the registry and admin listeners may use non-loopback addresses when auth.mode is "
-            '"none". Any client that can reach the node can then push and delete images, move the leader and '
-            "replace the replication policy."
+            '"none". Any client that can reach the node can then push and delete images. The management API still '
+            "serves only local clients."
         ),
     ] = False
     tls_certificate: Annotated[

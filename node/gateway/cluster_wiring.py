@@ -21,6 +21,7 @@ from node.cluster.inventory_db import advertised_locations, inventory_file
 from node.cluster.local import LocalMember
 from node.cluster.membership import create_peer_client
 from node.config.schema import Config, LimitsConfig
+from node.features.enabled import PEER_CALLS
 from node.http.request import Observer
 from node.http.server import HttpServer
 from node.metadata.rpc import MetadataClient
@@ -31,6 +32,7 @@ from node.registry.durability.replica import COPY_CALLS, CopyHolder
 from node.registry.remote.blobs import RemoteBlobs
 from node.registry.service import Registry, RemoteRegions
 from node.replicator.rpc import ReplicatorClient
+from node.resources.keys import KEY_CALLS, KeyFiles
 from node.runtime.identity import NodeIdentity
 from node.runtime.launch import ProcessSpec
 from node.storage.base import NodeStore
@@ -129,7 +131,8 @@ async def serve_peer_api(
         config=config,
         inventory=inventory,
         extra_routes={
-            **peer_routes(*(call.bind(services.local) for call in LOCAL_CALLS)),
+            **peer_routes(*(call.bind(services.local) for call in (*LOCAL_CALLS, *PEER_CALLS))),
+            **peer_routes(*(call.bind(KeyFiles(config)) for call in KEY_CALLS)),
             **peer_routes(*(call.bind(services.copy_holder) for call in COPY_CALLS)),
             f"{UPLOADS_PATH}/".encode(): upload_tail_route(services.upload_tails),
         },

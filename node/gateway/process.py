@@ -1,4 +1,4 @@
-"""The gateway process. A node runs several, which serve the registry and admin addresses on inherited sockets."""
+"""The gateway process. A node runs several, which serve its HTTP APIs on inherited sockets."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ import resource
 import signal
 import socket
 import sqlite3
+import ssl
 import sys
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 import uvloop
@@ -22,23 +23,28 @@ from consensus.errors import StateRejected
 from consensus.leases.shared_status import LeaseStatusReader, boot_id, open_shared_status
 from consensus.proposer import Proposer
 from consensus.state.view import StateReader
-from node.api.admin.app import OK, GatewayStorage, Health, create_admin_app
-from node.api.admin.replication import ReplicationStatus
+from node.api.admin import OK, GatewayStorage, Health, create_admin_app
+from node.api.management.app import ManagementApp, with_management
 from node.api.oci.app import create_app
 from node.api.oci.context import RedirectUrlFactory
 from node.cluster.client import ClusterClient
 from node.cluster.local import LocalMember
 from node.config.schema import Config, LimitsConfig
+from node.features.enabled import KINDS, OPERATIONS
 from node.http.server import HttpServer
-from node.metadata.consistency import wait_until_caught_up
+from node.management.services import Services
+from node.metadata.consistency import Consistency, StandaloneConsistency, wait_until_caught_up
 from node.metadata.lease_reads import LeaseReader
 from node.metadata.rpc import MetadataClient
 from node.pki.tls import TlsConfigError, load_tls_context
 from node.registry.service import Registry
 from node.registry.upload_ids import UploadIds
+from node.resources.keys import KeyFiles, Keyring
+from node.resources.service import ResourceService
 from node.runtime import malloc
 from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import SUPERSEDED_SIGNAL, ProcessSpec
+from node.storage.base import NodeStore
 from node.storage.factory import apply_store_limits, open_store, open_uploads, url_presigner
 from node.telemetry.logs import configure_logging
 from node.telemetry.requests import RequestObserver
@@ -50,11 +56,21 @@ if TYPE_CHECKING:
 ADMIN_LIMITS = LimitsConfig(
     connections=256, url_bytes=1024, header_bytes=16384, header_count=64, body_stall_seconds=10.0
 )
+SOCKET_LIMITS = LimitsConfig(connections=512)
 ADMIN_DRAIN_SECONDS = 2.0
 STATE_POLL_SECONDS = 0.1
 SPARE_DESCRIPTORS = 1024  # File descriptors reserved for blobs, uploads and other files.
 
 log = logging.getLogger("node.gateway")
+
+
+class _Opened(NamedTuple):
+    """The services behind a gateway's APIs. `cluster` is None on a standalone node."""
+
+    registry: Registry
+    management: Services
+    cluster: ClusterServices | None
+    redirect_url: RedirectUrlFactory | None
 
 
 async def serve(launch: ProcessSpec) -> None:
@@ -82,20 +98,9 @@ async def serve(launch: ProcessSpec) -> None:
         opened = await _open_registry(launch, health, metadata, stack, stopping, observer=observer)
         if opened is None:
             return
-        registry, services, redirect_url = opened
-        upload_proxy = services.upload_proxy if services else None
-        app = create_app(
-            registry, config=config, observe=observer, upload_proxy=upload_proxy, redirect_url=redirect_url
-        )
-        server = HttpServer(app, _limits(config), tls=tls, fast_path=app.fast_path)
         if not config.cluster.members:
             await wait_until_caught_up(metadata.status, stopping)
-        await server.start(socket.socket(fileno=launch.registry_descriptor))
-        servers = [server]
-        if services:
-            from node.gateway.cluster_wiring import serve_peer_api
-
-            servers.append(await serve_peer_api(launch, registry, services, observer))
+        servers = await _start_servers(launch, opened, observer, tls)
         stack.push_async_callback(_cancel, asyncio.create_task(malloc.trim_periodically()))
         gc.collect()
         gc.freeze()  # The objects created so far are permanent, so Python's collector can skip them.
@@ -107,8 +112,29 @@ async def serve(launch: ProcessSpec) -> None:
             admin.stop_accepting()  # This gateway's status no longer represents the node.
         else:
             health.registry = "draining"
+        opened.management.stopping.set()
         clean = await asyncio.gather(*(http_server.drain(config.supervisor.drain_seconds) for http_server in servers))
         log.info("gateway_stopped", extra={"clean": all(clean)})
+
+
+async def _start_servers(
+    launch: ProcessSpec, opened: _Opened, observer: RequestObserver, tls: ssl.SSLContext | None
+) -> list[HttpServer]:
+    """Start serving the registry address, the node's Unix socket and, on a member, the peer API."""
+    config, upload_proxy = launch.config, opened.cluster.upload_proxy if opened.cluster else None
+    registry = create_app(
+        opened.registry, config=config, observe=observer, upload_proxy=upload_proxy, redirect_url=opened.redirect_url
+    )
+    app = with_management(registry, ManagementApp(opened.management, OPERATIONS, observer))
+    public = HttpServer(app, _limits(config), tls=tls, fast_path=registry.fast_path)
+    await public.start(socket.socket(fileno=launch.registry_descriptor))
+    local = HttpServer(ManagementApp(opened.management, OPERATIONS, observer, trusted=True), SOCKET_LIMITS)
+    await local.start(socket.socket(fileno=launch.api_descriptor))
+    if not opened.cluster:
+        return [public, local]
+    from node.gateway.cluster_wiring import serve_peer_api
+
+    return [public, local, await serve_peer_api(launch, opened.registry, opened.cluster, observer)]
 
 
 async def _open_registry(
@@ -119,8 +145,8 @@ async def _open_registry(
     stopping: asyncio.Event,
     *,
     observer: RequestObserver,
-) -> tuple[Registry, ClusterServices | None, RedirectUrlFactory | None] | None:
-    """Open the registry, the cluster services (on a member) and the redirect URL factory (if configured).
+) -> _Opened | None:
+    """Open the stores and the state, and create the services on top of them.
 
     Return None if the process is stopped before the state database exists.
     """
@@ -134,25 +160,25 @@ async def _open_registry(
     stack.callback(views.close)
     health.storage = GatewayStorage(views, uploads)
     services = None
+    consistency: Consistency = StandaloneConsistency(views)
     if config.cluster.members:
         from node.gateway.cluster_wiring import connect  # Only cluster members load the peer client.
 
         services = await connect(launch, identity, blobs, stack, metadata=metadata)
         health.replicator = services.replicator.status
-    consistency = None
-    if config.cluster.members:
         lease_status = LeaseStatusReader(open_shared_status(launch.lease_status_descriptor), boot_id())
-        consistency = LeaseReader(
+        consistency = lease_reader = LeaseReader(
             views,
             lease_status.read,
             metadata.sync,
             stale_seconds=config.registry.max_staleness_seconds,
             observe=observer.record_read,
         )
-        stack.push_async_callback(consistency.close)
+        stack.push_async_callback(lease_reader.close)
+    proposer = Proposer(metadata, f"{config.node.name}/{launch.name}")
     registry = Registry(
         views=views,
-        proposer=Proposer(metadata, f"{config.node.name}/{launch.name}"),
+        proposer=proposer,
         blobs=blobs,
         uploads=uploads,
         upload_ids=UploadIds(identity.node_id, identity.upload_secret),
@@ -160,15 +186,36 @@ async def _open_registry(
         consistency=consistency,
         remote=services.remote if services else None,
     )
-    if services:
-        local, cluster = services.local, services.cluster
-    else:
-        local = LocalMember(
-            config.node.name, config.node.region, state=config.data / "state", blobs=blobs, replicator=None
-        )
-        cluster = ClusterClient(local, (), None)
-    health.replication = ReplicationStatus(local, cluster, registry.resolve, registry.policies, config.gc.grace_seconds)
-    return registry, services, url_presigner(config, blobs)
+    member = (services.local, services.cluster) if services else _standalone_member(config, blobs)
+    management = _management_services(health, views, consistency, proposer, member)
+    return _Opened(registry, management, services, url_presigner(config, blobs))
+
+
+def _management_services(
+    health: Health,
+    state: StateReader,
+    consistency: Consistency,
+    proposer: Proposer,
+    member: tuple[LocalMember, ClusterClient],
+) -> Services:
+    config, read, (local, cluster) = health.launch.config, consistency.read, member
+    keyring = Keyring(KeyFiles(config), read, proposer, cluster)
+    return Services(
+        config=config,
+        read=read,
+        state=state,
+        proposer=proposer,
+        resources=ResourceService(KINDS, read=read, proposer=proposer, keyring=keyring, local=local, cluster=cluster),
+        local=local,
+        cluster=cluster,
+        node_status=health.report,
+        stopping=asyncio.Event(),
+    )
+
+
+def _standalone_member(config: Config, blobs: NodeStore) -> tuple[LocalMember, ClusterClient]:
+    local = LocalMember(config.node.name, config.node.region, state=config.data / "state", blobs=blobs, replicator=None)
+    return local, ClusterClient(local, (), None)
 
 
 async def _open_views(launch: ProcessSpec, stopping: asyncio.Event) -> StateReader | None:

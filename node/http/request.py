@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapp
 from typing import Any, Protocol
 from urllib.parse import quote, unquote
 
+from consensus.state.commands import Actor
 from consensus.system import entropy
 from node.access import ANONYMOUS, Principal
 from node.config.addresses import client_key
@@ -136,6 +137,12 @@ class Request:
         """The key under which per-client limits count this request, or "" if the client has no address."""
         peer = self.scope.get("client")
         return client_key(peer[0]) if peer else ""
+
+    @property
+    def actor(self) -> Actor:
+        """The actor that the events of this request record."""
+        peer = self.scope.get("client")
+        return Actor(self.principal.name or "anonymous", peer[0] if peer else "")
 
     def should_sendfile(self, size_bytes: int) -> bool:
         """Return whether SEND_FILE is available and worthwhile for this many bytes."""

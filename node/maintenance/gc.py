@@ -1,43 +1,33 @@
-"""Online garbage collection of unreferenced blobs. `consensus.state.gc` has the state machine's side.
+"""The part of garbage collection that each node runs: deleting from its store the blobs that belong to no repository.
 
-The leader removes from each repository the blobs that no manifest references. Each node then deletes from its own store
-the blobs that belong to no repository.
+`node.features.gc` removes unreferenced blobs from their repositories, and `consensus.state.gc` explains the steps.
 
 Some blobs are protected. A file that was recently stored, or recently confirmed by a push, is kept because it may not
 be in the log yet. A blob that the log has never recorded is kept for a week. So is every blob that was present when the
 log was restored from an older backup, because a newer backup may still be found.
 
-Apart from that, the only state is the log index of the previous round. All of this depends on clocks, so a node whose
-clock disagrees with the other members collects nothing.
+All of this depends on clocks, so a node whose clock disagrees with the other members deletes nothing.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 from consensus.errors import LogError, LogUnavailable
-from consensus.model.names import Digest, RepositoryName, StoreId
+from consensus.model.names import Digest, StoreId
 from consensus.proposer import Proposer
-from consensus.state.commands import DropBlobLocations, MarkBlobs, SweepBlobs
-from consensus.state.gc_queries import (
-    START,
-    LinkCursor,
-    grace_seconds,
-    linked_blobs,
-    marked_blobs,
-    orphaned_blobs,
-    unlinked_and_unknown_blobs,
-)
+from consensus.state.commands import DropBlobLocations
+from consensus.state.gc_queries import grace_seconds, orphaned_blobs, unlinked_and_unknown_blobs
 from consensus.state.view import ReadTxn
 from consensus.system import clock
-from node.maintenance.sweep import sweep, throttle
-from node.metadata.background_reads import BackgroundReader, run_with_reader
+from node.features.gc.controller import DIGESTS_PER_COMMAND, PAGE_SIZE, UNCONFIRMED_CLOCK, round_seconds
+from node.maintenance.sweep import sweep
+from node.metadata.background_reads import BackgroundReader, run_with_reader, throttle
 from node.metadata.rpc import MetadataClient
 from node.runtime import threads
 from node.runtime.launch import ProcessSpec
@@ -45,14 +35,9 @@ from node.storage.base import NodeStore
 from node.telemetry import metrics
 from replication.stores import StoreError
 
-MAX_ROUND_SECONDS = 600.0  # The longest pause between two rounds.
 RETRY_SECONDS = 60.0  # The longest pause after a log or store error.
 MIN_AGE_SECONDS = 3600.0  # Every newly stored blob is recorded in the log within this time.
-UNKNOWN_BLOB_GRACE_SECONDS = (
-    7 * 86400.0
-)  # A log that lacks a blob may be from an old backup, and a newer one may be found.
-PAGE_SIZE = 1000
-DIGESTS_PER_COMMAND = 100  # Applying more digests at once would delay pushes.
+UNKNOWN_BLOB_GRACE_SECONDS = 7 * 86400.0  # A log that lacks a blob may be from an old backup.
 CATCH_UP_POLL_SECONDS = 0.1
 
 AsyncPredicate = Callable[[], Awaitable[bool]]
@@ -65,9 +50,6 @@ async def run_gc(
 ) -> None:
     """Run the garbage collector until cancelled, or return immediately if it is disabled."""
     config = launch.config
-
-    async def is_leader() -> bool:
-        return not config.cluster.members or (await metadata.status()).leader == config.node.name
 
     async def is_caught_up() -> bool:
         with suppress(LogUnavailable):
@@ -83,7 +65,6 @@ async def run_gc(
             config.data / "state",
             blobs,
             proposer,
-            is_leader=is_leader,
             is_clock_in_sync=is_clock_in_sync,
             keep_seconds=config.gc.grace_seconds,
             started_ms=launch.started_ms,
@@ -93,8 +74,7 @@ async def run_gc(
 class GarbageCollector:
     """The garbage collector of one node.
 
-    A blob that no manifest references is removed after `keep_seconds`, or later if pushes may wait for longer than
-    that. `is_leader` returns whether this node is the leader, and `is_clock_in_sync` whether its clock can be trusted.
+    `keep_seconds` is the grace period. `is_clock_in_sync` returns whether this node's clock can be trusted.
     `started_ms` is the time at which the node started.
     """
 
@@ -104,7 +84,6 @@ class GarbageCollector:
         blobs: NodeStore,
         proposer: Proposer,
         *,
-        is_leader: AsyncPredicate,
         is_clock_in_sync: AsyncPredicate,
         keep_seconds: float,
         started_ms: int,
@@ -112,10 +91,8 @@ class GarbageCollector:
         self._state = state
         self._blobs = blobs
         self._proposer = proposer
-        self._is_leader = is_leader
         self._is_clock_in_sync = is_clock_in_sync
         self._keep_seconds = keep_seconds
-        self._previous_index: int | None = None  # The applied index at the previous mark phase.
         self._started_ms = started_ms
         self._protected_before = 0.0  # Blobs stored before this time are kept, whatever the log contains.
 
@@ -124,7 +101,7 @@ class GarbageCollector:
         await run_with_reader(self._state, self._collect, "garbage collection")
 
     async def _collect(self, read_state: BackgroundReader) -> None:
-        pause = min(MAX_ROUND_SECONDS, self._keep_seconds / 4)
+        pause = round_seconds(self._keep_seconds)
         while True:
             try:
                 # Do this first: new pushes could soon advance a restored log past the checkpoint.
@@ -137,11 +114,8 @@ class GarbageCollector:
 
     async def _run_round(self, read_state: BackgroundReader) -> None:
         if not await self._is_clock_in_sync():
-            log.warning("gc_failed", extra={"reason": "this node's clock is not confirmed by a majority of members"})
+            log.warning("gc_failed", extra={"reason": UNCONFIRMED_CLOCK})
             return
-        if await self._is_leader():
-            await self._sweep_marked(read_state)
-            await self._mark(read_state)
         if not await self._blobs.is_maintainer():
             return
         remove = partial(self._remove, read_state)
@@ -164,35 +138,6 @@ class GarbageCollector:
             await throttle(started)
             for digest in found:
                 yield digest
-
-    async def _mark(self, read_state: BackgroundReader) -> None:
-        """Mark the blobs that are unreferenced now and were already in their repository in the last round."""
-        previous_index, self._previous_index = self._previous_index, await read_state(lambda state: state.applied)
-        after: LinkCursor | None = START if previous_index is not None else None
-        while after is not None:
-            started = clock.monotonic()
-            page = await read_state(partial(linked_blobs, after=after, limit=PAGE_SIZE))
-            unreferenced = [
-                blob
-                for blob in page
-                if not blob.referenced and not blob.marked and blob.mod_index <= (previous_index or 0)
-            ]
-            for repository, digests in _batch_by_repository((blob.repository, blob.digest) for blob in unreferenced):
-                await self._proposer.propose(MarkBlobs(repository, digests, previous_index or 0))
-            after = page[-1].cursor if len(page) == PAGE_SIZE else None
-            await throttle(started)
-
-    async def _sweep_marked(self, read_state: BackgroundReader) -> None:
-        """Remove from their repositories the blobs that were marked more than the grace period ago."""
-        before_ms = clock.wall_ms() - int(1000 * await read_state(self._grace_seconds))
-        after: LinkCursor | None = START
-        while after is not None:
-            started = clock.monotonic()
-            page = await read_state(partial(marked_blobs, before_ms=before_ms, after=after, limit=PAGE_SIZE))
-            for repository, digests in _batch_by_repository((name, digest) for _, name, digest in page):
-                await self._proposer.propose(SweepBlobs(repository, digests, before_ms))
-            after = page[-1][0] if len(page) == PAGE_SIZE else None
-            await throttle(started)
 
     async def _update_checkpoint(self, read_state: BackgroundReader) -> None:
         """Save the applied index with the blobs, to detect a log that was restored from an older backup."""
@@ -241,15 +186,3 @@ def _deletable(txn: ReadTxn, store: StoreId, digests: list[Digest]) -> list[Dige
     """Return the blobs that have no location in this store and still belong to no repository."""
     located, groups = txn.blobs_in_store(store, digests), unlinked_and_unknown_blobs(txn, digests)
     return [digest for group in groups for digest in group if digest not in located]
-
-
-def _batch_by_repository(
-    blobs: Iterable[tuple[RepositoryName, Digest]],
-) -> Iterable[tuple[RepositoryName, tuple[Digest, ...]]]:
-    """Group digests by repository, in batches of at most DIGESTS_PER_COMMAND."""
-    by_repository: defaultdict[RepositoryName, list[Digest]] = defaultdict(list)
-    for repository, digest in blobs:
-        by_repository[repository].append(digest)
-    for repository, digests in by_repository.items():
-        for start in range(0, len(digests), DIGESTS_PER_COMMAND):
-            yield repository, tuple(digests[start : start + DIGESTS_PER_COMMAND])

@@ -1,4 +1,4 @@
-"""The entry point of the maintenance process, which runs a node's background jobs.
+"""The entry point of the maintenance process, which runs a node's background jobs and the leader's controllers.
 
 No request waits for this process, so it runs at a lower priority than those that serve clients. However it exits, it
 resumes from what is in the log and the store.
@@ -21,11 +21,17 @@ from consensus.proposer import Proposer
 from node.cluster.client import ClusterClient
 from node.cluster.local import LocalMember
 from node.config.schema import Config
+from node.controllers import ControllerContext, run_controllers
+from node.features.enabled import CONTROLLERS
+from node.maintenance.clock_skew import ClockSkewCheck
 from node.maintenance.gc import run_gc
+from node.maintenance.residency import ResidencyEnforcer
 from node.maintenance.scrub import start_scrub
 from node.maintenance.upload_purge import run_upload_purge, run_with_restarts
+from node.metadata.background_reads import BackgroundReader, run_with_reader
 from node.metadata.rpc import MetadataClient
 from node.replicator.rpc import ReplicatorClient
+from node.resources.keys import KeyFiles, Keyring
 from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import ProcessSpec
 from node.storage.base import NodeStore
@@ -61,7 +67,7 @@ async def serve(launch: ProcessSpec) -> None:
         metadata = MetadataClient(launch.metadata_socket)
         stack.push_async_callback(metadata.close)
         work: dict[str, Work] = {"upload purge": partial(run_upload_purge, uploads, config)}
-        work |= _blob_removal_jobs(launch, blobs, metadata, stack)
+        work |= _metadata_jobs(launch, blobs, metadata, stack)
         for purpose, job in work.items():
             await stack.enter_async_context(_in_background(run_with_restarts(job, purpose)))
         stack.callback(_start_store_maintenance(config, blobs))
@@ -71,38 +77,47 @@ async def serve(launch: ProcessSpec) -> None:
     log.info("maintenance_stopped")
 
 
-def _blob_removal_jobs(
+def _metadata_jobs(
     launch: ProcessSpec, blobs: NodeStore, metadata: MetadataClient, stack: AsyncExitStack
 ) -> dict[str, Work]:
-    """Return the jobs that delete blobs, keyed by the purpose that is shown in logs."""
-    config = launch.config
-    purpose = "garbage collection"
-    if not config.cluster.members:
-        return {purpose: partial(run_gc, launch, blobs, metadata, _standalone_clock_check)}
-    # Import the peer client only on nodes that need it.
-    from node.cluster.membership import create_peer_client
-    from node.maintenance.clock_skew import ClockSkewCheck
-    from node.maintenance.residency import ResidencyEnforcer
-
-    peers, replicator = create_peer_client(config), ReplicatorClient(launch.replicator_socket)
-    stack.push_async_callback(peers.close)
-    stack.push_async_callback(replicator.close)
+    """Return the jobs that read the state and propose commands, keyed by the purpose that is shown in logs."""
+    config, state = launch.config, launch.config.data / "state"
     others = [member for member in config.cluster.peer_api_addresses if member != config.node.name]
-    local = LocalMember(
-        config.node.name, config.node.region, state=config.data / "state", blobs=blobs, replicator=replicator
-    )
-    enforcer = ResidencyEnforcer(
-        config.data / "state",
-        blobs,
-        Proposer(metadata, f"{config.node.name}/residency"),
-        local=local,
-        members=ClusterClient(local, others, peers),
-        min_age_seconds=config.gc.grace_seconds,
-    )
-    return {
-        purpose: partial(run_gc, launch, blobs, metadata, ClockSkewCheck(peers, others).is_in_sync),
-        "residency enforcement": enforcer.run,
+    peers, replicator = None, None
+    if config.cluster.members:
+        from node.cluster.membership import create_peer_client  # Only cluster members load the peer client.
+
+        # Residency enforcement learns the regions of the other members from the replicator.
+        peers, replicator = create_peer_client(config), ReplicatorClient(launch.replicator_socket)
+        stack.push_async_callback(peers.close)
+        stack.push_async_callback(replicator.close)
+    local = LocalMember(config.node.name, config.node.region, state=state, blobs=blobs, replicator=replicator)
+    cluster, is_clock_in_sync = ClusterClient(local, others, peers), ClockSkewCheck(peers, others).is_in_sync
+    proposer = Proposer(metadata, f"{config.node.name}/maintenance")
+
+    async def control(read: BackgroundReader) -> None:
+        context = ControllerContext(
+            config=config,
+            read=read,
+            metadata=metadata,
+            proposer=proposer,
+            cluster=cluster,
+            keyring=Keyring(KeyFiles(config), read, proposer, cluster),
+            is_clock_in_sync=is_clock_in_sync,
+        )
+        await run_controllers(CONTROLLERS, context)
+
+    jobs: dict[str, Work] = {
+        "controllers": partial(run_with_reader, state, control, "controllers"),
+        "garbage collection": partial(run_gc, launch, blobs, metadata, is_clock_in_sync),
     }
+    if config.cluster.members:
+        grace_seconds = config.gc.grace_seconds
+        enforcer = ResidencyEnforcer(
+            state, blobs, proposer, local=local, members=cluster, min_age_seconds=grace_seconds
+        )
+        jobs["residency enforcement"] = enforcer.run
+    return jobs
 
 
 def _start_store_maintenance(config: Config, blobs: NodeStore) -> Callable[[], None]:
@@ -120,11 +135,6 @@ def _start_store_maintenance(config: Config, blobs: NodeStore) -> Callable[[], N
         cleanup_future.cancel()
 
     return stop
-
-
-async def _standalone_clock_check() -> bool:
-    """Return True, because a standalone node has no other clock to compare with."""
-    return True
 
 
 @asynccontextmanager

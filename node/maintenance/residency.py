@@ -29,8 +29,8 @@ from consensus.system import clock
 from node.cluster.candidates import candidates
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.local import LocalMember
-from node.maintenance.sweep import sweep, throttle
-from node.metadata.background_reads import BackgroundReader, run_with_reader
+from node.maintenance.sweep import sweep
+from node.metadata.background_reads import BackgroundReader, run_with_reader, throttle
 from node.registry.durability import replica
 from node.runtime import threads
 from node.schemas.replication import StoreCopiesRequest

@@ -1,18 +1,15 @@
-"""Batching and pacing for jobs that scan a store and delete blobs while pushes and pulls continue."""
+"""Batching for jobs that scan a store and delete blobs while pushes and pulls continue."""
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from consensus.model.names import Digest
-from consensus.system import clock
 from replication.stores import StoreError, StoreUnavailable
 
 BATCH_SIZE = 300
 MAX_FAILED_BLOBS = 8  # If more blobs than this fail in one sweep, the store itself is considered faulty.
-SLEEP_RATIO = 0.25  # A sweep sleeps this many times as long as it works.
 
 Remove = Callable[[list[Digest]], Awaitable[int]]
 
@@ -35,14 +32,6 @@ async def sweep(digests: AsyncIterator[Digest], remove: Remove) -> int:
             removed += await _remove_or_bisect(remove, batch, errors)
             batch = []
     return removed + await _remove_or_bisect(remove, batch, errors)
-
-
-async def throttle(started: float) -> None:
-    """Sleep in proportion to the work done since `started`, to limit the impact on clients.
-
-    `started` is a value of `clock.monotonic`.
-    """
-    await asyncio.sleep(SLEEP_RATIO * (clock.monotonic() - started))
 
 
 async def _remove_or_bisect(remove: Remove, digests: list[Digest], errors: list[StoreError]) -> int:

@@ -22,16 +22,25 @@ from replication.stores import StoreError
 POLL_SECONDS = 1.0  # Poll interval while the metadata server creates the state on the node's first start.
 RETRY_SECONDS = 5.0
 LOG_REPEAT_SECONDS = 60.0  # A repeated error is logged again if the work ran for this long before it failed.
+SLEEP_RATIO = 0.25  # A scan sleeps this many times as long as it works.
 
 T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 
 class BackgroundReader(Protocol):
-    """A callable that runs a query against the state on the reader thread."""
+    """A callable that runs a query against the state."""
 
     def __call__(self, function: Callable[[ReadTxn], T], /) -> Awaitable[T]:
         """Run `function` in one read transaction and return its result. Its exceptions propagate."""
+
+
+async def throttle(started: float) -> None:
+    """Sleep in proportion to the work done since `started`, to limit the impact on clients.
+
+    `started` is a value of `clock.monotonic`.
+    """
+    await asyncio.sleep(SLEEP_RATIO * (clock.monotonic() - started))
 
 
 async def run_with_reader(state_dir: Path, work: Callable[[BackgroundReader], Awaitable[None]], purpose: str) -> None:

@@ -7,24 +7,16 @@ from __future__ import annotations
 
 from consensus.proposer import Proposer
 from consensus.state.commands import (
-    AddLeaseHolder,
     Command,
     CommandResult,
     DeleteBlob,
     DeleteManifest,
     DeleteTag,
-    DropBlobLocations,
-    MarkBlobs,
     MountBlob,
     PutManifest,
     RecordBlobs,
-    RegisterProposer,
-    RemoveLeaseHolder,
     ResultReason,
     ResultStatus,
-    SetPolicy,
-    StageContent,
-    SweepBlobs,
 )
 from node.errors import (
     BlobInUse,
@@ -32,7 +24,6 @@ from node.errors import (
     ManifestIncomplete,
     ManifestUnknown,
     OutcomeUnknown,
-    PolicyVersionConflict,
     RegistryError,
     RepositoryUnknown,
     SizeConflict,
@@ -70,13 +61,7 @@ def error_for_result(command: Command, result: CommandResult) -> RegistryError:
             return BlobInUse(result.digests)
         case (RecordBlobs() | PutManifest(), ResultReason.SIZE_MISMATCH):
             return SizeConflict("the digest is already recorded with a different size")
-        case (SetPolicy(), ResultReason.POLICY_CHANGED):
-            return PolicyVersionConflict(result.mod_index)
-        case (MarkBlobs() | SweepBlobs() | DropBlobLocations() | AddLeaseHolder() | RemoveLeaseHolder(), _):
-            return OutcomeUnknown(f"the command was rejected: {result.reason}")
-        case (RegisterProposer() | SetPolicy() | StageContent(), _):
-            return OutcomeUnknown(f"the command was rejected: {result.reason}")
-        case (_, ResultReason.REPOSITORY_UNKNOWN):
+        case (DeleteTag() | DeleteManifest() | DeleteBlob(), ResultReason.REPOSITORY_UNKNOWN):
             return RepositoryUnknown(command.repository)
         case _:
             return OutcomeUnknown(f"the command was rejected: {result.reason}")

@@ -16,13 +16,13 @@ import signal
 import sqlite3
 import sys
 from collections.abc import AsyncIterator, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 
 import uvloop
 
-from consensus.errors import ConsensusError
+from consensus.errors import ConsensusError, VersionUnsupported
 from consensus.leases.last_confirmed import LastConfirmedFile
 from consensus.leases.service import LeaseService
 from consensus.leases.shared_status import LeaseStatusWriter, boot_id, open_shared_status
@@ -97,7 +97,11 @@ async def open_replica(spec: ProcessSpec) -> AsyncIterator[tuple[Replica, engine
         state = StateMachine.open(config.data / "state", identity.cluster_id, spec.open_commit_counter())
         try:
             async with Replica.open(
-                InstrumentedLog(engine.log), state, keep_bytes=config.wal.retain_bytes, snapshot_sync=snapshot_sync
+                InstrumentedLog(engine.log),
+                state,
+                keep_bytes=config.wal.retain_bytes,
+                snapshot_sync=snapshot_sync,
+                region=config.node.region,
             ) as replica:
                 yield replica, engine
         finally:
@@ -197,4 +201,7 @@ def main(spec: ProcessSpec) -> None:
         uvloop.run(serve(spec))
     except (ConsensusError, IdentityError, OSError, sqlite3.Error) as error:
         log.critical("metadata_failed", extra={"error": type(error).__name__, "reason": str(error)})
+        if isinstance(error, VersionUnsupported):  # A restart cannot help, so the readiness check reports the reason.
+            with suppress(OSError):
+                spec.unsupported_file.write_text(str(error), "utf-8")
         sys.exit(1)

@@ -22,7 +22,7 @@ import msgspec
 from consensus.errors import InvalidCommand, LogFull, LogPartitioned, LogUnavailable
 from consensus.log.port import LogStatus
 from consensus.state.codec import decode_command, decode_result, encode_command, encode_result
-from consensus.state.commands import Command, CommandResult
+from consensus.state.commands import SYSTEM, Actor, Command, CommandResult
 from node.runtime.ipc import IpcClient, serve_ipc
 from node.schemas.leases import LeaseReport
 
@@ -83,7 +83,9 @@ class MetadataBackend(Protocol):
     async def register(self, name: str) -> int:
         """Register a new client session and return its proposer id."""
 
-    async def propose(self, proposer: int, sequence: int, acknowledged: int, command: Command) -> CommandResult:
+    async def propose(
+        self, proposer: int, sequence: int, acknowledged: int, command: Command, actor: Actor = SYSTEM
+    ) -> CommandResult:
         """Commit and apply `command` at most once per proposer and sequence number, and return its outcome."""
 
     async def sync(self) -> int:
@@ -137,8 +139,10 @@ class _Dispatcher:
     async def _register(self, name: str) -> int:
         return await self._backend.register(name)
 
-    async def _propose(self, proposer: int, sequence: int, acknowledged: int, command: bytes) -> bytes:
-        result = await self._backend.propose(proposer, sequence, acknowledged, decode_command(command))
+    async def _propose(
+        self, proposer: int, sequence: int, acknowledged: int, command: bytes, actor: tuple[str, str]
+    ) -> bytes:
+        result = await self._backend.propose(proposer, sequence, acknowledged, decode_command(command), Actor(*actor))
         return encode_result(result)
 
     async def _sync(self) -> int:
@@ -195,9 +199,13 @@ class MetadataClient:
         """Register a new client session and return its proposer id."""
         return int(await self._call("Register", name))
 
-    async def propose(self, proposer: int, sequence: int, acknowledged: int, command: Command) -> CommandResult:
+    async def propose(
+        self, proposer: int, sequence: int, acknowledged: int, command: Command, actor: Actor = SYSTEM
+    ) -> CommandResult:
         """Commit and apply `command` at most once per proposer and sequence number, and return its outcome."""
-        response = await self._call("Propose", proposer, sequence, acknowledged, encode_command(command))
+        response = await self._call(
+            "Propose", proposer, sequence, acknowledged, encode_command(command), (actor.name, actor.address)
+        )
         try:
             return decode_result(response)
         except InvalidCommand as error:

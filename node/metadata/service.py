@@ -17,7 +17,7 @@ from consensus.leases.read_rules import required_stable_index
 from consensus.log.port import LogStatus
 from consensus.replica import Replica
 from consensus.state.codec import command_name
-from consensus.state.commands import Command, CommandResult
+from consensus.state.commands import SYSTEM, Actor, Command, CommandResult
 from consensus.system import clock
 from consensus.system.coalesce import Coalescer
 from node.telemetry import metrics
@@ -162,14 +162,16 @@ class MetadataService:
         async with self._quorum.required():
             return await self._replica.register(name)
 
-    async def propose(self, proposer: int, sequence: int, acknowledged: int, command: Command) -> CommandResult:
+    async def propose(
+        self, proposer: int, sequence: int, acknowledged: int, command: Command, actor: Actor = SYSTEM
+    ) -> CommandResult:
         """Propose `command`, and return its outcome once reads on every member are certain to reflect it.
 
         Raises:
             LogPartitioned: there is no quorum. Errors from `Replica.propose` also propagate.
         """
         async with self._quorum.required():
-            result = await self._replica.propose(proposer, sequence, acknowledged, command)
+            result = await self._replica.propose(proposer, sequence, acknowledged, command, actor)
             if self._stability:
                 await self._stability.stable_at(required_stable_index(result.index, result.index, result.mod_index))
             else:
@@ -229,6 +231,7 @@ class MetadataService:
         status, caught_up = self._replica.status, self.caught_up
         gauges = self._metrics
         gauges.applied.set(self._replica.applied)
+        gauges.cluster_version.set(self._replica.cluster_version)
         gauges.commit.set(status.commit)
         gauges.term.set(status.term)
         gauges.is_leader.set(status.is_leader)

@@ -12,9 +12,11 @@ import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
+
+from msgspec.structs import replace
 
 from consensus.errors import InvalidManifest
 from consensus.model.manifest import ManifestFacts, ParsedManifest, parse_manifest
@@ -165,7 +167,6 @@ class ManifestPusher:
             content=push.content,
             facts=lookup.facts,
             tags=push.tags,
-            expected=None,
             sparse=self._sparse,
         )
         if tag:
@@ -173,7 +174,7 @@ class ManifestPusher:
         elif is_late and push.tags and push.condition == UNCONDITIONAL:
             put_operation = self._put_late(command, previous_targets)
         else:
-            put_operation = self._propose(replace(command, expected=push.condition.expected(None)))
+            put_operation = self._propose(command.expecting(push.condition.expected(None)))
         await (self._propose_with_locations(location_commands, put_operation) if location_commands else put_operation)
         return ManifestPushResult(digest, parsed.facts.subject)
 
@@ -236,7 +237,7 @@ class ManifestPusher:
             if current != command.digest and not condition.holds(current):
                 raise TagConflict(current)
             try:
-                await self._propose(replace(command, expected=condition.expected(current)))
+                await self._propose(command.expecting(condition.expected(current)))
             except TagConflict as conflict:  # The tag moved after it was read. The error has its new target.
                 current = conflict.current
             else:
@@ -258,7 +259,7 @@ class ManifestPusher:
             ):
                 raise tag_moved_error
         else:
-            command = replace(command, expected=previous_targets[0] or ABSENT)
+            command = command.expecting(previous_targets[0] or ABSENT)
         try:
             await self._propose(command)
         except TagConflict as error:

@@ -1,15 +1,12 @@
-"""Reading, replacing and enforcing the replication policy."""
+"""Enforcement of the replication policy."""
 
 from __future__ import annotations
 
 from consensus.model.names import RepositoryName
-from consensus.model.policy import CurrentPolicy, ReplicationPolicy
-from consensus.proposer import Proposer
-from consensus.state.commands import SetPolicy
+from consensus.model.policy import ReplicationPolicy
 from consensus.state.view import ReadTxn, StateReader
 from node.errors import RegionDenied
 from node.metadata.consistency import Consistency
-from node.metadata.outcomes import propose
 from replication.placement.rules import denied_regions, durability_of
 
 
@@ -74,31 +71,3 @@ class ResidencyCheck:
             self.check(repository)
         else:
             await self._consistency.read(lambda txn: check_residency(txn, repository, self._region, region))
-
-
-class ReplicationPolicyService:
-    """Operations that read and replace the replication policy.
-
-    Like those of Registry, methods can raise StateUnconfirmed, LogFull, LogUnavailable and sqlite3.Error.
-    """
-
-    def __init__(self, consistency: Consistency, proposer: Proposer) -> None:
-        self._consistency = consistency
-        self._proposer = proposer
-
-    async def current(self) -> CurrentPolicy:
-        """Return the policy that is active across the cluster."""
-        return await self._consistency.read(ReadTxn.policy)
-
-    async def replace(self, expected: int, policy: ReplicationPolicy) -> CurrentPolicy:
-        """Replace version `expected` of the policy, and return the active policy.
-
-        When this returns, every region that can serve local reads uses the new policy. Setting a policy that is already
-        active does not change its version.
-
-        Raises:
-            PolicyVersionConflict: the active version is not `expected`.
-            InvalidCommand: the policy is too large.
-        """
-        await propose(self._proposer, SetPolicy(expected, policy))
-        return await self.current()

@@ -18,7 +18,7 @@ from typing import Protocol, TypeVar
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.model.policy import ReplicationPolicy
 from consensus.proposer import Proposer
-from consensus.state.commands import DeleteBlob, DeleteManifest, DeleteTag, MountBlob
+from consensus.state.commands import DeleteBlob, DeleteManifest, DeleteTag, MountBlob, MoveTags, TagMove
 from consensus.state.gc_queries import grace_seconds, is_marked
 from consensus.state.view import BlobView, ManifestView, ReadTxn, Referrer, StateReader
 from consensus.system import clock
@@ -41,7 +41,7 @@ from node.registry.conditions import ANYTHING, UNCONDITIONAL, Condition
 from node.registry.fast_pull import FastPulls
 from node.registry.manifest_cache import ManifestCache
 from node.registry.manifest_push import CopyWaiter, ManifestPush, ManifestPusher, ManifestPushResult
-from node.registry.policy import ReplicationPolicyService, ResidencyCheck, check_residency, durability_policy
+from node.registry.policy import ResidencyCheck, check_residency, durability_policy
 from node.registry.upload_ids import UploadIds
 from node.registry.uploads import UploadLimits, UploadListener, UploadService
 from replication.fetch.sources import BlobRequest
@@ -55,6 +55,7 @@ log = logging.getLogger(__name__)
 
 LINK_WAIT_SECONDS = 2.0  # How long to wait for a newly uploaded blob to be linked to its repository.
 POLL_SECONDS = 0.02
+MAX_TAGS_PER_DELETE = 1000  # A manifest with more tags than this is not deleted atomically with all of them.
 
 _MAX_SIBLING_LAYERS = 64  # Blobs of the same image that are prefetched when one of them is pulled.
 
@@ -141,7 +142,6 @@ class Registry:
             durability=remote.durability if remote else None,
         )
         self.fast_pulls = FastPulls(self._region, views, self._consistency, self._manifest_cache, blobs)
-        self.policies = ReplicationPolicyService(self._consistency, proposer)
         self.residency = ResidencyCheck(self._region, views, self._consistency)
         configured = config.limits
         limits = UploadLimits(configured.uploads, configured.uploads_per_client, configured.blob_bytes)
@@ -226,7 +226,15 @@ class Registry:
         await self.resolve(repository, digest)
         if not condition.holds(digest):
             raise ConditionFailed(digest)
+        await self._delete_excess_tags(repository, digest)
         await propose(self._proposer, DeleteManifest(repository, digest))
+
+    async def _delete_excess_tags(self, repository: RepositoryName, digest: Digest) -> None:
+        """Delete a manifest's tags in batches until few remain, so that no single command delays all other writes."""
+        batch = MAX_TAGS_PER_DELETE
+        while len(tags := self._views.read(lambda txn: txn.manifest_tags(repository, digest, batch + 1))) > batch:
+            moves = tuple(TagMove(repository, Tag(name), digest, None) for name in tags[:batch])
+            await self._proposer.propose(MoveTags(moves, "manifest deletion"))  # A conflict means that a tag moved.
 
     # Blobs
 

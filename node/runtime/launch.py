@@ -18,7 +18,9 @@ from node.config.schema import Config
 
 METADATA_SOCKET = "metadata.sock"
 REPLICATOR_SOCKET = "blobs.sock"  # Keep this no longer than the name above: socket paths have a length limit.
-SOCKETS = (METADATA_SOCKET, REPLICATOR_SOCKET)
+API_SOCKET = "api.sock"
+SOCKETS = (METADATA_SOCKET, REPLICATOR_SOCKET, API_SOCKET)
+UNSUPPORTED_FILE = "unsupported"
 METRICS_DIRECTORY = "metrics"
 # Sent to a gateway that has been replaced by a reload. It stops as on SIGTERM, but the node keeps running.
 SUPERSEDED_SIGNAL = signal.SIGUSR1
@@ -43,6 +45,7 @@ class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
     number: int = 0
     registry_descriptor: int = -1
     admin_descriptor: int = -1
+    api_descriptor: int = -1
     peer_api_descriptor: int = -1
     lease_status_descriptor: int = -1
     commit_counter_descriptor: int = -1
@@ -56,6 +59,11 @@ class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
     def replicator_socket(self) -> Path:
         """The path of the replicator's socket, which exists only on cluster members."""
         return Path(self.runtime, REPLICATOR_SOCKET)
+
+    @property
+    def unsupported_file(self) -> Path:
+        """The file in which the metadata server reports a log entry or snapshot that this build does not support."""
+        return Path(self.runtime, UNSUPPORTED_FILE)
 
     def open_commit_counter(self) -> CommitCounter | None:
         """Map the shared counter in which the metadata server counts state changes for the gateways.

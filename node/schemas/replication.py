@@ -1,4 +1,4 @@
-"""Request and response bodies of the admin API and the peer API.
+"""Request and response bodies of the peer API, and of the management API's replication operations.
 
 The same types encode responses on the server, decode them in the CLI, and generate the OpenAPI document. Fields that
 end in `_ms` are wall-clock times in milliseconds.
@@ -22,7 +22,7 @@ MAX_LISTED = 20  # The maximum number of repositories, manifests or missing blob
 MAX_IMAGE_BLOBS = 10_000
 MAX_MEMBERS = 64
 MAX_WAIT_SECONDS = 5.0  # The longest time for which one member may make another wait before it responds.
-MAX_BODY_BYTES = 256 * 1024
+MAX_BODY_BYTES = 1024 * 1024  # For requests between members. The largest replication policy must fit.
 
 DigestText = Annotated[str, Meta(max_length=160)]
 
@@ -260,12 +260,6 @@ class ImageStatus(Schema, frozen=True):
     members: tuple[MemberImageStatus, ...]
 
 
-class FetchImageRequest(Schema, frozen=True):
-    """A request to fetch the missing blobs of an image at the given members. Null selects all members."""
-
-    members: Annotated[tuple[Annotated[str, Meta(max_length=63)], ...], Meta(max_length=MAX_MEMBERS)] | None = None
-
-
 class MemberFetchResult(Schema, frozen=True):
     """The result of a fetch request at one member, as counts of blobs. All counts are 0 if it is unreachable.
 
@@ -291,19 +285,6 @@ class FetchImageResponse(Schema, frozen=True):
     """The result of a fetch request at each selected member."""
 
     members: tuple[MemberFetchResult, ...]
-
-
-class ErrorDetail(Schema, frozen=True):
-    """An error code and a human-readable message."""
-
-    code: Literal["INVALID", "UNKNOWN", "CONFLICT", "TOO_LARGE", "UNAVAILABLE"]
-    message: str
-
-
-class ErrorResponse(Schema, frozen=True):
-    """An error response, in the same format as the registry's OCI errors."""
-
-    errors: tuple[ErrorDetail, ...]
 
 
 class MemberLeases(Schema, frozen=True):
@@ -334,12 +315,6 @@ class ClusterLeases(Schema, frozen=True):
     members: tuple[MemberLeases, ...]
 
 
-class LeaderName(Schema, frozen=True):
-    """The name of the member that is the leader (in a response) or should become the leader (in a request)."""
-
-    member: Annotated[str, Meta(max_length=63)]
-
-
 class PolicyWarnings(Schema, frozen=True):
     """The parts of a replication policy that cannot be satisfied.
 
@@ -359,8 +334,8 @@ class PolicyStatus(PolicyWarnings, frozen=True, kw_only=True):
     """The active replication policy, with warnings about the parts that cannot be satisfied.
 
     Attributes:
-        version: The index of the log entry that set the policy, or 0 if no policy was ever set.
-        set_ms: The time at which the policy was set.
+        version: The log index of the last change to any of the policy's resources, or 0 if there has been none.
+        set_ms: The time of that change.
         confirmed: Whether the policy is confirmed to be the latest. If false, this is the node's local copy, and a
             newer version may exist.
     """
@@ -369,13 +344,6 @@ class PolicyStatus(PolicyWarnings, frozen=True, kw_only=True):
     set_ms: int
     policy: ReplicationPolicy
     confirmed: bool = True
-
-
-class PolicyChange(Schema, frozen=True):
-    """A request to replace the replication policy, provided that its current version is `expected`."""
-
-    expected: Annotated[int, Meta(ge=0, lt=1 << 62)]
-    policy: ReplicationPolicy
 
 
 class PolicyDraft(Schema, frozen=True):
@@ -496,7 +464,12 @@ class PolicyExplanation(Schema, frozen=True):
 
 
 class NodeStatus(Schema, frozen=True):
-    """The status of one node. A field is null if the component that supplies it is unavailable."""
+    """The status of one node. A field is null if the component that supplies it is unavailable.
+
+    Attributes:
+        ready: Whether /readyz succeeds.
+        checks: The result of each readiness check, which is "ok" or a reason.
+    """
 
     region: str
     node: str
@@ -513,3 +486,5 @@ class NodeStatus(Schema, frozen=True):
     gateways: int
     free_bytes: int | None
     uploads: int | None
+    ready: bool
+    checks: dict[str, str]

@@ -9,11 +9,14 @@ import hashlib
 import os
 import shutil
 import socket
+import sqlite3
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from consensus.db import files
+from consensus.errors import StateRejected, VersionUnsupported
 from consensus.leases.shared_status import SHARED_STATUS_BYTES
 from consensus.system import clock
 from consensus.system.directories import make_directory
@@ -21,7 +24,7 @@ from node.config.addresses import split_address
 from node.config.loader import check_exposure
 from node.config.schema import Config
 from node.runtime.identity import NodeIdentity
-from node.runtime.launch import METRICS_DIRECTORY, SOCKETS
+from node.runtime.launch import API_SOCKET, METRICS_DIRECTORY, SOCKETS, UNSUPPORTED_FILE
 
 BACKLOG = 4096
 WAIT_SECONDS = 10.0
@@ -40,7 +43,7 @@ class ResourceUnavailable(Exception):
 class NodeResources:
     """The resources that the supervisor passes to the node's processes.
 
-    The `registry`, `admin` and `peer_api` sockets are listening, but no process accepts connections on them yet.
+    The `registry`, `admin`, `api` and `peer_api` sockets are listening, but no process accepts connections yet.
     `lease_status_descriptor` and `commit_counter_descriptor` refer to memory that the metadata server shares with the
     gateways. On a standalone node, `peer_api` is None and `lease_status_descriptor` is -1.
     """
@@ -49,6 +52,7 @@ class NodeResources:
     runtime: Path
     registry: socket.socket
     admin: socket.socket
+    api: socket.socket
     peer_api: socket.socket | None = None
     lease_status_descriptor: int = -1
     commit_counter_descriptor: int = -1
@@ -61,6 +65,7 @@ def acquire_resources(config: Config) -> Iterator[NodeResources]:
     Raises:
         ResourceUnavailable: a directory or address is in use or unsuitable.
         IdentityError: the data directory's identity is unusable or belongs to another node.
+        VersionUnsupported: the state needs another release.
         ConfigError: the configuration would expose an unauthenticated node to the network.
         OSError: a file or socket operation failed.
     """
@@ -73,11 +78,13 @@ def acquire_resources(config: Config) -> Iterator[NodeResources]:
         make_directory(config.data)
         stack.enter_context(_locked(config.data / "lock"))
         identity = NodeIdentity.from_config(config)
+        _check_state_version(config.data / "state")
         runtime = runtime_directory(config)
         _prepare_runtime(runtime)
         stack.callback(shutil.rmtree, runtime / METRICS_DIRECTORY, ignore_errors=True)
         registry = stack.enter_context(_listening(config.listen.address))
         admin = stack.enter_context(_listening(config.listen.admin))
+        api = stack.enter_context(_listening_locally(runtime / API_SOCKET))
         standalone = not config.cluster.members
         peer_api = None if standalone else stack.enter_context(_listening(config.listen.peer_api))
         if peer_api and config.cluster.congestion_control:
@@ -85,8 +92,30 @@ def acquire_resources(config: Config) -> Iterator[NodeResources]:
         lease_status_descriptor = -1 if standalone else stack.enter_context(_shared_memory("leases"))
         commit_counter_descriptor = stack.enter_context(_shared_memory("commit-counter"))
         yield NodeResources(
-            identity, runtime, registry, admin, peer_api, lease_status_descriptor, commit_counter_descriptor
+            identity, runtime, registry, admin, api, peer_api, lease_status_descriptor, commit_counter_descriptor
         )
+
+
+def _check_state_version(directory: Path) -> None:
+    """Raise VersionUnsupported if the state needs another release. The metadata server reports all other problems."""
+    try:
+        if path := files.current(directory):
+            files.open_reader(path).close()
+    except VersionUnsupported:
+        raise
+    except (StateRejected, sqlite3.Error, OSError):
+        pass
+
+
+@contextlib.contextmanager
+def _listening_locally(path: Path) -> Iterator[socket.socket]:
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(os.fsencode(path))
+        listener.listen(BACKLOG)
+        try:
+            yield listener
+        finally:
+            path.unlink(missing_ok=True)
 
 
 @contextlib.contextmanager
@@ -151,7 +180,7 @@ def _prepare_runtime(directory: Path) -> None:
     if directory.is_symlink() or stat.st_uid != os.geteuid():
         raise ResourceUnavailable(f"{directory} must be a directory, not a symlink, and be owned by the node's user")
     directory.chmod(0o700)
-    for name in SOCKETS:
+    for name in (*SOCKETS, UNSUPPORTED_FILE):
         (directory / name).unlink(missing_ok=True)
     if not _is_valid_socket_directory(directory):
         raise ResourceUnavailable(

@@ -22,6 +22,7 @@ from pathlib import Path
 
 import msgspec
 
+from consensus.errors import VersionUnsupported
 from consensus.system import clock, entropy
 from node.config import loader
 from node.config.loader import ConfigError
@@ -51,8 +52,6 @@ MEMBER_MODULES = (
     "consensus.snapshots.sync",
     "consensus.transport.grpc",
     "node.gateway.cluster_wiring",
-    "node.maintenance.clock_skew",
-    "node.maintenance.residency",
     "node.replicator.process",
 )
 S3_MODULES = ("node.storage.s3.cleanup", "node.storage.s3.identity", "node.storage.s3.uploads")
@@ -72,7 +71,7 @@ def run(config: Config, config_path: Path | None) -> int:
             variables = metrics.prepare_metrics(resources.runtime / METRICS_DIRECTORY)
             environment = {**loader.environment(), **variables, **_GRPC_ENVIRONMENT}
             asyncio.run(NodeSupervisor(config, config_path, resources, environment).serve())
-    except (ResourceUnavailable, IdentityError, ConfigError, TlsConfigError, OSError) as error:
+    except (ResourceUnavailable, IdentityError, VersionUnsupported, ConfigError, TlsConfigError, OSError) as error:
         log.error("node_start_failed", extra={"reason": str(error)})  # noqa: TRY400
         return 1
     return 0
@@ -168,6 +167,7 @@ class NodeSupervisor:
             number=number,
             registry_descriptor=self._resources.registry.fileno(),
             admin_descriptor=self._resources.admin.fileno(),
+            api_descriptor=self._resources.api.fileno(),
             peer_api_descriptor=self._resources.peer_api.fileno() if self._resources.peer_api else -1,
         )
         return Program("node.gateway.process", spec)

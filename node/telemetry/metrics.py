@@ -158,10 +158,24 @@ class Metrics:
         self.restarts: Counter = Counter(
             "meridian_process_restarts_total", "Processes restarted by the supervisor, by process type.", ["process"]
         )
+        self._add_controller_metrics()
         self._add_replication_metrics()
         self._add_storage_metrics()
         self._add_lease_metrics()
         self.policy = PolicyMetrics()
+
+    def _add_controller_metrics(self) -> None:
+        from prometheus_client import Counter
+
+        self.cluster_version: Gauge = _gauge("meridian_cluster_version", "The cluster version in this node's state.")
+        self.controller_failures: Counter = Counter(
+            "meridian_controller_failures_total", "Errors after which a controller was restarted.", ["controller"]
+        )
+        self.controller_missed_events: Counter = Counter(
+            "meridian_controller_missed_events_total",
+            "Events that were trimmed before a controller had handled them.",
+            ["controller"],
+        )
 
     def _add_replication_metrics(self) -> None:
         from prometheus_client import Counter, Gauge, Histogram

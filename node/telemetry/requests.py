@@ -17,7 +17,9 @@ if TYPE_CHECKING:
     from prometheus_client import Histogram
 
 # Routes that other members poll. Successful requests to them are left out of the access log as noise.
-POLLED_ROUTES = frozenset({"inventory", "replication", "blob_presence", "fetches", "upload_tail", "upload_mirrors"})
+POLLED_ROUTES = frozenset(
+    {"version", "inventory", "replication", "blob_presence", "fetches", "upload_tail", "upload_mirrors"}
+)
 METHODS = frozenset({"GET", "HEAD", "PUT", "POST", "PATCH", "DELETE", "OPTIONS"})
 
 

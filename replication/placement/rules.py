@@ -10,12 +10,10 @@ Adding or removing a region moves nothing between the other regions, and no coor
 from __future__ import annotations
 
 import hashlib
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from fnmatch import translate
-from functools import lru_cache
 
+from consensus.model.globs import matches
 from consensus.model.policy import DurabilityRule, ManifestSelectors, ReplicationPolicy, ReplicationRule
 
 
@@ -61,7 +59,7 @@ def place(policy: ReplicationPolicy, repository: str, selectors: Sequence[Manife
 
 def rules_of(policy: ReplicationPolicy, repository: str) -> list[ReplicationRule]:
     """Return the rules whose repository patterns match the repository."""
-    return [rule for rule in policy.rules if _matches(rule.repositories, repository)]
+    return [rule for rule in policy.rules if matches(rule.repositories, repository)]
 
 
 def filters_by_manifest(rules: Sequence[ReplicationRule]) -> bool:
@@ -77,13 +75,13 @@ def filters_by_type(rules: Sequence[ReplicationRule]) -> bool:
 def denied_regions(policy: ReplicationPolicy, repository: str) -> frozenset[str]:
     """Return the regions that must neither store nor relay blobs on behalf of the repository."""
     return frozenset(
-        region for rule in policy.residency if _matches(rule.repositories, repository) for region in rule.regions
+        region for rule in policy.residency if matches(rule.repositories, repository) for region in rule.regions
     )
 
 
 def durability_of(policy: ReplicationPolicy, repository: str) -> DurabilityRule | None:
     """Return the strictest durability rule for pushes to the repository, or None if there is none."""
-    matching = [rule for rule in policy.durability if _matches(rule.repositories, repository)]
+    matching = [rule for rule in policy.durability if matches(rule.repositories, repository)]
     return max(matching, key=lambda rule: (rule.copies, rule.deadline_seconds), default=None)
 
 
@@ -107,7 +105,7 @@ def likely_regions(policy: ReplicationPolicy, repository: str) -> frozenset[str]
 
 def allows_prefetch(policy: ReplicationPolicy, repository: str, region: str) -> bool:
     """Return whether the policy allows the region to prefetch the repository's images."""
-    is_enabled = region not in policy.pull_only and _matches(policy.prefetch, repository)
+    is_enabled = region not in policy.pull_only and matches(policy.prefetch, repository)
     return is_enabled and region not in denied_regions(policy, repository)
 
 
@@ -116,10 +114,10 @@ def _rule_matches(rule: ReplicationRule, selectors: Sequence[ManifestSelectors])
 
     They may match different manifests, such as the tag of an index and the type of an image in that index.
     """
-    if rule.tags and not any(_matches(rule.tags, tag) for selector in selectors for tag in selector.tags):
+    if rule.tags and not any(matches(rule.tags, tag) for selector in selectors for tag in selector.tags):
         return False
     return not rule.types or any(
-        _matches(rule.types, type_name) for selector in selectors for type_name in selector.types
+        matches(rule.types, type_name) for selector in selectors for type_name in selector.types
     )
 
 
@@ -134,17 +132,3 @@ def _merge_requirement(requirement: RegionRequirement | None, rule: ReplicationR
 
 def _rank_regions(repository: str, regions: Sequence[str]) -> list[str]:
     return sorted(regions, key=lambda region: hashlib.sha256(f"{repository} {region}".encode()).digest())
-
-
-@lru_cache(maxsize=8192)
-def _matches(patterns: tuple[str, ...], text: str) -> bool:
-    return _compile_globs(patterns).match(text) is not None
-
-
-@lru_cache(maxsize=1024)
-def _compile_globs(patterns: tuple[str, ...]) -> re.Pattern[str]:
-    """Compile the glob patterns into one regular expression.
-
-    `fnmatch` caches only 256 patterns. A policy may have many more, which would be recompiled for every name.
-    """
-    return re.compile("|".join(map(translate, patterns)) or r"(?!)")

@@ -16,7 +16,16 @@ from consensus.errors import InvalidCommand, LogFull, LogPartitioned, LogUnavail
 from consensus.log.standalone import StandaloneLog
 from consensus.proposer import DEFAULT_DEADLINE_SECONDS, MAX_IN_FLIGHT, Proposer
 from consensus.replica import Replica
-from consensus.state.commands import MAX_COMMAND_BYTES, Command, CommandResult, ResultReason, ResultStatus, StageContent
+from consensus.state.commands import (
+    MAX_COMMAND_BYTES,
+    SYSTEM,
+    Actor,
+    Command,
+    CommandResult,
+    ResultReason,
+    ResultStatus,
+    StageContent,
+)
 from consensus.state.machine import StateMachine
 from tests.support.consensus.commands import REPOSITORY, mount, record
 from tests.support.content import numbered_digest
@@ -53,12 +62,16 @@ class FaultyChannel:
         self.registered.append(proposer)
         return proposer
 
-    async def propose(self, proposer: int, sequence: int, acknowledged: int, command: Command) -> CommandResult:
+    async def propose(
+        self, proposer: int, sequence: int, acknowledged: int, command: Command, actor: Actor = SYSTEM
+    ) -> CommandResult:
         self.attempts.append((proposer, sequence, acknowledged))
         self.in_flight[proposer, sequence] += 1
         assert all(acknowledged < other_sequence for session, other_sequence in self.in_flight if session == proposer)
         try:
-            return await self._call_with_fault(lambda: self.replica.propose(proposer, sequence, acknowledged, command))
+            return await self._call_with_fault(
+                lambda: self.replica.propose(proposer, sequence, acknowledged, command, actor)
+            )
         finally:
             del self.in_flight[proposer, sequence]
 

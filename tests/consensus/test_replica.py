@@ -5,7 +5,7 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -13,7 +13,8 @@ import pytest
 from consensus.errors import InvalidCommand, LogCompacted, LogUnavailable, StateRejected
 from consensus.log.standalone import StandaloneLog
 from consensus.replica import Replica
-from consensus.state.commands import MAX_COMMAND_BYTES, ResultReason, ResultStatus, StageContent
+from consensus.state.codec import encode
+from consensus.state.commands import MAX_COMMAND_BYTES, Envelope, ResultReason, ResultStatus, StageContent
 from consensus.state.machine import StateMachine
 from tests.support.consensus.commands import REPOSITORY, mount, record
 from tests.support.consensus.wal_files import files, replace_open_file
@@ -21,6 +22,7 @@ from tests.support.content import numbered_digest
 
 CLUSTER = "c" * 32
 DEADLINE_SECONDS = 100.0
+FILLER = encode(Envelope(0, 0, 0, 0, mount(0)))  # A valid entry that has no effect, because it has no session.
 
 
 @asynccontextmanager
@@ -111,13 +113,16 @@ async def test_oversized_command_is_rejected_before_append(tmp_path: Path) -> No
         assert await replica.read_index() == before
 
 
-async def test_undecodable_entry_is_skipped(tmp_path: Path) -> None:
+async def test_undecodable_entry_stops_the_replica_at_the_entry_before_it(tmp_path: Path) -> None:
     log = StandaloneLog.open(tmp_path / "wal")
-    await log.append(b"not a command")
+    for payload in (FILLER, b"not a command", FILLER):
+        await log.append(payload)
     await log.close()
-    async with open_replica(tmp_path) as replica:
-        proposer = await replica.register("test")
-        assert (await replica.propose(proposer, 1, 0, record(1))).index == 3
+    with pytest.raises(LogUnavailable, match="cannot decode log entry 2"):
+        async with open_replica(tmp_path):
+            pass
+    with closing(StateMachine.open(tmp_path / "state", CLUSTER)) as state:
+        assert state.applied == 1
 
 
 async def test_wait_applied_returns_when_the_index_is_applied(tmp_path: Path) -> None:
@@ -250,7 +255,7 @@ async def test_result_applied_before_append_returns_is_retained_for_limited_entr
         log.gate = lambda index: asyncio.ensure_future(replica.wait_applied(index + 2000))
         delayed = asyncio.create_task(replica.propose(proposer, 2, 0, record(2)))
         await replica.wait_applied(first.index + 1)
-        await asyncio.gather(*(StandaloneLog.append(log, b"%d" % number) for number in range(2000)))
+        await asyncio.gather(*(StandaloneLog.append(log, FILLER) for _ in range(2000)))
         with pytest.raises(LogUnavailable, match="no longer in memory; retry"):
             await delayed
         log.gate = lambda index: asyncio.ensure_future(replica.wait_applied(index))

@@ -27,15 +27,21 @@ from consensus.model.policy import (
 )
 from consensus.state import codec
 from consensus.state.commands import (
+    Actor,
     CommandResult,
     Envelope,
+    ExpireManifests,
     MountBlob,
+    MoveTags,
     PutManifest,
+    RaiseClusterVersion,
     RegisterProposer,
     ResultReason,
     ResultStatus,
-    SetPolicy,
+    SaveCursor,
     StageContent,
+    TagMove,
+    TrimEvents,
 )
 from consensus.transport import frames
 from consensus.transport.handshake import StreamRejected
@@ -49,14 +55,15 @@ from node.schemas.replication import (
 from replication.peers.directory import PeerProtocolError
 from replication.peers.inventory import InventoryPage
 from tests.support.consensus.commands import record
+from tests.support.consensus.policies import write_policy
 from tests.support.content import numbered_digest
 from tests.support.gateway.node import image, index
 
 POLICY = ReplicationPolicy(
-    rules=(ReplicationRule(name="all", repositories=("*",), regions=("us",)),),
-    residency=(ResidencyRule(repositories=("team/*",), regions=("ap",)),),
+    rules=(ReplicationRule(name="all", repositories=("**",), regions=("us",)),),
+    residency=(ResidencyRule(repositories=("team/**",), regions=("ap",)),),
     limits=(BandwidthLimit(bytes_per_second=MIN_BYTES_PER_SECOND, sources=("eu",)),),
-    durability=(DurabilityRule(repositories=("*",), copies=2),),
+    durability=(DurabilityRule(repositories=("**",), copies=2),),
 )
 PEER_REQUEST_TYPES = (
     DigestsRequest,
@@ -140,10 +147,15 @@ def log_entry_seeds() -> Iterator[bytes]:
         MountBlob(APP, numbered_digest(1), APP),
         StageContent(APP, numbered_digest(1), 0, 2, b"part"),
         PutManifest(APP, numbered_digest(1), 2, b"{}", facts, (Tag("v1"),), None, sparse=True),
-        SetPolicy(0, POLICY),
+        write_policy(POLICY),
+        MoveTags((TagMove(APP, Tag("v1"), None, numbered_digest(1)),), "rollback"),
+        ExpireManifests(1000, 0),
+        TrimEvents(5, 0),
+        SaveCursor("gc", 5),
+        RaiseClusterVersion(2),
     )
     for command in commands:
-        yield codec.encode(Envelope(1, 2, 1, 1000, command))
+        yield codec.encode(Envelope(1, 2, 1, 1000, command, Actor("user", "::1"), "eu"))
         yield codec.encode_command(command)
     yield codec.encode_result(
         CommandResult(ResultStatus.DONE, 5, 4, ResultReason.NONE, (numbered_digest(1),), created=True)

@@ -20,6 +20,7 @@ import httpx
 
 from chaos.harness.cluster import ProcessCluster, loopback_cluster
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess, Settings
+from chaos.harness.policy import replace_policy_request
 from tests.support.cli import meridian
 from tests.support.waiting import eventually
 
@@ -83,7 +84,7 @@ def _is_ready(member: NodeProcess) -> bool:
 
 def replication_status(node: NodeProcess) -> dict[str, Any]:
     """Return the replicator's status. This retries, because the API returns null if the replicator is slow."""
-    return dict(eventually(lambda: node.admin("/meridian/v1/replication").json()["replication"]))
+    return dict(eventually(lambda: node.api("/replication").json()["replication"]))
 
 
 def fetched_bytes(node: NodeProcess) -> int:
@@ -103,19 +104,37 @@ def blob_file(node: NodeProcess, digest: str) -> Path:
     return node.data_dir / "blobs" / "sha256" / name[:2] / name
 
 
-def policy_command(node: NodeProcess, *arguments: str, policy: Any = None) -> subprocess.CompletedProcess[str]:
-    """Run `meridian replication policy` against a node. `policy` is passed as a JSON file."""
-    if policy is not None:
-        (node.directory / "policy.json").write_text(json.dumps(policy))
-        arguments = (*arguments, str(node.directory / "policy.json"))
-    result = meridian("replication", "policy", *arguments, cwd=node.directory)
+def policy_command(node: NodeProcess, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Run `meridian replication policy` against a node."""
+    return _run_command(node, "replication", "policy", *arguments)
+
+
+def apply_command(
+    node: NodeProcess, documents: Sequence[Mapping[str, Any]], *options: str
+) -> subprocess.CompletedProcess[str]:
+    """Run `meridian apply` against a node. The resource documents are passed in one file."""
+    file = node.directory / "resources.yaml"
+    file.write_text("\n---\n".join(map(json.dumps, documents)))
+    return _run_command(node, "apply", "-f", str(file), *options)
+
+
+def _run_command(node: NodeProcess, *arguments: str) -> subprocess.CompletedProcess[str]:
+    result = meridian(*arguments, cwd=node.directory)
     assert "Traceback" not in result.stderr, result.stderr
     return result
 
 
 def set_policy(node: NodeProcess, **policy: Any) -> None:
-    """Set the replication policy, even if it cannot be satisfied. This retries while the cluster has no leader."""
-    eventually(lambda: policy_command(node, "set", "--force", policy=policy).returncode == 0)
+    """Replace the replication policy. This retries while the node is restarting or the cluster has no leader."""
+
+    def attempt() -> httpx.Response | None:
+        with contextlib.suppress(httpx.TransportError):
+            response = node.api("/apply", replace_policy_request(policy))
+            return None if response.status_code == 503 else response
+        return None
+
+    response = eventually(attempt)
+    assert response.status_code == 200, response.text
 
 
 class Killer:

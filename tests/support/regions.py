@@ -38,7 +38,7 @@ class IsolatedRegions:
         wait_until_ready(*(self.nodes[region] for region in regions))
 
     def status(self, region: int) -> dict[str, Any]:
-        return dict(self.nodes[region].admin("/meridian/v1/status").raise_for_status().json())
+        return dict(self.nodes[region].admin("/status").raise_for_status().json())
 
     def leader(self) -> int:
         """Wait until a region reports that it is the leader, and return it."""

@@ -157,7 +157,7 @@ class RegistryClient(LogClient):
         self._pushed.append((repository, digest))
         facts = ManifestFacts(_MEDIA_TYPE, None, subject, (), (), ())
         expected = self._random_precondition(repository, tags[0]) if tags else None
-        return PutManifest(repository, digest, len(content), content, facts, tags, expected, sparse=False)
+        return PutManifest(repository, digest, len(content), content, facts, tags).expecting(expected)
 
     def _random_precondition(self, repository: RepositoryName, tag: Tag) -> TagPrecondition:
         roll = self._rng.random()

@@ -34,7 +34,7 @@ class RosterProposer:
             self._last_sequence += 1
             self._submit(Envelope(self._session_id, self._last_sequence, self._last_sequence - 1, 1, command))
 
-    def _submit(self, envelope: Envelope) -> None:
+    def _submit(self, envelope: Envelope[Command]) -> None:
         payload = encode(envelope)
 
         def on_result(result: int | LogError) -> None:

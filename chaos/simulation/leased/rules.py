@@ -78,7 +78,7 @@ _original_compact_tombstones = StateMachine.compact_tombstones
 
 def _ignore_compacted_index(self: ReadTxn, repository: RepositoryName, kind: int, key: str | bytes) -> None:
     """Look for a tombstone, but ignore the index up to which tombstones have been compacted."""
-    self._observe(*(self._row(queries.TOMBSTONE, repository.value, kind, key) or ()))
+    self.observe(*(self._row(queries.TOMBSTONE, repository.value, kind, key) or ()))
 
 
 def _published_is_only_stable(self: Grantor) -> int:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from consensus.proposer import current_actor
 from consensus.system import clock
 from node.access import AccessPolicy, AllowAllPolicy, Authorizer
 from node.api.oci import routes
@@ -87,6 +88,8 @@ async def _serve(context: Context, observer: Observer, match: Matcher, request: 
     logs.request_id.set(request.request_id)
     options = parse_read_options(request)
     read_options.set(options)
+    if options.writes:
+        current_actor.set(request.actor)
     try:
         response = await _respond(context, match, request)
         if options.traces:

@@ -38,7 +38,6 @@ An exception class that is not listed uses the rule of its nearest base class.
     ├── ManifestIncomplete      400 MANIFEST_BLOB_UNKNOWN, one error per missing digest
     ├── WriteQuorumNotMet       503 UNAVAILABLE, Retry-After, lists the blobs that each member is missing
     ├── RegionDenied            403 DENIED
-    ├── PolicyVersionConflict   409 DENIED
     ├── SizeConflict            409 SIZE_INVALID
     ├── TagConflict             412 DENIED, ETag
     ├── ConditionFailed         412 DENIED, ETag
@@ -167,7 +166,6 @@ RULES: dict[type[BaseException], ErrorRule] = {
     errors.ManifestIncomplete: ErrorRule(400, "MANIFEST_BLOB_UNKNOWN"),
     errors.WriteQuorumNotMet: ErrorRule(503, "UNAVAILABLE", 5),
     errors.RegionDenied: ErrorRule(403, "DENIED"),
-    errors.PolicyVersionConflict: ErrorRule(409, "DENIED"),
     errors.SizeConflict: ErrorRule(409, "SIZE_INVALID"),
     errors.TagConflict: ErrorRule(412, "DENIED"),
     errors.ConditionFailed: ErrorRule(412, "DENIED"),

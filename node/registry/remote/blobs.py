@@ -20,7 +20,7 @@ from replication.fetch.sources import BlobRequest, TransferCorrupt
 from replication.stores import BlobNotFound, BlobReader, StoreFailed, StoreFull, StoreUnavailable
 
 REPORT_INTERVAL_SECONDS = 2.0
-MAX_READS = 4096  # Pulls waiting to be reported. Further pulls are dropped.
+MAX_READS = 2048  # Pulls waiting to be reported. Further pulls are dropped.
 
 ReportPulls = Callable[[Sequence[tuple[str, Digest]]], Awaitable[bool]]
 

@@ -113,9 +113,7 @@ def test_pull_survives_metadata_server_crash_on_only_source(slow_lab: Lab) -> No
         with us.stream("GET", f"/v2/team/app/blobs/{digest}") as response:
             chunks = response.iter_raw(65536)
             received = bytearray(next(chunks))
-            status = httpx.get(
-                f"http://{slow_lab.nodes['eu'].admin_address}/meridian/v1/status", trust_env=False, verify=NO_TLS
-            )
+            status = httpx.get(f"http://{slow_lab.nodes['eu'].admin_address}/status", trust_env=False, verify=NO_TLS)
             os.kill(status.json()["metadata_pid"], signal.SIGKILL)
             for chunk in chunks:
                 received += chunk

@@ -205,7 +205,8 @@ def test_verify_detects_a_corrupt_database_with_matching_metadata(
     """This happens if the sender's database was already corrupt when it took the snapshot."""
     content = sample[0].read_bytes()
     damaged = tmp_path / "damaged"
-    intact_bytes = 4096 * 40  # Keep the schema and the root pages intact, so that the file still opens as a state.
+    # Keep the schema and the root pages intact, so that the file still opens as a state.
+    intact_bytes = files.create(tmp_path / "empty", CLUSTER).stat().st_size
     damaged.write_bytes(content[:intact_bytes] + bytes(4096 * 400) + content[intact_bytes + 4096 * 400 :])
     metadata = snapshot.describe(damaged, 7)
     with pytest.raises(SnapshotDamaged, match="not a valid database"):

@@ -1,4 +1,4 @@
-"""Tests for encoding and validating replication policies."""
+"""Tests for combining resources into a replication policy, and for validating them."""
 
 from typing import Any
 
@@ -7,9 +7,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from chaos.harness.policy import policy_documents
 from consensus.errors import InvalidPolicy
 from consensus.model.names import _REPOSITORY
-from consensus.model.policy import MAX_RULES, ReplicationPolicy, decode_policy
+from consensus.model.policy import MAX_RULES, POLICY_KINDS, ReplicationPolicy, build_policy
 from tests.support.consensus.policies import policies
 from tests.support.seeds import examples
 
@@ -17,20 +18,58 @@ RULE = {"name": "all", "repositories": ["*"], "regions": ["eu", "us"]}
 
 
 def parsed(**fields: Any) -> ReplicationPolicy:
-    return decode_policy(msgspec.msgpack.encode(fields))
+    """Split a policy into its resources, and combine them again."""
+    documents = policy_documents(fields)
+    return build_policy((each["kind"], each["name"], msgspec.json.encode(each["spec"])) for each in documents)
 
 
 @settings(deadline=None)
 @given(policies())
-def test_policy_round_trips_as_msgpack_and_json(policy: ReplicationPolicy) -> None:
-    assert decode_policy(policy.encode()) == policy
+def test_policy_round_trips_as_resources_and_json(policy: ReplicationPolicy) -> None:
+    assert parsed(**msgspec.to_builtins(policy)) == policy
     assert msgspec.json.decode(msgspec.json.encode(policy), type=ReplicationPolicy) == policy
 
 
 def test_encoding_omits_default_values() -> None:
-    policy = parsed(rules=[RULE])
-    assert policy.encode() == msgspec.msgpack.encode({"rules": [RULE]})
-    assert ReplicationPolicy().encode() == msgspec.msgpack.encode({})
+    assert msgspec.json.decode(msgspec.json.encode(parsed(rules=[RULE]))) == {"rules": [RULE]}
+    assert msgspec.json.encode(ReplicationPolicy()) == b"{}"
+
+
+def test_rules_are_ordered_by_name() -> None:
+    policy = parsed(rules=[RULE | {"name": name} for name in "bca"])
+    assert [rule.name for rule in policy.rules] == ["a", "b", "c"]
+
+
+def test_pull_only_regions_and_prefetch_patterns_are_unions() -> None:
+    policy = build_policy(
+        [
+            ("PullOnlyRule", "a", b'{"regions": ["ap", "sa"]}'),
+            ("PullOnlyRule", "b", b'{"regions": ["sa", "us"]}'),
+            ("PrefetchRule", "a", b'{"repositories": ["hr/*"]}'),
+            ("PrefetchRule", "b", b'{"repositories": ["hr/*", "tools"]}'),
+        ]
+    )
+    assert policy == ReplicationPolicy(pull_only=("ap", "sa", "us"), prefetch=("hr/*", "tools"))
+
+
+@pytest.mark.parametrize("kind", POLICY_KINDS)
+@pytest.mark.parametrize("spec", [b"", b"[]", b"{}", b'{"\xff": 1}'])
+def test_malformed_spec_is_rejected(kind: str, spec: bytes) -> None:
+    with pytest.raises(InvalidPolicy):
+        build_policy([(kind, "a", spec)])
+
+
+@pytest.mark.parametrize(
+    ("rules", "reason"),
+    [
+        ([RULE | {"name": "all\n"}], "matching regex"),
+        ([RULE | {"name": "all images"}], "matching regex"),
+        ([RULE | {"name": str(number)} for number in range(MAX_RULES + 1)], f"length <= {MAX_RULES}"),
+    ],
+)
+def test_whole_policy_from_a_peer_has_valid_names_and_a_limited_size(rules: list[object], reason: str) -> None:
+    with pytest.raises(msgspec.ValidationError, match=reason):
+        msgspec.convert({"rules": rules}, ReplicationPolicy)
 
 
 @pytest.mark.parametrize(
@@ -54,29 +93,26 @@ def test_pattern_that_matches_a_valid_name_is_accepted(name: str, data: st.DataO
 @pytest.mark.parametrize(
     ("fields", "reason"),
     [
-        ({"rules": [RULE, RULE]}, "two rules have the same name: 'all'"),
-        ({"rules": [RULE | {"regions": ["eu", "eu"]}]}, "two regions have the same name: 'eu'"),
+        ({"rules": [RULE | {"regions": ["eu", "eu"]}]}, "regions lists eu twice"),
         ({"rules": [RULE | {"regions": []}]}, "length >= 1"),
-        ({"rules": [RULE | {"regions": ["EU"]}]}, "invalid region"),
-        ({"rules": [RULE | {"regions": ["eu\n"]}]}, "invalid region"),
+        ({"rules": [RULE | {"regions": ["EU"]}]}, "matching regex"),
+        ({"rules": [RULE | {"regions": ["eu\n"]}]}, "matching regex"),
         ({"rules": [RULE | {"repositories": []}]}, "length >= 1"),
         ({"rules": [RULE | {"repositories": ["a b"]}]}, "matching regex"),
         ({"rules": [RULE | {"repositories": ["["]}]}, "matching regex"),
-        ({"rules": [RULE | {"name": "all\n"}]}, "matching regex"),
         ({"residency": [{"repositories": ["hr/*\n"], "regions": ["ap"]}]}, "matching regex"),
         ({"residency": [{"repositories": ["HR/*"], "regions": ["ap"]}]}, "matching regex"),
-        ({"rules": [RULE | {"copies": 3}]}, "rule 'all' requires 3 copies but lists only 2 regions"),
+        ({"rules": [RULE | {"copies": 3}]}, "copies is 3, but the rule lists only 2 regions"),
         ({"rules": [RULE | {"copies": 0}]}, ">= 1"),
-        ({"rules": [RULE | {"slo": 0.99}]}, "rule 'all' sets slo, which requires deadline_seconds"),
+        ({"rules": [RULE | {"slo": 0.99}]}, "slo requires deadline_seconds"),
         ({"rules": [RULE | {"slo": 1.0, "deadline_seconds": 60}]}, "< 1"),
         ({"prefetch": ["a b"]}, "matching regex"),
         ({"rules": [RULE | {"region": "eu"}]}, "unknown field `region`"),
-        ({"rules": [RULE | {"name": str(number)} for number in range(MAX_RULES + 1)]}, "length <= 64"),
-        ({"rules": [RULE], "pull_only": ["us"]}, "rule 'all' replicates to us, which is pull-only"),
+        ({"rules": [RULE], "pull_only": ["us"]}, "ReplicationRule all replicates to us, which is pull-only"),
         ({"residency": [{"repositories": ["hr/*"], "regions": []}]}, "length >= 1"),
         ({"residency": [{"repositories": ["hr/*"], "regions": ["ap"], "tags": ["v1"]}]}, "unknown field `tags`"),
         ({"limits": [{"bytes_per_second": 1000}]}, ">= 262144"),
-        ({"limits": [{"bytes_per_second": 1 << 20, "sources": ["eu", "eu"]}]}, "two regions have the same name: 'eu'"),
+        ({"limits": [{"bytes_per_second": 1 << 20, "sources": ["EU"]}]}, "matching regex"),
         ({"limits": [{"bytes_per_second": 1 << 20, "hours": [8, 25]}]}, "<= 24"),
         ({"limits": [{"bytes_per_second": 1 << 20, "classes": ["pulls"]}]}, "Invalid enum value 'pulls'"),
         ({"durability": [{"repositories": ["*"]}]}, "missing required field `copies`"),
@@ -87,5 +123,3 @@ def test_pattern_that_matches_a_valid_name_is_accepted(name: str, data: st.DataO
 def test_invalid_policy_is_rejected_with_reason(fields: dict[str, Any], reason: str) -> None:
     with pytest.raises(InvalidPolicy, match=reason.replace("(", r"\(")):
         parsed(**fields)
-    with pytest.raises(InvalidPolicy):
-        decode_policy(b"\xc1")

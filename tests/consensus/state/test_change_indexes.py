@@ -6,7 +6,6 @@ differ, the mod index of the later read is greater than the earlier index.
 
 import tempfile
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -14,21 +13,32 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from consensus.db import files
+from consensus.errors import CursorExpired, CursorUnknown
 from consensus.log.port import Entry
+from consensus.model.history import HISTORY_POLICY_KIND
 from consensus.model.names import Digest, Tag
 from consensus.model.parts import MIN_MULTIPART_BYTES, part_count
-from consensus.state import queries, tombstones
+from consensus.state import catalog, events, gc_queries, queries, resources, tombstones
 from consensus.state.commands import (
     AddLeaseHolder,
     BlobDescriptor,
     DeleteBlob,
     DeleteManifest,
     DeleteTag,
+    ExpireManifests,
+    MoveTags,
     RecordBlobs,
     RemoveLeaseHolder,
+    ResourceWrite,
+    SaveCursor,
+    TagMove,
+    TrimEvents,
+    WriteResources,
 )
+from consensus.state.history import plan_restore
 from consensus.state.machine import StateMachine
 from consensus.state.view import ReadTxn, StateReader
 from tests.support.consensus.state_node import (
@@ -47,7 +57,7 @@ from tests.support.consensus.strategies import ARTIFACT, DIGESTS, logs
 from tests.support.content import typed_digest
 from tests.support.seeds import examples
 
-Query = tuple[str, tuple[object, ...]]
+Query = tuple[str | Callable[..., object], tuple[object, ...]]  # A method of `ReadTxn` or a function, with arguments.
 QueryResults = dict[Query, object]
 
 # With all their examples, the property tests can take over a minute on a busy machine.
@@ -56,6 +66,16 @@ pytestmark = pytest.mark.timeout(300)
 ALL = tuple(DIGESTS)
 NONE: tuple[Digest, ...] = ()
 UNKNOWN = typed_digest(b"never")
+KINDS = ("PrefetchRule", "ReplicationRule", HISTORY_POLICY_KIND)
+ANCHOR: Query = (events.anchor, ())
+# Trimming has no mod index. Between two trims, these results must follow the same rule as all others.
+RETAINED_EVENT_QUERIES: list[Query] = [
+    ANCHOR,
+    *((events.read_events, page) for page in ((None, 99), (0, 2), (3, 99))),
+    (partial(events.read_events, repositories="r", types="tag.*"), (None, 99)),
+    (events.tag_history, ("r", "v1", None, 9)),
+    (events.targets_at, ("r", 5_000)),
+]
 QUERIES: list[Query] = [
     *(("resolve", each) for each in product(NAMES, [Tag("latest"), Tag("v1"), Tag("never"), *DIGESTS, UNKNOWN])),
     *(("manifest", each) for each in product(NAMES, [*DIGESTS, UNKNOWN])),
@@ -74,7 +94,11 @@ QUERIES: list[Query] = [
         for blob in BLOB_DIGESTS
         for limit in (1, 9)
     ),
-    *((method, (*each, 9)) for method in ("image_blobs", "related_manifests") for each in product(NAMES, DIGESTS)),
+    *(
+        (method, (*each, 9))
+        for method in ("image_blobs", "related_manifests", "manifest_tags")
+        for each in product(NAMES, DIGESTS)
+    ),
     *(("pushed_manifests", span) for span in ((0, 99, 9), (0, 99, 2), (3, 8, 3))),
     *(("sibling_layers", (*each, 9)) for each in product(NAMES, BLOB_DIGESTS)),
     *(("tags", (name, after, limit)) for name in NAMES for after, limit in ((None, 9), ("latest", 1))),
@@ -86,19 +110,41 @@ QUERIES: list[Query] = [
     *(("missing", (name, NONE, (digest,))) for name in NAMES for digest in DIGESTS),
     ("lease_holders", ()),
     ("policy", ()),
+    *(("repository_id", (name,)) for name in NAMES),
+    *(("kind_mod_index", (kind,)) for kind in KINDS),
+    ("compiled", (KINDS, sorted)),
+    *(
+        ("inspect", (lambda db, digest=digest: plan_restore(db, 1, digest, set(), sparse=False),))
+        for digest in DIGESTS[:3]
+    ),
+    *((resources.list_resources, (kind,)) for kind in KINDS),
+    (resources.get_resource, ("PrefetchRule", "other")),
+    (catalog.repositories, ("", 9)),
+    (catalog.repositories_with_prefix, ("r",)),
+    (catalog.tags, (1, "", 9)),
+    (catalog.manifests, (1, 0, 9)),
+    (gc_queries.has_expired_manifests, (30_000,)),
+    (events.latest_cursor, ()),
+    (events.event_times, (0, 99)),
+    (events.controller_cursor, ("gc",)),
+    *RETAINED_EVENT_QUERIES,
 ]
 
 
 def test_queries_cover_every_read_txn_method() -> None:
     methods = {name for name, each in vars(ReadTxn).items() if callable(each) and not name.startswith("_")}
-    assert methods == {method for method, _ in QUERIES}
+    building_blocks = {"rows", "rows_in", "observe"}  # The functions in QUERIES are built from these.
+    assert methods - building_blocks == {method for method, _ in QUERIES if isinstance(method, str)}
 
 
 def run_query(reader: StateReader, query: Query) -> tuple[object, int]:
     """Run a query, and return its result and mod index."""
     method, arguments = query
     with reader.snapshot() as txn:
-        result = getattr(txn, method)(*arguments)
+        try:
+            result = (getattr(ReadTxn, method) if isinstance(method, str) else method)(txn, *arguments)
+        except (CursorExpired, CursorUnknown) as error:
+            result = type(error)
         assert txn.applied == files.read_meta(txn._connection).applied
     assert txn.mod_index <= txn.applied
     return result, txn.mod_index
@@ -110,7 +156,9 @@ def check_all_queries(reader: StateReader, history: list[QueryResults]) -> None:
     for query in QUERIES:
         results[query], mod_index = run_query(reader, query)
         for index, before in enumerate(history):
-            if before[query] != results[query]:
+            if before[query] == results[query]:
+                continue
+            if query not in RETAINED_EVENT_QUERIES or before[ANCHOR] == results[ANCHOR]:
                 assert mod_index > index, f"{query} was {before[query]} at {index}; now {results[query]}"
     history.append(results)
 
@@ -275,6 +323,35 @@ def test_lease_holder_list_has_the_index_of_its_last_change(node: StateNode) -> 
     node.apply(RemoveLeaseHolder("eu"))
     assert node.mod_index(ReadTxn.lease_holders) == third
     assert node.views.read(ReadTxn.lease_holders) == node.state.lease_holders() == ("us",)
+
+
+def test_restored_manifest_and_its_tag_have_the_index_of_the_rollback(node: StateNode) -> None:
+    node.apply(put(b"plain", "v1"))
+    untouched = node.apply(put(b"index", "v2"))
+    node.apply(DeleteManifest(REPOSITORY, DIGESTS[0]))
+    restored = node.apply(MoveTags((TagMove(REPOSITORY, Tag("v1"), None, DIGESTS[0]),), "rollback"))
+    assert node.mod_index(resolves(Tag("v1"))) == node.mod_index(resolves(DIGESTS[0])) == restored
+    assert node.mod_index(lambda txn: txn.tags(REPOSITORY, None, 9)) == restored
+    assert node.mod_index(resolves(Tag("v2"))) == untouched
+
+
+def test_resource_has_the_index_of_the_last_change_to_its_kind(node: StateNode) -> None:
+    spec = b'{"repositories":["r"]}'
+    node.apply(WriteResources((ResourceWrite("PrefetchRule", "a", spec), ResourceWrite("PrefetchRule", "b", spec))))
+    deleted = node.apply(WriteResources((ResourceWrite("PrefetchRule", "b", None),)))
+    node.apply(WriteResources((ResourceWrite("PrefetchRule", "a", spec), ResourceWrite("Other", "a", b"{}"))))
+    for name in "ab":
+        assert node.mod_index(partial(resources.get_resource, kind="PrefetchRule", name=name)) == deleted
+    assert node.mod_index(ReadTxn.policy) == deleted
+    assert node.mod_index(partial(resources.list_resources, kind="Never")) == 0
+
+
+def test_expiry_trimming_and_cursors_raise_no_mod_index(node: StateNode) -> None:
+    node.apply(put(b"plain", "v1"))
+    deleted = node.apply(DeleteManifest(REPOSITORY, DIGESTS[0]))
+    for command in (ExpireManifests(99, 0), TrimEvents(1, 0), SaveCursor("gc", 1)):
+        node.apply(command)
+    assert node.mod_index(resolves(Tag("v1")), resolves(DIGESTS[0]), events.latest_cursor) == deleted
 
 
 # Tombstone compaction

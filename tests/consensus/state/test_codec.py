@@ -1,5 +1,9 @@
 """Tests that commands and results round-trip through the codec, and that it rejects all other input."""
 
+import json
+import time
+import tracemalloc
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -9,12 +13,20 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from consensus.errors import InvalidCommand
-from consensus.model.manifest import MAX_MANIFEST_BYTES, ManifestFacts
-from consensus.model.names import Digest, RepositoryName, StoreId, Tag
-from consensus.model.parts import MAX_PARTS, MIN_MULTIPART_BYTES, PART_BYTES, part_count, part_stop
-from consensus.state.codec import (
+from consensus.log.port import MAX_PAYLOAD_BYTES
+from consensus.model.manifest import (
+    _ANNOTATION_OVERHEAD_BYTES,
+    MAX_ANNOTATIONS_BYTES,
+    MAX_DESCRIPTORS,
     MAX_INTEGER,
-    MAX_TIME_MS,
+    MAX_MANIFEST_BYTES,
+    OCI_MANIFEST,
+    ManifestFacts,
+    parse_manifest,
+)
+from consensus.model.names import Digest, RepositoryName, StoreId, Tag
+from consensus.model.parts import MAX_PARTS, MIN_MULTIPART_BYTES, part_stop
+from consensus.state.codec import (
     decode,
     decode_command,
     decode_result,
@@ -24,119 +36,30 @@ from consensus.state.codec import (
     split_manifest,
 )
 from consensus.state.commands import (
-    ABSENT,
+    MAX_BLOB_BYTES,
+    MAX_BULK_COMMAND_BYTES,
     MAX_COMMAND_BYTES,
     MAX_STAGED_PART_BYTES,
-    VERSION,
-    AddLeaseHolder,
+    MAX_TIME_MS,
+    Actor,
     BlobDescriptor,
     Command,
     CommandResult,
-    DeleteBlob,
-    DeleteManifest,
-    DeleteTag,
-    DropBlobLocations,
     Envelope,
-    MarkBlobs,
     MountBlob,
     PutManifest,
     RecordBlobs,
     RegisterProposer,
-    RemoveLeaseHolder,
-    ResultReason,
-    ResultStatus,
-    SetPolicy,
+    ResourceWrite,
+    SaveCursor,
     StageContent,
-    SweepBlobs,
+    WriteResources,
 )
-from tests.support.consensus.policies import policies
+from consensus.state.machine import HANDLERS
+from node.api.oci.manifests import MAX_TAGS
+from tests.support.consensus.any_command import COMMAND_STRATEGIES, COMMANDS, ENVELOPES, RESULTS, TEXT
 from tests.support.seeds import examples
 
-HEX = st.sampled_from("0123456789abcdef")
-DIGESTS = st.one_of(
-    st.text(HEX, min_size=64, max_size=64).map(lambda text: Digest("sha256", text)),
-    st.text(HEX, min_size=128, max_size=128).map(lambda text: Digest("sha512", text)),
-)
-REPOSITORIES = st.from_regex(r"\A[a-z0-9]{1,9}([._-][a-z0-9]{1,9})?(/[a-z]{1,9}){0,3}\Z").map(RepositoryName.parse)
-TAGS = st.from_regex(r"\A[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}\Z").map(Tag.parse)
-STORES = st.text(HEX, min_size=32, max_size=32).map(StoreId)
-COUNTS = st.integers(0, MAX_INTEGER)
-PRINTABLE = st.text(st.characters(min_codepoint=32, max_codepoint=126), min_size=1, max_size=255)
-TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=40)
-MEDIA_TYPES = st.sampled_from(["application/vnd.oci.image.manifest.v1+json", "text/plain", "a/b"])
-
-
-def short_tuples(values: st.SearchStrategy[Any], min_size: int = 0) -> st.SearchStrategy[tuple[Any, ...]]:
-    return st.lists(values, min_size=min_size, max_size=4).map(tuple)
-
-
-FACTS = st.builds(
-    ManifestFacts,
-    media_type=MEDIA_TYPES,
-    artifact_type=st.none() | PRINTABLE,
-    subject=st.none() | DIGESTS,
-    blobs=short_tuples(DIGESTS),
-    manifests=short_tuples(DIGESTS),
-    annotations=short_tuples(st.tuples(TEXT, TEXT)),
-)
-PUTS = st.builds(
-    PutManifest,
-    repository=REPOSITORIES,
-    digest=DIGESTS,
-    size_bytes=st.integers(0, MAX_MANIFEST_BYTES),
-    content=st.none() | st.binary(max_size=200),
-    facts=FACTS,
-    tags=short_tuples(TAGS),
-    expected=st.none() | st.just(ABSENT) | DIGESTS,
-    sparse=st.booleans(),
-)
-BLOBS = st.one_of(
-    st.builds(BlobDescriptor, DIGESTS, COUNTS),
-    st.integers(MIN_MULTIPART_BYTES, 50 * PART_BYTES).flatmap(
-        lambda size: st.builds(
-            BlobDescriptor,
-            DIGESTS,
-            st.just(size),
-            st.binary(min_size=16, max_size=16).map(lambda part: part * part_count(size)),
-        )
-    ),
-)
-STAGES = st.integers(1, 64).flatmap(
-    lambda parts: st.builds(
-        StageContent,
-        REPOSITORIES,
-        DIGESTS,
-        part=st.integers(0, parts - 1),
-        parts=st.just(parts),
-        content=st.binary(min_size=1, max_size=200),
-    )
-)
-COMMANDS: st.SearchStrategy[Command] = st.one_of(
-    st.builds(RegisterProposer, PRINTABLE),
-    st.builds(RecordBlobs, REPOSITORIES, STORES, short_tuples(BLOBS, min_size=1), st.booleans()),
-    st.builds(MountBlob, REPOSITORIES, DIGESTS, st.none() | REPOSITORIES),
-    STAGES,
-    PUTS,
-    st.builds(DeleteTag, REPOSITORIES, TAGS, st.none() | DIGESTS),
-    st.builds(DeleteManifest, REPOSITORIES, DIGESTS),
-    st.builds(DeleteBlob, REPOSITORIES, DIGESTS),
-    st.builds(AddLeaseHolder, PRINTABLE),
-    st.builds(RemoveLeaseHolder, PRINTABLE),
-    st.builds(SetPolicy, COUNTS, policies()),
-    st.builds(MarkBlobs, REPOSITORIES, short_tuples(DIGESTS), COUNTS),
-    st.builds(SweepBlobs, REPOSITORIES, short_tuples(DIGESTS), st.integers(0, MAX_TIME_MS)),
-    st.builds(DropBlobLocations, STORES, short_tuples(DIGESTS), st.booleans()),
-)
-ENVELOPES = st.builds(Envelope, COUNTS, COUNTS, COUNTS, st.integers(0, MAX_TIME_MS), COMMANDS)
-RESULTS = st.builds(
-    CommandResult,
-    status=st.sampled_from(ResultStatus),
-    index=COUNTS,
-    mod_index=COUNTS,
-    reason=st.sampled_from(ResultReason),
-    digests=short_tuples(DIGESTS),
-    created=st.booleans(),
-)
 MSGPACK = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.floats() | st.binary(max_size=70) | TEXT,
     lambda inner: st.lists(inner, max_size=9) | st.dictionaries(TEXT, inner, max_size=3),
@@ -144,11 +67,16 @@ MSGPACK = st.recursive(
 )
 DIGEST = Digest("sha256", "ab" * 32)
 REPOSITORY = RepositoryName("team/app")
+LONGEST_NAME = RepositoryName("a" * 255)
+
+
+def test_every_command_has_a_strategy() -> None:
+    assert set(COMMAND_STRATEGIES) == set(HANDLERS) | {RegisterProposer}
 
 
 @settings(deadline=None)
 @given(ENVELOPES)
-def test_envelope_round_trips(envelope: Envelope) -> None:
+def test_envelope_round_trips(envelope: Envelope[Command]) -> None:
     assert decode(encode(envelope)) == envelope
 
 
@@ -184,12 +112,12 @@ def test_random_msgpack_raises_only_invalid_command(value: Any) -> None:
 
 @settings(max_examples=examples(200))
 @given(st.data(), ENVELOPES)
-def test_replaced_field_raises_only_invalid_command(data: st.DataObject, envelope: Envelope) -> None:
+def test_replaced_field_raises_only_invalid_command(data: st.DataObject, envelope: Envelope[Command]) -> None:
     value: Any = msgpack.unpackb(encode(envelope))
     fields = value
     while True:
-        position = data.draw(st.integers(0, len(fields) - 1))
-        if not isinstance(fields[position], list) or not fields[position] or data.draw(st.booleans()):
+        position = data.draw(st.sampled_from(list(fields) if isinstance(fields, dict) else range(len(fields))))
+        if not isinstance(fields[position], list | dict) or not fields[position] or data.draw(st.booleans()):
             break
         fields = fields[position]
     fields[position] = data.draw(MSGPACK)
@@ -198,7 +126,7 @@ def test_replaced_field_raises_only_invalid_command(data: st.DataObject, envelop
 
 @settings(max_examples=examples(200))
 @given(st.data(), ENVELOPES)
-def test_corrupt_encoding_raises_only_invalid_command(data: st.DataObject, envelope: Envelope) -> None:
+def test_corrupt_encoding_raises_only_invalid_command(data: st.DataObject, envelope: Envelope[Command]) -> None:
     payload = bytearray(encode(envelope))
     position = data.draw(st.integers(0, len(payload) - 1))
     payload[position : position + data.draw(st.integers(0, 3))] = data.draw(st.binary(max_size=3))
@@ -207,7 +135,7 @@ def test_corrupt_encoding_raises_only_invalid_command(data: st.DataObject, envel
 
 @settings(max_examples=examples(100))
 @given(st.data(), ENVELOPES)
-def test_truncated_or_padded_encoding_is_rejected(data: st.DataObject, envelope: Envelope) -> None:
+def test_truncated_or_padded_encoding_is_rejected(data: st.DataObject, envelope: Envelope[Command]) -> None:
     payload = encode(envelope)
     with pytest.raises(InvalidCommand):
         decode(payload[: data.draw(st.integers(0, len(payload) - 1))])
@@ -215,104 +143,209 @@ def test_truncated_or_padded_encoding_is_rejected(data: st.DataObject, envelope:
         decode(payload + b"\x00")
 
 
-REGISTER = [VERSION, 0, 0, 0, 0, 5, 1, ["gateway"]]
-DELETE = ["team/app", DIGEST.packed]
+REGISTER = {"type": "register_proposer", "name": "gateway"}
+ENVELOPE = {"proposer": 0, "sequence": 0, "acknowledged": 0, "time_ms": 5, "command": REGISTER}
 
 
 @pytest.mark.parametrize(
-    ("position", "value", "reason"),
+    ("fields", "reason"),
     [
-        (0, VERSION + 1, f"version {VERSION + 1}"),
-        (0, VERSION - 1, f"version {VERSION - 1}"),
-        (0, 0, "version 0"),
-        (0, True, "version True"),
-        (0, "1", "version 1"),
-        (1, 1, "shard 1"),
-        (1, False, "shard False"),
-        (2, -1, "integer"),
-        (2, 2**63, "integer"),
-        (3, 1.0, "integer"),
-        (4, None, "integer"),
-        (5, MAX_TIME_MS + 1, "integer"),
-        (6, 0, "kind 0"),
-        (6, 99, "kind 99"),
-        (6, True, "kind True"),
-        (6, [1], "kind"),
-        (7, "gateway", "array"),
-        (7, [], "argument"),
-        (7, ["a", "b"], "argument"),
-        (7, [""], "printable"),
-        (7, ["a\n"], "printable"),
-        (7, ["a" * 256], "printable"),
-        (7, [b"a"], "expected a string"),
+        ({"shard": 1}, "unknown field `shard`"),
+        ({"proposer": -1}, ">= 0"),
+        ({"proposer": 2**63}, f"<= {MAX_INTEGER}"),
+        ({"proposer": True}, "got `bool`"),
+        ({"sequence": 1.0}, "got `float`"),
+        ({"acknowledged": None}, "Expected `int`"),
+        ({"time_ms": MAX_TIME_MS + 1}, f"<= {MAX_TIME_MS}"),
+        ({"command": "gateway"}, "Expected `object`"),
+        ({"command": {"name": "gateway"}}, "missing required field `type`"),
+        ({"command": REGISTER | {"type": "set_policy"}}, "Invalid value 'set_policy'"),
+        ({"command": REGISTER | {"type": 1}}, "Expected `str`"),
+        ({"command": {"type": "register_proposer"}}, "missing required field `name`"),
+        ({"command": REGISTER | {"other": "b"}}, "unknown field `other`"),
+        *(({"command": REGISTER | {"name": name}}, "matching regex") for name in ("", "a\n", "a" * 256)),
+        ({"command": REGISTER | {"name": b"a"}}, "Expected `str`"),
+        # A newline would make the input of the events' hash chain ambiguous.
+        *(({"actor": {"name": name}}, "matching regex") for name in ("", "a\n", "a\nb", "a" * 256)),
+        ({"actor": {"name": "a", "address": "::1\n"}}, "matching regex"),
+        ({"actor": {"name": "a", "role": "admin"}}, "unknown field `role`"),
+        ({"region": "eu\n"}, "matching regex"),
     ],
 )
-def test_invalid_envelope_field_is_rejected_with_reason(position: int, value: object, reason: str) -> None:
-    fields: list[object] = list(REGISTER)
-    assert decode(msgpack.packb(fields)).command == RegisterProposer("gateway")
-    fields[position] = value
+def test_invalid_envelope_field_is_rejected_with_reason(fields: dict[str, object], reason: str) -> None:
+    assert decode(msgpack.packb(ENVELOPE)) == Envelope(0, 0, 0, 5, RegisterProposer("gateway"))
     with pytest.raises(InvalidCommand, match=reason):
-        decode(msgpack.packb(fields))
+        decode(msgpack.packb(ENVELOPE | fields))
+
+
+PACKED = DIGEST.packed
+TARGET = {"repository": "team/app", "digest": PACKED}
+FACTS = ["a/b", None, None, [PACKED], [], [["k", "v"]]]
+MOVE = ["team/app", "v1", None, PACKED]
+WRITE = ["Kind", "name", b"{}", None, ""]
+# The fields of a valid command of each type, and invalid values for some of them.
+FIELDS: dict[str, tuple[dict[str, Any], dict[str, list[object]]]] = {
+    "record_blobs": (
+        {"repository": "team/app", "store": "a" * 32, "blobs": [[PACKED, 1, b""]]},
+        {
+            "repository": ["Team/App", b"team/app", "a" * 256],
+            "store": ["A" * 32, "a" * 32 + "\n"],
+            "blobs": [
+                [],
+                [[PACKED, -1, b""]],
+                [[PACKED, MAX_BLOB_BYTES + 1, b""]],
+                [[str(DIGEST), 1, b""]],
+                [[PACKED]],
+                [[PACKED, 1, b"", 0]],
+                [[PACKED, 1, ""]],
+                [[PACKED, 1, bytes(16)]],
+                [[PACKED, MIN_MULTIPART_BYTES, bytes(7 * 16)]],
+                [[PACKED, MIN_MULTIPART_BYTES, bytes(8 * 16 - 1)]],
+                [[PACKED, part_stop(MAX_PARTS), bytes(16 * (MAX_PARTS + 1))]],
+            ],
+        },
+    ),
+    "mount_blob": (TARGET | {"source": None}, {"source": [False]}),
+    "stage_content": (
+        TARGET | {"part": 0, "parts": 2, "content": b"x"},
+        {"part": [2], "parts": [0, 65], "content": [b"", b"x" * (MAX_STAGED_PART_BYTES + 1)]},
+    ),
+    "put_manifest": (
+        TARGET | {"size_bytes": 1, "content": b"x", "facts": FACTS, "tags": ["v1"]},
+        {
+            "facts": [["a/b; c=d", *FACTS[1:]], ["a/b", "", *FACTS[2:]], [*FACTS[:5], [["k"]]], FACTS[:5], [*FACTS, 0]],
+            "tags": [["-"], ["v1\n"], [None]],
+            "expected": [True, False],
+            "size_bytes": [MAX_MANIFEST_BYTES + 1],
+            "sparse": [0],
+        },
+    ),
+    "delete_tag": ({"repository": "team/app", "tag": "v1", "expected": PACKED}, {"expected": ["absent"]}),
+    "delete_manifest": (TARGET, {"digest": [PACKED[:-1], None]}),
+    "delete_blob": (TARGET, {"digest": [b"\x07" + PACKED[1:], b""]}),
+    "add_lease_holder": ({"member": "eu"}, {"member": ["", "eu\n", "m" * 256, ["eu", "us"]]}),
+    "remove_lease_holder": ({"member": "eu"}, {"member": ["\xfc", b"eu"]}),
+    "move_tags": (
+        {"moves": [MOVE], "reason": "rollback"},
+        {"moves": [[MOVE[:3]], [[*MOVE, None]], [["team/app", "-", None, None]]], "reason": ["", "a\nb"]},
+    ),
+    "write_resources": (
+        {"writes": [WRITE], "unchanged": {"Kind": 0}},
+        {
+            "writes": [
+                [WRITE[:2]],
+                [["", *WRITE[1:]]],
+                [["Kind", "a\n", None]],
+                [["Kind", "a", "{}"]],
+                [[*WRITE[:3], -1]],
+            ],
+            "unchanged": [{"": 0}, {"Kind": -1}, {"Kind": 2**63}, {1: 1}],
+        },
+    ),
+    "mark_blobs": ({"repository": "a", "digests": [PACKED], "scanned_index": 1}, {"scanned_index": [2**63]}),
+    "sweep_blobs": ({"repository": "a", "digests": [], "before_ms": 1}, {"before_ms": [MAX_TIME_MS + 1]}),
+    "drop_blob_locations": ({"store": "a" * 32, "digests": [], "denied": True}, {"digests": [PACKED]}),
+    "expire_manifests": ({"before_ms": 1, "policy_version": 0}, {"before_ms": [-1, MAX_TIME_MS + 1]}),
+    "trim_events": ({"upto": 1, "policy_version": 0}, {"upto": [2**63], "policy_version": [None]}),
+    "save_cursor": ({"controller": "gc", "cursor": 1}, {"controller": [""], "cursor": [-1, 2**63]}),
+    "raise_cluster_version": ({"version": 2}, {"version": [-1, "2"]}),
+}
+
+
+@pytest.mark.parametrize("name", FIELDS)
+def test_invalid_command_fields_are_rejected(name: str) -> None:
+    valid, invalid = FIELDS[name]
+    decode_command(msgpack.packb({"type": name, **valid}))
+    for field, values in invalid.items():
+        for value in values:
+            with pytest.raises(InvalidCommand):
+                decode_command(msgpack.packb({"type": name, **valid, field: value}))
 
 
 @pytest.mark.parametrize(
-    ("kind", "fields"),
+    "command",
     [
-        (2, ["team/app", "a" * 32, []]),
-        (2, ["team/app", "A" * 32, [[DIGEST.packed, 1, b""]]]),
-        (2, ["Team/App", "a" * 32, [[DIGEST.packed, 1, b""]]]),
-        (2, ["team/app", "a" * 32, [[DIGEST.packed, -1, b""]]]),
-        (2, ["team/app", "a" * 32, [[str(DIGEST), 1, b""]]]),
-        (2, ["team/app", "a" * 32, [[DIGEST.packed, 1]]]),
-        (2, ["team/app", "a" * 32, [[DIGEST.packed, 1, ""]]]),
-        (2, ["team/app", "a" * 32, [[DIGEST.packed, 1, bytes(16)]]]),
-        (2, ["team/app", "a" * 32, [[DIGEST.packed, MIN_MULTIPART_BYTES, bytes(7 * 16)]]]),
-        (2, ["team/app", "a" * 32, [[DIGEST.packed, MIN_MULTIPART_BYTES, bytes(8 * 16 - 1)]]]),
-        (2, ["team/app", "a" * 32, [[DIGEST.packed, part_stop(MAX_PARTS), bytes(16 * (MAX_PARTS + 1))]]]),
-        (3, [*DELETE, False]),
-        (4, [*DELETE, 2, 2, b"x"]),
-        (4, [*DELETE, 0, 0, b"x"]),
-        (4, [*DELETE, 0, 65, b"x"]),
-        (4, [*DELETE, 0, 1, b""]),
-        (4, [*DELETE, 0, 1, b"x" * (MAX_STAGED_PART_BYTES + 1)]),
-        (5, [*DELETE, 1, b"x", ["a/b; c=d", None, None, [], [], []], [], None, False]),
-        (5, [*DELETE, 1, b"x", ["a/b", None, None, [], [], [["k"]]], [], None, False]),
-        (5, [*DELETE, 1, b"x", ["a/b", None, None, [], [], []], ["-"], None, False]),
-        (5, [*DELETE, 1, b"x", ["a/b", None, None, [], [], []], [], True, False]),
-        (5, [*DELETE, MAX_MANIFEST_BYTES + 1, b"x", ["a/b", None, None, [], [], []], [], None, False]),
-        (5, [*DELETE, 1, b"x", ["a/b", None, None, [], [], []], [], None, 0]),
-        (6, ["team/app", "v1", ABSENT.value]),
-        (7, ["team/app", DIGEST.packed[:-1]]),
-        (8, ["team/app", b"\x07" + DIGEST.packed[1:]]),
-        (8, ["team/app", b""]),
-        (9, []),
-        (9, [""]),
-        (9, ["eu\n"]),
-        (9, ["m" * 256]),
-        (9, ["eu", "us"]),
-        (10, ["\xfc"]),
-        (10, [b"eu"]),
+        RegisterProposer(""),
+        RegisterProposer("\ud800"),
+        MountBlob(RepositoryName("Team"), DIGEST, None),
+        MountBlob(REPOSITORY, Digest("sha256", "ab"), None),
+        SaveCursor("gc", -1),
+        SaveCursor("gc", 2**64),
     ],
 )
-def test_invalid_command_fields_are_rejected(kind: int, fields: list[object]) -> None:
+def test_encoding_rejects_a_command_that_would_not_decode(command: Command) -> None:
     with pytest.raises(InvalidCommand):
-        decode_command(msgpack.packb([VERSION, kind, fields]))
+        encode(Envelope(1, 1, 0, 0, command))
 
 
-@pytest.mark.parametrize(
-    "payload",
-    [
-        pytest.param(b"\xdd\xff\xff\xff\xff", id="array of 4 billion items"),
-        pytest.param(b"\xc6\xff\xff\xff\xff", id="4 billion bytes"),
-        pytest.param(b"\xd6\xff\x00\x00\x00\x00", id="timestamp"),
-        pytest.param(b"\x91" * 100_000, id="deeply nested arrays"),
-        pytest.param(b"\xa2\xff\xfe", id="invalid UTF-8"),
-        pytest.param(b"\x00" * (MAX_COMMAND_BYTES + 1), id="too large"),
-    ],
-)
-def test_malicious_msgpack_is_rejected(payload: bytes) -> None:
-    with pytest.raises(InvalidCommand):
-        decode(payload)
+MALICIOUS = {
+    "array of 4 billion items": b"\xdd\xff\xff\xff\xff",
+    "array of 50 million items": b"\xdd\x02\xff\xff\xff",
+    "map of 4 billion items": b"\xdf\xff\xff\xff\xff",
+    "4 billion bytes": b"\xc6\xff\xff\xff\xff",
+    "4 billion characters": b"\xdb\xff\xff\xff\xff",
+    "ext of 4 billion bytes": b"\xc9\xff\xff\xff\xff\x01",
+    "ext that holds a digest": b"\xc7\x21\x01" + PACKED,
+    "timestamp": b"\xd6\xff\x00\x00\x00\x00",
+    "timestamp out of range": b"\xc7\x0c\xff" + bytes(4) + b"\x7f" + b"\xff" * 7,
+    "deeply nested arrays": b"\x91" * 100_000,
+    "deeply nested maps": b"\x81\xa1a" * 30_000,
+    "nested arrays that each claim the rest of the input": b"\xdc\xff\xff" * 500 + bytes(0xFFFF),
+    "map as a key": b"\x81\x80\x00",
+    "invalid UTF-8": b"\xa2\xff\xfe",
+    "reserved byte": b"\xc1",
+    "too large": b"\x00" * (2 * MAX_BULK_COMMAND_BYTES),
+}
+HOLE = "a placeholder"
+
+
+def with_one_hole(value: object) -> Iterator[object]:
+    """Yield copies of a value in which the whole value, one nested value or one key is replaced by `HOLE`."""
+    yield HOLE
+    if isinstance(value, dict):
+        for key, item in value.items():
+            yield from (value | {key: each} for each in with_one_hole(item))
+        yield from ({HOLE: 0} | value, {"unknown": HOLE} | value)  # These are read in search of the command's type.
+    elif isinstance(value, list):
+        for position, item in enumerate(value):
+            yield from ([*value[:position], each, *value[position + 1 :]] for each in with_one_hole(item))
+
+
+def cost_of_rejection(payload: bytes) -> tuple[int, float]:
+    """Assert that an entry is rejected, and return the peak memory in bytes and the CPU seconds that this took."""
+    tracemalloc.start()
+    started = time.thread_time()
+    try:
+        with pytest.raises(InvalidCommand):
+            decode(payload)
+        return tracemalloc.get_traced_memory()[1], time.thread_time() - started
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("name", MALICIOUS)
+def test_malicious_msgpack_is_rejected_cheaply_in_any_position(name: str) -> None:
+    for command in ("record_blobs", "put_manifest", "move_tags", "write_resources"):
+        for value in with_one_hole(ENVELOPE | {"command": {"type": command, **FIELDS[command][0]}}):
+            payload = msgpack.packb(value).replace(msgpack.packb(HOLE), MALICIOUS[name])
+            peak_bytes, seconds = cost_of_rejection(payload)
+            assert peak_bytes < 2 * MAX_BULK_COMMAND_BYTES, value
+            assert seconds < 1, value
+
+
+def test_memory_for_a_large_value_in_a_name_field_is_proportional_to_the_input() -> None:
+    """msgspec builds the value of a digest, repository or tag field before the codec can check its type."""
+    payload = msgpack.packb(ENVELOPE | {"command": {"type": "delete_blob", "digest": [{}] * 100_000}})
+    assert cost_of_rejection(payload)[0] < 100 * len(payload)
+
+
+def assert_fits(command: Command) -> None:
+    """Assert that a command can be sent to the proposer, and be logged in the largest possible envelope."""
+    assert decode_command(encode_command(command)) == command
+    actor = Actor("\U0001f600" * 255, "a" * 255)
+    envelope = Envelope(MAX_INTEGER, MAX_INTEGER, MAX_INTEGER, MAX_TIME_MS, command, actor, "r" * 255)
+    assert len(payload := encode(envelope)) <= MAX_PAYLOAD_BYTES
+    assert decode(payload) == envelope
 
 
 def put_manifest(content: bytes, blobs: int) -> PutManifest:
@@ -323,7 +356,7 @@ def put_manifest(content: bytes, blobs: int) -> PutManifest:
 
 def test_encoding_rejects_oversized_command() -> None:
     with pytest.raises(InvalidCommand, match=r"too large.*the limit is"):
-        encode(Envelope(1, 1, 0, 0, put_manifest(b"x" * MAX_COMMAND_BYTES, 0)))
+        encode(Envelope(1, 1, 0, 0, put_manifest(b"x" * (MAX_COMMAND_BYTES + 2048), 0)))
     with pytest.raises(InvalidCommand, match=r"too large.*the limit is"):
         encode_command(put_manifest(b"x" * MAX_COMMAND_BYTES, 0))
 
@@ -331,9 +364,41 @@ def test_encoding_rejects_oversized_command() -> None:
 def test_blob_with_the_most_parts_fits_in_one_command() -> None:
     size = part_stop(MAX_PARTS - 1)
     descriptor = BlobDescriptor(Digest("sha512", "ab" * 64), size, bytes(16 * MAX_PARTS))
-    command = RecordBlobs(RepositoryName("a" * 255), StoreId("a" * 32), (descriptor,))
-    envelope = Envelope(MAX_INTEGER, MAX_INTEGER, MAX_INTEGER, MAX_TIME_MS, command)
-    assert decode(encode(envelope)) == envelope
+    assert_fits(RecordBlobs(LONGEST_NAME, StoreId("a" * 32), (descriptor,)))
+
+
+def test_bulk_command_fits_up_to_its_own_limit() -> None:
+    def write(size_bytes: int) -> WriteResources:
+        return WriteResources((ResourceWrite("Kind", "name", bytes(size_bytes)),))
+
+    room_bytes = MAX_BULK_COMMAND_BYTES - len(encode_command(write(100_000))) + 100_000
+    assert_fits(write(room_bytes))
+    with pytest.raises(InvalidCommand, match="too large"):
+        encode_command(write(room_bytes + 1))
+
+
+@pytest.mark.parametrize("annotations", [1, 100])
+def test_largest_legal_manifest_fits(annotations: int) -> None:
+    subject, config, *layers = (
+        {"mediaType": "a/b", "digest": f"sha512:{number:0128x}", "size": 1} for number in range(MAX_DESCRIPTORS + 2)
+    )
+    value = "v" * (MAX_ANNOTATIONS_BYTES // annotations - _ANNOTATION_OVERHEAD_BYTES - 40)
+    fields = {"schemaVersion": 2, "artifactType": "a" * 255, "subject": subject, "config": config, "layers": layers}
+    fields["annotations"] = {f"{number:040}": value for number in range(annotations)}
+    content = json.dumps(fields).encode().ljust(MAX_MANIFEST_BYTES)
+    facts, digest = parse_manifest(content, OCI_MANIFEST).facts, Digest("sha512", "ab" * 64)
+    tags = tuple(Tag(f"{number:0128}") for number in range(MAX_TAGS))
+    for command in split_manifest(
+        PutManifest(LONGEST_NAME, digest, len(content), content, facts, tags, digest, sparse=True)
+    ):
+        assert_fits(command)
+
+
+def test_manifest_is_split_before_it_exceeds_the_limit() -> None:
+    overhead_bytes = len(encode_command(put_manifest(bytes(100_000), 0))) - 100_000
+    for size in range(MAX_COMMAND_BYTES - overhead_bytes - 10, MAX_COMMAND_BYTES - overhead_bytes + 2):
+        for command in split_manifest(put_manifest(bytes(size), 0)):
+            assert_fits(command)
 
 
 @pytest.mark.parametrize("blobs", [0, 1000])
@@ -342,8 +407,7 @@ def test_manifest_of_any_size_splits_into_commands_that_fit(size: int, blobs: in
     whole = put_manifest(bytes(size), blobs)
     *parts, last = split_manifest(whole)
     for command in (*parts, last):
-        envelope = Envelope(MAX_INTEGER, MAX_INTEGER, MAX_INTEGER, MAX_TIME_MS, command)
-        assert decode(encode(envelope)) == envelope
+        assert_fits(command)
     assert isinstance(last, PutManifest)
     staged = [part for part in parts if isinstance(part, StageContent)]
     assert len(staged) == len(parts)

@@ -3,19 +3,32 @@
 import shutil
 import tempfile
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from consensus.log.port import Entry
 from consensus.model.names import RepositoryName, Tag
 from consensus.model.policy import ReplicationPolicy
-from consensus.state.commands import Command, DeleteBlob, DeleteManifest, DeleteTag, MarkBlobs, SetPolicy, SweepBlobs
+from consensus.state.commands import (
+    Command,
+    DeleteBlob,
+    DeleteManifest,
+    DeleteTag,
+    ExpireManifests,
+    MarkBlobs,
+    MoveTags,
+    ResourceWrite,
+    SweepBlobs,
+    TagMove,
+    WriteResources,
+)
 from consensus.state.lookup_cache import MAX_INVALIDATIONS, LookupCache
 from consensus.state.view import ReadTxn
+from tests.support.consensus.policies import write_policy
 from tests.support.consensus.state_node import (
     BLOB_DIGESTS,
     REPOSITORY,
@@ -31,6 +44,14 @@ from tests.support.consensus.state_node import (
 from tests.support.consensus.strategies import DIGESTS, OPAQUE, logs
 from tests.support.seeds import examples
 
+SETUP: list[Command] = [
+    record(),
+    put(b"plain", "v1"),
+    put(b"index"),
+    put(b"layered"),
+    DeleteManifest(REPOSITORY, DIGESTS[1]),
+    write_policy(ReplicationPolicy(prefetch=("**",))),
+]
 CHANGES: dict[str, list[Command]] = {
     "tag moved to an existing manifest": [put(b"index", "v1")],
     "tag deleted": [DeleteTag(REPOSITORY, V1, None)],
@@ -38,7 +59,11 @@ CHANGES: dict[str, list[Command]] = {
     "tagged manifest deleted": [DeleteManifest(REPOSITORY, DIGESTS[0])],
     "blob deleted and pushed again": [DeleteBlob(REPOSITORY, BLOB_DIGESTS[0]), record()],
     "blobs swept": [MarkBlobs(REPOSITORY, BLOB_DIGESTS, 99), SweepBlobs(REPOSITORY, BLOB_DIGESTS, 99)],
-    "policy set": [SetPolicy(0, ReplicationPolicy())],
+    "policy set": [write_policy(ReplicationPolicy(pull_only=("ap",)))],
+    "policy deleted": [WriteResources((ResourceWrite("PrefetchRule", "images", None),))],
+    "tag rolled back": [MoveTags((TagMove(REPOSITORY, V1, DIGESTS[0], DIGESTS[2]),), "rollback")],
+    "manifest restored": [MoveTags((TagMove(REPOSITORY, Tag("latest"), None, DIGESTS[1]),), "rollback")],
+    "manifest expired": [ExpireManifests(99, 0)],
     "too many invalidations": [put(b"index", *map(str, range(MAX_INVALIDATIONS))), DeleteTag(REPOSITORY, V1, None)],
 }
 
@@ -47,7 +72,7 @@ CHANGES: dict[str, list[Command]] = {
 @pytest.mark.parametrize("change", CHANGES)
 def test_each_kind_of_change_invalidates_the_cache(node: StateNode, change: str, compact: bool) -> None:
     compare = lookup_cache_checker(node.views)
-    for commands in (list[Command]([record(), put(b"plain", "v1"), put(b"index")]), CHANGES[change]):
+    for commands in (SETUP, CHANGES[change]):
         for command in commands:
             node.apply(command)
         compact_tombstones(node.state, node.state.applied if compact else 0)

@@ -26,6 +26,7 @@ from consensus.state.commands import (
     BlobDescriptor,
     Command,
     CommandResult,
+    DeleteManifest,
     DeleteTag,
     Envelope,
     MarkBlobs,
@@ -34,11 +35,12 @@ from consensus.state.commands import (
     RegisterProposer,
     ResultReason,
     ResultStatus,
-    SetPolicy,
+    SaveCursor,
     StageContent,
 )
 from consensus.state.machine import StateMachine
 from consensus.state.view import StateReader
+from tests.support.consensus.policies import write_policy
 from tests.support.content import typed_digest
 
 REPOSITORY = RepositoryName("team/app")
@@ -117,12 +119,12 @@ def test_state_of_another_cluster_is_rejected(directory: Path, state: StateMachi
         StateMachine.open(directory, "other")
 
 
-@pytest.mark.parametrize("version", [0, 1, 2, 99])
+@pytest.mark.parametrize("version", [0, 1, 6, 99])
 def test_other_schema_version_is_rejected(directory: Path, state: StateMachine, version: int) -> None:
     state.close()
     rows(directory, f"UPDATE meta SET schema_version = {version}")
     for open_state in (lambda: StateMachine.open(directory, "cluster"), lambda: StateReader(directory)):
-        with pytest.raises(StateRejected, match=f"schema {version}.* run the version that wrote the state"):
+        with pytest.raises(StateRejected, match=f"schema {version}.* run the release that wrote the state"):
             open_state()
 
 
@@ -393,12 +395,15 @@ def test_hash_covers_every_column_of_every_table(directory: Path, state: StateMa
             record(2, b"a"),
             put(3, b"m", "t"),
             entry(4, referrer),
-            entry(5, SetPolicy(0, ReplicationPolicy())),
+            entry(5, write_policy(ReplicationPolicy(pull_only=("ap",)))),
         ]
     )
     state.apply([entry(6, DeleteTag(REPOSITORY, Tag("t"), None)), put(7, b"m", "t"), entry(8, AddLeaseHolder("eu"))])
     state.apply([entry(9, StageContent(REPOSITORY, typed_digest(b"x"), 0, 2, b"x"))])
     state.apply([record(10, b"unneeded"), entry(11, MarkBlobs(REPOSITORY, (typed_digest(b"unneeded"),), 10))])
+    deleted = PutManifest(REPOSITORY, typed_digest(b"d"), 1, b"d", facts, ())
+    state.apply([entry(12, deleted), entry(13, DeleteManifest(REPOSITORY, deleted.digest))])
+    state.apply([entry(14, SaveCursor("gc", 1))])
     state.checkpoint()
     expected, excluded = state.hash(), {"contents.bytes", "meta.one", "meta.schema_version", "meta.compacted_index"}
     for table, column, kind in list(columns(directory)):
@@ -408,6 +413,8 @@ def test_hash_covers_every_column_of_every_table(directory: Path, state: StateMa
         shutil.copytree(directory, copy, ignore=shutil.ignore_patterns("*-wal", "*-shm"))
         texts = {"INTEGER": "1000 + coalesce({0}, 0)", "TEXT": "coalesce({0}, '') || 'x'"}
         other = texts.get(kind, "CAST(x'00' || {0} AS BLOB)")
+        if column == "cluster_version":  # A higher version could not be opened.
+            other = "{0} - 1"
         rows(copy, f"UPDATE {table} SET {column} = {other.format(column)}")
         reader = StateReader(copy)
         assert reader.hash()[1] != expected, f"{table}.{column} is not in the hash"

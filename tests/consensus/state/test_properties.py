@@ -8,16 +8,23 @@ from pathlib import Path
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from consensus.db import files
 from consensus.log.port import Entry
+from consensus.state.codec import encode
 from consensus.state.commands import (
+    Command,
     CommandResult,
+    Envelope,
+    RaiseClusterVersion,
     ResultReason,
     ResultStatus,
 )
 from consensus.state.machine import StateMachine
+from consensus.version import MAX_CLUSTER_VERSION
 from tests.support.consensus import invariants
+from tests.support.consensus.any_command import ENVELOPES
 from tests.support.consensus.strategies import logs
 from tests.support.seeds import examples
 
@@ -93,13 +100,12 @@ def test_duplicate_proposal_changes_nothing_and_returns_the_same_result(
         assert path is not None
         connection = files.open_reader(path)
         before = visible_rows(path)
-        repeated = data.draw(st.sampled_from(entries))
+        repeated = data.draw(st.sampled_from([entry for entry in entries if not entry.is_noop]))
         (result,) = state.apply([Entry(len(entries) + 1, repeated.payload)])
         first = results[repeated.index]
         if result.index == len(entries) + 1:
             is_registration = result.status is ResultStatus.DONE and result.created
             assert is_registration or result.reason in (
-                ResultReason.MALFORMED,
                 ResultReason.ALREADY_ACKNOWLEDGED,
                 ResultReason.PROPOSER_UNKNOWN,
             )
@@ -110,11 +116,27 @@ def test_duplicate_proposal_changes_nothing_and_returns_the_same_result(
         connection.close()
 
 
+@settings(max_examples=examples(60))
+@given(logs(), st.lists(st.tuples(ENVELOPES, st.integers(0, 4)), min_size=5, max_size=15))
+def test_any_command_that_encodes_can_be_applied(
+    entries: list[Entry], envelopes: list[tuple[Envelope[Command], int]]
+) -> None:
+    """The one exception is a cluster version that this build does not support, at which apply has to stop."""
+    entries = list(entries)
+    for sequence, (envelope, has_session) in enumerate(envelopes, 1000):
+        command = envelope.command
+        if isinstance(command, RaiseClusterVersion):
+            command = RaiseClusterVersion(min(command.version, MAX_CLUSTER_VERSION))
+        session = {"proposer": 1, "sequence": sequence, "acknowledged": 0} if has_session else {}
+        entries.append(Entry(len(entries) + 1, encode(replace(envelope, command=command, **session))))
+    apply_each(entries)
+
+
 def visible_rows(path: Path) -> list[tuple[object, ...]]:
     """Return all rows except those that track client sessions and log time."""
     connection = files.open_reader(path)
-    tables = ("repositories", "blobs", "blob_locations", "links", "contents", "manifests", "manifest_blobs", "tags")
-    more = ("manifest_children", "referrers", "subjects", "staged", "stores", "lease_holders", "tombstones")
-    rows = [row for table in (*tables, *more) for row in connection.execute(f"SELECT * FROM {table}")]
+    query = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT IN ('meta', 'proposers', 'results')"
+    tables = connection.execute(query).fetchall()
+    rows = [row for (table,) in tables for row in connection.execute(f"SELECT * FROM {table}")]
     connection.close()
     return rows

@@ -1,29 +1,51 @@
 """Tests that every SQL statement finds its rows through an index, so that none slows down as the tables grow."""
 
 import ast
+import pkgutil
 import re
 import sqlite3
 from collections.abc import Iterator
+from importlib import import_module
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 
+from consensus import state
 from consensus.db import files
-from consensus.state import blobs, context, gc, machine, manifests, queries, sessions, tombstones
 
 # These tables may be scanned, because they have one row or a small size limit.
-BOUNDED_TABLES = {"meta", "staged", "proposers", "lease_holders", "policy"}
-_STATEMENT = re.compile(r"(?:SELECT|DELETE FROM|UPDATE|INSERT) .*", re.DOTALL)
+BOUNDED_TABLES = {"meta", "staged", "proposers", "lease_holders", "resource_kinds"}
+_STATEMENT = re.compile(r"(?:SELECT|WITH RECURSIVE|DELETE FROM|UPDATE|INSERT) .*", re.DOTALL)
+_FIRST_OR_LAST_EVENT = re.compile(r"FROM events ORDER BY cursor( DESC)? LIMIT 1$")
+
+
+def strings(module: ModuleType) -> Iterator[str]:
+    """Yield the global strings, literals and f-strings of a module, without the prefixes that its functions extend."""
+    assert module.__file__
+    nodes = list(ast.walk(ast.parse(Path(module.__file__).read_text())))
+    f_strings = [node for node in nodes if isinstance(node, ast.JoinedStr)]
+    pieces = {piece for node in f_strings for piece in node.values}
+    texts = {name: text for name, text in vars(module).items() if isinstance(text, str)}
+    found = [*texts.values(), *(each.value for each in nodes if isinstance(each, ast.Constant) and each not in pieces)]
+    found += ["".join(expand(piece, texts) for piece in node.values) for node in f_strings]
+    yield from (text for text in found if isinstance(text, str) and text != texts.get("_SELECT"))
+
+
+def expand(piece: ast.expr, texts: dict[str, str]) -> str:
+    """Return the text of one piece of an f-string. Any expression other than a global string stays as it is."""
+    if isinstance(piece, ast.FormattedValue):
+        return texts.get(ast.unparse(piece.value), ast.unparse(piece))
+    return str(ast.literal_eval(piece))
 
 
 def statements() -> list[str]:
-    """Return the SQL statements of the state modules, including the ones that `queries` composes from fragments."""
-    found = {text for text in vars(queries).values() if isinstance(text, str)}
-    for module in (sessions, blobs, gc, manifests, machine, context, tombstones, files, queries):
-        assert module.__file__
-        tree = ast.parse(Path(module.__file__).read_text())
-        found |= {node.value for node in ast.walk(tree) if isinstance(node, ast.Constant) and type(node.value) is str}
-    return sorted(text for text in found if _STATEMENT.fullmatch(text))
+    """Return the SQL statements of the state modules, including the ones that are composed from fragments."""
+    modules = [import_module(each.name) for each in pkgutil.iter_modules(state.__path__, f"{state.__name__}.")]
+    return sorted({text for module in (*modules, files) for text in strings(module) if _STATEMENT.fullmatch(text)})
+
+
+STATEMENTS = statements()
 
 
 def parameters(statement: str) -> int:
@@ -38,14 +60,52 @@ def empty(tmp_path_factory: pytest.TempPathFactory) -> Iterator[sqlite3.Connecti
     connection.close()
 
 
+def query_plan(connection: sqlite3.Connection, statement: str) -> list[str]:
+    complete = f"{statement} (?, ?, ?)" if statement.endswith("IN") else statement
+    return [line for *_, line in connection.execute(f"EXPLAIN QUERY PLAN {complete}", [0] * parameters(complete))]
+
+
 def test_sql_statements_are_found() -> None:
-    assert len(statements()) > 50
+    assert len(STATEMENTS) > 130
 
 
-@pytest.mark.parametrize("statement", statements())
+@pytest.mark.parametrize("statement", STATEMENTS)
 def test_statement_does_not_scan_an_unbounded_table(empty: sqlite3.Connection, statement: str) -> None:
-    complete_statement = f"{statement} (?, ?, ?)" if statement.endswith("IN") else statement
-    plan = empty.execute(f"EXPLAIN QUERY PLAN {complete_statement}", [0] * parameters(complete_statement)).fetchall()
-    scanned = {line.split()[1] for *_, line in plan if line.startswith("SCAN ") and line != "SCAN CONSTANT ROW"}
-    assert scanned <= BOUNDED_TABLES, plan
-    assert scanned or not any("TEMP B-TREE" in line for *_, line in plan), plan
+    plan = query_plan(empty, statement)
+    scanned = {line.split()[1] for line in plan if line.startswith("SCAN ") and line != "SCAN CONSTANT ROW"}
+    # A recursive query or a subquery scans its own rows, whose number it limits.
+    own_rows = {*re.findall(r"FROM (?:tree|related) (\w)", statement), *(each for each in scanned if each[0] == "(")}
+    one_row = {"events"} if _FIRST_OR_LAST_EVENT.search(statement) else set()
+    assert scanned <= BOUNDED_TABLES | own_rows | one_row, plan
+    assert scanned - one_row or not any("TEMP B-TREE" in line for line in plan), plan
+    assert not any("AUTOMATIC" in line for line in plan), plan
+
+
+@pytest.mark.parametrize(
+    ("fragment", "search"),
+    [
+        (
+            "FROM events WHERE repository = ? AND tag = ?",
+            "events_by_tag (repository=? AND tag=? AND rowid>? AND rowid<?)",
+        ),
+        ("min(cursor) FROM events", "events_by_tag (repository=?"),
+        ("DELETE FROM events", "PRIMARY KEY (rowid<?)"),
+        ("m.content > ?2", "manifests_by_repository (repository=? AND content>?)"),
+        ("m.content > ?2", "tags_by_content (repository=? AND content=?)"),
+        ("t.name > ?", "PRIMARY KEY (repository=? AND name>?)"),
+        ("FROM deleted_manifests WHERE time_ms", "deleted_manifests_by_time (time_ms<?)"),
+        ("deleted_manifest_blobs WHERE content", "deleted_manifest_blobs_by_content (content=? AND repository=?)"),
+        ("FROM deleted_manifest_blobs d CROSS", "deleted_manifest_blobs_by_content (content=? AND repository=?)"),
+        ("FROM manifest_blobs WHERE content", "manifest_blobs_by_content (content=? AND repository=?)"),
+        ("UNION ALL SELECT b.size_bytes", "manifest_blobs_by_content (content=? AND repository=?)"),
+        ("UNION ALL SELECT b.size_bytes", "SEARCH k USING PRIMARY KEY (content=? AND repository=?)"),
+        ("FROM manifest_children WHERE content", "PRIMARY KEY (content=? AND repository=?)"),
+        ("FROM tags WHERE repository = ? AND content", "tags_by_content (repository=? AND content=?)"),
+    ],
+)
+def test_statement_uses_its_most_selective_index(empty: sqlite3.Connection, fragment: str, search: str) -> None:
+    """A search by a shorter key is not reported as a scan, but it can still read a whole repository or table."""
+    plans = ["\n".join(query_plan(empty, statement)) for statement in STATEMENTS if fragment in statement]
+    assert plans
+    for plan in plans:
+        assert search in plan

@@ -24,7 +24,7 @@ HEAVY_MODULES = {
 
 def test_help_lists_commands_and_exit_codes(tmp_path: Path) -> None:
     text = succeeds(tmp_path, "--help")
-    for name in ("serve", "local", "config", "status", "version", "repo", "tag", "state", "completion"):
+    for name in ("serve", "local", "config", "status", "version", "repo", "tag", "state", "completion", "apply"):
         assert re.search(rf"^  {name}\b", text, re.MULTILINE), name
     assert "Exit codes: 0 done, 1 failed" in text
 

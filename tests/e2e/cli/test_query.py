@@ -14,8 +14,9 @@ import pytest
 from chaos.harness.client import NO_TLS
 from chaos.harness.images import build_manifest, descriptor_of, digest_of
 from chaos.harness.ports import free_base_port
+from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 from node.local.cluster import LocalCluster, LocalRegion, stop
-from tests.support.cli import meridian
+from tests.support.cli import meridian, succeeds
 from tests.support.oci_client import push_manifest
 from tests.support.waiting import eventually
 
@@ -25,12 +26,12 @@ TAGS = ["1.0", "1.1", "latest", "nightly", "old"]
 
 @pytest.fixture(scope="module")
 def region(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalRegion]:
-    """A running node with a page size of two, which holds `REPOSITORIES` and `TAGS`."""
+    """A running node that holds `REPOSITORIES` and `TAGS`."""
     directory = tmp_path_factory.mktemp("machine")
     variables = {"MERIDIAN_DATA": str(directory / ".meridian"), "BASE_PORT": str(free_base_port()), "REGIONS": "eu"}
     (local_region,) = LocalCluster.from_environment(variables).regions
     try:
-        result = meridian("local", "start", "eu", cwd=directory, MERIDIAN_LIMITS_PAGE_SIZE="2", **variables)
+        result = meridian("local", "start", "eu", cwd=directory, **variables)
         assert result.returncode == 0, result.stderr
         with httpx.Client(base_url=f"http://{local_region.address}", trust_env=False, verify=NO_TLS) as client:
             for name in REPOSITORIES:
@@ -57,26 +58,49 @@ def run_command(region: LocalRegion, *arguments: str, code: int = 0) -> str:
     return result.stderr if code == 1 else result.stdout
 
 
-def test_repo_list_follows_pagination(region: LocalRegion) -> None:
-    assert run_command(region, "repo", "list").split() == ["REPOSITORY", *REPOSITORIES]
-    assert json.loads(run_command(region, "repo", "list", "--json")) == {"repositories": REPOSITORIES}
+def first_column(table: str) -> list[str]:
+    return [line.split()[0] for line in table.splitlines()]
 
 
-def test_tag_list_follows_pagination(region: LocalRegion) -> None:
-    assert run_command(region, "tag", "list", "team/app").split() == ["TAG", *TAGS]
-    assert json.loads(run_command(region, "tag", "list", "team/app", "--json")) == {"name": "team/app", "tags": TAGS}
+def test_repo_list_shows_names_and_details(region: LocalRegion) -> None:
+    assert first_column(run_command(region, "repo", "list")) == ["REPOSITORY", *REPOSITORIES]
+    result = json.loads(run_command(region, "repo", "list", "--json"))
+    assert result["repositories"] == [each["name"] for each in result["items"]] == REPOSITORIES
+    assert [each["tags"] for each in result["items"]] == [1, len(TAGS), 1, 1]
 
 
-def test_registry_option_accepts_address_or_url(region: LocalRegion, tmp_path: Path) -> None:
-    for address in (region.address, f"http://{region.address}"):
-        result = meridian("repo", "list", "--registry", address, "--json", cwd=tmp_path)
-        assert json.loads(result.stdout) == {"repositories": REPOSITORIES}
+def test_tag_list_shows_names_and_details(region: LocalRegion) -> None:
+    assert first_column(run_command(region, "tag", "list", "team/app")) == ["TAG", *TAGS]
+    result = json.loads(run_command(region, "tag", "list", "team/app", "--json"))
+    assert (result["name"], result["tags"]) == ("team/app", TAGS)
+    assert all(each["digest"].startswith("sha256:") and each["size_bytes"] for each in result["items"])
 
 
-def test_registry_error_is_reported_in_one_line(region: LocalRegion) -> None:
-    error = run_command(region, "tag", "list", "no/such", code=1)
-    assert error.count("\n") == 1
-    assert "/v2/no/such/tags/list: 404: " in error
+def test_server_is_selected_by_options_or_environment(region: LocalRegion, tmp_path: Path) -> None:
+    def repositories(*arguments: str, **variables: str) -> object:
+        return json.loads(succeeds(tmp_path, "repo", "list", "--json", *arguments, **variables))["repositories"]
+
+    assert repositories("--registry", region.address) == REPOSITORIES
+    assert repositories(MERIDIAN_SERVER=f"http://{region.address}") == REPOSITORIES
+    # The configured node is reached through its socket, so its registry address does not matter.
+    elsewhere = {"MERIDIAN_SERVER": "127.0.0.1:9", "MERIDIAN_LISTEN_ADDRESS": "127.0.0.1:9"}
+    credentials = {"MERIDIAN_USERNAME": "admin", "MERIDIAN_PASSWORD": "secret"}
+    assert repositories("--config", str(region.directory.config_file), **elsewhere, **credentials) == REPOSITORIES
+
+
+def test_server_error_is_reported_in_one_line(region: LocalRegion) -> None:
+    assert run_command(region, "tag", "list", "no/such", code=1) == "meridian: repository no/such not found\n"
+
+
+def test_cluster_version_lists_the_members(region: LocalRegion) -> None:
+    heading, _, row = run_command(region, "cluster", "version").splitlines()
+    assert heading == f"cluster version {MAX_CLUSTER_VERSION}"
+    assert row.split() == ["eu-1", "eu", RELEASE, str(MAX_CLUSTER_VERSION), "-"]
+
+
+def test_gc_and_lease_status_accept_a_server(region: LocalRegion, tmp_path: Path) -> None:
+    assert "unreferenced blobs: 0, 0 B" in succeeds(tmp_path, "gc", "status", "--server", region.address)
+    assert "standalone" in succeeds(tmp_path, "lease", "status", "--server", region.address)
 
 
 def test_state_hash_prints_applied_index_and_hash(region: LocalRegion) -> None:
@@ -86,9 +110,9 @@ def test_state_hash_prints_applied_index_and_hash(region: LocalRegion) -> None:
     assert json.loads(run_command(region, "state", "hash", "--json")) == {"applied": int(applied), "hash": digest}
 
 
-def test_status_defaults_to_the_first_local_region(region: LocalRegion, tmp_path: Path) -> None:
+def test_status_defaults_to_the_first_running_local_region(region: LocalRegion, tmp_path: Path) -> None:
     data = str(region.directory.path.parent)
-    result = meridian("status", "--json", cwd=tmp_path, MERIDIAN_DATA=data, REGIONS="eu")
+    result = meridian("status", "--json", cwd=tmp_path, MERIDIAN_DATA=data, REGIONS="us,eu")
     assert json.loads(result.stdout)["address"] == region.address
 
 
@@ -107,7 +131,8 @@ def test_status_exits_with_3_when_node_is_not_ready(region: LocalRegion) -> None
     try:
         config = str(region.directory.config_file)
         eventually(lambda: meridian("status", cwd=region.directory.path, MERIDIAN_CONFIG=config).returncode == 3)
-        status = json.loads(run_command(region, "status", "--json", code=3))
-        assert (status["ready"], status["checks"]["metadata"]) == (False, "not responding")
+        for arguments in ((), ("--server", region.address)):
+            status = json.loads(run_command(region, "status", "--json", *arguments, code=3))
+            assert (status["ready"], status["checks"]["metadata"]) == (False, "not responding")
     finally:
         os.kill(metadata, signal.SIGCONT)

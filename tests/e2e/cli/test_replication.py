@@ -292,11 +292,14 @@ def test_wait_without_quorum_resolves_digests_but_not_tags(pair: ProcessCluster)
     by_tag = wait(":v1", "eu")
     assert by_tag.returncode == 3
     assert "  cannot get the current progress from the node: " in by_tag.stderr
+    policy = meridian("replication", "policy", "show", cwd=eu.directory)
+    assert (policy.returncode, "cannot confirm that this node's copy" in policy.stderr) == (3, True)
 
 
 def is_responding(node: NodeProcess) -> bool:
     try:
-        return node.admin("/meridian/v1/replication").status_code == 200
+        with node.client() as client:
+            return client.get("/api/v1/replication").status_code == 200
     except httpx.TransportError:
         return False
 
@@ -316,15 +319,15 @@ def test_commands_work_on_a_standalone_node(tmp_path: Path) -> None:
         assert run_json("explain", layer_of("v1"), "--json")["members"][0]["state"] == "present"
         move_leader = meridian("cluster", "move-leader", local["member"], cwd=tmp_path)
         assert (move_leader.returncode, move_leader.stderr) == (
-            3,
-            "meridian: this node is not a member of a cluster\n",
+            1,
+            "meridian: cannot transfer leadership: this node is not a member of a cluster\n",
         )
 
 
 def test_commands_report_an_unreachable_node(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     for arguments in (("status",), ("watch",), ("explain", f"sha256:{'0' * 64}"), ("wait", "team/app:v1")):
-        result = meridian("replication", *arguments, cwd=tmp_path, MERIDIAN_LISTEN_ADMIN=f"127.0.0.1:{port}")
+        result = meridian("replication", *arguments, cwd=tmp_path, MERIDIAN_LISTEN_ADDRESS=f"127.0.0.1:{port}")
         assert result.returncode == 1, result
         assert f"http://127.0.0.1:{port}: request failed" in result.stderr
         assert len(result.stderr.splitlines()) == 1

@@ -16,8 +16,10 @@ import pytest
 from chaos.harness.cluster import ProcessCluster
 from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
+from chaos.harness.policy import policy_documents
 from tests.support.content import MIB
 from tests.support.nodes import (
+    apply_command,
     blobs_at,
     policy_command,
     replication_status,
@@ -88,9 +90,9 @@ def test_acknowledged_push_survives_loss_of_its_region(cluster: ProcessCluster) 
 
 @pytest.mark.timeout(300)
 def test_durable_push_survives_replicator_kill_during_mirroring(cluster: ProcessCluster) -> None:
-    rejected = policy_command(cluster["eu"], "set", policy={"durability": [DURABLE | {"copies": 1}]})
-    assert rejected.returncode == 2
-    assert "`$.durability[0].copies`" in rejected.stderr
+    rejected = apply_command(cluster["eu"], policy_documents({"durability": [DURABLE | {"copies": 1}]}))
+    assert rejected.returncode == 1
+    assert "resources.yaml:1: spec.copies: " in rejected.stderr
     set_policy(cluster["eu"], durability=[DURABLE | {"copies": 4}])
     shown = retry_policy_command(cluster["us"], "show")
     assert "pushes to team/* wait up to 1.0 min for copies in 4 regions" in shown.stdout

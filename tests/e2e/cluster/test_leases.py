@@ -41,7 +41,7 @@ def regions(shared_regions: IsolatedRegions) -> IsolatedRegions:
 
 
 def leases(regions: IsolatedRegions, region: int = EU) -> list[Any]:
-    response = regions.nodes[region].admin("/meridian/v1/leases", timeout=2 * REQUEST_TIMEOUT_SECONDS)
+    response = regions.nodes[region].api("/leases", timeout=2 * REQUEST_TIMEOUT_SECONDS)
     found: list[Any] = response.raise_for_status().json()["members"]
     return found
 

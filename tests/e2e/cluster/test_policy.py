@@ -7,6 +7,7 @@ import os
 import signal
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import httpx
 import pytest
@@ -14,9 +15,11 @@ import pytest
 from chaos.harness.cluster import ProcessCluster
 from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
+from chaos.harness.policy import OWNER, policy_documents
 from tests.support.cli import meridian
 from tests.support.content import MIB
 from tests.support.nodes import (
+    apply_command,
     blobs_at,
     fetched_bytes,
     policy_command,
@@ -48,6 +51,13 @@ def try_pull(client: httpx.Client, digest: str, repository: str) -> int:
     return client.get(f"/v2/{repository}/blobs/{digest}").status_code
 
 
+def preview(node: NodeProcess, **policy: Any) -> list[str]:
+    """Return the notes of a dry run that replaces the policy, sorted by member."""
+    result = apply_command(node, policy_documents(policy), "--owner", OWNER, "--prune", "--dry-run", "--json")
+    assert result.returncode == 0, result
+    return sorted(json.loads(result.stdout)["notes"])
+
+
 def test_rule_replicates_images_and_their_referrers(cluster: ProcessCluster) -> None:
     eu, us, ap = (cluster[name] for name in ("eu", "us", "ap"))
     with eu.client() as client:
@@ -57,14 +67,11 @@ def test_rule_replicates_images_and_their_referrers(cluster: ProcessCluster) -> 
             0,
             "no replication policy is set: regions fetch blobs when they are pulled\n",
         )
-        plan = json.loads(policy_command(ap, "set", "--dry-run", "--json", policy={"rules": [PLACEMENT_RULE]}).stdout)[
-            "members"
+        assert preview(ap, rules=[PLACEMENT_RULE]) == [
+            "member ap in ap would fetch 0 blobs (0 bytes)",
+            "member eu in eu would fetch 0 blobs (0 bytes)",
+            f"member us in us would fetch 2 blobs ({6 * MIB:,} bytes)",
         ]
-        assert {each["member"]: (each["blobs"], each["size_bytes"]) for each in plan} == {
-            "eu": (0, 0),
-            "us": (2, 6 * MIB),
-            "ap": (0, 0),
-        }
         assert not blobs_at(us)
         set_policy(ap, rules=[PLACEMENT_RULE])
         eventually(lambda: before <= blobs_at(us))
@@ -114,14 +121,14 @@ def test_residency_rule_holds_while_metadata_server_is_frozen(cluster: ProcessCl
 @pytest.mark.chaos
 def test_unsatisfiable_and_unconfirmed_policies_are_reported(cluster: ProcessCluster) -> None:
     eu, us, ap = (cluster[name] for name in ("eu", "us", "ap"))
-    unsatisfiable = {"durability": [{"repositories": ["prod/*"], "copies": 4}]}
-    rejected = policy_command(eu, "set", policy=unsatisfiable)
-    assert (rejected.returncode, rejected.stdout) == (1, ""), rejected
-    assert "pushes to prod/* will be rejected: they need copies in 4 regions" in rejected.stderr
+    unsatisfiable = policy_documents({"durability": [{"repositories": ["prod/*"], "copies": 4}]})
+    previewed = apply_command(eu, unsatisfiable, "--dry-run")
+    assert previewed.returncode == 0, previewed
+    assert "pushes to prod/* will be rejected: they need copies in 4 regions" in previewed.stderr
     assert "version" not in policy_command(eu, "show").stdout
     two = PLACEMENT_RULE | {"copies": 2}
     set_policy(eu, rules=[two], residency=[{"repositories": ["team/hr"], "regions": ["us"]}])
-    assert "rule 'all' has too few regions for some repositories" in policy_command(us, "show").stderr
+    assert "ReplicationRule all has too few regions for some repositories" in policy_command(us, "show").stderr
     with eu.client() as client:
         push_layers(client, "v1", b"one", repository="team/hr")
     explained = policy_command(eu, "explain", "team/hr:v1")
@@ -138,7 +145,7 @@ def test_unsatisfiable_and_unconfirmed_policies_are_reported(cluster: ProcessClu
     explained = policy_command(ap, "explain", "team/hr:v1")
     assert (explained.returncode, "denied" in explained.stdout) == (3, True), explained
     assert warning in explained.stderr
-    later = policy_command(ap, "set", policy={})
+    later = apply_command(ap, unsatisfiable)
     assert (later.returncode, later.stdout) == (3, ""), later
 
 
@@ -169,7 +176,7 @@ def test_replication_resumes_after_replicator_and_node_kills(cluster: ProcessClu
 
 def test_residency_rule_keeps_blobs_out_of_a_region(cluster: ProcessCluster) -> None:
     eu, us, ap = (cluster[name] for name in ("eu", "us", "ap"))
-    everywhere = PLACEMENT_RULE | {"repositories": ["*"], "regions": ["ap", "eu", "us"]}
+    everywhere = PLACEMENT_RULE | {"repositories": ["**"], "regions": ["ap", "eu", "us"]}
     set_policy(eu, rules=[everywhere], residency=[RESIDENCY_RULE])
     version = json.loads(policy_command(eu, "show", "--json").stdout)["version"]
     with eu.client() as at_eu, ap.client() as at_ap:
@@ -193,12 +200,15 @@ def test_residency_rule_keeps_blobs_out_of_a_region(cluster: ProcessCluster) -> 
             ["eu", "required"],
             ["us", "required"],
         ]
-        lifted = {"rules": [everywhere]}
-        plan = json.loads(policy_command(eu, "set", "--dry-run", "--json", policy=lifted).stdout)["members"]
-        assert {each["member"]: each["blobs"] for each in plan} == {"eu": 0, "us": 0, "ap": 2}
-        rejected = policy_command(eu, "set", "--expect", str(version - 1), policy=lifted)
+        assert preview(eu, rules=[everywhere]) == [
+            "member ap in ap would fetch 2 blobs (13 bytes)",
+            "member eu in eu would fetch 0 blobs (0 bytes)",
+            "member us in us would fetch 0 blobs (0 bytes)",
+        ]
+        (lifted,) = policy_documents({"residency": [RESIDENCY_RULE | {"regions": ["sa"]}]})
+        rejected = apply_command(eu, [lifted | {"version": version - 1}])
         assert (rejected.returncode, rejected.stdout) == (1, "")
-        assert f"the replication policy is at version {version}, not the expected version" in rejected.stderr
+        assert f"expected version {version - 1}, but the resource has version {version}" in rejected.stderr
         for turn in range(5):  # A new policy applies in every region as soon as it is set.
             assert pull_status(at_ap, min(common), "team/app") == 200
             set_policy(

@@ -87,4 +87,4 @@ def test_deleted_blob_directory_is_refilled(cluster: ProcessCluster) -> None:
 
 
 def member_status(node: NodeProcess) -> dict[str, Any]:
-    return dict(node.admin("/meridian/v1/replication").json())
+    return dict(node.api("/replication").json())

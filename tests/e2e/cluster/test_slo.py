@@ -18,7 +18,7 @@ from tests.support.nodes import blobs_at, replication_status, running_cluster, s
 from tests.support.oci_client import push_layers
 from tests.support.waiting import eventually
 
-RULE = {"name": "soon", "repositories": ["*"], "regions": ["us"], "deadline_seconds": 30, "slo": 0.75}
+RULE = {"name": "soon", "repositories": ["**"], "regions": ["us"], "deadline_seconds": 30, "slo": 0.75}
 LATE = RULE | {"deadline_seconds": 1}
 
 

@@ -24,11 +24,10 @@ from chaos.disk.faults import Fault
 from chaos.harness.images import IMAGE_MANIFEST, build_manifest, descriptor_of, digest_of
 from chaos.harness.node import NodeProcess
 from consensus.model.names import Digest
-from consensus.model.policy import DurabilityRule, ReplicationPolicy
-from consensus.state.commands import DeleteBlob, MarkBlobs, SetPolicy
+from consensus.state.commands import DeleteBlob, MarkBlobs, ResourceWrite, WriteResources
 from consensus.state.view import StateReader
 from consensus.system import clock
-from node.maintenance import gc
+from node.features.gc import controller
 from node.maintenance.clock_skew import ClockSkewCheck
 from node.storage.filesystem import FilesystemStore
 from replication.peers.directory import PeerUnreachable
@@ -51,7 +50,9 @@ TAGS = [f"t{number}" for number in range(12)]
 
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[NodeProcess]:
+    """A node that collects the blobs of a deleted manifest without waiting for a rollback window."""
     with running_node(tmp_path, settings={"gc.grace_seconds": GRACE_SECONDS}) as node:
+        node.apply({"kind": "HistoryPolicy", "name": "default", "spec": {"rollback_window_seconds": 0}})
         yield node
 
 
@@ -77,7 +78,7 @@ class FakePeerClocks:
 @pytest.mark.fast
 async def test_node_with_skewed_clock_collects_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """By this node's clock, a blob that was marked a moment ago would be a day old."""
-    monkeypatch.setattr(gc, "MAX_ROUND_SECONDS", 0.05)
+    monkeypatch.setattr(controller, "MAX_ROUND_SECONDS", 0.05)
     now_ms = clock.wall_ms()
     async with store_with_log(tmp_path) as fixture:
         (digest,) = await fixture.push(b"content")
@@ -103,16 +104,16 @@ async def test_clock_check_requires_a_majority() -> None:
 async def test_grace_period_covers_the_durability_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Blobs are kept for as long as the policy lets a push wait for copies, even if gc.grace_seconds is shorter."""
     now_ms = clock.wall_ms()
-    policy = ReplicationPolicy(durability=(DurabilityRule(repositories=("*",), copies=2, deadline_seconds=600),))
+    spec = json.dumps({"repositories": ["**"], "copies": 2, "deadline_seconds": 600}).encode()
     async with store_with_log(tmp_path) as fixture:
         (digest,) = await fixture.push(b"content")
-        version = (await fixture.log.propose(SetPolicy(0, policy))).index
+        await fixture.log.propose(WriteResources((ResourceWrite("DurabilityRule", "all", spec),)))
         await fixture.log.propose(MarkBlobs(APP, (digest,), fixture.views.applied()))
         monkeypatch.setattr(clock, "wall_ms", lambda: now_ms + 600_000)
         async with fixture.collecting(0.2) as rounds:
             await until(lambda: rounds() > 3)
             assert fixture.has(digest)
-            await fixture.log.propose(SetPolicy(version, ReplicationPolicy()))
+            await fixture.log.propose(WriteResources((ResourceWrite("DurabilityRule", "all", None),)))
             await until(lambda: not fixture.has(digest))
 
 

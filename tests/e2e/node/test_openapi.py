@@ -1,10 +1,12 @@
-"""Checks the OpenAPI document of the admin API against the responses of real nodes."""
+"""Checks the OpenAPI document of the management API against real nodes, with Schemathesis and with examples."""
 
 from __future__ import annotations
 
-import asyncio
 import json
-from collections.abc import Callable, Iterator
+import re
+import subprocess
+import sys
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
@@ -12,201 +14,226 @@ from typing import Any
 
 import httpx
 import pytest
+import schemathesis
 from jsonschema import Draft202012Validator
 
-from chaos.harness.client import NO_TLS
 from chaos.harness.cluster import ProcessCluster
 from chaos.harness.images import digest_of
-from node.api.admin.app import Health, create_admin_app
-from node.api.admin.openapi import openapi_document
-from node.api.admin.operations import PREFIX
-from node.metadata.rpc import MetadataClient
-from tests.support.gateway.node import gateway_spec
+from chaos.harness.node import NodeProcess
+from node.api.management.openapi import openapi_document
+from node.features.enabled import KINDS, OPERATIONS
+from node.management.operation import PREFIX
+from tests.support.management import document
+from tests.support.nodes import running_node
 from tests.support.oci_client import push_blob, push_image
+from tests.support.seeds import SEED, examples
 from tests.support.waiting import eventually
+
+RULE = document("ReplicationRule", "all", {"repositories": ["**"], "regions": ["eu", "sa"]})
+IMAGE = "/replication/images/{repository}/manifests/{reference}"
+BLOB = "/replication/blobs/{digest}"
+RESOURCE = "/resources/{kind}/{name}"
+APP: dict[str, Any] = {"repository": "team/app", "reference": "v1", "tag": "v1"}
 
 
 @cache
-def document() -> dict[str, Any]:
+def strict_document() -> dict[str, Any]:
     """Return the served document, changed so that its schemas reject undocumented fields."""
-    content: dict[str, Any] = json.loads(openapi_document())
+    kinds = sorted(KINDS, key=lambda kind: kind.name)
+    content: dict[str, Any] = json.loads(json.dumps(openapi_document(OPERATIONS, kinds)))
     for schema in content["components"]["schemas"].values():
         if "properties" in schema:
             schema["additionalProperties"] = False
     return content
 
 
-def assert_documented(path: str, method: str, response: httpx.Response) -> None:
-    responses = document()["paths"][path][method]["responses"]
-    assert str(response.status_code) in responses, (path, method, response.status_code, response.text)
-    assert response.headers["content-type"] == "application/json"
-    schema = responses[str(response.status_code)]["content"]["application/json"]["schema"]
-    Draft202012Validator({**schema, "components": document()["components"]}).validate(response.json())
-
-
-def references(value: Any) -> Iterator[str]:
-    if isinstance(value, dict):
-        if "$ref" in value:
-            yield value["$ref"]
-        for each in value.values():
-            yield from references(each)
-    elif isinstance(value, list):
-        for each in value:
-            yield from references(each)
-
-
 @pytest.mark.fast
-def test_document_is_internally_consistent() -> None:
-    content = document()
+def test_document_is_valid_and_internally_consistent() -> None:
+    content = strict_document()
     assert content["openapi"] == "3.1.0"
+    schemathesis.openapi.from_dict(content).validate()
     schemas = content["components"]["schemas"]
     for schema in schemas.values():
         Draft202012Validator.check_schema(schema)
         assert schema.get("description"), schema
-    assert {reference.rpartition("/")[2] for reference in references(content)} == set(schemas)
+    assert set(re.findall(r'"#/components/schemas/(.*?)"', json.dumps(content))) == set(schemas)
     names = [operation["operationId"] for methods in content["paths"].values() for operation in methods.values()]
-    assert len(names) == len(set(names))
+    assert len(set(names)) == len(OPERATIONS)
     for path, methods in content["paths"].items():
         for operation in methods.values():
-            assert {each["name"] for each in operation["parameters"]} == {
-                part.strip("{}") for part in path.split("/") if part.startswith("{")
-            }
+            assert operation["summary"]
+            in_path = [each["name"] for each in operation["parameters"] if each["in"] == "path"]
+            assert sorted(in_path) == sorted(re.findall(r"\{(\w+)\}", path))
 
 
-@pytest.mark.fast
-def test_documented_paths_match_the_served_routes(tmp_path: Path) -> None:
-    spec = gateway_spec(tmp_path)
-
-    async def routes() -> set[str]:
-        metadata = MetadataClient(spec.metadata_socket)
-        content = {route.path.replace(":path", "") for route in create_admin_app(Health(spec, metadata)).routes}  # type: ignore[attr-defined]
-        await metadata.close()
-        return content
-
-    served = {path for path in asyncio.run(routes()) if path.startswith(PREFIX)}
-    assert served == set(document()["paths"])
+def write_schemathesis_config(directory: Path, known_values: dict[str, list[str]]) -> None:
+    """Make Schemathesis use the known value of a parameter in most requests, so that they reach existing objects."""
+    lines = [f"dictionaries.{name}.values = {json.dumps(values)}" for name, values in known_values.items()]
+    lines += [f'parameters."path.{name}" = {{ dictionary = "{name}", probability = 0.8 }}' for name in known_values]
+    (directory / "schemathesis.toml").write_text("\n".join(lines))
 
 
-def states(content: Any) -> set[str]:
-    """Return the states of the members in a response."""
-    return {each["state"] for each in content["members"]}
+def populate(node: NodeProcess) -> dict[str, list[str]]:
+    """Give the node images, a tag with a history, and resources. Return their names by parameter."""
+    with node.client() as client:
+        manifests = [push_image(client, tag, repository) for repository in ("team/app", "app") for tag in ("v1", "v2")]
+        client.delete("/v2/team/app/manifests/v2").raise_for_status()
+        layer = push_blob(client, b"a layer")
+    node.apply(RULE, document("PrefetchRule", "all", {"repositories": ["**"]}), document("HistoryPolicy", "default"))
+    return {
+        "repository": ["team/app", "app"],
+        "tag": ["v1", "v2"],
+        "reference": ["v1", digest_of(manifests[1])],
+        "digest": [layer],
+        "kind": [kind.name for kind in KINDS],
+        "name": ["all", "default"],
+    }
 
 
-def leader_count(content: Any) -> int:
-    """Return the number of members that report being the leader."""
-    return sum(each["leases"]["leadership"] is not None for each in content["members"])
+@pytest.mark.timeout(600)  # A run with a fresh seed has four times as many examples.
+def test_schemathesis_finds_no_server_error_or_undocumented_response(tmp_path: Path) -> None:
+    with running_node(tmp_path / "node", gateways=1) as node:
+        write_schemathesis_config(tmp_path, populate(node))
+        command = [str(Path(sys.executable).with_name("schemathesis")), "run", "--no-color", "--no-shrink"]
+        command += ["--mode=all", "--phases=examples,coverage,fuzzing", f"--max-examples={examples(10)}"]
+        # A schema cannot express every rule, such as that a member must exist, so data that fits it may be rejected.
+        command += ["--exclude-checks=positive_data_acceptance", "--suppress-health-check=all", "--request-timeout=30"]
+        command += [f"--seed={SEED}"] if SEED else ["--generation-deterministic"]
+        url = f"http://{node.address}{PREFIX}/openapi.json"
+        result = subprocess.run([*command, url], cwd=tmp_path, capture_output=True, text=True, check=False)
+        assert result.returncode == 0, result.stdout + result.stderr
+        assert node.stop() == 0  # This flushes the access log.
+    statuses = {(record["route"], record["status"]) for record in node.events("request")}
+    assert {route for route, _ in statuses} >= {f"api_{operation.name}" for operation in OPERATIONS}
+    assert {("api_list_tags", 200), ("api_get_image", 200), ("api_apply_resources", 200)} <= statuses
+    assert node.errors_logged() == 0, node.log_tail()
 
 
 @dataclass
 class ValidatingClient:
-    """A client of one node's admin API that validates each response against the document."""
+    """A client of one node's management API that validates each response against the document."""
 
-    admin: httpx.Client
-    calls: list[tuple[str, str, int]] = field(default_factory=list)
+    client: httpx.Client
+    succeeded: set[str] = field(default_factory=set)
 
     def __call__(
-        self,
-        path: str,
-        status: int,
-        method: str = "get",
-        body: Any = None,
-        until: Callable[[Any], bool] = lambda content: True,
-        **names: str,
+        self, request: str, status: int, body: Any = None, until: Callable[[Any], object] = bool, **names: str
     ) -> Any:
         """Return the body of a response with this status. Retry on an unexpected 503 and while `until` is false."""
-        url = path
-        for name, value in names.items():
-            url = url.replace(f"{{{name}}}", value)
+        method, target = request.split()
+        operation = strict_document()["paths"][PREFIX + target.partition("?")[0]][method.lower()]
 
         def attempt() -> httpx.Response | None:
-            response = self.admin.request(method, url, json=body)
-            assert_documented(path, method, response)
+            response = self.client.request(method, target.format(**names), json=body)
+            assert str(response.status_code) in operation["responses"], (request, response.status_code, response.text)
+            schema = operation["responses"][str(response.status_code)]["content"][response.headers["content-type"]]
+            validator = Draft202012Validator({**schema["schema"], "components": strict_document()["components"]})
+            validator.validate(response.json())
             if response.status_code == 503 != status:
                 return None
             assert response.status_code == status, response.text
             return response if until(response.json()) else None
 
         content = eventually(attempt).json()
-        self.calls.append((path, method, status))
+        self.succeeded |= {operation["operationId"]} if status < 300 else set()
         return content
 
 
-def check_policy_operations(call: Callable[..., Any], app: dict[str, str]) -> None:
-    policy = {"rules": [{"name": "all", "repositories": ["*"], "regions": ["eu", "sa"]}]}
-    assert call("/meridian/v1/replication/policy", 200)["version"] == 0
-    plan = call("/meridian/v1/replication/policy/plan", 200, "post", {"policy": policy})
-    assert {each["member"]: each["state"] for each in plan["members"]} == {"eu": "ok", "us": "ok"}
-    call("/meridian/v1/replication/policy/plan", 400, "post", {"policy": {"rules": 1}})
-    call("/meridian/v1/replication/policy/plan", 415, "post")
-    content = call("/meridian/v1/replication/policy", 200, "put", {"expected": 0, "policy": policy})
-    assert content["policy"] == policy
-    assert "sa" in content["unknown_regions"]
-    assert call("/meridian/v1/replication/policy", 200)["version"] == content["version"]
-    call("/meridian/v1/replication/policy", 409, "put", {"expected": 0, "policy": {}})
-    call("/meridian/v1/replication/policy", 400, "put", {"expected": 0, "policy": {"pull_only": ["eu", "eu"]}})
-    call("/meridian/v1/replication/policy", 415, "put")
-    patterns = [f"{'x' * 240}/{number}" for number in range(32)]
-    rules = [policy["rules"][0] | {"name": str(number), "repositories": patterns} for number in range(20)]
-    call("/meridian/v1/replication/policy", 413, "put", {"expected": content["version"], "policy": {"rules": rules}})
-    explained = "/meridian/v1/replication/policy/images/{repository}/manifests/{reference}"
-    expected = {"eu": ("required", "complete"), "sa": ("required", "absent")}
-    call(
-        explained,
-        200,
-        until=lambda content: (
-            expected.items() <= {each["region"]: (each["role"], each["state"]) for each in content["regions"]}.items()
-        ),
-        **app,
-    )
-    call(explained, 404, repository="team/app", reference="none")
-    call(explained, 400, repository="No", reference="v1")
+def states(content: Any) -> dict[str, str]:
+    """Return the state of each member in a response."""
+    return {each["member"]: each["state"] for each in content["members"]}
 
 
-def test_every_operation_responds_as_documented(pair: ProcessCluster) -> None:
-    eu, us = pair["eu"], pair["us"]
-    with eu.client() as client:
+def all_ok(content: Any) -> bool:
+    return states(content) == {"eu": "ok", "us": "ok"}
+
+
+def check_cluster_operations(call: ValidatingClient) -> None:
+    def has_one_leader(content: Any) -> bool:
+        return all_ok(content) and sum(each["leases"]["leadership"] is not None for each in content["members"]) == 1
+
+    assert call("GET /status", 200)["region"] == "us"
+    assert len(call("GET /cluster/version", 200)["members"]) == 2
+    call("GET /replication", 200, until=lambda content: content["state"] == "ok")
+    call("GET /replication/regions", 200, until=all_ok)
+    call("GET /leases", 200, until=has_one_leader)
+    for leader in ("eu", "us"):
+        assert call("POST /cluster/leader", 200, {"member": leader}) == {"member": leader}
+    call("POST /cluster/leader", 400, {"member": "zz"})
+    call("POST /cluster/leader", 400, {})
+    call("POST /cluster/leader", 415)
+
+
+def check_image_operations(call: ValidatingClient, manifest: bytes, layer: str) -> None:
+    content = call(f"GET {IMAGE}", 200, **APP)
+    assert (content["digest"], content["blobs"]) == (digest_of(manifest), 2)
+    call(f"GET {IMAGE}", 404, repository="team/app", reference="none")
+    call(f"GET {IMAGE}", 400, repository="No", reference="v1")
+    assert call(f"POST {IMAGE}", 202, {"members": None}, **APP)["members"][0]["member"] == "us"
+    call(f"POST {IMAGE}", 400, {"members": ["zz"]}, **APP)
+    call(f"POST {IMAGE}", 404, {}, repository="team/app", reference="none")
+    call(f"POST {IMAGE}", 415, **APP)
+    assert call(f"GET {BLOB}", 200, digest=layer)["size_bytes"] == 7
+    call(f"GET {BLOB}", 404, digest=f"sha256:{'0' * 64}")
+    call(f"GET {BLOB}", 400, digest="x")
+    unused = call("GET /gc", 200)
+    assert (unused["blobs"], unused["size_bytes"]) == (1, 7)
+    for path in ("", "/{repository}/tags", "/{repository}/manifests", "/{repository}/tags/{tag}/history"):
+        assert len(call(f"GET /repositories{path}", 200, **APP)["items"]) == 1
+    assert call("GET /events", 200)["items"]
+    rollback = {"repositories": "team/**", "tags": "*", "at": "2020-01-01T00:00:00Z", "dry_run": True}
+    assert len(call("POST /rollbacks", 200, rollback)["changes"]) == 1
+    call("POST /rollbacks", 409, rollback | {"plan": "outdated"})
+
+
+def check_policy_operations(call: ValidatingClient) -> None:
+    policy = {"rules": [{"name": "all", **RULE["spec"]}]}
+    assert call("GET /replication/policy", 200)["version"] == 0
+    assert all_ok(call("POST /replication/policy/plan", 200, {"policy": policy}))
+    call("POST /replication/policy/plan", 400, {"policy": {"rules": 1}})
+    call("POST /replication/policy/plan", 415)
+    version = call("POST /apply", 200, {"resources": [RULE]})["changes"][0]["after"]["version"]
+    content = call("GET /replication/policy", 200)
+    assert (content["policy"], content["version"], content["unknown_regions"]) == (policy, version, ["sa"])
+    call("POST /apply", 409, {"resources": [RULE | {"version": 0}]})
+    call("POST /apply", 400, {"resources": [RULE, RULE]})
+    call("POST /apply", 413, {"resources": [RULE] * 30_000})
+    call("POST /apply", 415)
+    name: dict[str, Any] = {"kind": "HistoryPolicy", "name": "default"}
+    call(f"PUT {RESOURCE}", 200, {"spec": {}}, **name)
+    for request in ("GET /kinds", "GET /resources", "GET /resources/{kind}", f"GET {RESOURCE}", f"DELETE {RESOURCE}"):
+        call(request, 200, **name)
+    call(f"GET {RESOURCE}", 404, **name)
+
+    def is_replicated(content: Any) -> bool:
+        regions = {(each["region"], each["role"], each["state"]) for each in content["regions"]}
+        return regions >= {("eu", "required", "complete"), ("sa", "required", "absent")}
+
+    explain = "GET /replication/policy/images/{repository}/manifests/{reference}"
+    call(explain, 200, until=is_replicated, **APP)
+    call(explain, 404, repository="team/app", reference="none")
+    call(explain, 400, repository="No", reference="v1")
+
+
+def test_every_operation_of_a_cluster_responds_as_documented(pair: ProcessCluster) -> None:
+    with pair["eu"].client() as client:
         manifest = push_image(client, "v1")
         layer = push_blob(client, b"a layer")
-    image = "/meridian/v1/replication/images/{repository}/manifests/{reference}"
-    blob = "/meridian/v1/replication/blobs/{digest}"
-    with httpx.Client(base_url=f"http://{us.admin_address}", timeout=20, trust_env=False, verify=NO_TLS) as admin:
-        call = ValidatingClient(admin)
-        app: dict[str, Any] = {"repository": "team/app", "reference": "v1"}
-        assert call("/meridian/v1/status", 200)["region"] == "us"
-        call("/meridian/v1/replication", 200, until=lambda content: content["state"] == "ok")
-        call("/meridian/v1/replication/regions", 200, until=lambda content: states(content) == {"ok"})
-        content = call(image, 200, **app)
-        assert (content["digest"], content["blobs"]) == (digest_of(manifest), 2)
-        call(image, 404, repository="team/app", reference="none")
-        call(image, 400, repository="No", reference="v1")
-        assert call(image, 202, "post", {"members": None}, **app)["members"][0]["member"] == "us"
-        call(image, 400, "post", {"members": ["zz"]}, **app)
-        call(image, 404, "post", {}, repository="team/app", reference="none")
-        call(image, 415, "post", **app)
-        assert call(blob, 200, digest=layer)["size_bytes"] == 7
-        call(blob, 404, digest=f"sha256:{'0' * 64}")
-        call(blob, 400, digest="x")
-        leases = call(
-            "/meridian/v1/leases", 200, until=lambda content: states(content) == {"ok"} and leader_count(content) == 1
-        )
-        assert {each["member"] for each in leases["members"]} == {"eu", "us"}
-        for leader in ("eu", "us"):
-            assert call("/meridian/v1/cluster/leader", 200, "post", {"member": leader}) == {"member": leader}
-        call("/meridian/v1/cluster/leader", 400, "post", {"member": "zz"})
-        call("/meridian/v1/cluster/leader", 400, "post", {})
-        call("/meridian/v1/cluster/leader", 415, "post")
-        check_policy_operations(call, app)
-        unused = call("/meridian/v1/gc", 200)
-        assert (unused["blobs"], unused["size_bytes"]) == (1, 7)
-        assert call("/meridian/v1/openapi.json", 200) == json.loads(openapi_document())
-        eu.kill()
-        members = {each["member"]: each for each in call("/meridian/v1/replication/regions", 200)["members"]}
+    with pair["us"].api_client() as client:
+        call = ValidatingClient(client)
+        assert client.get("/openapi.json").json()["paths"] == strict_document()["paths"]
+        check_cluster_operations(call)
+        check_image_operations(call, manifest, layer)
+        check_policy_operations(call)
+        assert call.succeeded >= {operation.name for operation in OPERATIONS}
+
+        pair["eu"].kill()
+        members = {each["member"]: each for each in call("GET /replication/regions", 200)["members"]}
         assert (members["eu"]["state"], members["eu"]["region"]) == ("unreachable", "eu")
-        assert {each["state"] for each in call("/meridian/v1/leases", 200)["members"]} == {"ok", "unreachable"}
-        call("/meridian/v1/cluster/leader", 503, "post", {"member": "eu"})
-        assert call("/meridian/v1/replication/policy", 200, until=lambda content: not content["confirmed"])["version"]
-        call("/meridian/v1/replication/policy", 503, "put", {"expected": 0, "policy": {}})
-        call(image, 200, repository="team/app", reference=digest_of(manifest))
-        call(blob, 200, digest=layer)
-    documented = {(path, method) for path, methods in document()["paths"].items() for method in methods}
-    assert {(path, method) for path, method, _ in call.calls} == documented
+        assert states(call("GET /leases", 200)) == {"eu": "unreachable", "us": "ok"}
+        assert call("GET /cluster/version", 200)["members"][1]["max_cluster_version"] is None
+        call("POST /cluster/leader", 503, {"member": "eu"})
+        assert call("GET /replication/policy", 200, until=lambda content: not content["confirmed"])["version"]
+        call("POST /apply", 503, {"resources": [document("UpgradePolicy", "default")]})
+        call(f"GET {IMAGE}", 200, repository="team/app", reference=digest_of(manifest))
+        call(f"GET {BLOB}", 200, digest=layer)

@@ -71,7 +71,7 @@ def test_forked_processes_load_no_code_from_disk(
         with node.client() as client:
             push_image(client, "v1")
             client.get(f"/v2/team/app/blobs/{digest_of(b'v1' * 100)}").raise_for_status()
-        for path in ("/metrics", "/meridian/v1/status"):
+        for path in ("/metrics", "/status"):
             node.admin(path).raise_for_status()
         # A reload can enable tracing after the fork server has started.
         node.configure({"telemetry.otlp_endpoint": "http://127.0.0.1:9", "telemetry.trace_ratio": 0})

@@ -162,13 +162,12 @@ def test_allow_unauthenticated_permits_a_public_address(file: Path) -> None:
     assert config.listen.address == "0.0.0.0:5000"
 
 
-def test_exposure_error_and_description_name_the_writes_of_the_admin_api() -> None:
-    with pytest.raises(ConfigError) as caught:
+def test_exposure_error_and_description_say_that_the_admin_address_is_read_only() -> None:
+    with pytest.raises(ConfigError, match="any client could read the node's status and metrics"):
         load(None, {"MERIDIAN_LISTEN_ADMIN": "0.0.0.0:5100"})
     keys = key_types(section_types()["listen"])
-    for text in (str(caught.value), key_description(keys["admin"]), key_description(keys["allow_unauthenticated"])):
-        assert "replace the replication policy" in text
-        assert "move the leader" in text
+    assert "read-only" in key_description(keys["admin"])
+    assert "management API still serves only local clients" in key_description(keys["allow_unauthenticated"])
 
 
 def cluster(*members: str) -> str:

@@ -18,6 +18,8 @@ from consensus.proposer import Proposer
 from consensus.replica import Replica
 from consensus.state.codec import encode_command
 from consensus.state.commands import (
+    SYSTEM,
+    Actor,
     Command,
     CommandResult,
     DeleteBlob,
@@ -51,7 +53,7 @@ class FakeBackend:
     """A fake metadata backend whose results the test chooses."""
 
     respond: Callable[[], Awaitable[CommandResult]]
-    calls: list[tuple[int, int, int, Command]] = field(default_factory=list)
+    calls: list[tuple[int, int, int, Command, Actor]] = field(default_factory=list)
     applied: int = 41
     caught_up: bool = True
     status: LogStatus = field(default_factory=lambda: LogStatus(1, "standalone", True, 3, 42))
@@ -59,8 +61,10 @@ class FakeBackend:
     async def register(self, name: str) -> int:
         return len(name)
 
-    async def propose(self, proposer: int, sequence: int, acknowledged: int, command: Command) -> CommandResult:
-        self.calls.append((proposer, sequence, acknowledged, command))
+    async def propose(
+        self, proposer: int, sequence: int, acknowledged: int, command: Command, actor: Actor = SYSTEM
+    ) -> CommandResult:
+        self.calls.append((proposer, sequence, acknowledged, command, actor))
         return await self.respond()
 
     async def sync(self) -> int:
@@ -95,8 +99,9 @@ async def test_each_call_returns_the_result_of_the_backend(tmp_path: Path) -> No
     metadata = FakeBackend(respond_immediately)
     async with serve_metadata(metadata, tmp_path / "s"), connected_client(tmp_path / "s") as client:
         assert await client.register("abc") == 3
-        assert await client.propose(1, 2, 1, COMMAND) == RESULT
-        assert metadata.calls == [(1, 2, 1, COMMAND)]
+        actor = Actor("alice", "192.0.2.1")
+        assert await client.propose(1, 2, 1, COMMAND, actor) == RESULT
+        assert metadata.calls == [(1, 2, 1, COMMAND, actor)]
         assert await client.sync() == 42
         status = await client.status()
         assert status == MetadataStatus(

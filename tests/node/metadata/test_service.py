@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import get_args
 
 import pytest
 from prometheus_client import REGISTRY
@@ -190,8 +189,8 @@ async def test_commands_are_counted_by_name_and_status(tmp_path: Path) -> None:
 
 def test_command_label_values_are_fixed() -> None:
     """Dashboards and alerts use these values, so renaming a command class must not change them."""
-    # The label depends only on the type, so an instance without fields is enough.
-    assert [command_name(object.__new__(kind)) for kind in get_args(Command)] == [
+    assert command_name(record(1)) == "record_blobs"  # The label is the tag of the command's type.
+    assert [kind.__struct_config__.tag for kind in Command.__subclasses__()] == [
         "register_proposer",
         "record_blobs",
         "mount_blob",
@@ -200,10 +199,15 @@ def test_command_label_values_are_fixed() -> None:
         "delete_tag",
         "delete_manifest",
         "delete_blob",
+        "move_tags",
         "add_lease_holder",
         "remove_lease_holder",
-        "set_policy",
+        "write_resources",
         "mark_blobs",
         "sweep_blobs",
         "drop_blob_locations",
+        "expire_manifests",
+        "trim_events",
+        "save_cursor",
+        "raise_cluster_version",
     ]

@@ -19,6 +19,7 @@ from replication.peers.messages import RemoteUpload
 from tests.support.content import MIB
 from tests.support.gateway.cluster import REPOSITORY, InProcessCluster, two_regions
 from tests.support.gateway.node import error_code, image, in_process_node, index
+from tests.support.gateway.policy import replace_policy
 from tests.support.gateway.replication import (
     EMPTY,
     ThreeNodes,
@@ -299,7 +300,7 @@ async def test_standalone_node_rejects_push_that_requires_copies(data_dir: Path)
         await node.push_image("tools", "v1")
         await node.push_blob("team/app", b"layer")
         await node.push_blob("team/app", EMPTY)
-        assert (await node.registry.policies.replace(0, durable())).version
+        await node.proposer.propose(replace_policy(node.state_reader, durable()))
         response = await node.push_manifest("team/app", "v1", image(b"layer"))
         assert response.status_code == 503
         assert "this node is not in a cluster" in response.json()["errors"][0]["message"]

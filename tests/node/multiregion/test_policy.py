@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from chaos.harness.images import digest_of
+from chaos.harness.policy import replace_policy_request
 from consensus.model.names import Digest
 from consensus.model.policy import (
     MAX_PATTERNS,
@@ -20,27 +21,27 @@ from consensus.model.policy import (
     ReplicationRule,
     ResidencyRule,
 )
-from consensus.state.commands import BlobDescriptor, ResultStatus, SetPolicy
-from node.api.admin.placement import always_failing_durability
+from consensus.state.commands import BlobDescriptor
 from node.replicator import placement, repair
 from tests.support.content import MIB, noise
 from tests.support.fetching import until_idle
-from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster, two_regions
+from tests.support.gateway.cluster import REPOSITORY, InProcessCluster, two_regions
 from tests.support.gateway.fake_peer import RangeRequest, fake_peer
 from tests.support.gateway.node import error_code, image
-from tests.support.gateway.replication import EMPTY, admin_client, explain_blob, push_manifest
+from tests.support.gateway.replication import (
+    EMPTY,
+    REPLICATION_PATH,
+    explain_blob,
+    management_client,
+    push_manifest,
+    set_policy,
+)
 from tests.support.http_server import on_uvloop
 from tests.support.registries import Unconfirmed
 from tests.support.waiting import until
 
 DENY_US = ReplicationPolicy(residency=(ResidencyRule(repositories=("team/*",), regions=("us",)),))
 ALLOWED_REPOSITORY = "tools"
-
-
-async def set_policy(region: ClusterNode, policy: ReplicationPolicy, expected: int = 0) -> int:
-    outcome = await region.proposer.propose(SetPolicy(expected, policy))
-    assert outcome.status is ResultStatus.DONE
-    return outcome.mod_index
 
 
 @on_uvloop
@@ -53,7 +54,7 @@ async def test_rule_replicates_matching_images_without_pull(cluster: InProcessCl
         await eu.push(EMPTY)
         await push_manifest(us, image(digests[0]), "v1")
         await set_policy(
-            us,
+            [us],
             ReplicationPolicy(
                 rules=(ReplicationRule(name="v", repositories=("team/*",), tags=("v*",), regions=("us",)),)
             ),
@@ -87,7 +88,7 @@ async def test_lost_blobs_are_fetched_again(cluster: InProcessCluster, monkeypat
         await eu.push(EMPTY)
         await push_manifest(us, image(wanted_here), "v1")
         await set_policy(
-            us, ReplicationPolicy(rules=(ReplicationRule(name="all", repositories=("*",), regions=("us",)),))
+            [us], ReplicationPolicy(rules=(ReplicationRule(name="all", repositories=("**",), regions=("us",)),))
         )
         # Repair restores the first blob, and the next policy scan restores the second.
         for digest in (pushed_here, wanted_here) * 2:
@@ -104,7 +105,7 @@ async def test_denied_region_rejects_pulls_pushes_and_proxied_uploads(cluster: I
         here = await us.push(b"it was here before")
         at_eu = (await eu.client.post(f"/v2/{REPOSITORY}/blobs/uploads/")).headers["location"]
         at_us = (await us.client.post(f"/v2/{REPOSITORY}/blobs/uploads/")).headers["location"]
-        version = await set_policy(us, DENY_US)
+        await set_policy([us], DENY_US)
         for blob in (digest, here):
             for method in ("GET", "HEAD"):
                 answer = await us.client.request(method, f"/v2/{REPOSITORY}/blobs/{blob}")
@@ -127,7 +128,7 @@ async def test_denied_region_rejects_pulls_pushes_and_proxied_uploads(cluster: I
         assert "peer_blob" not in [record.route for record in eu.peer_recorder.finished]
         assert (await us.client.get(f"/v2/{REPOSITORY}/tags/list")).status_code == 200
         await us.push(b"allowed", ALLOWED_REPOSITORY)
-        await set_policy(us, ReplicationPolicy(), version)
+        await set_policy([us], ReplicationPolicy())
         assert (await us.client.get(f"/v2/{REPOSITORY}/blobs/{digest}")).content == b"elsewhere"
 
 
@@ -136,7 +137,7 @@ async def test_source_enforces_residency_rule_unknown_to_requester(cluster: InPr
     async with two_regions(cluster) as (eu, us):
         digest = await eu.push(b"denied later")
         await us.record_blob(b"denied later", eu.store_id)
-        await set_policy(eu, DENY_US)
+        await set_policy([eu], DENY_US)
         answer = await us.client.get(f"/v2/{REPOSITORY}/blobs/{digest}")
         assert (answer.status_code, error_code(answer)) == (503, "UNAVAILABLE")
         assert "a residency rule does not allow the blob" in answer.json()["errors"][0]["detail"]["reason"]
@@ -150,12 +151,12 @@ async def test_source_enforces_residency_rule_unknown_to_requester(cluster: InPr
 async def test_upload_is_not_proxied_to_denied_region_with_stale_policy(cluster: InProcessCluster) -> None:
     async with two_regions(cluster) as (eu, us):
         location = (await us.client.post(f"/v2/{REPOSITORY}/blobs/uploads/")).headers["location"]
-        version = await set_policy(eu, DENY_US)
+        await set_policy([eu], DENY_US)
         for method in ("PATCH", "PUT"):
             answer = await eu.client.request(method, location, params={"digest": digest_of(b"x")}, content=b"x")
             assert (answer.status_code, error_code(answer)) == (403, "DENIED")
         assert (await eu.client.get(location)).headers["range"] == "0-0"
-        await set_policy(eu, ReplicationPolicy(), version)
+        await set_policy([eu], ReplicationPolicy())
         assert (await eu.client.patch(location, content=b"more")).status_code == 202
 
 
@@ -167,7 +168,7 @@ async def test_fetch_request_skips_denied_blobs(cluster: InProcessCluster) -> No
         await us.record_blob_fact(
             BlobDescriptor(Digest.parse(allowed), len(b"free to go")), eu.store_id, repository=ALLOWED_REPOSITORY
         )
-        await set_policy(us, DENY_US)
+        await set_policy([us], DENY_US)
         found = await us.services.local.request_fetch([Digest.parse(allowed), Digest.parse(denied)])
         assert (found.queued, found.present, found.unknown, found.denied) == (1, 0, 0, 1)
         assert await us.wait_for_blob(allowed)
@@ -177,7 +178,6 @@ async def test_fetch_request_skips_denied_blobs(cluster: InProcessCluster) -> No
 @on_uvloop
 async def test_new_residency_rule_rejects_push_in_progress(cluster: InProcessCluster) -> None:
     async with two_regions(cluster) as (_, us):
-        version = 0
         for method in ("PUT", "POST"):
             content = f"pushed by {method} while the rule was added".encode()
             digest, url = digest_of(content), f"/v2/{REPOSITORY}/blobs/uploads/"
@@ -185,9 +185,8 @@ async def test_new_residency_rule_rejects_push_in_progress(cluster: InProcessClu
                 url = (await us.client.post(url)).headers["location"]
 
             async def body(content: bytes = content) -> AsyncIterator[bytes]:
-                nonlocal version
                 yield content[:10]
-                version = await set_policy(us, DENY_US, version)
+                await set_policy([us], DENY_US)
                 yield content[10:]
 
             headers = {"content-length": str(len(content))}
@@ -195,7 +194,7 @@ async def test_new_residency_rule_rejects_push_in_progress(cluster: InProcessClu
             assert (answer.status_code, error_code(answer)) == (403, "DENIED")
             assert not await us.has_blob(digest)
             assert not await us.services.local.lookup_blobs([Digest.parse(digest)])
-            version = await set_policy(us, ReplicationPolicy(), version)
+            await set_policy([us], ReplicationPolicy())
 
 
 @pytest.mark.parametrize(("region", "status"), [("eu", 202), ("us", 503)])
@@ -220,11 +219,11 @@ async def test_queued_fetch_is_denied_even_if_source_has_stale_policy(cluster: I
             BlobDescriptor(Digest.parse(allowed), len(b"free to go")), eu.store_id, repository=ALLOWED_REPOSITORY
         )
         requests = await us.services.local.blob_requests([Digest.parse(denied), Digest.parse(allowed)])
-        await set_policy(us, DENY_US)
+        await set_policy([us], DENY_US)
         us.fetcher.prefetch([*requests.values()])
         await until_idle(us.fetcher)
         assert (await us.has_blob(denied), await us.has_blob(allowed)) == (False, True)
-        async with admin_client(us) as client:
+        async with management_client(us) as client:
             reason = "a residency rule denies the blob in this region"
             assert (await explain_blob(client, denied))["us"]["reason"] == reason
 
@@ -249,7 +248,7 @@ async def test_new_residency_rule_aborts_readers_without_logging_errors(
             assert await anext(received)
             waiting = asyncio.create_task(us.client.get(url, headers={"range": "bytes=-1"}))
             await until(lambda: us.fetcher.status.subscriptions == 2)
-            await set_policy(us, DENY_US)
+            await set_policy([us], DENY_US)
             ap.resume.set()
             with pytest.raises(httpx.RemoteProtocolError):
                 [_ async for _ in received]
@@ -260,86 +259,67 @@ async def test_new_residency_rule_aborts_readers_without_logging_errors(
 
 
 @on_uvloop
-async def test_replaced_policy_is_logged_in_full(cluster: InProcessCluster, caplog: pytest.LogCaptureFixture) -> None:
+async def test_apply_returns_deleted_rules_in_full_and_records_only_real_changes(cluster: InProcessCluster) -> None:
     patterns = tuple(f"{'x' * 240}/{number}" for number in range(32))
     rules = tuple(ReplicationRule(name=str(number), repositories=patterns, regions=("us",)) for number in range(3))
-    caplog.set_level("INFO")
-    async with two_regions(cluster) as (eu, _), admin_client(eu) as client:
+    request = replace_policy_request(ReplicationPolicy(rules=rules))
+    async with two_regions(cluster) as (eu, _), management_client(eu) as client:
 
-        async def replace(expected: int, policy: ReplicationPolicy, status: int = 200) -> int:
-            change = {"expected": expected, "policy": msgspec.to_builtins(policy)}
-            answer = await client.put("/meridian/v1/replication/policy", json=change)
-            assert answer.status_code == status, answer.text
-            return int(answer.json().get("version", 0))
+        async def version_and_events() -> tuple[int, list[str]]:
+            events = (await client.get("/api/v1/events")).json()["items"]
+            return (await client.get(f"{REPLICATION_PATH}/policy")).json()["version"], [each["type"] for each in events]
 
-        first = await replace(0, ReplicationPolicy(rules=rules))
-        caplog.clear()
-        await replace(first, ReplicationPolicy(rules=rules))
-        await replace(first - 1, ReplicationPolicy(), 409)
-        assert not [record for record in caplog.records if record.message == "policy_replaced"]
-        await replace(first, ReplicationPolicy())
-        log_fields = [vars(record) for record in caplog.records if record.message == "policy_replaced"]
-        assert {each["version"] for each in log_fields} == {first}
-        assert msgspec.json.decode(
-            "".join(each["policy"] for each in log_fields), type=ReplicationPolicy
-        ) == ReplicationPolicy(rules=rules)
+        first = (await client.post("/api/v1/apply", json=request)).json()["changes"][0]["after"]["version"]
+        assert (await client.post("/api/v1/apply", json=request)).status_code == 200
+        stale = {"resources": [{**request["resources"][0], "version": first - 1}]}
+        assert (await client.post("/api/v1/apply", json=request | stale)).status_code == 409
+        assert await version_and_events() == (first, ["resource.applied"] * 3)
+        changes = (await client.post("/api/v1/apply", json=replace_policy_request({}))).json()["changes"]
+        assert [(each["action"], each["before"]["version"], each["before"]["spec"]) for each in changes] == [
+            ("deleted", first, document["spec"]) for document in request["resources"]
+        ]
+        version, events = await version_and_events()
+        assert (version > first, events[3:]) == (True, ["resource.deleted"] * 3)
 
 
 @on_uvloop
 async def test_plan_reports_unsatisfiable_rules_and_unknown_regions(cluster: InProcessCluster) -> None:
     policy = {
-        "rules": [{"name": "all", "repositories": ["*"], "regions": ["eu", "us", "uss"], "copies": 3}],
+        "rules": [{"name": "all", "repositories": ["**"], "regions": ["eu", "us", "uss"], "copies": 3}],
         "residency": [{"repositories": ["hr/*"], "regions": ["us"]}],
-        "durability": [{"repositories": ["prod/*"], "copies": 2}, {"repositories": ["*"], "copies": 2}],
+        "durability": [{"repositories": ["prod/*"], "copies": 2}, {"repositories": ["**"], "copies": 2}],
     }
-    async with two_regions(cluster) as (eu, _), admin_client(eu) as client:
-        found = (await client.post("/meridian/v1/replication/policy/plan", json={"policy": policy})).json()
+    async with two_regions(cluster) as (eu, _), management_client(eu) as client:
+        found = (await client.post(f"{REPLICATION_PATH}/policy/plan", json={"policy": policy})).json()
         assert (found["unknown_regions"], found["unsatisfiable_rules"]) == (["uss"], ["all"])
         assert found["unsatisfiable_durability"] == [{"repositories": ["hr/*"], "copies": 2}]
 
 
-def test_durability_rule_is_always_failing_only_if_whole_pattern_fails() -> None:
-    def failing_patterns(*patterns: str, copies: int = 2) -> str:
-        durable = DurabilityRule(repositories=patterns, copies=copies)
-        residency_rule = ResidencyRule(repositories=("hr/*",), regions=("us", "ap"))
-        found = always_failing_durability(
-            ReplicationPolicy(residency=(residency_rule,), durability=(durable,)), {"ap", "eu", "us"}
-        )
-        return " ".join(found.repositories) if found else ""
-
-    assert (failing_patterns("*"), failing_patterns("prod/*")) == ("", "")
-    assert (failing_patterns("prod/*", "hr/*"), failing_patterns("hr/pay*"), failing_patterns("*", copies=4)) == (
-        "hr/*",
-        "hr/pay*",
-        "* hr/*",
-    )
-
-
 @on_uvloop
-async def test_largest_allowed_policy_can_be_set_and_read(cluster: InProcessCluster) -> None:
+async def test_policy_with_most_rules_and_patterns_can_be_applied_and_read(cluster: InProcessCluster) -> None:
     def patterns(kind: str, number: int) -> tuple[str, ...]:
-        return ("*" if kind != "f" else "f", *(f"{kind}{number}/*{each}" for each in range(1, MAX_PATTERNS)))
+        return ("**" if kind != "f" else "f", *(f"{kind}{number}/*{each}" for each in range(1, MAX_PATTERNS)))
 
     policy = ReplicationPolicy(
         rules=tuple(
-            ReplicationRule(name=str(at), repositories=patterns("r", at), regions=("us",)) for at in range(MAX_RULES)
+            ReplicationRule(name=f"{at:03}", repositories=patterns("r", at), regions=("us",)) for at in range(MAX_RULES)
         ),
         residency=tuple(ResidencyRule(repositories=patterns("f", at), regions=("ap",)) for at in range(MAX_RULES)),
         durability=tuple(DurabilityRule(repositories=patterns("d", at), copies=2) for at in range(MAX_RULES)),
     )
-    async with two_regions(cluster) as (eu, _), admin_client(eu) as client:
-        body = {"expected": 0, "policy": msgspec.to_builtins(policy)}
-        answer = await client.put("/meridian/v1/replication/policy", json=body, timeout=60)
+    async with two_regions(cluster) as (eu, _), management_client(eu) as client:
+        answer = await client.post("/api/v1/apply", json=replace_policy_request(policy))
         assert answer.status_code == 200, answer.text
-        assert (await client.get("/meridian/v1/replication/policy")).json()["unsatisfiable_rules"] == []
+        found = (await client.get(f"{REPLICATION_PATH}/policy")).json()
+        assert (msgspec.convert(found["policy"], ReplicationPolicy), found["unsatisfiable_rules"]) == (policy, [])
 
 
 @on_uvloop
 async def test_unlinked_blob_is_not_reported_as_denied(cluster: InProcessCluster) -> None:
     async with two_regions(cluster) as (eu, _):
         digest = await eu.push(b"left its repository")
-        await set_policy(eu, DENY_US)
-        async with admin_client(eu) as client:
+        await set_policy([eu], DENY_US)
+        async with management_client(eu) as client:
             assert "a residency rule" in (await explain_blob(client, digest))["us"]["reason"]
             assert (await eu.client.delete(f"/v2/{REPOSITORY}/blobs/{digest}")).status_code == 202
             assert "a residency rule" not in (await explain_blob(client, digest))["us"]["reason"]

@@ -28,7 +28,7 @@ OTHER = "hr/payroll"
 def deny_in_eu(*repositories: str, copies: int = 1, **fields: object) -> ReplicationPolicy:
     """Return a policy that denies these repositories in `eu` and requires `copies` regions for every push."""
     residency = (ResidencyRule(repositories=repositories, regions=("eu",)),)
-    durable = (DurabilityRule(repositories=("*",), copies=copies, deadline_seconds=1),) if copies > 1 else ()
+    durable = (DurabilityRule(repositories=("**",), copies=copies, deadline_seconds=1),) if copies > 1 else ()
     return ReplicationPolicy(residency=residency, durability=durable, **fields)  # type: ignore[arg-type]
 
 
@@ -156,7 +156,7 @@ async def test_enforcer_tries_another_region_when_first_is_full(
     async with three_regions(cluster, ReplicationPolicy()) as (eu, us, ap):
         monkeypatch.setattr(us.blobs, "_min_free_bytes", 1 << 60)
         digest = await push((eu, us, ap), b"finds room elsewhere")
-        first = ReplicationRule(name="us first", repositories=("team/*",), regions=("us",))
+        first = ReplicationRule(name="us-first", repositories=("team/*",), regions=("us",))
         await set_policy((eu, us, ap), deny_in_eu("team/*", rules=(first,)))
         async with run_enforcer(eu):
             await until(lambda: not eu.blobs.contains(digest))

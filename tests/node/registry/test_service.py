@@ -17,13 +17,14 @@ from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.policy import DurabilityRule, ReplicationPolicy, ResidencyRule
 from consensus.proposer import ProposalChannel, Proposer
 from consensus.state.commands import (
+    SYSTEM,
+    Actor,
     Command,
     CommandResult,
     DeleteTag,
     MarkBlobs,
     PutManifest,
     RecordBlobs,
-    SetPolicy,
     StageContent,
     SweepBlobs,
 )
@@ -35,6 +36,7 @@ from node.registry.conditions import ANYTHING, UNCONDITIONAL, Condition
 from node.registry.manifest_push import ManifestPush
 from replication.stores import BlobReader
 from tests.support.content import single_chunk, typed_digest
+from tests.support.gateway.policy import replace_policy
 from tests.support.registries import (
     APP,
     PLAIN_MEDIA_TYPE,
@@ -58,13 +60,15 @@ class InterferingChannel:
     async def register(self, name: str) -> int:
         return await self._channel.register(name)
 
-    async def propose(self, proposer: int, sequence: int, acknowledged: int, command: Command) -> CommandResult:
+    async def propose(
+        self, proposer: int, sequence: int, acknowledged: int, command: Command, actor: Actor = SYSTEM
+    ) -> CommandResult:
         self._other = self._other or Proposer(self._channel, "other client")
         other_command = self._interfere(command)
         if other_command:
             self.count += 1
             await self._other.propose(other_command)
-        return await self._channel.propose(proposer, sequence, acknowledged, command)
+        return await self._channel.propose(proposer, sequence, acknowledged, command, actor)
 
 
 class FullLogChannel:
@@ -73,7 +77,9 @@ class FullLogChannel:
     async def register(self, name: str) -> int:
         raise LogFull("no space left on device")
 
-    async def propose(self, proposer: int, sequence: int, acknowledged: int, command: Command) -> CommandResult:
+    async def propose(
+        self, proposer: int, sequence: int, acknowledged: int, command: Command, actor: Actor = SYSTEM
+    ) -> CommandResult:
         raise LogFull("no space left on device")
 
 
@@ -90,9 +96,8 @@ async def test_peer_request_waits_for_blob_that_is_about_to_be_recorded(
 
     async with standalone_replica(tmp_path) as (replica, views):
         registry = make_registry(InterferingChannel(replica, open_before_commit), views)
-        await registry.policies.replace(
-            0, ReplicationPolicy(residency=(ResidencyRule(repositories=("hr/*",), regions=("us",)),))
-        )
+        policy = ReplicationPolicy(residency=(ResidencyRule(repositories=("hr/*",), regions=("us",)),))
+        await Proposer(replica, "operator").propose(replace_policy(views, policy))
         for content in (b"free", b"denied"):
             repository = APP if content == b"free" else RepositoryName("hr/payroll")
             await registry.uploads.push(repository, single_chunk(content), typed_digest(content))
@@ -185,14 +190,14 @@ async def test_marked_blob_is_unavailable_if_durability_wait_could_outlast_it(
     digest, now_ms = typed_digest(b"content"), clock.wall_ms()
     monkeypatch.setattr(clock, "wall_ms", lambda: now_ms)
     durable_policy = ReplicationPolicy(
-        durability=(DurabilityRule(repositories=("*",), copies=2, deadline_seconds=600),)
+        durability=(DurabilityRule(repositories=("**",), copies=2, deadline_seconds=600),)
     )
     async with standalone_replica(tmp_path) as (replica, views):
         registry = make_registry(replica, views, config=Config(gc=GcConfig(grace_seconds=1000)))
         await registry.uploads.push(APP, single_chunk(b"content"), digest)
         collector = Proposer(replica, "collector")
         await collector.propose(MarkBlobs(APP, (digest,), views.applied()))
-        await collector.propose(SetPolicy(0, durable_policy))
+        await collector.propose(replace_policy(views, durable_policy))
         monkeypatch.setattr(clock, "wall_ms", lambda: now_ms + 339_999)
         await registry.require_available(APP, digest, 7)
         monkeypatch.setattr(clock, "wall_ms", lambda: now_ms + 340_000)  # The blob can be swept 660 s later.

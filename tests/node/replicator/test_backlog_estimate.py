@@ -12,15 +12,15 @@ from msgspec.structs import replace
 
 from consensus.model.names import StoreId
 from consensus.model.policy import ReplicationPolicy, ReplicationRule
-from consensus.state.commands import SetPolicy
 from node.replicator.backlog_estimate import BacklogEstimator
 from node.storage.filesystem import FilesystemStore
 from replication.placement.backlog import Backlog, PlannedFetch
 from tests.support.consensus.state_node import StateNode, put, record
 from tests.support.consensus.strategies import BLOBS
+from tests.support.gateway.policy import replace_policy
 from tests.support.waiting import until
 
-RULE = ReplicationRule(name="releases", repositories=("*",), tags=("v*",), regions=("us",))
+RULE = ReplicationRule(name="releases", repositories=("**",), tags=("v*",), regions=("us",))
 
 
 @pytest.fixture
@@ -41,7 +41,7 @@ async def test_estimate_counts_all_required_missing_bytes(
     node.apply(record())
     node.apply(put(b"layered", "v1"))
     node.apply(put(b"signature"))
-    node.apply(SetPolicy(0, ReplicationPolicy(rules=(RULE,))))
+    node.apply(replace_policy(node.views, ReplicationPolicy(rules=(RULE,))))
     required_bytes = sum(blob.size_bytes for blob in BLOBS[:3])
     backlog, estimator = Backlog(capacity=4), BacklogEstimator("us", tmp_path / "state", store)
     backlog.add([PlannedFetch(BLOBS[0].digest, BLOBS[0].size_bytes)], 0.0)
@@ -55,7 +55,7 @@ async def test_estimate_counts_all_required_missing_bytes(
         backlog.on_finished(BLOBS[0].digest, stored=True, now=1.0)
         estimator.update(backlog, complete=False)
         assert estimator.remaining(backlog)[0] == required_bytes - BLOBS[0].size_bytes
-        node.apply(SetPolicy(node.state.applied, ReplicationPolicy(rules=(replace(RULE, tags=("never",)),))))
+        node.apply(replace_policy(node.views, ReplicationPolicy(rules=(replace(RULE, tags=("never",)),))))
         estimator.reset()
         estimator.update(backlog := Backlog(capacity=4), complete=False)
         await until(lambda: estimator.remaining(backlog) == (0, 0.0))

@@ -12,7 +12,7 @@ import pytest
 
 from consensus.model.names import StoreId
 from consensus.model.policy import DurabilityRule, ReplicationPolicy
-from consensus.state.commands import BlobDescriptor, RecordBlobs, SetPolicy
+from consensus.state.commands import BlobDescriptor, RecordBlobs
 from consensus.system import clock
 from node.config.schema import Config, GcConfig, StorageConfig
 from node.replicator.eviction import CacheEvictor
@@ -20,6 +20,7 @@ from node.schemas.replication import BlobPresence, DigestsRequest
 from node.storage.filesystem import FilesystemStore
 from replication.peers.directory import PeerDirectory, PeerIdentity
 from replication.peers.messages import PeerRequest, PeerResponse
+from tests.support.gateway.policy import replace_policy
 from tests.support.registries import APP
 from tests.support.storage.garbage import StoreWithLog, store_with_log
 from tests.support.storage.suite import push
@@ -89,16 +90,18 @@ async def test_copy_is_kept_while_push_may_depend_on_it(tmp_path: Path, monkeypa
     """A push may count the copy towards its quorum until the policy's deadline, even after the GC grace period."""
     monkeypatch.setattr("node.replicator.eviction.SCAN_SLEEP_FACTOR", 0.0)
     now_ms = clock.wall_ms()
-    long_deadline = ReplicationPolicy(durability=(DurabilityRule(repositories=("*",), copies=2, deadline_seconds=600),))
+    long_deadline = ReplicationPolicy(
+        durability=(DurabilityRule(repositories=("**",), copies=2, deadline_seconds=600),)
+    )
     async with store_with_log(tmp_path) as node:
         digest = await push(node.stores(), b"content")
         await node.log.propose(RecordBlobs(APP, REMOTE_STORE, (BlobDescriptor(digest, len(b"content")),)))
-        version = (await node.log.propose(SetPolicy(0, long_deadline))).index
+        await node.log.propose(replace_policy(node.views, long_deadline))
         monkeypatch.setattr(clock, "wall_ms", lambda: now_ms + 600_000)
         async with running_evictor(node, tmp_path / "state", grace_seconds=0.1) as peer:
             await until(lambda: peer.request_count > 2)
             assert node.store.contains(digest)
-            await node.log.propose(SetPolicy(version, ReplicationPolicy()))
+            await node.log.propose(replace_policy(node.views, ReplicationPolicy()))
             await until(lambda: not node.store.contains(digest))
 
 

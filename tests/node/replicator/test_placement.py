@@ -15,7 +15,6 @@ import pytest
 from consensus.model.manifest import OCI_MANIFEST
 from consensus.model.names import Digest, StoreId
 from consensus.model.policy import MIN_BYTES_PER_SECOND, BandwidthLimit, ReplicationPolicy, ReplicationRule
-from consensus.state.commands import SetPolicy
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.replicator import placement
@@ -28,14 +27,15 @@ from replication.placement.backlog import Backlog
 from tests.support.consensus.manifests import apply_image, apply_manifest
 from tests.support.consensus.state_node import StateNode
 from tests.support.content import typed_digest
+from tests.support.gateway.policy import replace_policy
 from tests.support.storage.file_stores import add_blob
 from tests.support.virtual_time import on_virtual_time_with_threads
 from tests.support.waiting import until
 
 T = TypeVar("T")
-OLD = ReplicationRule(name="old", repositories=("*",), tags=("old*",), regions=("us",))
-URGENT = ReplicationRule(name="urgent", repositories=("*",), tags=("v*",), regions=("us",), priority=100)
-POLICY = ReplicationPolicy(rules=(OLD, URGENT), prefetch=("*",))
+OLD = ReplicationRule(name="old", repositories=("**",), tags=("old*",), regions=("us",))
+URGENT = ReplicationRule(name="urgent", repositories=("**",), tags=("v*",), regions=("us",), priority=100)
+POLICY = ReplicationPolicy(rules=(OLD, URGENT), prefetch=("**",))
 
 
 @dataclass
@@ -92,7 +92,7 @@ class RegionNode:
 def us(tmp_path: Path) -> Iterator[RegionNode]:
     store = FilesystemStore.at(tmp_path / "blobs", store_id=StoreId("c" * 32), min_free_bytes=0)
     with closing(StateNode(tmp_path / "state")) as node, closing(store):
-        node.apply(SetPolicy(0, POLICY))
+        node.apply(replace_policy(node.views, POLICY))
         yield RegionNode(node, store, tmp_path)
 
 
@@ -150,11 +150,11 @@ async def test_rescan_finds_deleted_blob(us: RegionNode) -> None:
 async def test_policy_change_schedules_second_scan_for_late_deletions(
     us: RegionNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    now, version = clock.monotonic(), us.node.state.applied
+    now = clock.monotonic()
     monkeypatch.setattr(clock, "monotonic", lambda: now)
     apply_image(us.node, b"image", "v1")
     assert len(await us.fetch_planned(b"image", b"layer")) == 2
-    us.node.apply(SetPolicy(version, ReplicationPolicy(rules=(URGENT,))))
+    us.node.apply(replace_policy(us.node.views, ReplicationPolicy(rules=(URGENT,))))
     assert await us.fetch_planned() == []
     us.store.path(typed_digest(b"image")).unlink()
     now += placement.POLICY_CHANGE_RESCAN_SECONDS - 1
@@ -173,8 +173,8 @@ async def test_unreadable_blob_does_not_block_others(us: RegionNode) -> None:
 
 
 async def test_image_delayed_by_partition_counts_as_late(us: RegionNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    rule = ReplicationRule(name="soon", repositories=("*",), regions=("us",), deadline_seconds=60)
-    us.node.apply(SetPolicy(us.node.state.applied, ReplicationPolicy(rules=(rule,))))
+    rule = ReplicationRule(name="soon", repositories=("**",), regions=("us",), deadline_seconds=60)
+    us.node.apply(replace_policy(us.node.views, ReplicationPolicy(rules=(rule,))))
 
     def images() -> tuple[int, int]:
         (slo,) = us.controller.report.slos
@@ -246,8 +246,7 @@ async def test_push_and_policy_change_refetch_externally_deleted_blobs(us: Regio
             store.path(typed_digest(content)).unlink()
         apply_image(us.node, b"two", "v2")  # This image has the same layer.
         assert {*await region.fetch_planned(b"two", b"layer")} == {typed_digest(b"two"), typed_digest(b"layer")}
-        version = us.node.views.read(lambda txn: txn.policy().version)
-        us.node.apply(SetPolicy(version, ReplicationPolicy(rules=(URGENT,))))
+        us.node.apply(replace_policy(us.node.views, ReplicationPolicy(rules=(URGENT,))))
         assert await region.fetch_planned(b"one") == [typed_digest(b"one")]
 
 
@@ -264,8 +263,8 @@ async def test_bandwidth_limits_update_while_store_hangs(us: RegionNode) -> None
         region = RegionNode(us.node, store, us.directory)
         running = asyncio.create_task(region.controller.run(lambda: None))
         us.node.apply(
-            SetPolicy(
-                us.node.state.applied,
+            replace_policy(
+                us.node.views,
                 ReplicationPolicy(limits=(BandwidthLimit(bytes_per_second=MIN_BYTES_PER_SECOND),)),
             )
         )
@@ -281,8 +280,8 @@ async def test_load_limits_applies_policy_before_first_fetch(us: RegionNode) -> 
     await us.controller.load_limits()
     assert us.limiter.max_slice_bytes(PASSTHROUGH_CONSUMER, us.store.store_id) == UNLIMITED
     us.node.apply(
-        SetPolicy(
-            us.node.state.applied, ReplicationPolicy(limits=(BandwidthLimit(bytes_per_second=MIN_BYTES_PER_SECOND),))
+        replace_policy(
+            us.node.views, ReplicationPolicy(limits=(BandwidthLimit(bytes_per_second=MIN_BYTES_PER_SECOND),))
         )
     )
     await us.controller.load_limits()

@@ -13,7 +13,6 @@ import pytest
 
 from consensus.model.names import Digest, StoreId
 from consensus.model.policy import ReplicationPolicy
-from consensus.state.commands import SetPolicy
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.replicator import prefetch
@@ -23,6 +22,7 @@ from replication.placement.backlog import PlannedFetch
 from tests.support.consensus.manifests import apply_image
 from tests.support.consensus.state_node import StateNode
 from tests.support.content import typed_digest
+from tests.support.gateway.policy import replace_policy
 
 T = TypeVar("T")
 PREFETCH_POLICY = ReplicationPolicy(prefetch=("team/*",))
@@ -54,7 +54,7 @@ async def planned_digests(
     """
     active = node.views.read(ReadTxn.policy)
     if active.policy != (since or policy):
-        node.apply(SetPolicy(active.version, since or policy))
+        node.apply(replace_policy(node.views, since or policy))
 
     def read(function: Callable[[ReadTxn], T]) -> Awaitable[T]:
         async def run() -> T:

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
 import msgspec
 import pytest
 
-from consensus.model.names import Digest, StoreId
+from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.parts import MAX_PARTS, PART_DIGEST_BYTES
 from consensus.model.policy import MAX_RULES, MIN_BYTES_PER_SECOND, BandwidthLimit
 from consensus.system import clock
 from node.metadata.rpc import pack
-from node.registry.remote.blobs import RemoteBlobs
+from node.registry.remote.blobs import MAX_READS, PullReporter, RemoteBlobs
 from node.replicator import rpc
-from node.replicator.rpc import ReplicatorClient, serve_replicator
+from node.replicator.rpc import BlobRead, ReplicatorClient, serve_replicator
 from node.runtime.ipc import MAX_MESSAGE_BYTES
 from node.schemas.replication import MAX_MEMBERS
 from node.storage.downloads import FilesystemDownloads
@@ -157,6 +157,40 @@ def test_largest_prefetch_batch_fits_into_a_message() -> None:
         [BlobRequest(Digest.parse(LONGEST_DIGEST), LARGE, sources, bytes(size), LARGE) for size in sizes]
     )
     assert len(pack(("Prefetch", *map(rpc._encode, batch)))) <= MAX_MESSAGE_BYTES
+
+
+class RecordingReadTracker:
+    """A read tracker that keeps each batch of reads that it receives."""
+
+    def __init__(self) -> None:
+        self.batches: list[Sequence[BlobRead]] = []
+
+    async def record_reads(self, blobs: Sequence[BlobRead]) -> None:
+        self.batches.append(blobs)
+
+    def pull_stats(self, repository: str) -> list[reports.PullStatsReport]:
+        return []
+
+
+async def test_largest_batch_of_pull_reports_fits_into_a_message(store: FilesystemStore, socket: Path) -> None:
+    """A batch that does not fit would be retried forever, and no later pull would be reported."""
+    name, tracker = RepositoryName.parse("r" * 255), RecordingReadTracker()
+    reads = [(name.value, Digest.parse(f"sha512:{number:0128x}")) for number in range(MAX_READS + 1)]
+    downloads = FilesystemDownloads.open(store.directory.parent / "downloads", store, incarnation="1")
+    async with (
+        Fetcher(GatedSource(), store, downloads, observe=lambda _: None) as fetcher,
+        serve_replicator(fetcher, socket, read_tracker=tracker),
+    ):
+        client = ReplicatorClient(socket)
+        reporter = PullReporter(client.record_reads)
+        try:
+            for _, digest in reads:
+                reporter.record(name, digest)
+            await until(lambda: tracker.batches)
+        finally:
+            await reporter.close()
+            await client.close()
+    assert tracker.batches[0] == reads[:MAX_READS]
 
 
 def test_largest_report_fits_into_a_message() -> None:

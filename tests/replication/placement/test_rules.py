@@ -42,7 +42,7 @@ NAMES = st.sampled_from(REPOSITORIES)
 
 
 def rule(*regions: str, **more: object) -> ReplicationRule:
-    return ReplicationRule(name="one", repositories=("*",), regions=regions, **more)  # type: ignore[arg-type]
+    return ReplicationRule(name="one", repositories=("**",), regions=regions, **more)  # type: ignore[arg-type]
 
 
 @settings(max_examples=examples(300))
@@ -103,7 +103,7 @@ def test_placement_ignores_region_order_and_moves_few_copies(repository: str, co
     (before,) = chosen
     assert len(before) == copies
     for denied_region in REGIONS:
-        residency_rule = ResidencyRule(repositories=("*",), regions=(denied_region,))
+        residency_rule = ResidencyRule(repositories=("**",), regions=(denied_region,))
         after = {
             *place(
                 ReplicationPolicy(rules=(rule(*REGIONS, copies=copies),), residency=(residency_rule,)), repository, []
@@ -128,10 +128,13 @@ def test_repositories_are_spread_across_regions() -> None:
 @pytest.mark.parametrize(
     ("pattern", "matching", "others"),
     [
-        ("team/*", ["team/app", "team/app/web"], ["team", "teams/app", "a/team/app"]),
-        ("*/app", ["team/app", "a/b/app"], ["app", "team/apps"]),
-        ("a?c", ["abc", "a/c"], ["ac", "abbc"]),
-        ("*", ["team/app"], []),
+        ("team/*", ["team/app"], ["team/app/web", "team", "teams/app", "a/team/app"]),
+        ("team/**", ["team/app", "team/app/web"], ["team", "teams/app", "a/team/app"]),
+        ("*/app", ["team/app"], ["a/b/app", "app", "team/apps"]),
+        ("**/app", ["app", "team/app", "a/b/app"], ["team/apps"]),
+        ("a?c", ["abc"], ["a/c", "ac", "abbc"]),
+        ("*", ["tools"], ["team/app"]),
+        ("**", ["tools", "team/app"], []),
         ("a.c", ["a.c"], ["abc"]),
     ],
 )

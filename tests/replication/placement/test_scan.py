@@ -18,7 +18,7 @@ from consensus.log.port import Entry
 from consensus.model.manifest import OCI_INDEX, ManifestFacts
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.policy import ReplicationPolicy, ReplicationRule, ResidencyRule
-from consensus.state.commands import MountBlob, PutManifest, SetPolicy
+from consensus.state.commands import MountBlob, PutManifest
 from consensus.state.machine import StateMachine
 from consensus.state.view import ReadTxn, StateReader
 from replication.placement import scan as scan_module
@@ -27,12 +27,13 @@ from tests.support.consensus.policies import policies
 from tests.support.consensus.state_node import StateNode, put, record
 from tests.support.consensus.strategies import BLOBS, logs
 from tests.support.content import typed_digest
+from tests.support.gateway.policy import replace_policy
 from tests.support.seeds import examples
 
 NO_LIMIT = 1 << 30
 R = RepositoryName("r")
 TAGGED = ReplicationPolicy(
-    rules=(ReplicationRule(name="releases", repositories=("*",), tags=("v*",), regions=("us",)),)
+    rules=(ReplicationRule(name="releases", repositories=("**",), tags=("v*",), regions=("us",)),)
 )
 
 
@@ -43,7 +44,7 @@ def required_blobs(txn: ReadTxn, policy: ReplicationPolicy, region: str) -> set[
         if region in placement_of(txn, policy, pushed.repository, pushed.digest).requirements:
             view = txn.manifest(pushed.repository, pushed.digest)
             assert view
-            blob_rows = txn._rows(
+            blob_rows = txn.rows(
                 "SELECT b.digest FROM manifest_blobs n JOIN blobs b ON b.id = n.blob"
                 " JOIN contents c ON c.id = n.content JOIN repositories r ON r.id = n.repository"
                 " WHERE c.digest = ? AND r.name = ?",
@@ -139,8 +140,8 @@ def test_old_manifests_are_scanned_by_descending_priority(node: StateNode, monke
     node.apply(record())
     node.apply(put(b"signature", "urgent"))
     node.apply(put(b"layered", "v1"))
-    urgent = ReplicationRule(name="urgent", repositories=("*",), tags=("urgent",), regions=("us",), priority=5)
-    elsewhere = ReplicationRule(name="elsewhere", repositories=("*",), regions=("eu",), priority=9)
+    urgent = ReplicationRule(name="urgent", repositories=("**",), tags=("urgent",), regions=("us",), priority=5)
+    elsewhere = ReplicationRule(name="elsewhere", repositories=("**",), regions=("eu",), priority=9)
     scanner = Scanner(node, ReplicationPolicy(rules=(*TAGGED.rules, urgent, elsewhere)))
     batches = [blobs for _ in range(8) if (blobs := scanner.advance())]
     signature = {BLOBS[2].digest}  # The signature is also required through its subject.
@@ -164,7 +165,7 @@ def test_requires_reports_blobs_of_required_images(node: StateNode) -> None:
 
 @pytest.mark.parametrize("selector", ["tags", "types"])
 def test_placement_does_not_load_parent_indexes_into_memory(node: StateNode, selector: str) -> None:
-    by_type = ReplicationRule(name="indexes", repositories=("*",), types=(OCI_INDEX,), regions=("us",))
+    by_type = ReplicationRule(name="indexes", repositories=("**",), types=(OCI_INDEX,), regions=("us",))
     policy = TAGGED if selector == "tags" else ReplicationPolicy(rules=(by_type,))
     node.apply(put(b"plain"))
     facts = ManifestFacts(OCI_INDEX, None, None, (), (typed_digest(b"plain"),), ())
@@ -190,7 +191,7 @@ def test_blob_is_allowed_if_any_of_its_repositories_allows_it(node: StateNode) -
         return node.views.read(lambda txn: is_allowed(txn, region, blob))
 
     assert allowed("ap")
-    node.apply(SetPolicy(0, ReplicationPolicy(residency=residency_rules)))
+    node.apply(replace_policy(node.views, ReplicationPolicy(residency=residency_rules)))
     assert (allowed("ap"), allowed("eu")) == (False, True)
     node.apply(MountBlob(RepositoryName("s"), blob, R))
     assert not allowed("ap")
@@ -207,13 +208,8 @@ def test_residency_check_tries_few_repositories_first(node: StateNode, monkeypat
     monkeypatch.setattr(scan_module, "FIRST_REPOSITORIES", 1)
 
     def allowed(denied_repository: str) -> bool:
-        version = node.views.read(lambda txn: txn.policy().version)
-        node.apply(
-            SetPolicy(
-                version,
-                ReplicationPolicy(residency=(ResidencyRule(repositories=(denied_repository,), regions=("ap",)),)),
-            )
-        )
+        rule = ResidencyRule(repositories=(denied_repository,), regions=("ap",))
+        node.apply(replace_policy(node.views, ReplicationPolicy(residency=(rule,))))
         return node.views.read(lambda txn: is_allowed(txn, "ap", BLOBS[0].digest))
 
     assert allowed("r")  # The other repositories allow the blob.

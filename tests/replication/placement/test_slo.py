@@ -16,11 +16,11 @@ from tests.support.content import numbered_digest
 
 DIGESTS = [numbered_digest(number) for number in range(12)]
 
-SOON = ReplicationRule(name="soon", repositories=("*",), regions=("eu", "us"), deadline_seconds=1, slo=0.9)
-LATER = ReplicationRule(name="later", repositories=("*",), regions=("us",), deadline_seconds=5)
+SOON = ReplicationRule(name="soon", repositories=("**",), regions=("eu", "us"), deadline_seconds=1, slo=0.9)
+LATER = ReplicationRule(name="later", repositories=("**",), regions=("us",), deadline_seconds=5)
 OTHERS = (
-    ReplicationRule(name="elsewhere", repositories=("*",), regions=("eu",), deadline_seconds=1),
-    ReplicationRule(name="whenever", repositories=("*",), regions=("us",)),
+    ReplicationRule(name="elsewhere", repositories=("**",), regions=("eu",), deadline_seconds=1),
+    ReplicationRule(name="whenever", repositories=("**",), regions=("us",)),
 )
 POLICY = ReplicationPolicy(rules=(SOON, LATER, *OTHERS))
 ALL = tuple(rule.name for rule in POLICY.rules)

@@ -5,6 +5,7 @@ Each query selects the rows that violate one invariant. An empty result means th
 
 import hashlib
 import sqlite3
+from itertools import pairwise
 
 from consensus.model.names import Digest
 from consensus.state.codec import decode_result
@@ -20,12 +21,30 @@ _VIOLATION_QUERIES = {
         SELECT c.* FROM gc_marks c LEFT JOIN links l ON l.repository = c.repository AND l.blob = c.blob
         WHERE l.blob IS NULL UNION SELECT c.* FROM gc_marks c
         JOIN manifest_blobs n ON n.repository = c.repository AND n.blob = c.blob""",
+    "no deleted manifest references a marked blob": """
+        SELECT repository, blob FROM gc_marks INTERSECT SELECT repository, blob FROM deleted_manifest_blobs""",
     "a location is a known store": "SELECT * FROM blob_locations WHERE store NOT IN (SELECT id FROM stores)",
     "a link belongs to a known repository": "SELECT * FROM links WHERE repository NOT IN (SELECT id FROM repositories)",
     "a manifest has bytes and a repository": """
         SELECT * FROM manifests m LEFT JOIN contents c ON c.id = m.content
         LEFT JOIN repositories r ON r.id = m.repository WHERE c.id IS NULL OR r.id IS NULL""",
-    "no content without a manifest": "SELECT id FROM contents WHERE id NOT IN (SELECT content FROM manifests)",
+    "a deleted manifest has bytes and a repository": """
+        SELECT * FROM deleted_manifests
+        WHERE content NOT IN (SELECT id FROM contents) OR repository NOT IN (SELECT id FROM repositories)""",
+    "no content without a live or deleted manifest": """
+        SELECT id FROM contents EXCEPT SELECT content FROM manifests EXCEPT SELECT content FROM deleted_manifests""",
+    "no manifest is both live and deleted": """
+        SELECT content, repository FROM manifests INTERSECT SELECT content, repository FROM deleted_manifests""",
+    "retained blobs belong to a deleted manifest": """
+        SELECT content, repository FROM deleted_manifest_blobs
+        EXCEPT SELECT content, repository FROM deleted_manifests""",
+    "a repository counts its tags": """
+        SELECT * FROM repositories r WHERE r.tags <> (SELECT count(*) FROM tags WHERE repository = r.id)""",
+    "a repository counts its manifests": """
+        SELECT * FROM repositories r WHERE r.manifests <> (SELECT count(*) FROM manifests WHERE repository = r.id)""",
+    "a repository's size is that of its blobs": """
+        SELECT * FROM repositories r WHERE r.size_bytes <> (SELECT coalesce(sum(b.size_bytes), 0)
+        FROM links l JOIN blobs b ON b.id = l.blob WHERE l.repository = r.id)""",
     "a tag points to a manifest of its repository": """
         SELECT t.* FROM tags t LEFT JOIN manifests m ON m.content = t.content AND m.repository = t.repository
         WHERE m.content IS NULL""",
@@ -53,19 +72,22 @@ _VIOLATION_QUERIES = {
         UNION SELECT mod_index FROM tombstones UNION SELECT compacted_index FROM meta
         UNION SELECT since FROM lease_holders
         UNION SELECT lease_holders_mod_index FROM meta UNION SELECT catalog_mod_index FROM meta
-        UNION SELECT version FROM policy UNION SELECT entry FROM staged UNION SELECT id FROM proposers)
+        UNION SELECT version FROM resources UNION SELECT mod_index FROM resource_kinds UNION SELECT entry FROM events
+        UNION SELECT entry FROM staged UNION SELECT id FROM proposers)
         WHERE mod_index > (SELECT applied FROM meta)""",
     "the lease roster is at least as new as its members": """
         SELECT name FROM lease_holders, meta WHERE since > lease_holders_mod_index""",
-    "there is at most one policy": "SELECT * FROM (SELECT count(*) AS n FROM policy) WHERE n > 1",
+    "a kind is at least as new as its resources": """
+        SELECT r.* FROM resources r LEFT JOIN resource_kinds k USING (kind)
+        WHERE k.kind IS NULL OR k.mod_index < r.version""",
     "no tombstone is older than the compacted index": """
         SELECT name FROM tombstones, meta WHERE mod_index < compacted_index""",
     "an existing tag is no older than its tombstone": """
         SELECT t.* FROM tags t JOIN tombstones g ON g.repository = t.repository AND g.kind = 1 AND g.name = t.name
         WHERE t.mod_index < g.mod_index""",
     "no timestamp exceeds log time": """
-        SELECT t FROM (SELECT time_ms AS t FROM staged UNION SELECT used_ms FROM proposers
-        UNION SELECT set_ms FROM policy) WHERE t > (SELECT log_time_ms FROM meta)""",
+        SELECT t FROM (SELECT time_ms AS t FROM staged UNION SELECT used_ms FROM proposers)
+        WHERE t > (SELECT log_time_ms FROM meta)""",
     "stored results are above the proposer's watermark and within the limit": """
         SELECT o.* FROM results o LEFT JOIN proposers p ON p.id = o.proposer
         WHERE p.id IS NULL OR o.sequence <= p.acknowledged OR o.sequence > p.acknowledged + 65536""",
@@ -81,7 +103,9 @@ _VIOLATION_QUERIES = {
 _MOD_INDEXES = """
     SELECT 'catalog', 0, '', catalog_mod_index FROM meta
     UNION ALL SELECT 'lease holders', 0, '', lease_holders_mod_index FROM meta
-    UNION ALL SELECT 'policy', 0, '', version FROM policy
+    UNION ALL SELECT 'events', 0, '', max(entry) FROM events
+    UNION ALL SELECT 'kind', 0, kind, mod_index FROM resource_kinds
+    UNION ALL SELECT 'resource', 0, kind || '/' || name, version FROM resources
     UNION ALL SELECT 'repository', id, '', mod_index FROM repositories
     UNION ALL SELECT 'store', id, '', mod_index FROM stores
     UNION ALL SELECT 'blob', id, '', mod_index FROM blobs
@@ -90,6 +114,11 @@ _MOD_INDEXES = """
     UNION ALL SELECT 'link', repository, blob, mod_index FROM links
     UNION ALL SELECT 'manifest', repository, content, mod_index FROM manifests
     UNION ALL SELECT 'subject', repository, hex(digest), mod_index FROM subjects"""
+
+_NEVER_DELETED = {"catalog", "lease holders", "events", "kind", "repository", "store", "blob", "tags of", "subject"}
+_TAGS = """
+    SELECT r.name, t.name, digest FROM tags t JOIN repositories r ON r.id = repository
+    JOIN contents c ON c.id = content"""
 
 ModIndexes = dict[tuple[str, int, str | int], int]
 
@@ -109,6 +138,8 @@ def check(connection: sqlite3.Connection) -> None:
         assert hashlib.new(digest.algorithm, content).hexdigest() == digest.hex, f"wrong content for {digest}"
     for index, result in connection.execute("SELECT applied, result FROM results, meta"):
         assert decode_result(result).index <= index
+    _check_event_chain(connection)
+    _check_tag_events(connection)
 
 
 def mod_indexes(connection: sqlite3.Connection) -> ModIndexes:
@@ -119,6 +150,38 @@ def mod_indexes(connection: sqlite3.Connection) -> ModIndexes:
 def check_progress(before: ModIndexes, after: ModIndexes) -> None:
     """Assert that no mod index decreased, and that those of lists and permanent records still exist."""
     for key, mod_index in before.items():
-        if key[0] in ("catalog", "lease holders", "policy", "repository", "store", "blob", "tags of", "subject"):
+        if key[0] in _NEVER_DELETED:
             assert key in after, f"{key} lost its mod index"
         assert after.get(key, mod_index) >= mod_index, f"{key} decreased from {mod_index} to {after[key]}"
+
+
+def _check_event_chain(connection: sqlite3.Connection) -> None:
+    """Assert that the events are in log order, that their cursors have no gaps, and that their hashes form a chain."""
+    rows = connection.execute("SELECT * FROM events ORDER BY cursor").fetchall()
+    assert rows, "the anchor of the hash chain is missing"
+    for (last_cursor, last_entry, *_, last_hash), (*fields, event_hash) in pairwise(rows):
+        cursor, entry = fields[:2]
+        assert cursor == last_cursor + 1, f"event {cursor} follows event {last_cursor}"
+        assert entry >= last_entry, f"event {cursor} is out of log order"
+        texts = [
+            str(Digest.from_bytes(each) if isinstance(each, bytes) else each) if each != b"" else "" for each in fields
+        ]
+        assert hashlib.sha256(last_hash + "\n".join(texts).encode()).digest() == event_hash, f"wrong hash at {cursor}"
+
+
+def _check_tag_events(connection: sqlite3.Connection) -> None:
+    """Assert that replaying the tag events gives the current tags, and that each event names the former target.
+
+    Once events have been trimmed, a tag is known only from its first remaining event onwards.
+    """
+    (is_trimmed,) = connection.execute("SELECT min(cursor) > 0 FROM events").fetchone()
+    query = "SELECT type, repository, tag, digest, previous FROM events WHERE type GLOB 'tag.*' ORDER BY cursor"
+    replayed: dict[tuple[str, str], bytes] = {}  # A deleted tag has an empty digest.
+    for event_type, repository, tag, digest, previous in connection.execute(query):
+        expected = replayed.get((repository, tag), previous if is_trimmed else b"")
+        assert previous == expected, f"an event of {repository}:{tag} has the wrong former target"
+        replayed[repository, tag] = digest if event_type == "tag.set" else b""
+        assert replayed[repository, tag] != previous, f"an event of {repository}:{tag} changes nothing"
+    current = {(repository, tag): digest for repository, tag, digest in connection.execute(_TAGS)}
+    for key in replayed if is_trimmed else {*replayed, *current}:
+        assert replayed.get(key, b"") == current.get(key, b""), f"the events do not lead to the current tag {key}"

@@ -1,7 +1,9 @@
 """Hypothesis strategies for replication policies. They use few regions and repositories, so that rules overlap."""
 
+import msgspec
 from hypothesis import strategies as st
 
+from chaos.harness.policy import policy_documents
 from consensus.model.policy import (
     MAX_PUSH_SECONDS,
     MIN_BYTES_PER_SECOND,
@@ -11,12 +13,21 @@ from consensus.model.policy import (
     ReplicationRule,
     ResidencyRule,
 )
+from consensus.state.commands import ResourceWrite, WriteResources
 
 REGIONS = ("ap", "eu", "sa", "us")
 REPOSITORIES = ("hr/app", "hr/payroll", "team/app", "tools")
-PATTERNS = st.sampled_from(["*", "hr/*", "*/app", "team/???", "tools", "h*/p*l"])
+PATTERNS = st.sampled_from(["**", "*", "hr/*", "*/app", "team/???", "tools", "h*/p*l"])
 TAGS = st.sampled_from(["*", "v*", "latest"])
 TYPES = st.sampled_from(["application/vnd.oci.image.*", "application/vnd.cncf.helm.config.v1+json"])
+
+
+def write_policy(policy: ReplicationPolicy) -> WriteResources:
+    """Return a command that puts the resources of a policy. It deletes no other resource."""
+    documents = policy_documents(policy)
+    return WriteResources(
+        tuple(ResourceWrite(each["kind"], each["name"], msgspec.json.encode(each["spec"])) for each in documents)
+    )
 
 
 def small_tuple(values: st.SearchStrategy[str], min_size: int = 0) -> st.SearchStrategy[tuple[str, ...]]:
@@ -62,7 +73,7 @@ def rules(draw: st.DrawFn, name: str, regions: tuple[str, ...]) -> ReplicationRu
 def policies(draw: st.DrawFn) -> ReplicationPolicy:
     pull_only = draw(small_tuple(st.sampled_from(REGIONS[2:])))
     regions = tuple(region for region in REGIONS if region not in pull_only)
-    names = [f"rule {number}" for number in range(draw(st.integers(0, 4)))]
+    names = [f"rule-{number}" for number in range(draw(st.integers(0, 4)))]
     residency_rules = st.builds(
         ResidencyRule,
         repositories=small_tuple(PATTERNS, min_size=1),

@@ -21,7 +21,9 @@ The commands are:
     mark REPOSITORY BLOB,BLOB [scanned=INDEX]      mark blobs that were linked at or before that index
     sweep REPOSITORY BLOB,BLOB [before=SECONDS]    unlink blobs that were marked at or before that time
     drop-locations STORE BLOB,BLOB [denied]
-    policy VERSION [REGION,REGION]                 replicate everything to the regions; VERSION is the expected version
+    expire [before=SECONDS]                        remove the manifests that were deleted at or before that time
+    policy VERSION [REGION,REGION]                 put a rule that replicates everything to the regions, or delete it
+                                                   if there are none; VERSION is the rule's expected version
     compact INDEX                                  compact the tombstones up to that index
     retry                                          repeat the last proposal with the same proposer and sequence
     raw HEX                                        apply a raw entry, which need not be a valid command
@@ -39,14 +41,16 @@ import sqlite3
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from pathlib import Path
 
+import msgspec
+from msgspec.structs import replace
+
 from consensus.db import files
+from consensus.errors import VersionUnsupported
 from consensus.log.port import Entry
 from consensus.model.manifest import ManifestFacts
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
-from consensus.model.policy import ReplicationPolicy, ReplicationRule
 from consensus.state.codec import encode
 from consensus.state.commands import (
     ABSENT,
@@ -59,16 +63,18 @@ from consensus.state.commands import (
     DeleteTag,
     DropBlobLocations,
     Envelope,
+    ExpireManifests,
     MarkBlobs,
     MountBlob,
     PutManifest,
     RecordBlobs,
     RegisterProposer,
     RemoveLeaseHolder,
-    SetPolicy,
+    ResourceWrite,
     StageContent,
     SweepBlobs,
     TagPrecondition,
+    WriteResources,
 )
 from consensus.state.machine import StateMachine
 from tests.support.consensus import invariants
@@ -147,15 +153,19 @@ class Scenario:
         self._seconds = int(options.get("at", self._seconds))
         return self._seconds * 1000
 
-    def _envelope(self, command: Command, options: dict[str, str]) -> Envelope:
+    def _envelope(self, command: Command, options: dict[str, str]) -> Envelope[Command]:
         proposer = int(options.get("as", self._proposer))
         sequence = int(options.get("sequence", self._sequences.get(proposer, 0) + 1))
         self._sequences[proposer] = max(sequence, self._sequences.get(proposer, 0))
         return Envelope(proposer, sequence, int(options.get("acknowledged", 0)), self._time(options), command)
 
     def _apply(self, payload: bytes) -> str:
+        try:
+            (result,) = self._state.apply([Entry(self._index + 1, payload)])
+        except VersionUnsupported:
+            return f"{self._index + 1}: unsupported, applied {self._state.applied}"
         self._index += 1
-        return self._format_result(self._state.apply([Entry(self._index, payload)])[0])
+        return self._format_result(result)
 
     def _format_result(self, result: CommandResult) -> str:
         reason = f" {result.reason}" if result.reason else ""
@@ -227,9 +237,8 @@ class Scenario:
             content=None if "staged" in flags else content,
             facts=facts,
             tags=tuple(Tag.parse(tag) for tag in options.get("tags", "").split(",") if tag),
-            expected=self._expected(options.get("expect")),
             sparse="sparse" in flags,
-        )
+        ).expecting(self._expected(options.get("expect")))
 
     def _expected(self, word: str | None) -> TagPrecondition:
         return ABSENT if word == "absent" else self._digest(word) if word else None
@@ -252,11 +261,11 @@ class Scenario:
 
     def policy(self, words: list[str], _options: dict[str, str]) -> Command:
         version, *regions = words
-        rules = [
-            ReplicationRule(name="all", repositories=("*",), regions=tuple(region_list.split(",")))
-            for region_list in regions
-        ]
-        return SetPolicy(int(version), ReplicationPolicy(rules=tuple(rules)))
+        spec = msgspec.json.encode({"repositories": ["**"], "regions": regions[0].split(",")}) if regions else None
+        return WriteResources((ResourceWrite("ReplicationRule", "all", spec, int(version)),))
+
+    def expire(self, _words: list[str], options: dict[str, str]) -> Command:
+        return ExpireManifests(1000 * int(options.get("before", self._seconds)), 0)
 
     def mark(self, words: list[str], options: dict[str, str]) -> Command:
         digests = self._digests(words[1])
@@ -298,6 +307,7 @@ _COMMANDS: dict[str, Callable[[Scenario, list[str], dict[str, str]], Command]] =
     "add-lease-holder": Scenario.add_lease_holder,
     "remove-lease-holder": Scenario.remove_lease_holder,
     "policy": Scenario.policy,
+    "expire": Scenario.expire,
     "mark": Scenario.mark,
     "sweep": Scenario.sweep,
     "drop-locations": Scenario.drop_locations,
@@ -306,7 +316,7 @@ _COMMANDS: dict[str, Callable[[Scenario, list[str], dict[str, str]], Command]] =
 _DUMP = (
     "SELECT 'catalog mod_index=' || catalog_mod_index || ' time=' || (log_time_ms / 1000) FROM meta",
     "SELECT 'repository ' || name || ' tags_mod_index=' || tags_mod_index FROM repositories ORDER BY name",
-    "SELECT 'blob ' || name || ' ' || word(digest) || ' size=' || size_bytes || ' mod_index=' || l.mod_index"
+    "SELECT 'blob ' || name || ' ' || word(digest) || ' size=' || b.size_bytes || ' mod_index=' || l.mod_index"
     " || ' locations=' || (SELECT count(*) FROM blob_locations h WHERE h.blob = b.id)"
     " FROM links l JOIN blobs b ON b.id = blob JOIN repositories r ON r.id = repository ORDER BY name, word(digest)",
     "SELECT 'marked ' || name || ' ' || word(digest) || ' since=' || (time_ms / 1000) FROM gc_marks"
@@ -318,6 +328,8 @@ _DUMP = (
     " WHERE n.content = m.content AND n.repository = m.repository)"
     " FROM manifests m JOIN contents c ON c.id = content JOIN repositories r ON r.id = repository"
     " ORDER BY name, word(digest)",
+    "SELECT 'deleted ' || name || ' ' || word(digest) || ' since=' || (time_ms / 1000) FROM deleted_manifests"
+    " JOIN contents c ON c.id = content JOIN repositories r ON r.id = repository ORDER BY name, word(digest)",
     "SELECT 'tag ' || r.name || ' ' || t.name || ' -> ' || word(digest) || ' mod_index=' || t.mod_index"
     " FROM tags t JOIN contents c ON c.id = content JOIN repositories r ON r.id = repository ORDER BY r.name, t.name",
     "SELECT 'referrers ' || name || ' ' || word(s.digest) || ' mod_index=' || s.mod_index || ':' || coalesce("
@@ -331,7 +343,10 @@ _DUMP = (
     " WHERE proposer = id ORDER BY sequence)), '-') FROM proposers p ORDER BY id",
     "SELECT 'lease holder ' || name || ' since=' || since || ' list=' || lease_holders_mod_index"
     " FROM lease_holders, meta ORDER BY name",
-    "SELECT 'policy version=' || version || ' set=' || (set_ms / 1000) || ' bytes=' || length(content) FROM policy",
+    "SELECT 'kind ' || kind || ' mod_index=' || mod_index || ' set=' || (time_ms / 1000) FROM resource_kinds"
+    " ORDER BY kind",
+    "SELECT 'resource ' || kind || '/' || name || ' version=' || version || ' ' || CAST(spec AS TEXT) FROM resources"
+    " ORDER BY kind, name",
     "SELECT 'tombstone ' || r.name || ' ' || CASE t.kind WHEN 1 THEN t.name ELSE word(t.name) END"
     " || ' mod_index=' || t.mod_index"
     " FROM tombstones t JOIN repositories r ON r.id = t.repository ORDER BY r.name, t.mod_index, t.kind, t.name",

@@ -6,13 +6,17 @@ They use two repositories, two tags, and a few blobs and manifests that refer to
 from __future__ import annotations
 
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from consensus.log.port import Entry
-from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST, ManifestFacts
+from consensus.model.history import HISTORY_POLICY_KIND
+from consensus.model.manifest import MAX_INTEGER, OCI_INDEX, OCI_MANIFEST, ManifestFacts
 from consensus.model.names import RepositoryName, StoreId, Tag
 from consensus.state.codec import encode, split_manifest
 from consensus.state.commands import (
     ABSENT,
+    SYSTEM,
+    Actor,
     AddLeaseHolder,
     BlobDescriptor,
     Command,
@@ -21,17 +25,25 @@ from consensus.state.commands import (
     DeleteTag,
     DropBlobLocations,
     Envelope,
+    ExpireManifests,
     MarkBlobs,
     MountBlob,
+    MoveTags,
     PutManifest,
+    RaiseClusterVersion,
     RecordBlobs,
     RegisterProposer,
     RemoveLeaseHolder,
-    SetPolicy,
+    ResourceWrite,
+    SaveCursor,
     StageContent,
     SweepBlobs,
+    TagMove,
+    TrimEvents,
+    WriteResources,
 )
-from tests.support.consensus.policies import policies
+from consensus.version import MAX_CLUSTER_VERSION
+from tests.support.consensus.policies import policies, write_policy
 from tests.support.content import typed_digest
 
 REPOSITORIES = st.sampled_from([RepositoryName("r"), RepositoryName("s")])
@@ -51,6 +63,7 @@ OPAQUE = ManifestFacts("application/octet-stream", None, None, (), (), ())
 TAGS = st.sampled_from([Tag("latest"), Tag("v1")])
 STORES = st.sampled_from([StoreId("a" * 32), StoreId("b" * 32)])
 MEMBERS = st.sampled_from(["eu", "us"])
+ACTORS = st.sampled_from([SYSTEM, Actor("anonymous", "127.0.0.1"), Actor("Zoë", "::1")])
 MAX_OPERATIONS = 40
 
 
@@ -65,9 +78,8 @@ def puts(draw: st.DrawFn) -> tuple[Command, ...]:
         content=content,
         facts=draw(st.sampled_from([FACTS[content], FACTS[content], FACTS[content], OPAQUE])),
         tags=tuple(tags),
-        expected=draw(st.sampled_from([None, None, ABSENT, *DIGESTS])),
         sparse=draw(st.booleans()),
-    )
+    ).expecting(draw(st.sampled_from([None, None, ABSENT, *DIGESTS])))
     # Some parts of a large manifest are lost.
     commands = [command for command in split_manifest(whole) if draw(st.integers(0, 9))]
     return tuple(commands)
@@ -98,31 +110,88 @@ INCONSISTENT_COMMANDS: st.SearchStrategy[Command] = st.one_of(
     ),
     st.builds(StageContent, REPOSITORIES, DIGEST, st.just(0), st.sampled_from([1, 3]), st.just(b"lie")),
 )
-OPERATIONS: st.SearchStrategy[tuple[Command, ...]] = st.one_of(
-    puts(),
-    puts(),
-    puts(),
-    RECORDS.map(lambda command: (command,)),
-    st.builds(MountBlob, REPOSITORIES, BLOB, st.none() | REPOSITORIES).map(lambda command: (command,)),
-    st.builds(DeleteTag, REPOSITORIES, TAGS, st.none() | DIGEST).map(lambda command: (command,)),
-    st.builds(DeleteManifest, REPOSITORIES, DIGEST).map(lambda command: (command,)),
-    st.builds(DeleteBlob, REPOSITORIES, BLOB).map(lambda command: (command,)),
-    st.builds(AddLeaseHolder, MEMBERS).map(lambda command: (command,)),
-    st.builds(RemoveLeaseHolder, MEMBERS).map(lambda command: (command,)),
-    st.builds(SetPolicy, st.integers(0, 9), policies()).map(lambda command: (command,)),
-    st.builds(MarkBlobs, REPOSITORIES, SOME_BLOBS, st.integers(0, 2 * MAX_OPERATIONS)).map(lambda command: (command,)),
-    st.builds(SweepBlobs, REPOSITORIES, SOME_BLOBS, st.sampled_from([0, 5_000, 10**12])).map(
-        lambda command: (command,)
-    ),
-    st.builds(DropBlobLocations, STORES, SOME_BLOBS, st.booleans()).map(lambda command: (command,)),
-    st.just((RegisterProposer("late"),)),
-    INCONSISTENT_COMMANDS.map(lambda command: (command,)),
+CUTOFFS_MS = st.sampled_from([0, 5_000, 10**12])
+INDEXES = st.integers(0, 2 * MAX_OPERATIONS)
+VERSIONS = st.just(0) | INDEXES  # A resource or kind that has never been written has version 0.
+MOVES = st.builds(TagMove, REPOSITORIES, TAGS, st.none() | DIGEST, st.none() | DIGEST)
+# The specs are valid for their kinds, as they are when a proposer has validated them.
+WRITES = st.sampled_from(
+    [
+        ("PrefetchRule", "images", b'{"repositories":["r"]}'),
+        ("PrefetchRule", "other", b'{"repositories":["s"]}'),
+        ("PrefetchRule", "other", b'{"repositories":["**"]}'),
+        (HISTORY_POLICY_KIND, "default", b"{}"),
+    ]
+).flatmap(
+    lambda row: st.builds(
+        ResourceWrite,
+        st.just(row[0]),
+        st.just(row[1]),
+        st.sampled_from([row[2], None]),
+        st.none() | VERSIONS,
+        st.sampled_from(["", "team"]),
+    )
 )
 
 
 @st.composite
+def rollbacks(draw: st.DrawFn) -> tuple[Command, ...]:
+    """Generate the push, deletion and restoration of an image, which independent commands would rarely add up to."""
+    repository, tag = draw(REPOSITORIES), draw(TAGS)
+    contents = draw(st.sampled_from([CONTENTS[:1], CONTENTS[1:2], CONTENTS[:3], CONTENTS[3:4]]))
+    pushes = [
+        PutManifest(repository, typed_digest(content), len(content), content, FACTS[content], (tag,))
+        for content in contents
+    ]
+    deletions = [DeleteManifest(repository, push.digest) for push in pushes]
+    blobs = tuple(blob.digest for blob in BLOBS)
+    obstacles: list[tuple[Command, ...]] = [
+        (ExpireManifests(10**12 - draw(st.integers(0, 1)), 0),),
+        (MarkBlobs(repository, blobs, MAX_INTEGER), SweepBlobs(repository, blobs, 10**12)),
+        (DeleteBlob(repository, draw(BLOB)),),
+        (pushes[0],),
+    ]
+    interference = [command for group in draw(st.lists(st.sampled_from(obstacles), max_size=2)) for command in group]
+    restore = MoveTags((TagMove(repository, tag, None, pushes[-1].digest),), "rollback", draw(st.booleans()))
+    return RecordBlobs(repository, draw(STORES), tuple(BLOBS)), *pushes, *deletions, *interference, restore
+
+
+COMMANDS: st.SearchStrategy[Command] = st.one_of(
+    RECORDS,
+    st.builds(MountBlob, REPOSITORIES, BLOB, st.none() | REPOSITORIES),
+    st.builds(DeleteTag, REPOSITORIES, TAGS, st.none() | DIGEST),
+    st.builds(DeleteManifest, REPOSITORIES, DIGEST),
+    st.builds(DeleteBlob, REPOSITORIES, BLOB),
+    st.builds(MoveTags, st.lists(MOVES, max_size=3).map(tuple), st.just("rollback"), st.booleans()),
+    st.builds(AddLeaseHolder, MEMBERS),
+    st.builds(RemoveLeaseHolder, MEMBERS),
+    st.builds(
+        WriteResources,
+        st.lists(WRITES, max_size=3).map(tuple),
+        st.dictionaries(st.just("PrefetchRule"), VERSIONS, max_size=1),
+    ),
+    # Policies are written on top of each other, and a pull-only region could contradict an earlier rule.
+    policies().map(lambda policy: write_policy(replace(policy, pull_only=()))),
+    st.builds(MarkBlobs, REPOSITORIES, SOME_BLOBS, INDEXES),
+    st.builds(SweepBlobs, REPOSITORIES, SOME_BLOBS, CUTOFFS_MS),
+    st.builds(DropBlobLocations, STORES, SOME_BLOBS, st.booleans()),
+    st.builds(ExpireManifests, CUTOFFS_MS, VERSIONS),
+    st.builds(TrimEvents, INDEXES, VERSIONS),
+    st.builds(SaveCursor, st.sampled_from(["gc", "webhooks"]), INDEXES),
+    st.builds(RaiseClusterVersion, st.integers(0, MAX_CLUSTER_VERSION)),
+    st.just(RegisterProposer("late")),
+    INCONSISTENT_COMMANDS,
+)
+_SINGLE_COMMANDS = COMMANDS.map(lambda command: (command,))
+# `one_of` would ignore the repetitions that give the weights.
+OPERATIONS: st.SearchStrategy[tuple[Command, ...]] = st.sampled_from(
+    [puts()] * 4 + [_SINGLE_COMMANDS] * 12 + [rollbacks()] * 3
+).flatmap(lambda strategy: strategy)
+
+
+@st.composite
 def logs(draw: st.DrawFn) -> list[Entry]:
-    """Generate a log that registers two proposers and then has any commands, duplicates, clock jumps and garbage."""
+    """Generate a log that registers two proposers and then has any commands, duplicates, clock jumps and no-ops."""
     commands = [command for group in draw(st.lists(OPERATIONS, max_size=MAX_OPERATIONS)) for command in group]
     payloads = [encode(Envelope(0, 0, 0, 5_000, RegisterProposer(name))) for name in ("one", "two")]
     sequences = {1: 0, 2: 0}
@@ -134,9 +203,10 @@ def logs(draw: st.DrawFn) -> list[Entry]:
         proposer = draw(st.sampled_from([1, 1, 1, 2]))
         sequences[proposer] += 1
         acknowledged = max(0, sequences[proposer] - draw(st.integers(1, 6)))
-        payloads.append(encode(Envelope(proposer, sequences[proposer], acknowledged, time_ms, command)))
+        origin = draw(ACTORS), draw(MEMBERS)
+        payloads.append(encode(Envelope(proposer, sequences[proposer], acknowledged, time_ms, command, *origin)))
         if draw(st.integers(0, 5)) == 0:
             payloads.append(draw(st.sampled_from(payloads)))
         if draw(st.integers(0, 9)) == 0:
-            payloads.append(draw(st.binary(max_size=9)))
-    return [Entry(index, payload) for index, payload in enumerate(payloads, 1)]
+            payloads.append(b"")
+    return [Entry(index, payload, is_noop=not payload) for index, payload in enumerate(payloads, 1)]

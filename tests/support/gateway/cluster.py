@@ -27,16 +27,21 @@ from consensus.replica import Replica
 from consensus.state.commands import BlobDescriptor, RecordBlobs
 from consensus.state.machine import StateMachine
 from consensus.state.view import StateReader
-from node.api.admin.replication import ReplicationStatus
+from node.api.admin import Health
 from node.api.oci.app import create_app
 from node.config.schema import Config
+from node.features.enabled import KINDS
 from node.gateway.cluster_wiring import ClusterServices, connect, serve_peer_api
 from node.http.server import HttpServer
-from node.metadata.rpc import serve_metadata
+from node.management.services import Services
+from node.metadata.consistency import StandaloneConsistency
+from node.metadata.rpc import MetadataClient, serve_metadata
 from node.metadata.service import MetadataService
 from node.registry.service import Registry
 from node.registry.upload_ids import UploadIds
 from node.replicator.process import run_replicator
+from node.resources.keys import KeyFiles, Keyring
+from node.resources.service import ResourceService
 from node.runtime.identity import NodeIdentity
 from node.runtime.launch import ProcessSpec
 from node.storage.filesystem import FilesystemStore
@@ -77,6 +82,7 @@ class ClusterNode:
     identity: NodeIdentity
     directory: Path
     proposer: Proposer
+    state_reader: StateReader
     blobs: FilesystemStore
     services: ClusterServices
     registry: Registry
@@ -86,7 +92,7 @@ class ClusterNode:
     peer_recorder: RequestRecorder = field(default_factory=PeerRequestRecorder)
     port: int = field(init=False)
     peer_server: HttpServer = field(init=False)
-    replication_status: ReplicationStatus = field(init=False)
+    management: Services = field(init=False)
     client: httpx.AsyncClient = field(init=False)
 
     async def record_blob(self, content: bytes, *stores: StoreId, parts: bytes | None = None) -> str:
@@ -241,15 +247,40 @@ class InProcessCluster:
                 config=config,
                 remote=services.remote,
             )
-            yield await stack.enter_async_context(
-                _serve_http(
-                    spec,
-                    registry,
-                    ClusterNode(
-                        name, config, identity, data_dir, proposer, blobs, services, registry, fetcher, metadata_server
-                    ),
-                )
+            node = ClusterNode(
+                name,
+                config,
+                identity,
+                data_dir,
+                proposer,
+                state_reader,
+                blobs,
+                services,
+                registry,
+                fetcher,
+                metadata_server,
             )
+            node.management = _management_services(spec, node, stack)
+            yield await stack.enter_async_context(_serve_http(spec, registry, node))
+
+
+def _management_services(spec: ProcessSpec, node: ClusterNode, stack: AsyncExitStack) -> Services:
+    metadata = MetadataClient(spec.metadata_socket)
+    stack.push_async_callback(metadata.close)
+    read, proposer = StandaloneConsistency(node.state_reader).read, node.proposer
+    local, cluster = node.services.local, node.services.cluster
+    keyring = Keyring(KeyFiles(node.config), read, proposer, cluster)
+    return Services(
+        config=node.config,
+        read=read,
+        state=node.state_reader,
+        proposer=proposer,
+        resources=ResourceService(KINDS, read=read, proposer=proposer, keyring=keyring, local=local, cluster=cluster),
+        local=local,
+        cluster=cluster,
+        node_status=Health(spec, metadata).report,
+        stopping=asyncio.Event(),
+    )
 
 
 @asynccontextmanager
@@ -260,9 +291,6 @@ async def _serve_http(spec: ProcessSpec, registry: Registry, region: ClusterNode
     app = create_app(registry, config=region.config, observe=region.recorder, upload_proxy=forwarder)
     server = HttpServer(app, region.config.limits, fast_path=app.fast_path)
     await server.start(listener)
-    region.replication_status = ReplicationStatus(
-        region.services.local, region.services.cluster, registry.resolve, registry.policies, 0.0
-    )
     region.peer_server = await serve_peer_api(spec, registry, region.services, region.peer_recorder)
     try:
         base = f"http://127.0.0.1:{region.port}"

@@ -64,6 +64,7 @@ class InProcessNode:
 
     directory: Path
     config: Config
+    proposer: Proposer
     registry: Registry
     app: OciApp
     client: httpx.AsyncClient
@@ -151,7 +152,18 @@ async def in_process_node(
             transport = httpx.ASGITransport(app=app)
             async with httpx.AsyncClient(transport=transport, base_url="http://registry") as client:
                 yield InProcessNode(
-                    directory, config, registry, app, client, recorder, state_reader, log, blobs, uploads, upload_ids
+                    directory,
+                    config,
+                    proposer,
+                    registry,
+                    app,
+                    client,
+                    recorder,
+                    state_reader,
+                    log,
+                    blobs,
+                    uploads,
+                    upload_ids,
                 )
     finally:
         state_reader.close()

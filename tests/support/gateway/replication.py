@@ -8,19 +8,20 @@ from functools import partial
 from typing import Any
 
 import httpx
-from starlette.applications import Starlette
 
 from chaos.harness.images import IMAGE_MANIFEST
 from consensus.model.policy import DurabilityRule, ReplicationPolicy
-from consensus.state.commands import ResultStatus, SetPolicy
-from node.api.admin.routes import admin_routes
+from consensus.state.commands import ResultStatus
+from node.api.management.app import ManagementApp
+from node.features.enabled import OPERATIONS
 from tests.support.content import typed_digest
 from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster, two_regions
-from tests.support.gateway.node import remember
+from tests.support.gateway.node import RequestRecorder, remember
+from tests.support.gateway.policy import replace_policy
 from tests.support.member_certificates import CertificateFiles
 from tests.support.waiting import until
 
-REPLICATION_PATH = "/meridian/v1/replication"
+REPLICATION_PATH = "/api/v1/replication"
 EMPTY = b"{}"  # The config blob of every test image.
 
 ThreeNodes = tuple[ClusterNode, ClusterNode, ClusterNode]
@@ -57,8 +58,7 @@ async def until_peers_known(*nodes: ClusterNode) -> None:
 async def set_policy(nodes: Sequence[ClusterNode], policy: ReplicationPolicy) -> None:
     """Set the policy in the state of each node."""
     for node in nodes:
-        version = node.registry._views.read(lambda txn: txn.policy().version)
-        assert (await node.proposer.propose(SetPolicy(version, policy))).status is ResultStatus.DONE
+        assert (await node.proposer.propose(replace_policy(node.state_reader, policy))).status is ResultStatus.DONE
 
 
 async def put_manifest(
@@ -82,7 +82,7 @@ def blob_url(digest: str) -> str:
 
 def blob_locations(node: ClusterNode, content: bytes) -> set[str]:
     """Return the stores that have the blob, according to this node's state."""
-    return set(node.registry._views.read(lambda txn: txn.blob_locations(typed_digest(content))))
+    return set(node.state_reader.read(lambda txn: txn.blob_locations(typed_digest(content))))
 
 
 def peer_routes(node: ClusterNode) -> list[str]:
@@ -108,15 +108,15 @@ async def peer_api_client(
 
 
 @asynccontextmanager
-async def admin_client(node: ClusterNode) -> AsyncIterator[httpx.AsyncClient]:
-    """Yield a client of the replication routes of the node's admin API."""
-    transport = httpx.ASGITransport(Starlette(routes=admin_routes(lambda: node.replication_status)))
-    async with httpx.AsyncClient(transport=transport, base_url="http://admin") as client:
+async def management_client(node: ClusterNode) -> AsyncIterator[httpx.AsyncClient]:
+    """Yield a loopback client of the node's management API."""
+    transport = httpx.ASGITransport(ManagementApp(node.management, OPERATIONS, RequestRecorder()))
+    async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
         yield client
 
 
 async def explain_blob(client: httpx.AsyncClient, digest: str) -> dict[str, dict[str, Any]]:
-    """Return the admin API's report on a blob, by member."""
+    """Return the management API's report on a blob, by member."""
     response = await client.get(f"{REPLICATION_PATH}/blobs/{digest}")
     assert response.status_code == 200, response.text
     return {each["member"]: each for each in response.json()["members"]}

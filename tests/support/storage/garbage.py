@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
+from typing import cast
 
 from consensus.model.names import Digest
 from consensus.proposer import Proposer
@@ -13,7 +15,16 @@ from consensus.replica import Replica
 from consensus.state.commands import BlobDescriptor, RecordBlobs
 from consensus.state.view import StateReader
 from consensus.system import clock
+from node.cluster.client import ClusterClient
+from node.cluster.local import LocalMember
+from node.config.schema import Config, GcConfig, NodeConfig
+from node.controllers import ControllerContext
+from node.features.gc.controller import CONTROLLER
 from node.maintenance.gc import AsyncPredicate, GarbageCollector
+from node.metadata.consistency import StandaloneConsistency
+from node.metadata.rpc import MetadataClient
+from node.metadata.service import MetadataService
+from node.resources.keys import KeyFiles, Keyring
 from tests.support.registries import APP, standalone_replica
 from tests.support.storage.buckets import BucketStores
 from tests.support.storage.file_stores import FileStores
@@ -51,29 +62,50 @@ class StoreWithLog:
     async def collecting(
         self, keep_seconds: float, is_clock_in_sync: AsyncPredicate = always
     ) -> AsyncIterator[Callable[[], int]]:
-        """Run the garbage collector, and yield a function that returns how many rounds it has started."""
-        rounds = 0
+        """Run the leader's garbage collection controller and the node's garbage collector.
 
-        async def count_round() -> bool:
-            nonlocal rounds
-            rounds += 1
+        Yield a function that returns how many rounds both of them have started.
+        """
+        rounds = {"controller": 0, "collector": 0}
+
+        async def count_round(job: str) -> bool:
+            rounds[job] += 1
             return await is_clock_in_sync()
 
         collector = GarbageCollector(
             self._directory / "state",
             self.store,
             Proposer(self.replica, "collector"),
-            is_leader=always,
-            is_clock_in_sync=count_round,
+            is_clock_in_sync=partial(count_round, "collector"),
             keep_seconds=keep_seconds,
             started_ms=clock.wall_ms(),
         )
-        task = asyncio.create_task(collector.run())
+        context = self._controller_context(keep_seconds, partial(count_round, "controller"))
+        tasks = [asyncio.create_task(collector.run()), asyncio.ensure_future(CONTROLLER.run(context))]
         try:
-            yield lambda: rounds
+            yield lambda: min(rounds.values())
         finally:
-            task.cancel()
-            await asyncio.wait([task])
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+        for task in tasks:
+            if not task.cancelled():
+                task.result()
+
+    def _controller_context(self, keep_seconds: float, is_clock_in_sync: AsyncPredicate) -> ControllerContext:
+        config = Config(node=NodeConfig(data_dir=str(self._directory)), gc=GcConfig(grace_seconds=keep_seconds))
+        read, proposer = StandaloneConsistency(self.views).read, Proposer(self.replica, "controller")
+        local = LocalMember("test", "eu", state=self._directory / "state", blobs=self.store, replicator=None)
+        cluster = ClusterClient(local, (), None)
+        return ControllerContext(
+            config=config,
+            read=read,
+            metadata=cast(MetadataClient, MetadataService(self.replica)),  # The controller only calls `sync`.
+            proposer=proposer,
+            cluster=cluster,
+            keyring=Keyring(KeyFiles(config), read, proposer, cluster),
+            is_clock_in_sync=is_clock_in_sync,
+        )
 
 
 @asynccontextmanager

@@ -50,12 +50,18 @@ INTERNAL_ERRORS = {
     consensus_errors.InvalidMessage,
     *with_subclasses(consensus_errors.SnapshotError),
 }
+# These errors are raised only by the management API, which has its own error responses, and by controllers.
+MANAGEMENT_ERRORS = {
+    consensus_errors.CursorExpired,
+    consensus_errors.CursorUnknown,
+    *with_subclasses(registry_errors.ManagementError),
+}
 MODULES = {root.__module__ for root in ROOTS}
 CLASSES = [
     kind
     for root in ROOTS
     for kind in with_subclasses(root)
-    if kind not in ROOTS and kind not in INTERNAL_ERRORS and kind.__module__ in MODULES
+    if kind not in ROOTS and kind not in INTERNAL_ERRORS | MANAGEMENT_ERRORS and kind.__module__ in MODULES
 ]
 
 

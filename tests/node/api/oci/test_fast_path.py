@@ -21,6 +21,7 @@ from node.http.request import Receive, Scope, Send
 from node.http.server import HttpServer
 from tests.support.content import noise
 from tests.support.gateway.node import InProcessNode, in_process_node
+from tests.support.gateway.policy import replace_policy
 from tests.support.waiting import until
 
 TAG = "/v2/a/manifests/v1"
@@ -123,9 +124,8 @@ async def test_next_pull_sees_every_change(served: FastPathServer) -> None:
     assert await served.compare_with_app(TAG) == 404
     path = f"/v2/a/blobs/{await node.push_blob('a', b'denied')}"
     assert await served.compare_with_app(path) == 200
-    await node.registry.policies.replace(
-        0, ReplicationPolicy(residency=(ResidencyRule(repositories=("a",), regions=(node.config.node.region,)),))
-    )
+    policy = ReplicationPolicy(residency=(ResidencyRule(repositories=("a",), regions=(node.config.node.region,)),))
+    await node.proposer.propose(replace_policy(node.state_reader, policy))
     assert await served.compare_with_app(path) == 403
 
 

@@ -156,7 +156,7 @@ async def test_replication_plan_lists_the_bucket_once(
             await rig.push_image("team/app", tag, tag)
     member = LocalMember("eu-1", "eu", state=tmp_path / "pushed" / "state", blobs=buckets.store(), replicator=None)
     plan = await member.plan(
-        ReplicationPolicy(rules=(ReplicationRule(name="all", repositories=("*",), regions=("eu",)),))
+        ReplicationPolicy(rules=(ReplicationRule(name="all", repositories=("**",), regions=("eu",)),))
     )
     assert (plan.blobs, plan.complete, len(list_requests)) == (4, True, 1)
 

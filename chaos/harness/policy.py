@@ -1,0 +1,39 @@
+"""Converts a whole replication policy into the resources that make it up, for tests and benchmarks."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from consensus.model.policy import ReplicationPolicy
+
+OWNER = "harness"
+
+_KINDS = {
+    "rules": "ReplicationRule",
+    "residency": "ResidencyRule",
+    "limits": "BandwidthLimit",
+    "durability": "DurabilityRule",
+}
+
+
+def policy_documents(policy: ReplicationPolicy | Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return one resource document for each rule. Rules without a name are named after their position."""
+    fields = msgspec.json.decode(msgspec.json.encode(policy))
+    documents = [
+        {"kind": kind, "name": spec.pop("name", f"rule-{position:03}"), "spec": spec}
+        for key, kind in _KINDS.items()
+        for position, spec in enumerate(fields.get(key, ()))
+    ]
+    if fields.get("pull_only"):
+        documents.append({"kind": "PullOnlyRule", "name": "regions", "spec": {"regions": fields["pull_only"]}})
+    if fields.get("prefetch"):
+        documents.append({"kind": "PrefetchRule", "name": "images", "spec": {"repositories": fields["prefetch"]}})
+    return documents
+
+
+def replace_policy_request(policy: ReplicationPolicy | Mapping[str, Any]) -> dict[str, Any]:
+    """Return the body of a POST to /api/v1/apply that replaces the policy which an earlier such request set."""
+    return {"resources": policy_documents(policy), "owner": OWNER, "prune": True}

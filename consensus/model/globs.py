@@ -1,0 +1,88 @@
+"""The glob syntax that all rules and filters use.
+
+`*` matches any characters within one path segment, and `?` matches one of them. `**` also matches across segments. A
+segment that is only `**` and is followed by another may match nothing, so `**/app` matches `app` as well as `team/app`.
+
+Matching takes time linear in the length of the name, whatever the pattern. A regular expression would backtrack.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from functools import lru_cache
+from typing import Annotated
+
+from msgspec import Meta
+
+END = r"$(?!\n)"  # Python's `$` allows a trailing newline, and JSON Schema patterns have no `\Z`.
+
+# A pattern must have the form of a repository name. Otherwise a rule could match nothing and silently have no effect.
+_COMPONENT = r"[a-z0-9*?]+((\.|__?|-+)[a-z0-9*?]+)*"
+RepositoryGlob = Annotated[
+    str,
+    Meta(min_length=1, max_length=255, pattern=f"^{_COMPONENT}(/{_COMPONENT})*{END}", examples=["team/app", "team/**"]),
+]
+Glob = Annotated[str, Meta(min_length=1, max_length=255, pattern=f"^[A-Za-z0-9*?/._+-]+{END}", examples=["v1.*"])]
+
+_PATTERNS_PER_AUTOMATON = 32  # The time to build an automaton is quadratic in the total length of its patterns.
+_TOKEN = re.compile(r"(?:/\*{2,})+/|\*+|.", re.DOTALL)
+
+
+@lru_cache(maxsize=16384)
+def matches(patterns: tuple[str, ...], name: str) -> bool:
+    """Return whether any of the patterns matches the whole name."""
+    starts = range(0, len(patterns), _PATTERNS_PER_AUTOMATON)
+    return any(_compile(patterns[start : start + _PATTERNS_PER_AUTOMATON]).matches(name) for start in starts)
+
+
+def literal_prefix(pattern: str) -> str:
+    """Return the text with which every name that matches the pattern starts."""
+    return re.split(r"[*?]", pattern, maxsplit=1)[0]
+
+
+def ends_in_single_star(pattern: str) -> bool:
+    """Return whether the pattern ends in `*`, and so does not cover the repositories nested below its matches."""
+    return pattern.endswith("*") and not pattern.endswith("**")
+
+
+class _Automaton:
+    """A nondeterministic automaton whose set of states is the bits of one integer (the Shift-And algorithm).
+
+    Each character of a pattern has a state, which is entered from the one before it. A star makes a state loop.
+    """
+
+    def __init__(self, patterns: tuple[str, ...]) -> None:
+        self._entered_by: defaultdict[str, int] = defaultdict(int)
+        self._start = self._accept = self._loops = self._loops_on_slash = self._skips = 0
+        state = 1
+        for pattern in patterns:
+            self._start |= state
+            for token in _TOKEN.findall(f"/{pattern}"):
+                state = self._add(token, state)
+            self._accept |= state
+            state <<= 1
+
+    def matches(self, name: str) -> bool:
+        states, slash, any_character = self._start, self._entered_by["/"], self._entered_by["?"]
+        for character in f"/{name}":
+            if character == "/":
+                states = (states << 1 | (states & self._skips) << 2) & slash | states & self._loops_on_slash
+            else:
+                states = states << 1 & (self._entered_by.get(character, 0) | any_character) | states & self._loops
+        return bool(states & self._accept)
+
+    def _add(self, token: str, state: int) -> int:
+        """Add a token after `state`, and return the state in which the token has been matched."""
+        if token.startswith("*"):
+            self._loops |= state
+            self._loops_on_slash |= state if len(token) > 1 else 0
+            return state
+        if len(token) > 1:  # "/**/", in which the first slash and the stars can be skipped.
+            self._skips |= state
+            return self._add("/", self._add("**", self._add("/", state)))
+        self._entered_by[token] |= state << 1
+        return state << 1
+
+
+_compile = lru_cache(maxsize=2048)(_Automaton)

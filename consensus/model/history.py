@@ -1,0 +1,36 @@
+"""The history policy: how long events are kept, and how far back tags can be rolled."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from consensus.model.spec import ResourceSpec
+
+HISTORY_POLICY_KIND = "HistoryPolicy"
+DAY_SECONDS = 86_400
+MAX_SECONDS = 3660 * DAY_SECONDS
+
+
+class HistoryPolicy(ResourceSpec, frozen=True):
+    """The limits on the history that the cluster keeps. Without this resource, the defaults apply."""
+
+    rollback_window_seconds: Annotated[
+        int,
+        Meta(ge=0, le=MAX_SECONDS),
+        Meta(description="How long a deleted manifest can be restored. Garbage collection keeps its blobs that long."),
+    ] = 14 * DAY_SECONDS
+    event_retention_seconds: Annotated[
+        int, Meta(ge=1, le=MAX_SECONDS), Meta(description="The age at which events are trimmed.")
+    ] = 90 * DAY_SECONDS
+    max_events: Annotated[
+        int, Meta(ge=1, le=20_000_000), Meta(description="The number of events above which the oldest are trimmed.")
+    ] = 2_000_000
+
+    def __post_init__(self) -> None:
+        if self.event_retention_seconds < self.rollback_window_seconds:
+            raise ValueError(
+                f"event_retention_seconds must be at least rollback_window_seconds ({self.rollback_window_seconds}), "
+                "because a rollback reads the events"
+            )

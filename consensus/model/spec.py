@@ -1,0 +1,22 @@
+"""The base type of resource specs."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from consensus.model.globs import END
+
+ResourceName = Annotated[
+    str, Meta(min_length=1, max_length=63, pattern=f"^[A-Za-z0-9][A-Za-z0-9._-]*{END}", examples=["team-releases"])
+]
+
+
+class ResourceSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The base class of the spec of every resource kind.
+
+    A spec is stored as JSON without the fields that have their default value, so a released default must never change.
+    `__post_init__` may raise ValueError to reject a spec whose fields contradict each other.
+    """

@@ -1,0 +1,215 @@
+"""The event table: one event for each change that an applied command made, in log order.
+
+An event's cursor is its sequence number, starting at 1. It is the same on every member and has no gaps. Each event has
+a hash that chains it to the one before. The first row of the table is not an event but the anchor of that chain: the
+last event that was trimmed, or a row of zeros.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from enum import StrEnum
+from typing import NamedTuple
+
+from consensus.errors import CursorExpired, CursorUnknown
+from consensus.model import globs
+from consensus.model.names import Digest
+from consensus.state.commands import MAX_TIME_MS
+from consensus.state.context import ApplyContext
+from consensus.state.view import ReadTxn
+
+MAX_CLOCK_SKEW_MS = 60_000
+MAX_SCANNED = 5000  # Rows examined for one filtered page, which takes a few milliseconds.
+
+_COLUMNS = (
+    "cursor, entry, time_ms, type, actor, address, region, repository, tag, digest, previous, resource, detail, hash"
+)
+_SELECT = f"SELECT {_COLUMNS} FROM events"  # noqa: S608
+_CANDIDATES = (
+    "SELECT cursor, repository, type FROM events WHERE cursor > ? AND cursor <= ?"
+    " AND instr(repository, ?) = 1 AND instr(type, ?) = 1"
+)
+_INSERT = f"INSERT INTO events ({_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"  # noqa: S608
+
+
+class EventType(StrEnum):
+    """The kinds of change that create events."""
+
+    MANIFEST_PUSHED = "manifest.pushed"
+    MANIFEST_DELETED = "manifest.deleted"
+    MANIFEST_RESTORED = "manifest.restored"
+    TAG_SET = "tag.set"
+    TAG_DELETED = "tag.deleted"
+    BLOB_DELETED = "blob.deleted"
+    RESOURCE_APPLIED = "resource.applied"
+    RESOURCE_DELETED = "resource.deleted"
+    CLUSTER_UPGRADED = "cluster.upgraded"
+
+
+class Event(NamedTuple):
+    """One change. Text fields that do not apply to its type are empty.
+
+    `entry` is the log index of the command. `digest` is what was pushed or deleted, or the new target of a tag.
+    `previous` is the former target of a tag that was moved or deleted. `resource` is `<kind>/<name>`.
+    """
+
+    cursor: int
+    entry: int
+    time_ms: int
+    type: str
+    actor: str
+    address: str
+    region: str
+    repository: str
+    tag: str
+    digest: str
+    previous: str
+    resource: str
+    detail: str
+    hash: bytes
+
+
+class EventBatch(NamedTuple):
+    """Events in order, the cursor from which to continue, and whether the table has rows beyond that cursor."""
+
+    events: list[Event]
+    cursor: int
+    more: bool
+
+
+def chain_hash(previous_hash: bytes, fields: Sequence[object]) -> bytes:
+    """Return the SHA-256 of the previous hash followed by an event's other fields, as UTF-8 joined by newlines."""
+    return hashlib.sha256(previous_hash + "\n".join(map(str, fields)).encode()).digest()
+
+
+def event_time(ctx: ApplyContext) -> int:
+    """Return the time of the changes that the current command makes, in Unix milliseconds.
+
+    This is the proposer's clock, moved up to the previous event if that is slightly later. Times therefore never
+    decrease while the members' clocks agree, and a clock that is far off affects only its own member's events.
+    """
+    previous_ms = last_event(ctx)[1]
+    return previous_ms if 0 < previous_ms - ctx.proposed_ms <= MAX_CLOCK_SKEW_MS else ctx.proposed_ms
+
+
+def record(
+    ctx: ApplyContext,
+    event_type: EventType,
+    repository: object = "",
+    *,
+    tag: str = "",
+    digest: Digest | None = None,
+    previous: Digest | None = None,
+    resource: str = "",
+    detail: str = "",
+) -> None:
+    """Append an event for a change that the current command has made."""
+    last_cursor, _, last_hash = last_event(ctx)
+    cursor, time_ms = last_cursor + 1, event_time(ctx)
+    head = (cursor, ctx.index, time_ms, event_type.value, ctx.actor.name, ctx.actor.address, ctx.region)
+    head_fields = (*head, str(repository), tag)
+    event_hash = chain_hash(last_hash, (*head_fields, digest or "", previous or "", resource, detail))
+    packed = (digest.packed if digest else b"", previous.packed if previous else b"")
+    ctx.write(_INSERT, *head_fields, *packed, resource, detail, event_hash)
+    ctx.last_event = cursor, time_ms, event_hash
+
+
+def anchor(txn: ReadTxn) -> Event:
+    """Return the last event that was trimmed. Its cursor and time are 0 if none was."""
+    return _event(txn.rows(f"{_SELECT} ORDER BY cursor LIMIT 1")[0])
+
+
+def latest_cursor(txn: ReadTxn) -> int:
+    """Return the cursor of the newest event, or 0 if there has been none."""
+    ((cursor, entry),) = txn.rows("SELECT cursor, entry FROM events ORDER BY cursor DESC LIMIT 1")
+    txn.observe(entry)
+    return int(cursor)
+
+
+def read_events(txn: ReadTxn, after: int | None, limit: int, *, repositories: str = "", types: str = "") -> EventBatch:
+    """Return up to `limit` events that follow the cursor `after`, or the oldest ones if it is None.
+
+    `repositories` and `types` are optional globs. At most MAX_SCANNED rows are examined, so a filtered batch can be
+    empty although `more` is true.
+
+    Raises:
+        CursorExpired: some of the events that follow `after` have been trimmed.
+        CursorUnknown: `after` is beyond the newest event.
+    """
+    oldest, latest = anchor(txn).cursor, latest_cursor(txn)
+    after = oldest if after is None else after
+    if after < oldest:
+        raise CursorExpired(f"cursor {after} has expired: the events up to cursor {oldest} have been trimmed")
+    if after > latest:
+        raise CursorUnknown(f"cursor {after} does not exist in this cluster: the newest event has cursor {latest}")
+    upto = min(latest, after + (MAX_SCANNED if repositories or types else limit))
+    if repositories or types:
+        rows = txn.rows(_CANDIDATES, after, upto, globs.literal_prefix(repositories), globs.literal_prefix(types))
+        selected = [cursor for cursor, name, type_ in rows if _matches(repositories, name) and _matches(types, type_)]
+        upto = selected[limit - 1] if len(selected) > limit else upto
+        found = txn.rows_in(f"{_SELECT} WHERE cursor IN", selected[:limit])
+    else:
+        found = txn.rows(f"{_SELECT} WHERE cursor > ? AND cursor <= ?", after, upto)
+    return EventBatch(sorted(map(_event, found)), upto, upto < latest)
+
+
+def tag_history(txn: ReadTxn, repository: str, tag: str, before: int | None, limit: int) -> list[Event]:
+    """Return up to `limit` events of a tag that precede the cursor `before`, newest first."""
+    query = (
+        f"{_SELECT} WHERE repository = ? AND tag = ? AND tag <> '' AND cursor > ? AND cursor < ?"
+        " ORDER BY cursor DESC LIMIT ?"
+    )
+    end = latest_cursor(txn) + 1
+    return [
+        *map(_event, txn.rows(query, repository, tag, anchor(txn).cursor, end if before is None else before, limit))
+    ]
+
+
+def targets_at(txn: ReadTxn, repository: str, time_ms: int, now_ms: int = MAX_TIME_MS) -> dict[str, Digest | None]:
+    """Return the target that each tag had at a time, for the repository's tags that have changed since then.
+
+    The target is None if the tag did not exist. The time taken is proportional to the repository's tag events.
+
+    Events that are dated well after `now_ms` come from a wrong clock. They are ignored, because they would otherwise be
+    undone by a rollback to any time.
+
+    Raises:
+        CursorExpired: events after that time have been trimmed.
+    """
+    if time_ms < anchor(txn).time_ms:
+        raise CursorExpired("the events after that time have been trimmed, so the tags of that time are unknown")
+    query = (
+        "SELECT tag, previous, min(cursor) FROM events WHERE repository = ? AND tag <> ''"
+        " AND time_ms > ? AND time_ms <= ? GROUP BY tag"
+    )
+    rows = txn.query(query, repository, time_ms, now_ms + MAX_CLOCK_SKEW_MS)
+    return {tag: Digest.from_bytes(previous) if previous else None for tag, previous, _ in rows}
+
+
+def event_times(txn: ReadTxn, after: int, limit: int) -> list[tuple[int, int]]:
+    """Return the cursor and the time of up to `limit` events that follow the cursor `after`."""
+    return txn.query("SELECT cursor, time_ms FROM events WHERE cursor > ? ORDER BY cursor LIMIT ?", after, limit)
+
+
+def controller_cursor(txn: ReadTxn, controller: str) -> int | None:
+    """Return the cursor of the last event that a controller has handled, or None if it has saved none."""
+    rows = txn.query("SELECT cursor FROM cursors WHERE controller = ?", controller)
+    return rows[0][0] if rows else None
+
+
+def last_event(ctx: ApplyContext) -> tuple[int, int, bytes]:
+    """Return the cursor, the time and the hash of the newest event."""
+    last = ctx.last_event or ctx.row("SELECT cursor, time_ms, hash FROM events ORDER BY cursor DESC LIMIT 1")
+    ctx.last_event = last
+    return last
+
+
+def _matches(pattern: str, text: str) -> bool:
+    return not pattern or (bool(text) and globs.matches((pattern,), text))
+
+
+def _event(row: Sequence[object]) -> Event:
+    event = Event._make(row)
+    digest, previous = (str(Digest.from_bytes(each)) if isinstance(each, bytes) and each else "" for each in row[9:11])
+    return event._replace(digest=digest, previous=previous)

@@ -1,0 +1,163 @@
+"""The command handlers that roll tags back, and that limit how much history the state keeps.
+
+A deleted manifest is invisible, but its content and its references to blobs are kept until `ExpireManifests` removes
+them. Until then garbage collection keeps its blobs, and `MoveTags` can restore it.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import NamedTuple
+
+import msgpack
+
+from consensus.model.history import HISTORY_POLICY_KIND
+from consensus.model.manifest import ManifestFacts
+from consensus.model.names import Digest
+from consensus.state import events, manifests, resources, tags
+from consensus.state.commands import (
+    CommandResult,
+    ExpireManifests,
+    MoveTags,
+    ResultReason,
+    SaveCursor,
+    TrimEvents,
+)
+from consensus.state.context import ApplyContext, find_repository
+from consensus.state.events import EventType
+
+EXPIRE_BATCH_SIZE = 100
+MAX_TREE_MANIFESTS = 10_000  # A manifest with more descendants than this cannot be the target of a rollback.
+
+_LIVE = "SELECT id FROM contents CROSS JOIN manifests ON content = id AND repository = ? WHERE digest = ?"
+_CHILDREN = "SELECT child FROM manifest_children WHERE content = ? AND repository = ? ORDER BY child"
+_DELETED = (
+    "SELECT id, media_type, artifact_type, subject, annotations, children FROM contents"
+    " CROSS JOIN deleted_manifests ON content = id AND repository = ? WHERE digest = ?"
+)
+_DELETED_BLOBS = (
+    "SELECT d.blob, b.digest, EXISTS (SELECT 1 FROM links l WHERE l.repository = d.repository AND l.blob = d.blob)"
+    " FROM deleted_manifest_blobs d CROSS JOIN blobs b ON b.id = d.blob WHERE d.content = ? AND d.repository = ?"
+    " ORDER BY d.blob"
+)
+
+
+class RestorePlan(NamedTuple):
+    """The deleted manifests to restore for an image, children first, or the digest that makes this impossible."""
+
+    restores: list[manifests.ManifestRows]
+    missing: Digest | None = None
+
+
+def plan_restore(
+    connection: sqlite3.Connection, repository: int, digest: Digest, visited: set[tuple[int, Digest]], *, sparse: bool
+) -> RestorePlan:
+    """Find out what is needed to make a manifest and all of its descendants pullable. This changes nothing.
+
+    Manifests in `visited` are skipped, and the others are added to it if the plan succeeds. The plans of one rollback
+    share this set, so that each manifest is examined once.
+    """
+    restores: list[manifests.ManifestRows] = []
+    seen: set[tuple[int, Digest]] = set()
+    stack: list[Digest | manifests.ManifestRows] = [digest]
+    while stack:
+        item = stack.pop()
+        if not isinstance(item, Digest):  # Its children have been handled.
+            restores.append(item)
+        elif (repository, item) not in visited and (repository, item) not in seen:
+            seen.add((repository, item))
+            if len(seen) > MAX_TREE_MANIFESTS:
+                return RestorePlan([], item)
+            if live := connection.execute(_LIVE, (repository, item.packed)).fetchone():
+                stack += [Digest.from_bytes(child) for (child,) in connection.execute(_CHILDREN, (live[0], repository))]
+            elif isinstance(deleted := _find_deleted(connection, repository, item), manifests.ManifestRows):
+                stack += [deleted, *deleted.facts.manifests]
+            elif item == digest or not sparse:
+                return RestorePlan([], deleted)
+            else:  # A sparse index can do without this child, but a tag that points at it cannot.
+                seen.remove((repository, item))
+    visited |= seen
+    return RestorePlan(restores)
+
+
+def move_tags(ctx: ApplyContext, command: MoveTags) -> CommandResult:
+    """Move all of the tags or none of them."""
+    if len({(move.repository, move.tag) for move in command.moves}) < len(command.moves):
+        return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
+    checked: list[tuple[int, tags.TagRow, Digest | None]] = []
+    visited: set[tuple[int, Digest]] = set()
+    restores: list[manifests.ManifestRows] = []
+    for move in command.moves:
+        repository = find_repository(ctx, move.repository)
+        if repository is None:
+            return ctx.not_found(ResultReason.REPOSITORY_UNKNOWN, mod_index=0)
+        (tag,) = tags.find_tags(ctx, repository, [move.tag])
+        if tag.digest != move.current:
+            return ctx.conflict(ctx.index, (tag.digest,) if tag.digest else ())
+        if move.target:
+            plan = plan_restore(ctx.connection, repository, move.target, visited, sparse=command.sparse)
+            if plan.missing:
+                return ctx.not_found(ResultReason.MANIFEST_UNKNOWN, [plan.missing], mod_index=ctx.index)
+            restores += plan.restores
+        checked.append((repository, tag, move.target))
+    for rows in restores:
+        manifests.write_manifest(ctx, rows)
+        name = ctx.row("SELECT name FROM repositories WHERE id = ?", rows.repository)[0]
+        events.record(ctx, EventType.MANIFEST_RESTORED, name, digest=rows.digest, detail=command.reason)
+    for move, (repository, tag, target) in zip(command.moves, checked, strict=True):
+        tags.write_tag(ctx, (repository, move.repository), tag, target, command.reason)
+    return ctx.done(ctx.index)
+
+
+def expire_manifests(ctx: ApplyContext, command: ExpireManifests) -> CommandResult:
+    """Remove a batch of the oldest deleted manifests, which releases their blobs for garbage collection."""
+    if resources.kind_mod_index(ctx, HISTORY_POLICY_KIND) != command.policy_version:
+        return resources.conflict(ctx)
+    query = (
+        "SELECT content, repository FROM deleted_manifests WHERE time_ms <= ? ORDER BY time_ms, content, repository"
+        " LIMIT ?"
+    )
+    for content, repository in ctx.rows(query, command.before_ms, EXPIRE_BATCH_SIZE):
+        manifests.forget_deleted(ctx, repository, content)
+        ctx.write(
+            "DELETE FROM contents WHERE id = ?1 AND NOT EXISTS (SELECT 1 FROM manifests WHERE content = ?1)"
+            " AND NOT EXISTS (SELECT 1 FROM deleted_manifests WHERE content = ?1)",
+            content,
+        )
+    return ctx.done(ctx.index)
+
+
+def trim_events(ctx: ApplyContext, command: TrimEvents) -> CommandResult:
+    """Remove the oldest events. The last of them stays in the table as the anchor of the hash chain."""
+    if resources.kind_mod_index(ctx, HISTORY_POLICY_KIND) != command.policy_version:
+        return resources.conflict(ctx)
+    ctx.write("DELETE FROM events WHERE cursor < min(?, (SELECT max(cursor) FROM events))", command.upto)
+    return ctx.done(ctx.index)
+
+
+def save_cursor(ctx: ApplyContext, command: SaveCursor) -> CommandResult:
+    """Advance a controller's cursor."""
+    query = "INSERT INTO cursors VALUES (?, ?) ON CONFLICT DO UPDATE SET cursor = max(cursor, excluded.cursor)"
+    ctx.write(query, command.controller, command.cursor)
+    return ctx.done(0)
+
+
+def _find_deleted(connection: sqlite3.Connection, repository: int, digest: Digest) -> manifests.ManifestRows | Digest:
+    """Return what is needed to restore a deleted manifest, or else the digest of the manifest or blob that is gone."""
+    row = connection.execute(_DELETED, (repository, digest.packed)).fetchone()
+    if row is None:
+        return digest
+    content, media_type, artifact_type, subject, annotations, children = row
+    blobs = connection.execute(_DELETED_BLOBS, (content, repository)).fetchall()
+    for _, packed, is_linked in blobs:
+        if not is_linked:
+            return Digest.from_bytes(packed)
+    facts = ManifestFacts(
+        media_type=media_type,
+        artifact_type=artifact_type,
+        subject=Digest.from_bytes(subject) if subject else None,
+        blobs=(),
+        manifests=tuple(map(Digest.from_bytes, msgpack.unpackb(children))),
+        annotations=msgpack.unpackb(annotations, use_list=False) if annotations else (),
+    )
+    return manifests.ManifestRows(repository, content, digest, facts, [blob for blob, *_ in blobs])

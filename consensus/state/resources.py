@@ -1,0 +1,87 @@
+"""The resource table, which holds all cluster-wide configuration as `(kind, name, spec, version)`.
+
+Apply stores specs as bytes, because the proposer has validated them (see `node.resources`). A resource's version is the
+log index of its last change. Each kind also has a mod index, which covers deletions, and on which every read of that
+kind depends.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from consensus.state import events
+from consensus.state.commands import CommandResult, ResourceWrite, ResultReason, ResultStatus, WriteResources
+from consensus.state.context import ApplyContext
+from consensus.state.events import EventType
+from consensus.state.view import ReadTxn
+
+_SELECT = "SELECT kind, name, spec, version, owner, time_ms, actor FROM resources"
+
+
+class StoredResource(NamedTuple):
+    """A resource as it is stored. `spec` is JSON, and `time_ms` and `actor` describe the last change."""
+
+    kind: str
+    name: str
+    spec: bytes
+    version: int
+    owner: str
+    time_ms: int
+    actor: str
+
+
+def write_resources(ctx: ApplyContext, command: WriteResources) -> CommandResult:
+    """Make all of the writes or none of them. A write that changes nothing keeps the version and creates no event."""
+    if len({(write.kind, write.name) for write in command.writes}) < len(command.writes):
+        return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
+    if any(kind_mod_index(ctx, kind) != mod_index for kind, mod_index in command.unchanged.items()):
+        return conflict(ctx)
+    changed = []
+    for write in command.writes:
+        row = ctx.row("SELECT version, spec, owner FROM resources WHERE kind = ? AND name = ?", write.kind, write.name)
+        version, spec, owner = row or (0, None, write.owner)
+        if write.expected not in (None, version):
+            return conflict(ctx)
+        if spec != write.spec or owner != write.owner:
+            changed.append(write)
+    for write in changed:
+        _write(ctx, write)
+    return ctx.done(ctx.index, created=bool(changed))
+
+
+def kind_mod_index(ctx: ApplyContext, kind: str) -> int:
+    """Return the index of the last change to any resource of a kind, or 0 if there has been none."""
+    row = ctx.row("SELECT mod_index FROM resource_kinds WHERE kind = ?", kind)
+    return row[0] if row else 0
+
+
+def conflict(ctx: ApplyContext) -> CommandResult:
+    """Return the result of a command that relied on a resource that has changed since."""
+    return CommandResult(ResultStatus.CONFLICT, ctx.index, ctx.index, ResultReason.RESOURCE_CHANGED)
+
+
+def get_resource(txn: ReadTxn, kind: str, name: str) -> StoredResource | None:
+    """Return a resource, or None if it does not exist."""
+    txn.kind_mod_index(kind)
+    rows = txn.rows(f"{_SELECT} WHERE kind = ? AND name = ?", kind, name)
+    return StoredResource(*rows[0]) if rows else None
+
+
+def list_resources(txn: ReadTxn, kind: str, after: str = "", limit: int = -1) -> list[StoredResource]:
+    """Return up to `limit` resources of a kind (all by default) whose names follow `after` in ASCII order."""
+    txn.kind_mod_index(kind)
+    rows = txn.rows(f"{_SELECT} WHERE kind = ? AND name > ? ORDER BY name LIMIT ?", kind, after, limit)
+    return [StoredResource(*row) for row in rows]
+
+
+def _write(ctx: ApplyContext, write: ResourceWrite) -> None:
+    time_ms = events.event_time(ctx)
+    if write.spec is None:
+        event_type = EventType.RESOURCE_DELETED
+        ctx.write("DELETE FROM resources WHERE kind = ? AND name = ?", write.kind, write.name)
+    else:
+        event_type = EventType.RESOURCE_APPLIED
+        row = StoredResource(write.kind, write.name, write.spec, ctx.index, write.owner, time_ms, ctx.actor.name)
+        ctx.write("INSERT OR REPLACE INTO resources VALUES (?, ?, ?, ?, ?, ?, ?)", *row)
+    ctx.write("INSERT OR REPLACE INTO resource_kinds VALUES (?, ?, ?)", write.kind, ctx.index, time_ms)
+    events.record(ctx, event_type, resource=f"{write.kind}/{write.name}")

@@ -1,0 +1,78 @@
+"""Reading and writing tags while a command is applied. Every change to a tag goes through `write_tag`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.state import events, tombstones
+from consensus.state.commands import CommandResult, DeleteTag, ResultReason
+from consensus.state.context import ApplyContext, find_repository, select_in
+from consensus.state.events import EventType
+
+_FIND = "SELECT name, digest, mod_index FROM tags CROSS JOIN contents ON id = content WHERE repository = ? AND name IN"
+_SET = (
+    "INSERT OR REPLACE INTO tags (repository, name, content, mod_index, time_ms, actor)"
+    " SELECT ?, ?, id, ?, ?, ? FROM contents WHERE digest = ?"
+)
+# The third value is the change in the number of tags.
+_TOUCH_REPOSITORY = (
+    "UPDATE repositories SET updated_ms = ?1, tags = tags + ?3, tags_mod_index = iif(?3, ?2, tags_mod_index)"
+    " WHERE id = ?4"
+)
+
+
+class TagRow(NamedTuple):
+    """A tag's target, which is None if the tag does not exist, and the mod index of that fact."""
+
+    name: str
+    digest: Digest | None
+    mod_index: int
+
+
+def find_tags(ctx: ApplyContext, repository: int | None, tags: Sequence[Tag]) -> list[TagRow]:
+    """Look up tags in the given order, without duplicates."""
+    names = list(dict.fromkeys(tag.value for tag in tags))
+    existing = {
+        name: TagRow(name, Digest.from_bytes(packed), mod_index)
+        for name, packed, mod_index in select_in(ctx.connection, _FIND, (repository,), names)
+    }
+    if len(existing) == len(names):
+        return [existing[name] for name in names]
+    repository_row = ctx.row("SELECT tags_mod_index FROM repositories WHERE id = ?", repository)
+    return [existing.get(name) or TagRow(name, None, repository_row[0] if repository_row else 0) for name in names]
+
+
+def write_tag(
+    ctx: ApplyContext, repository: tuple[int, RepositoryName], tag: TagRow, target: Digest | None, detail: str = ""
+) -> int:
+    """Point a tag at a manifest of the repository, or delete it if `target` is None. Return the tag's mod index.
+
+    `repository` is the repository's id and name. `detail` is recorded in the event.
+    """
+    if tag.digest == target:
+        return tag.mod_index
+    (repository_id, name), time_ms = repository, events.event_time(ctx)
+    if target:
+        ctx.write(_SET, repository_id, tag.name, ctx.index, time_ms, ctx.actor.name, target.packed)
+    else:
+        ctx.write("DELETE FROM tags WHERE repository = ? AND name = ?", repository_id, tag.name)
+        tombstones.add(ctx, repository_id, tombstones.TAG, tag.name)
+    ctx.write(_TOUCH_REPOSITORY, time_ms, ctx.index, bool(target) - bool(tag.digest), repository_id)
+    event_type = EventType.TAG_SET if target else EventType.TAG_DELETED
+    events.record(ctx, event_type, name, tag=tag.name, digest=target or tag.digest, previous=tag.digest, detail=detail)
+    return ctx.index
+
+
+def delete_tag(ctx: ApplyContext, command: DeleteTag) -> CommandResult:
+    """Delete a tag, but keep the manifest that it points to."""
+    repository = find_repository(ctx, command.repository)
+    if repository is None:
+        return ctx.not_found(ResultReason.REPOSITORY_UNKNOWN, mod_index=0)
+    (tag,) = find_tags(ctx, repository, [command.tag])
+    if tag.digest is None:
+        return ctx.not_found(ResultReason.TAG_UNKNOWN, mod_index=tag.mod_index)
+    if command.expected and tag.digest != command.expected:
+        return ctx.conflict(tag.mod_index, (tag.digest,))
+    return ctx.done(write_tag(ctx, (repository, command.repository), tag, None))

@@ -1,0 +1,91 @@
+"""The OpenAPI 3.1 document of the management API, generated from the operations and the resource kinds."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Sequence
+from http import HTTPStatus
+from typing import Any
+
+import msgspec
+
+from consensus.version import RELEASE
+from node.errors import InvalidRequest, ManagementError, NotFound, NotLocal, TooLarge, TooManyRequests, UnsupportedBody
+from node.management.operation import Operation
+from node.resources.kinds import ResourceKind
+from node.schemas.api import ErrorResponse
+from node.schemas.resources import ResourceDocument
+
+JSON, EVENT_STREAM = "application/json", "text/event-stream"
+
+_Json = dict[str, Any]
+
+
+def openapi_document(operations: Sequence[Operation[Any, Any]], kinds: Sequence[ResourceKind[Any]]) -> _Json:
+    """Return the OpenAPI document."""
+    types = [ErrorResponse, ResourceDocument, *(kind.spec_type for kind in kinds)]
+    types += [each for operation in operations for each in (operation.request_type, operation.response_type)]
+    schemas, components = msgspec.json.schema_components(types, ref_template="#/components/schemas/{name}")
+    references = dict(zip(types, schemas, strict=True))
+    components[ResourceDocument.__name__]["oneOf"] = [
+        {"properties": {"kind": {"const": kind.name}, "spec": references[kind.spec_type]}} for kind in kinds
+    ]
+    paths: dict[str, _Json] = {}
+    for operation in operations:
+        described = _describe(operation, components[operation.request_type.__name__], references)
+        for parameter in described["parameters"]:
+            if parameter["name"] == "kind":
+                parameter["schema"] = {"type": "string", "examples": [kind.name for kind in kinds]}
+        paths.setdefault(operation.path, {})[operation.method.lower()] = described
+    inlined = {each.request_type.__name__ for each in operations if each.path_parameters or not each.has_body}
+    return {
+        "openapi": "3.1.0",
+        "info": {
+            "title": "Meridian management API",
+            "version": RELEASE,
+            "description": "Manage a Meridian cluster. Without authentication, only local clients are served.",
+            "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
+        },
+        "servers": [{"url": "/"}],
+        "paths": paths,
+        "components": {"schemas": {name: schema for name, schema in components.items() if name not in inlined}},
+    }
+
+
+def _describe(operation: Operation[Any, Any], request: _Json, references: dict[Any, _Json]) -> _Json:
+    summary, _, description = (inspect.getdoc(operation.handler) or "").partition("\n\n")
+    in_path = operation.path_parameters
+    errors: list[type[ManagementError]] = [InvalidRequest, NotLocal, TooManyRequests, *operation.errors]
+    errors += [NotFound] if in_path else []
+    errors += [TooLarge, UnsupportedBody] if operation.has_body else []
+    responses = {status: {JSON: {"schema": references[ErrorResponse]}} for status in (503, *(e.status for e in errors))}
+    responses[operation.status] = {JSON: {"schema": references[operation.response_type]}}
+    if operation.stream:
+        responses[operation.status][EVENT_STREAM] = {"schema": {"type": "string"}}
+    described: _Json = {
+        "operationId": operation.name,
+        "summary": summary,
+        "description": description or summary,
+        "x-permission": operation.permission.value,
+        "parameters": [
+            _parameter(name, schema, "path" if name in in_path else "query", required=name in request["required"])
+            for name, schema in request["properties"].items()
+            if name in in_path or not operation.has_body
+        ],
+        "responses": {
+            str(status): {"description": HTTPStatus(status).phrase, "content": content}
+            for status, content in sorted(responses.items())
+        },
+    }
+    if operation.has_body:
+        body = references[operation.request_type]
+        if in_path:
+            properties = {name: schema for name, schema in request["properties"].items() if name not in in_path}
+            body = {**request, "properties": properties, "required": [*filter(properties.get, request["required"])]}
+        described["requestBody"] = {"required": True, "content": {JSON: {"schema": body}}}
+    return described
+
+
+def _parameter(name: str, schema: _Json, location: str, *, required: bool) -> _Json:
+    description = schema.get("description", f"The {name}.")
+    return {"name": name, "in": location, "required": required, "description": description, "schema": schema}

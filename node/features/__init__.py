@@ -1,0 +1,4 @@
+"""The features of the management plane, one package each.
+
+Each package defines `FEATURE`, and `node.features.enabled` lists them. See docs/development/add-a-feature.md.
+"""

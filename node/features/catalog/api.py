@@ -1,0 +1,166 @@
+"""The operations that list repositories, tags and manifests."""
+
+from __future__ import annotations
+
+from consensus.model.names import Digest, RepositoryName
+from consensus.state import catalog
+from consensus.state.view import ReadTxn
+from node.access import Action
+from node.errors import NotFound
+from node.management.operation import operation
+from node.management.services import Services
+from node.schemas.api import ApiRequest, Limit, NameCursor, NumberCursor, Page, Repository, Time, page_of
+from node.schemas.replication import Schema
+from node.telemetry.logs import timestamp
+
+
+class RepositoryQuery(ApiRequest, frozen=True):
+    """A request for a page of repositories."""
+
+    after: NameCursor = ""
+    limit: Limit = 100
+
+
+class TagQuery(ApiRequest, frozen=True):
+    """A request for a page of a repository's tags."""
+
+    repository: Repository
+    after: NameCursor = ""
+    limit: Limit = 100
+
+
+class ManifestQuery(ApiRequest, frozen=True):
+    """A request for a page of a repository's manifests."""
+
+    repository: Repository
+    after: NumberCursor = ""
+    limit: Limit = 100
+
+
+class RepositorySummary(Schema, frozen=True):
+    """A repository.
+
+    Attributes:
+        tags: The number of tags.
+        manifests: The number of manifests, including untagged ones.
+        size_bytes: The total size of its blobs, each counted once, including those that await garbage collection.
+        updated: The time of the last change to its tags or manifests.
+    """
+
+    name: str
+    tags: int
+    manifests: int
+    size_bytes: int
+    created: Time
+    updated: Time
+
+
+class TagSummary(Schema, frozen=True):
+    """A tag and the manifest that it points to.
+
+    Attributes:
+        size_bytes: The size of the manifest, its blobs and its child manifests with their blobs.
+        updated: The time at which the tag was last set.
+    """
+
+    name: str
+    digest: str
+    media_type: str
+    size_bytes: int
+    updated: Time
+    updated_by: str
+
+
+class ManifestSummary(Schema, frozen=True):
+    """A manifest in a repository.
+
+    Attributes:
+        subject: The digest of the manifest that this one refers to, or null.
+        size_bytes: The size of the manifest, its blobs and its child manifests with their blobs.
+        tags: Up to 20 of the tags that point to it. The list is empty for an untagged manifest.
+        pushed: The time of its first push to the repository.
+    """
+
+    digest: str
+    media_type: str
+    artifact_type: str | None
+    subject: str | None
+    size_bytes: int
+    tags: tuple[str, ...]
+    pushed: Time
+    pushed_by: str
+
+
+@operation("GET", "/repositories", Action.LIST)
+async def list_repositories(services: Services, query: RepositoryQuery) -> Page[RepositorySummary]:
+    """List the repositories, sorted by name."""
+    rows = await services.read(lambda txn: catalog.repositories(txn, query.after, query.limit + 1))
+    items = [
+        RepositorySummary(
+            name=row.name,
+            tags=row.tags,
+            manifests=row.manifests,
+            size_bytes=row.size_bytes,
+            created=timestamp(row.created_ms),
+            updated=timestamp(row.updated_ms),
+        )
+        for row in rows
+    ]
+    return page_of(items, query.limit, lambda item: item.name)
+
+
+@operation("GET", "/repositories/{repository}/tags", Action.PULL, NotFound)
+async def list_tags(services: Services, query: TagQuery) -> Page[TagSummary]:
+    """List the tags of a repository, sorted by name."""
+    rows = await services.read(
+        lambda txn: catalog.tags(txn, require_repository(txn, query.repository), query.after, query.limit + 1)
+    )
+    items = [
+        TagSummary(
+            name=row.name,
+            digest=str(Digest.from_bytes(row.digest)),
+            media_type=row.media_type,
+            size_bytes=row.image_bytes,
+            updated=timestamp(row.time_ms),
+            updated_by=row.actor,
+        )
+        for row in rows
+    ]
+    return page_of(items, query.limit, lambda item: item.name)
+
+
+@operation("GET", "/repositories/{repository}/manifests", Action.PULL, NotFound)
+async def list_manifests(services: Services, query: ManifestQuery) -> Page[ManifestSummary]:
+    """List all manifests of a repository, including untagged ones, roughly in the order of their pushes."""
+    after = int(query.after or 0)
+    rows = await services.read(
+        lambda txn: catalog.manifests(txn, require_repository(txn, query.repository), after, query.limit + 1)
+    )
+    page = page_of(rows, query.limit, lambda row: str(row.content))
+    items = tuple(
+        ManifestSummary(
+            digest=str(Digest.from_bytes(row.digest)),
+            media_type=row.media_type,
+            artifact_type=row.artifact_type,
+            subject=str(Digest.from_bytes(row.subject)) if row.subject else None,
+            size_bytes=row.image_bytes,
+            tags=tuple(sorted((row.tags or "").split())),
+            pushed=timestamp(row.time_ms),
+            pushed_by=row.actor,
+        )
+        for row in page.items
+    )
+    return Page(items=items, next=page.next)
+
+
+def require_repository(txn: ReadTxn, name: str) -> int:
+    """Return the id of a repository.
+
+    Raises:
+        InvalidName: the name is malformed.
+        NotFound: the repository does not exist.
+    """
+    repository = txn.repository_id(RepositoryName.parse(name))
+    if repository is None:
+        raise NotFound(f"repository {name} not found")
+    return repository

@@ -1,0 +1,53 @@
+"""The operations on the node's status, the read leases and the leadership."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from node.access import Action
+from node.cluster import calls
+from node.cluster.client import UnreachableMember
+from node.cluster.local import STANDALONE_REASON
+from node.errors import Conflict, MemberUnknown
+from node.management.operation import operation
+from node.management.services import Services
+from node.schemas.api import ApiRequest
+from node.schemas.replication import ClusterLeases, MemberLeases, NoArguments, NodeStatus
+
+
+class LeaderName(ApiRequest, frozen=True):
+    """The name of the member that is the leader (in a response) or should become the leader (in a request)."""
+
+    member: Annotated[str, Meta(max_length=63)]
+
+
+@operation("GET", "/status", Action.INSPECT)
+async def get_status(services: Services, _: ApiRequest) -> NodeStatus:
+    """Get the status of this node."""
+    return await services.node_status()
+
+
+@operation("GET", "/leases", Action.INSPECT)
+async def get_leases(services: Services, _: ApiRequest) -> ClusterLeases:
+    """Query every member's read lease, when it was last confirmed, and which members are delaying writes and why."""
+    return ClusterLeases(
+        members=tuple(
+            MemberLeases(member=each.member, region=each.region, state="unreachable", reason=each.reason)
+            if isinstance(each, UnreachableMember)
+            else each
+            for each in await services.cluster.call_all(calls.leases, NoArguments())
+        )
+    )
+
+
+@operation("POST", "/cluster/leader", Action.MANAGE, Conflict)
+async def move_leader(services: Services, request: LeaderName) -> LeaderName:
+    """Transfer leadership to the given member. The response is sent once the transfer is complete."""
+    if unknown := services.cluster.unknown([request.member]):
+        raise MemberUnknown(unknown)
+    if not services.config.cluster.members:
+        raise Conflict(f"cannot transfer leadership: {STANDALONE_REASON}")
+    await services.local.move_leader(request.member)
+    return request

@@ -1,0 +1,117 @@
+"""The controller that raises the cluster version once every member supports a higher one, as in etcd.
+
+The leader asks the running members instead of relying on what they reported earlier, so a member that has been rolled
+back, or is stopped for that purpose, holds the version down.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Annotated
+
+from msgspec import Meta
+
+from consensus.model.spec import ResourceSpec
+from consensus.state.commands import RaiseClusterVersion
+from consensus.state.view import ReadTxn
+from consensus.version import MAX_CLUSTER_VERSION, RELEASE
+from node.access import Action
+from node.cluster.calls import peer_call
+from node.cluster.client import ClusterClient, UnreachableMember
+from node.cluster.local import LocalMember
+from node.controllers import Controller, ControllerContext
+from node.management.operation import operation
+from node.management.services import Services
+from node.resources.kinds import ResourceKind
+from node.schemas.api import ApiRequest
+from node.schemas.replication import NoArguments, Schema
+
+INTERVAL_SECONDS = 1.0
+
+log = logging.getLogger(__name__)
+
+
+class UpgradePolicy(ResourceSpec, frozen=True):
+    """The operator's control over the cluster version. Without this resource, the version is raised automatically."""
+
+    hold: Annotated[
+        bool,
+        Meta(description="Whether to keep the current cluster version, so that upgraded members can be rolled back."),
+    ] = False
+
+
+UPGRADE_POLICY = ResourceKind("UpgradePolicy", UpgradePolicy, singleton=True)
+
+
+class MemberVersion(Schema, frozen=True):
+    """The release that a member is running.
+
+    Attributes:
+        max_cluster_version: The highest cluster version that the release supports, or null if the member is
+            unreachable.
+        reason: The reason why the member is unreachable.
+    """
+
+    member: str
+    region: str
+    release: str = ""
+    max_cluster_version: int | None = None
+    reason: str = ""
+
+
+class ClusterVersion(Schema, frozen=True):
+    """The cluster version in this node's state, and the releases of the members.
+
+    Attributes:
+        held: Whether the UpgradePolicy prevents the version from being raised.
+    """
+
+    cluster_version: int
+    held: bool
+    members: tuple[MemberVersion, ...]
+
+
+@peer_call("version")
+async def version(local: LocalMember, request: NoArguments) -> MemberVersion:
+    """Return the release that the member is running."""
+    return MemberVersion(
+        member=local.member, region=local.region, release=RELEASE, max_cluster_version=MAX_CLUSTER_VERSION
+    )
+
+
+@operation("GET", "/cluster/version", Action.INSPECT)
+async def get_cluster_version(services: Services, _: ApiRequest) -> ClusterVersion:
+    """Get the cluster version, and query every member for the release that it is running."""
+    members = await _member_versions(services.cluster)
+    current, held = services.state.read(_version_and_hold)
+    return ClusterVersion(cluster_version=current, held=held, members=members)
+
+
+async def raise_version(context: ControllerContext) -> None:
+    """Raise the cluster version as far as all members allow, until it is the highest that this build supports."""
+    async for _ in context.every(INTERVAL_SECONDS):
+        current, held = await context.read(_version_and_hold)
+        if current >= MAX_CLUSTER_VERSION:
+            return
+        members = () if held else await _member_versions(context.cluster)
+        supported = min((each.max_cluster_version or 0 for each in members), default=0)
+        # Read the hold again, because querying the members can take seconds.
+        if supported > current and not (await context.read(_version_and_hold))[1]:
+            await context.propose(RaiseClusterVersion(supported))
+            log.info("cluster_version_raised", extra={"version": supported})
+
+
+async def _member_versions(cluster: ClusterClient) -> tuple[MemberVersion, ...]:
+    return tuple(
+        MemberVersion(member=each.member, region=each.region, reason=each.reason)
+        if isinstance(each, UnreachableMember)
+        else each
+        for each in await cluster.call_all(version, NoArguments())
+    )
+
+
+def _version_and_hold(txn: ReadTxn) -> tuple[int, bool]:
+    return txn.cluster_version, (UPGRADE_POLICY.get(txn) or UpgradePolicy()).hold
+
+
+CONTROLLER = Controller("upgrade", raise_version)

@@ -1,0 +1,24 @@
+"""The list of all features, from which the gateways and the maintenance process take what they run."""
+
+from __future__ import annotations
+
+from node.features.catalog import FEATURE as CATALOG
+from node.features.cluster import FEATURE as CLUSTER
+from node.features.gc import FEATURE as GC
+from node.features.history import FEATURE as HISTORY
+from node.features.replication import FEATURE as REPLICATION
+from node.features.resources import FEATURE as RESOURCES
+
+FEATURES = (
+    CATALOG,
+    CLUSTER,
+    GC,
+    HISTORY,
+    REPLICATION,
+    RESOURCES,
+)
+
+KINDS = tuple(kind for feature in FEATURES for kind in feature.kinds)
+CONTROLLERS = tuple(controller for feature in FEATURES for controller in feature.controllers)
+OPERATIONS = tuple(operation for feature in FEATURES for operation in feature.operations)
+PEER_CALLS = tuple(call for feature in FEATURES for call in feature.peer_calls)

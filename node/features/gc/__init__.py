@@ -1,0 +1,6 @@
+"""The cluster-wide part of garbage collection, and its preview. `node.maintenance.gc` deletes blobs from each store."""
+
+from node.features.gc import controller, preview
+from node.management.feature import Feature
+
+FEATURE = Feature(controllers=(controller.CONTROLLER,), operations=(preview.get_gc_status,))

@@ -1,0 +1,53 @@
+"""A preview of garbage collection: the blobs that no manifest in their repository references."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from functools import partial
+
+from consensus.state.gc_queries import START, LinkCursor, linked_blobs
+from consensus.system import clock
+from node.access import Action
+from node.cluster.local import PLAN_SECONDS
+from node.management.operation import operation
+from node.management.services import Services
+from node.schemas.api import ApiRequest
+from node.schemas.replication import MAX_LISTED, GcStatus, RepositoryBlobs
+
+SCAN_BATCH_SIZE = 1000
+
+
+@operation("GET", "/gc", Action.INSPECT)
+async def get_gc_status(services: Services, _: ApiRequest) -> GcStatus:
+    """Count the unreferenced blobs that garbage collection will delete. This changes nothing.
+
+    The scan is throttled, and returns a partial result after 15 seconds. The blobs of deleted manifests count as
+    referenced until the rollback window has passed.
+    """
+    blobs: Counter[str] = Counter()
+    sizes: Counter[str] = Counter()
+    marked = 0
+    after: LinkCursor | None = START
+    deadline = clock.monotonic() + PLAN_SECONDS
+    while after is not None and clock.monotonic() < deadline:
+        started = clock.monotonic()
+        page = await services.local.read(partial(linked_blobs, after=after, limit=SCAN_BATCH_SIZE))
+        for blob in page:
+            if not blob.referenced:
+                blobs[str(blob.repository)] += 1
+                sizes[str(blob.repository)] += blob.size_bytes
+                marked += blob.marked
+        after = page[-1].cursor if len(page) == SCAN_BATCH_SIZE else None
+        await asyncio.sleep(clock.monotonic() - started)
+    return GcStatus(
+        grace_seconds=services.config.gc.grace_seconds,
+        blobs=blobs.total(),
+        marked=marked,
+        size_bytes=sizes.total(),
+        repositories=tuple(
+            RepositoryBlobs(repository=name, blobs=blobs[name], size_bytes=size_bytes)
+            for name, size_bytes in sorted(sizes.items(), key=lambda item: (-item[1], item[0]))[:MAX_LISTED]
+        ),
+        complete=after is None,
+    )

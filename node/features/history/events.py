@@ -1,0 +1,187 @@
+"""The operations that list and stream events, and that list the history of a tag."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from functools import partial
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from consensus.errors import CursorExpired, CursorUnknown
+from consensus.model.globs import END
+from consensus.model.names import RepositoryName, Tag
+from consensus.state import events
+from consensus.state.view import ReadTxn
+from consensus.system import clock
+from node.access import Action
+from node.errors import Gone, InvalidRequest, NotFound, Problem, RegistryError
+from node.features.catalog.api import require_repository
+from node.management.operation import operation
+from node.management.services import Services
+from node.metadata.lease_reads import read_options
+from node.schemas.api import ApiRequest, Limit, NumberCursor, Page, Repository, Time, page_of
+from node.schemas.replication import Schema
+from node.telemetry.logs import timestamp
+
+LATEST = "latest"
+POLL_SECONDS = 0.05
+HEARTBEAT_SECONDS = 5.0
+
+_Filter = Annotated[str, Meta(max_length=255)]
+
+
+class EventQuery(ApiRequest, frozen=True):
+    """A request for the events after a cursor."""
+
+    after: Annotated[
+        str,
+        Meta(pattern=f"^([0-9]{{0,18}}|{LATEST}){END}", examples=["4711", LATEST]),
+        Meta(description='A cursor from any region, or "latest". By default the list starts at the oldest event.'),
+    ] = ""
+    repositories: Annotated[_Filter, Meta(description="A glob that the event's repository must match.")] = ""
+    types: Annotated[_Filter, Meta(description="A glob that the event's type must match, such as `tag.*`.")] = ""
+    limit: Limit = 100
+
+
+class TagHistoryQuery(ApiRequest, frozen=True):
+    """A request for a page of a tag's events."""
+
+    repository: Repository
+    tag: Annotated[str, Meta(max_length=128)]
+    after: NumberCursor = ""
+    limit: Limit = 100
+
+
+class EventRecord(Schema, frozen=True):
+    """One change. Fields that do not apply to its type are empty.
+
+    Attributes:
+        cursor: The position of the event, which is the same in every region.
+        index: The log index of the change. The events of one atomic change have the same index.
+        actor: The user or component that made the change.
+        address: The IP address of the client.
+        region: The region that received the request.
+        digest: The manifest or blob that was pushed or deleted, or the target of the tag that was set or deleted.
+        previous: The former target of a tag that was moved or deleted.
+        resource: The resource that changed, as `<kind>/<name>`.
+        detail: Additional text, such as "rollback".
+        hash: The SHA-256 that chains this event to the one before it.
+    """
+
+    cursor: str
+    index: int
+    time: Time
+    type: str
+    actor: str
+    address: str
+    region: str
+    repository: str
+    tag: str
+    digest: str
+    previous: str
+    resource: str
+    detail: str
+    hash: str
+
+
+class EventPage(Schema, frozen=True):
+    """One page of events. A page with a filter can be empty although more events follow.
+
+    Attributes:
+        next: The value of `after` for the next page, or null if there are no more events for now.
+        cursor: The value of `after` from which to continue, now or later.
+    """
+
+    items: tuple[EventRecord, ...]
+    next: str | None
+    cursor: str
+
+
+async def stream_events(services: Services, query: EventQuery) -> AsyncIterator[bytes]:
+    """Return the events as server-sent events (HTML Living Standard, section 9.2).
+
+    The stream ends when the gateway stops or cannot confirm that its state is current, so that the client reconnects,
+    possibly to another region. An error in the first read is raised here, before the response starts.
+    """
+    read_options.set(None)  # Reads without options never return stale results.
+    return _follow(services, query, await services.read(partial(_read_page, query)))
+
+
+@operation("GET", "/events", Action.INSPECT, Gone, stream=stream_events)
+async def list_events(services: Services, query: EventQuery) -> EventPage:
+    """List events, oldest first, or follow them as they happen.
+
+    With `Accept: text/event-stream` the response is an endless stream of server-sent events. The `id` of each message
+    is a cursor, and the `Last-Event-ID` header takes precedence over `after`. Every region has the same events in the
+    same order, so a client can resume from its last cursor anywhere.
+    """
+    return await services.read(partial(_read_page, query))
+
+
+@operation("GET", "/repositories/{repository}/tags/{tag}/history", Action.PULL, NotFound)
+async def list_tag_history(services: Services, query: TagHistoryQuery) -> Page[EventRecord]:
+    """List the events of a tag, newest first. The tag itself may have been deleted."""
+    tag, before = Tag.parse(query.tag), int(query.after) if query.after else None
+
+    def read(txn: ReadTxn) -> list[events.Event]:
+        require_repository(txn, query.repository)
+        found = events.tag_history(txn, query.repository, tag.value, before, query.limit + 1)
+        if not found and before is None and txn.resolve(RepositoryName(query.repository), tag) is None:
+            raise NotFound(f"tag {query.repository}:{tag} not found, and it has no history")
+        return found
+
+    return page_of([*map(_to_record, await services.read(read))], query.limit, lambda record: record.cursor)
+
+
+def _read_page(query: EventQuery, txn: ReadTxn) -> EventPage:
+    after = events.latest_cursor(txn) if query.after == LATEST else int(query.after) if query.after else None
+    try:
+        batch = events.read_events(txn, after, query.limit, repositories=query.repositories, types=query.types)
+    except CursorExpired as error:
+        raise Gone(Problem(f"{error}. Start again without a cursor to get the remaining ones.", "after")) from error
+    except CursorUnknown as error:
+        raise InvalidRequest(Problem(str(error), "after")) from error
+    cursor = str(batch.cursor)
+    return EventPage(items=tuple(map(_to_record, batch.events)), next=cursor if batch.more else None, cursor=cursor)
+
+
+async def _follow(services: Services, query: EventQuery, page: EventPage) -> AsyncIterator[bytes]:
+    version: object = None
+    with suppress(RegistryError):  # The client gets the reason when it reconnects.
+        while not services.stopping.is_set():
+            messages = [
+                b"id: %b\ndata: %b\n\n" % (each.cursor.encode(), msgspec.json.encode(each)) for each in page.items
+            ]
+            # A message without data serves as a heartbeat, and moves the client's cursor past filtered events.
+            yield b"".join([*messages, b"id: %b\n\n" % page.cursor.encode()])
+            await asyncio.sleep(0)
+            deadline = clock.monotonic() + HEARTBEAT_SECONDS
+            while not page.next and not services.stopping.is_set() and clock.monotonic() < deadline:
+                await asyncio.sleep(POLL_SECONDS)
+                if services.state.version() != version:
+                    break
+            version = services.state.version()
+            page = await services.read(partial(_read_page, msgspec.structs.replace(query, after=page.cursor)))
+
+
+def _to_record(event: events.Event) -> EventRecord:
+    return EventRecord(
+        cursor=str(event.cursor),
+        index=event.entry,
+        time=timestamp(event.time_ms),
+        type=event.type,
+        actor=event.actor,
+        address=event.address,
+        region=event.region,
+        repository=event.repository,
+        tag=event.tag,
+        digest=event.digest,
+        previous=event.previous,
+        resource=event.resource,
+        detail=event.detail,
+        hash=event.hash.hex(),
+    )

@@ -1,0 +1,96 @@
+"""The controller that trims old events, by age and by count.
+
+Trimming waits for controllers that have not handled an event yet, but only up to a limit, so that a stuck controller
+cannot fill the disk. Beyond that limit the controller misses events, and this is logged and counted.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+from typing import NamedTuple
+
+import msgspec
+
+from consensus.model.history import DAY_SECONDS, HISTORY_POLICY_KIND, HistoryPolicy
+from consensus.state import events
+from consensus.state.commands import TrimEvents
+from consensus.state.view import ReadTxn
+from consensus.system import clock
+from node.controllers import Controller, ControllerContext
+from node.resources.kinds import ResourceKind, Review
+from node.telemetry import metrics
+
+INTERVAL_SECONDS = 5.0
+BATCH_SIZE = 2000  # Events per command. Deleting more at once would delay pushes.
+MAX_WAIT_SECONDS = 7 * DAY_SECONDS  # How much older than the policy allows an event may get for a slow controller.
+MAX_WAIT_FACTOR = 2  # How many times `max_events` the table may hold for a slow controller.
+
+log = logging.getLogger(__name__)
+
+
+async def review_history_policy(review: Review) -> None:
+    """Warn about each limit that is lowered, because the history beyond it is deleted permanently."""
+    before, after = (
+        msgspec.structs.asdict(msgspec.json.decode(rows[0][2] if rows else b"{}", type=HistoryPolicy))
+        for rows in (review.before, review.after)
+    )
+    review.warnings.extend(
+        f"{name} falls from {before[name]} to {limit}; the history beyond that is deleted permanently"
+        for name, limit in after.items()
+        if limit < before[name]
+    )
+
+
+HISTORY_POLICY = ResourceKind(
+    HISTORY_POLICY_KIND, HistoryPolicy, singleton=True, review=review_history_policy, related=(HISTORY_POLICY_KIND,)
+)
+
+
+class Trim(NamedTuple):
+    """A command that trims one batch, and the number of events that each controller misses because of it."""
+
+    command: TrimEvents
+    missed: dict[str, int]
+
+
+def history_policy(txn: ReadTxn) -> tuple[HistoryPolicy, int]:
+    """Return the history policy, and the version that commands which rely on it must restate."""
+    return HISTORY_POLICY.get(txn) or HistoryPolicy(), txn.kind_mod_index(HISTORY_POLICY_KIND)
+
+
+def plan_trim(txn: ReadTxn, controllers: tuple[str, ...], now_ms: int) -> Trim | None:
+    """Return the next batch to trim, or None if all events are to be kept."""
+    policy, version = history_policy(txn)
+    oldest, latest = events.anchor(txn).cursor, events.latest_cursor(txn)
+    times = events.event_times(txn, oldest, BATCH_SIZE)
+
+    def last_expired(max_age_seconds: int, max_events: int) -> int:
+        upto = oldest
+        for cursor, time_ms in times:
+            if cursor <= latest - max_events or time_ms < now_ms - 1000 * max_age_seconds:
+                upto = cursor
+            elif time_ms <= now_ms + events.MAX_CLOCK_SKEW_MS:  # A time from a wrong clock must not block trimming.
+                break
+        return upto
+
+    cursors = {name: cursor for name in controllers if (cursor := events.controller_cursor(txn, name)) is not None}
+    handled = min([last_expired(policy.event_retention_seconds, policy.max_events), *cursors.values()])
+    forced = last_expired(policy.event_retention_seconds + MAX_WAIT_SECONDS, MAX_WAIT_FACTOR * policy.max_events)
+    upto = max(handled, forced)
+    missed = {name: upto - max(cursor, oldest) for name, cursor in cursors.items() if cursor < upto}
+    return Trim(TrimEvents(upto, version), missed) if upto > oldest else None
+
+
+async def trim_events(context: ControllerContext) -> None:
+    """Trim the events that the history policy no longer keeps."""
+    async for _ in context.every(INTERVAL_SECONDS):
+        plan = partial(plan_trim, controllers=context.controllers, now_ms=clock.wall_ms())
+        while (trim := await context.read(plan)) and await context.is_clock_in_sync():
+            await context.propose(trim.command)
+            for name, count in trim.missed.items():
+                log.error("controller_missed_events", extra={"controller": name, "events": count})
+                metrics.metrics().controller_missed_events.labels(name).inc(count)
+
+
+CONTROLLER = Controller("history", trim_events)

@@ -1,0 +1,194 @@
+"""The operation that rolls tags back, either one tag or all tags under a glob.
+
+The plan is computed from the events. One `MoveTags` command then restates where each tag points, so the rollback takes
+effect completely or not at all.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from consensus.errors import CursorExpired, InvalidCommand
+from consensus.model import globs
+from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.state import catalog, events
+from consensus.state.codec import encode_command
+from consensus.state.commands import MoveTags, ResultStatus, TagMove
+from consensus.state.history import plan_restore
+from consensus.state.view import ReadTxn
+from consensus.system import clock
+from node.access import Action
+from node.config.schema import RegistryConfig
+from node.errors import Conflict, Gone, InvalidRequest, NotFound, Problem, TooLarge
+from node.features.catalog.api import require_repository
+from node.management.operation import operation
+from node.management.services import Services
+from node.schemas.api import ApiRequest
+from node.schemas.replication import DigestText, Schema
+from node.telemetry.logs import timestamp
+
+MAX_MOVES = 10_000
+REASON = "rollback"
+
+_EPOCH = datetime.fromtimestamp(0, UTC)
+_CHANGED = "the tags have changed since the preview, so nothing was rolled back; preview the rollback again"
+
+
+class RollbackRequest(ApiRequest, frozen=True):
+    """A request to move tags back. Without `to` and `at`, it undoes the last change to one tag.
+
+    Attributes:
+        repositories: A repository. With `at`, it can be a glob.
+        tags: A tag. With `at`, it can be a glob.
+        to: The digest to point the tag at. It can be a deleted manifest within the rollback window, and the tag can
+            be new.
+        at: The time whose state to restore. Tags that were created later are deleted.
+        keep_new: Whether to keep the tags that were created after `at`.
+        dry_run: Whether to only return the plan.
+        plan: The `plan` of an earlier dry run. The rollback then fails unless it would make exactly those changes.
+    """
+
+    repositories: globs.RepositoryGlob
+    tags: globs.Glob
+    to: DigestText | None = None
+    at: Annotated[datetime, Meta(tz=True)] | None = None
+    keep_new: bool = False
+    dry_run: bool = False
+    plan: Annotated[str, Meta(max_length=64)] = ""
+
+
+class TagRollback(Schema, frozen=True):
+    """The change to one tag.
+
+    Attributes:
+        current: The digest that the tag points to before the rollback, or null if the tag does not exist.
+        target: The digest that it points to afterwards, or null if it is deleted.
+        restored_manifests: The number of deleted manifests that are restored for it, and not for an earlier tag.
+        problem: The reason why this change is impossible, which blocks the whole rollback. It is normally empty.
+    """
+
+    repository: str
+    tag: str
+    current: str | None
+    target: str | None
+    restored_manifests: int
+    problem: str
+
+
+class RollbackResult(Schema, frozen=True):
+    """The changes that a rollback made, or would make if it is a dry run. `plan` is a checksum of those changes."""
+
+    dry_run: bool
+    changes: tuple[TagRollback, ...]
+    plan: str
+
+
+@operation("POST", "/rollbacks", Action.MANAGE, NotFound, Conflict, Gone)
+async def roll_back_tags(services: Services, request: RollbackRequest) -> RollbackResult:
+    """Roll back one tag, or all tags under a glob, as one atomic change."""
+    config = services.config.registry
+    await services.read(events.latest_cursor)  # From now on, the local state has every acknowledged change.
+    planned = await services.local.read(partial(_plan, request, config))
+    changes = tuple(change for _, change in planned)
+    plan = hashlib.sha256(msgspec.json.encode(changes)).hexdigest()
+    if request.plan not in ("", plan):
+        raise Conflict(_CHANGED)
+    command = MoveTags(tuple(move for move, _ in planned), REASON, config.sparse_indexes)
+    try:
+        encode_command(command)
+    except InvalidCommand as error:
+        raise TooLarge(f"cannot roll back {len(changes)} tags at once; use a narrower glob") from error
+    if changes and not request.dry_run:
+        if blocked := next((change for change in changes if change.problem), None):
+            raise Conflict(f"cannot roll back {blocked.repository}:{blocked.tag}: {blocked.problem}; nothing changed")
+        result = await services.proposer.propose(command)
+        if result.status is not ResultStatus.DONE:
+            raise Conflict(_CHANGED)
+    return RollbackResult(dry_run=request.dry_run, changes=changes, plan=plan)
+
+
+def _plan(request: RollbackRequest, config: RegistryConfig, txn: ReadTxn) -> list[tuple[TagMove, TagRollback]]:
+    if request.at and request.to:
+        raise InvalidRequest(Problem("give either a digest or a time, not both", "to"))
+    if not _is_glob(request.repositories):
+        require_repository(txn, request.repositories)
+    moves = _moves_to_time(txn, request, request.at) if request.at else [_single_move(txn, request)]
+    visited: set[tuple[int, Digest]] = set()
+    planned = ((move, _describe(txn, move, config, visited)) for move in moves)
+    # A tag that stays where it is can still need a child manifest to be restored.
+    return [(move, change) for move, change in planned if move.current != move.target or change.restored_manifests]
+
+
+def _single_move(txn: ReadTxn, request: RollbackRequest) -> TagMove:
+    if _is_glob(request.repositories) or _is_glob(request.tags):
+        raise InvalidRequest(Problem("a rollback of a glob needs a time", "at"))
+    repository, tag = RepositoryName.parse(request.repositories), Tag.parse(request.tags)
+    last = events.tag_history(txn, repository.value, tag.value, None, 1)
+    if request.to is None and not last and txn.resolve(repository, tag) is None:
+        raise NotFound(f"tag {repository}:{tag} not found, and it has no history")
+    target = request.to if request.to is not None else last[0].previous if last else ""
+    if request.to is None and not target:
+        raise Conflict(f"cannot roll back {repository}:{tag}: its history has no earlier digest")
+    return _move(txn, repository, tag, Digest.parse(target))
+
+
+def _moves_to_time(txn: ReadTxn, request: RollbackRequest, at: datetime) -> list[TagMove]:
+    moves, time_ms = [], max(0, (at - _EPOCH) // timedelta(milliseconds=1))
+    if time_ms > clock.wall_ms() + events.MAX_CLOCK_SKEW_MS:
+        raise InvalidRequest(Problem("the time is in the future; check its time zone", "at"))
+    candidates = catalog.repositories_with_prefix(txn, globs.literal_prefix(request.repositories))
+    names = [name for name, _ in candidates if globs.matches((request.repositories,), name)]
+    if not names:
+        raise NotFound(f"no repository matches {request.repositories}")
+    for name in names:
+        try:
+            targets = events.targets_at(txn, name, time_ms, clock.wall_ms())
+        except CursorExpired as error:
+            oldest = timestamp(events.anchor(txn).time_ms)
+            raise Gone(Problem(f"{error}; the earliest possible time is {oldest}", "at")) from error
+        for tag, target in sorted(targets.items()):
+            if globs.matches((request.tags,), tag) and (target or not request.keep_new):
+                move = _move(txn, RepositoryName(name), Tag(tag), target)
+                moves += [move] if move.current != move.target else []
+            if len(moves) > MAX_MOVES:
+                raise TooLarge(f"cannot roll back more than {MAX_MOVES} tags at once; use a narrower glob")
+    return moves
+
+
+def _move(txn: ReadTxn, repository: RepositoryName, tag: Tag, target: Digest | None) -> TagMove:
+    current = txn.resolve(repository, tag)
+    return TagMove(repository, tag, current.digest if current else None, target)
+
+
+def _describe(txn: ReadTxn, move: TagMove, config: RegistryConfig, visited: set[tuple[int, Digest]]) -> TagRollback:
+    restored, problem = 0, ""
+    if move.target:
+        repository = require_repository(txn, move.repository.value)
+        plan = txn.inspect(
+            partial(
+                plan_restore, repository=repository, digest=move.target, visited=visited, sparse=config.sparse_indexes
+            )
+        )
+        restored = len(plan.restores)
+        if plan.missing:
+            problem = f"{plan.missing} is not in the repository and cannot be restored"
+    elif not config.delete_tags:
+        problem = "the tag would be deleted, but registry.delete_tags is false"
+    return TagRollback(
+        repository=move.repository.value,
+        tag=move.tag.value,
+        current=str(move.current) if move.current else None,
+        target=str(move.target) if move.target else None,
+        restored_manifests=restored,
+        problem=problem,
+    )
+
+
+def _is_glob(text: str) -> bool:
+    return globs.literal_prefix(text) != text

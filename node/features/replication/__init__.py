@@ -1,0 +1,18 @@
+"""The resource kinds of the replication policy, and the operations that show where blobs and images are."""
+
+from node.features.replication import api, policy
+from node.management.feature import Feature
+
+FEATURE = Feature(
+    kinds=policy.KINDS,
+    operations=(
+        api.get_replication,
+        api.get_cluster_replication,
+        api.get_blob,
+        api.get_image,
+        api.fetch_image,
+        api.get_replication_policy,
+        api.plan_replication_policy,
+        api.explain_replication_policy,
+    ),
+)

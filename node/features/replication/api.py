@@ -1,0 +1,109 @@
+"""The operations that inspect replication and its policy. `node.features.replication.status` implements them."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from consensus.model.names import Digest, Reference, RepositoryName, parse_reference
+from consensus.model.policy import ReplicationPolicy
+from node.access import Action
+from node.errors import NotFound, TooLarge
+from node.features.replication.status import ReplicationStatus
+from node.management.operation import operation
+from node.management.services import Services
+from node.schemas.api import ApiRequest, Repository
+from node.schemas.replication import (
+    MAX_MEMBERS,
+    BlobStatus,
+    DigestText,
+    FetchImageResponse,
+    ImageStatus,
+    MemberStatus,
+    MemberStatuses,
+    PolicyExplanation,
+    PolicyPlan,
+    PolicyStatus,
+)
+
+_IMAGE = "images/{repository}/manifests/{reference}"
+
+
+class BlobQuery(ApiRequest, frozen=True):
+    """A request about one blob."""
+
+    digest: Annotated[DigestText, Meta(description="The digest of the blob, as sha256:<64 hexadecimal digits>.")]
+
+
+class ImageQuery(ApiRequest, frozen=True):
+    """A request about one image."""
+
+    repository: Repository
+    reference: Annotated[
+        DigestText, Meta(description="A tag or a manifest digest. A digest is looked up in the node's own state first.")
+    ]
+
+    def parse(self) -> tuple[RepositoryName, Reference]:
+        """Return the repository and the reference. Raises InvalidName if either is malformed."""
+        return RepositoryName.parse(self.repository), parse_reference(self.reference)
+
+
+class FetchImageRequest(ImageQuery, frozen=True):
+    """A request to fetch the missing blobs of an image at the given members. Null selects all members."""
+
+    members: Annotated[tuple[Annotated[str, Meta(max_length=63)], ...], Meta(max_length=MAX_MEMBERS)] | None = None
+
+
+class PlanRequest(ApiRequest, frozen=True):
+    """A replication policy to evaluate without activating it."""
+
+    policy: ReplicationPolicy
+
+
+@operation("GET", "/replication", Action.INSPECT)
+async def get_replication(services: Services, _: ApiRequest) -> MemberStatus:
+    """Get this member's replication status: in-flight, completed and failed fetches, and replication lag."""
+    return await services.local.status()
+
+
+@operation("GET", "/replication/regions", Action.INSPECT)
+async def get_cluster_replication(services: Services, _: ApiRequest) -> MemberStatuses:
+    """Query the replication status of every member. Unreachable members are listed with the reason."""
+    return await ReplicationStatus(services).statuses()
+
+
+@operation("GET", "/replication/blobs/{digest}", Action.INSPECT, NotFound)
+async def get_blob(services: Services, query: BlobQuery) -> BlobStatus:
+    """Get a blob's locations and references, and why it is missing elsewhere. This fetches nothing."""
+    return await ReplicationStatus(services).blob(Digest.parse(query.digest))
+
+
+@operation("GET", f"/replication/{_IMAGE}", Action.PULL, NotFound, TooLarge)
+async def get_image(services: Services, query: ImageQuery) -> ImageStatus:
+    """Get each member's replication progress for an image, including the children of an index. This fetches nothing."""
+    return await ReplicationStatus(services).image(*query.parse())
+
+
+@operation("POST", f"/replication/{_IMAGE}", Action.PUSH, NotFound, status=202)
+async def fetch_image(services: Services, request: FetchImageRequest) -> FetchImageResponse:
+    """Queue an image's missing blobs for fetching, at a lower priority than client pulls. This does not wait."""
+    return await ReplicationStatus(services).fetch_image(*request.parse(), request.members)
+
+
+@operation("GET", "/replication/policy", Action.INSPECT)
+async def get_replication_policy(services: Services, _: ApiRequest) -> PolicyStatus:
+    """Get the replication policy that results from all of its resources."""
+    return await ReplicationStatus(services).policy()
+
+
+@operation("POST", "/replication/policy/plan", Action.MANAGE)
+async def plan_replication_policy(services: Services, request: PlanRequest) -> PolicyPlan:
+    """Estimate the blobs and bytes that each member would fetch under a replication policy. This changes nothing."""
+    return await ReplicationStatus(services).plan(request.policy)
+
+
+@operation("GET", f"/replication/policy/{_IMAGE}", Action.PULL, NotFound, TooLarge)
+async def explain_replication_policy(services: Services, query: ImageQuery) -> PolicyExplanation:
+    """Get the regions that must store an image and its referrers, the matching rules, and each region's state."""
+    return await ReplicationStatus(services).explain(*query.parse())

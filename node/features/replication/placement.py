@@ -1,0 +1,148 @@
+"""Pure functions that explain an image's placement under the replication policy and check the policy."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from functools import lru_cache
+from itertools import accumulate
+
+from msgspec.structs import replace
+
+from consensus.model.policy import MAX_PATTERNS, CurrentPolicy, DurabilityRule, ReplicationPolicy, ReplicationRule
+from node.schemas.replication import (
+    ImageStatus,
+    MemberImageStatus,
+    MemberPullStats,
+    PolicyExplanation,
+    PolicyWarnings,
+    RegionPlacement,
+)
+from replication.placement.rules import Placement, denied_regions, durability_of, non_quorum_regions, rules_of
+
+MAX_SAMPLES = 1000
+MAX_MATCH_STEPS = 5_000_000  # Per check. One step matches one character of a sample against one rule.
+
+
+def explain_placement(
+    image: ImageStatus,
+    active: CurrentPolicy,
+    placement: Placement,
+    pull_stats: Sequence[MemberPullStats] = (),
+    *,
+    confirmed: bool = True,
+) -> PolicyExplanation:
+    """Explain an image's placement in every region that the policy names or that has a member.
+
+    `pull_stats` are the members' statistics for images with similar tags.
+    """
+    regions = sorted({*active.policy.named_regions, *(each.region for each in image.members if each.region)})
+    complete_regions = {each.region for each in image.members if each.state == "complete"}
+    return PolicyExplanation(
+        repository=image.repository,
+        digest=image.digest,
+        version=active.version,
+        blobs=image.blobs,
+        size_bytes=image.size_bytes,
+        regions=tuple(_region_placement(region, image, active.policy, placement, pull_stats) for region in regions),
+        unsatisfiable_rules=placement.unsatisfiable_rules,
+        durability=durability_of(active.policy, image.repository),
+        durable_regions=tuple(sorted(complete_regions - non_quorum_regions(active.policy, image.repository))),
+        confirmed=confirmed,
+    )
+
+
+@lru_cache(maxsize=16)
+def policy_warnings(policy: ReplicationPolicy, known_regions: frozenset[str]) -> PolicyWarnings:
+    """Return the parts of a policy that cannot be satisfied if members exist only in `known_regions`.
+
+    This takes seconds for the largest policies, so do not call it on an event loop.
+    """
+    return PolicyWarnings(
+        unknown_regions=tuple(sorted(policy.named_regions - known_regions)),  # Not added yet, or misspelled.
+        unsatisfiable_durability=unsatisfiable_durability(policy, known_regions),
+        unsatisfiable_rules=_unsatisfiable_rules(policy),
+    )
+
+
+def warning_lines(warnings: PolicyWarnings) -> list[str]:
+    """Return the warnings as sentences."""
+    lines = [
+        f"region {region} has no known member, so naming it in a rule has no effect; check its spelling"
+        for region in warnings.unknown_regions
+    ]
+    lines += [
+        f"ReplicationRule {name} has too few regions for some repositories because of residency rules"
+        for name in warnings.unsatisfiable_rules
+    ]
+    return lines + [
+        f"pushes to {' '.join(rule.repositories)} will be rejected: they need copies in {rule.copies} regions, but "
+        "fewer are eligible"
+        for rule in warnings.unsatisfiable_durability
+    ]
+
+
+def unsatisfiable_durability(policy: ReplicationPolicy, known_regions: Collection[str]) -> tuple[DurabilityRule, ...]:
+    """Return the durability rules that require more copies than there are eligible regions.
+
+    Each returned rule lists up to MAX_PATTERNS affected repository patterns. The patterns that are checked are those of
+    the durability rules and the residency rules.
+    """
+    patterns_by_rule: dict[DurabilityRule, list[str]] = {}
+    for name in _sample_repositories(policy, policy.durability):
+        rule = durability_of(policy, name)
+        if rule and len({*known_regions} - non_quorum_regions(policy, name)) < rule.copies:
+            patterns_by_rule.setdefault(rule, []).append(name)
+    return tuple(replace(rule, repositories=tuple(names[:MAX_PATTERNS])) for rule, names in patterns_by_rule.items())
+
+
+def _unsatisfiable_rules(policy: ReplicationPolicy) -> tuple[str, ...]:
+    """Return the names of rules for which residency rules leave too few regions, for some repositories."""
+    names = set()
+    for name in _sample_repositories(policy, policy.rules):
+        if denied := denied_regions(policy, name):
+            names |= {
+                rule.name for rule in rules_of(policy, name) if len({*rule.regions} - denied) < (rule.copies or 1)
+            }
+    return tuple(rule.name for rule in policy.rules if rule.name in names)
+
+
+def _sample_repositories(policy: ReplicationPolicy, rules: Sequence[ReplicationRule | DurabilityRule]) -> list[str]:
+    """Return the repository patterns of `rules` and then of the residency rules, without duplicates.
+
+    The patterns serve as sample repository names, which works because every pattern matches itself. MAX_SAMPLES and
+    MAX_MATCH_STEPS limit how many are returned, which bounds the time that the checks take.
+    """
+    matched = (*rules, *policy.residency)
+    patterns = list(dict.fromkeys(pattern for each in matched for pattern in each.repositories))[:MAX_SAMPLES]
+    steps = accumulate(len(pattern) * len(matched) for pattern in patterns)
+    return [pattern for pattern, total in zip(patterns, steps, strict=True) if total <= MAX_MATCH_STEPS]
+
+
+def _region_placement(
+    region: str,
+    image: ImageStatus,
+    policy: ReplicationPolicy,
+    placement: Placement,
+    pull_stats: Sequence[MemberPullStats],
+) -> RegionPlacement:
+    requirement = placement.requirements.get(region)
+    role = "denied" if region in placement.denied else "pull_only" if region in policy.pull_only else "allowed"
+    member = _most_complete([each for each in image.members if each.region == region])
+    present_blobs, present_bytes = (member.present_blobs, member.present_bytes) if member else (0, 0)
+    return RegionPlacement(
+        region=region,
+        role="required" if requirement else role,  # type: ignore[arg-type]
+        rules=requirement.rules if requirement else (),
+        priority=requirement.priority if requirement else 0,
+        deadline_seconds=requirement.deadline_seconds if requirement else None,
+        state=member.state if member else "absent",
+        missing_blobs=image.blobs - present_blobs,
+        missing_bytes=image.size_bytes - present_bytes,
+        pull_stats=tuple(stats for each in pull_stats if each.region == region for stats in each.pull_stats),
+    )
+
+
+def _most_complete(members: Sequence[MemberImageStatus]) -> MemberImageStatus | None:
+    return max(
+        members, key=lambda each: (each.state != "unreachable", each.present_bytes, each.present_blobs), default=None
+    )

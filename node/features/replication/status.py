@@ -1,0 +1,255 @@
+"""The locations of blobs and images, and their placement under the policy, based on the local state and the members."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from typing import Any
+
+import msgspec
+
+from consensus.model.names import Digest, Reference, RepositoryName
+from consensus.model.policy import CurrentPolicy, ReplicationPolicy
+from consensus.state.view import ReadTxn
+from node.cluster import calls
+from node.cluster.client import UnreachableMember
+from node.cluster.local import BlobRecord
+from node.errors import MemberUnknown, NotFound, StateUnconfirmed, TooLarge
+from node.features.replication.explain import BlobDetails, lost_stores, member_blob_status, member_image_status
+from node.features.replication.placement import explain_placement, policy_warnings
+from node.management.services import Services
+from node.metadata.lease_reads import read_options
+from node.schemas.replication import (
+    MAX_IMAGE_BLOBS,
+    MAX_LISTED,
+    BlobStatus,
+    FetchBlobsResponse,
+    FetchImageResponse,
+    ImageStatus,
+    ManifestName,
+    MemberFetchResult,
+    MemberPlan,
+    MemberPullStats,
+    MemberStatus,
+    MemberStatuses,
+    NoArguments,
+    PolicyDraft,
+    PolicyExplanation,
+    PolicyPlan,
+    PolicyStatus,
+    RepositoryRequest,
+)
+from replication.placement.pull_model import tag_pattern_of
+from replication.placement.rules import allows_prefetch
+from replication.placement.scan import placement_of
+
+
+class ReplicationStatus:
+    """The service behind the management API's replication operations.
+
+    Methods that take a reference raise NotFound if it does not exist, and StateUnconfirmed if it cannot be resolved.
+    Any method may raise StoreError, StateRejected or sqlite3.Error if this node's own storage fails. A failure of
+    another member is not raised, but reported in the response.
+    """
+
+    def __init__(self, services: Services) -> None:
+        self.local = services.local
+        self._cluster = services.cluster
+        self._read = services.read
+
+    async def statuses(self) -> MemberStatuses:
+        """Return the replication status of all members."""
+        result = await self._cluster.call_all(calls.replication, NoArguments())
+        return MemberStatuses(members=tuple(map(_to_member_status, result)))
+
+    async def blob(self, digest: Digest) -> BlobStatus:
+        """Return the locations of a blob, and the reason why it is missing at the other members.
+
+        Raises:
+            NotFound: the log has no record of the blob.
+        """
+        recorded = (await self.local.lookup_blobs([digest])).get(digest)
+        if recorded is None:
+            raise NotFound(f"blob {digest} not found: it was never pushed, or this node has not applied the push yet")
+        repositories, manifests = await self.local.references(digest, MAX_LISTED)
+        replies = await self._cluster.presence([digest])
+        blob = _blob_details(digest, recorded)
+        return BlobStatus(
+            digest=str(digest),
+            size_bytes=blob.size_bytes,
+            pushed_ms=recorded.facts.pushed_ms,
+            repositories=tuple(repositories),
+            manifests=tuple(ManifestName(repository=name, digest=str(each)) for name, each in manifests),
+            members=tuple(member_blob_status(reply, blob, replies) for reply in replies),
+            lost_stores=lost_stores(blob, replies),
+        )
+
+    async def image(self, repository: RepositoryName, reference: Reference) -> ImageStatus:
+        """Return the replication progress of an image at every member.
+
+        Raises:
+            TooLarge: the image references more than MAX_IMAGE_BLOBS blobs.
+        """
+        digest, digests = await self._resolve_image(repository, reference)
+        recorded = await self.local.lookup_blobs(digests)
+        blobs = [_blob_details(each, result) for each, result in recorded.items()]
+        replies = await self._cluster.presence(list(recorded))
+        return ImageStatus(
+            repository=str(repository),
+            digest=str(digest),
+            blobs=len(blobs),
+            size_bytes=sum(blob.size_bytes for blob in blobs),
+            members=tuple(member_image_status(reply, blobs, replies) for reply in replies),
+        )
+
+    async def fetch_image(
+        self, repository: RepositoryName, reference: Reference, members: Collection[str] | None
+    ) -> FetchImageResponse:
+        """Request that `members` (all members if None) fetch their missing blobs of an image.
+
+        Raises:
+            MemberUnknown: one of the names is not a member of the cluster.
+            TooLarge: the image references more than MAX_IMAGE_BLOBS blobs.
+        """
+        if members and (unknown := self._cluster.unknown(members)):
+            raise MemberUnknown(unknown)
+        _, digests = await self._resolve_image(repository, reference)
+        return FetchImageResponse(
+            members=tuple(map(_to_fetch_result, await self._cluster.request_fetch(digests, members)))
+        )
+
+    async def policy(self) -> PolicyStatus:
+        """Return the active replication policy, or the local copy if the latest version cannot be confirmed."""
+        return await self._policy_status(*await self._active_policy())
+
+    async def plan(self, policy: ReplicationPolicy) -> PolicyPlan:
+        """Estimate the blobs that each member would have to fetch under `policy`."""
+        result = await self._cluster.call_all(calls.plans, PolicyDraft(policy=policy))
+        return PolicyPlan(
+            members=tuple(map(_to_member_plan, result)),
+            **await self._warning_fields(policy),
+        )
+
+    async def explain(self, repository: RepositoryName, reference: Reference) -> PolicyExplanation:
+        """Explain where the policy places an image and whether the image is there.
+
+        If the latest state cannot be confirmed, the explanation is based on the local state.
+
+        Raises:
+            StateUnconfirmed: the state cannot be confirmed and the tag is not known locally.
+            TooLarge: the image references more than MAX_IMAGE_BLOBS blobs.
+        """
+        active, confirmed = await self._active_policy()
+        if not confirmed and (view := await self.local.read(lambda txn: txn.resolve(repository, reference))):
+            reference = view.digest
+        image = await self.image(repository, reference)
+        digest = Digest.parse(image.digest)
+        placement = await self.local.read(lambda txn: placement_of(txn, active.policy, repository, digest))
+        pull_stats = await self._pull_stats(active.policy, repository, digest)
+        return explain_placement(image, active, placement, pull_stats, confirmed=confirmed)
+
+    async def _pull_stats(
+        self, policy: ReplicationPolicy, repository: RepositoryName, digest: Digest
+    ) -> list[MemberPullStats]:
+        """Return the pull statistics for images with similar tags, from the regions where prefetching applies."""
+        name = str(repository)
+        selectors = (
+            await self.local.read(lambda txn: txn.related_manifests(repository, digest, MAX_LISTED))
+            if policy.prefetch
+            else []
+        )
+        tag_patterns = {tag_pattern_of(name, tag).tags for each in selectors for tag in each.tags}
+        request = RepositoryRequest(repository=name)
+        return [
+            msgspec.structs.replace(
+                result, pull_stats=tuple(each for each in result.pull_stats if each.tags in tag_patterns)
+            )
+            for result in (await self._cluster.call_all(calls.pull_stats, request) if tag_patterns else ())
+            if isinstance(result, MemberPullStats) and allows_prefetch(policy, name, result.region)
+        ]
+
+    async def _active_policy(self) -> tuple[CurrentPolicy, bool]:
+        """Return the policy and whether it is confirmed to be the latest.
+
+        This falls back to the local copy, because operators need to locate copies especially when regions are down.
+        """
+        read_options.set(None)  # A stale read must not count as confirmed.
+        try:
+            return await self._read(ReadTxn.policy), True
+        except StateUnconfirmed:
+            return await self.local.read(ReadTxn.policy), False
+
+    async def _policy_status(self, active: CurrentPolicy, confirmed: bool = True) -> PolicyStatus:
+        await self.local.status()  # This refreshes the known regions of the other members.
+        return PolicyStatus(
+            version=active.version,
+            set_ms=active.set_ms,
+            policy=active.policy,
+            confirmed=confirmed,
+            **await self._warning_fields(active.policy),
+        )
+
+    async def _warning_fields(self, policy: ReplicationPolicy) -> dict[str, Any]:
+        """Return the fields of the policy's PolicyWarnings, as keyword arguments."""
+        return msgspec.structs.asdict(
+            await asyncio.to_thread(policy_warnings, policy, frozenset(self._cluster.regions))
+        )
+
+    async def _resolve_image(self, repository: RepositoryName, reference: Reference) -> tuple[Digest, list[Digest]]:
+        """Resolve a reference, and return the digest of the manifest and the digests of its blobs.
+
+        The content of a digest never changes, so a digest that is in the local state needs no confirmation from the
+        leader.
+        """
+        view = None
+        if isinstance(reference, Digest):
+            view = await self.local.read(lambda txn: txn.resolve(repository, reference))
+        view = view or await self._read(lambda txn: txn.resolve(repository, reference))
+        if view is None:
+            raise NotFound(f"manifest {reference} not found in repository {repository}")
+        digests = await self.local.image_blobs(repository, view.digest, MAX_IMAGE_BLOBS + 1)
+        if len(digests) > MAX_IMAGE_BLOBS:
+            raise TooLarge(f"the image and its child manifests reference more than {MAX_IMAGE_BLOBS} blobs")
+        return view.digest, digests
+
+
+def _blob_details(digest: Digest, recorded: BlobRecord) -> BlobDetails:
+    return BlobDetails(str(digest), recorded.facts.size_bytes, recorded.locations, recorded.denied_regions)
+
+
+def _to_member_status(result: MemberStatus | UnreachableMember) -> MemberStatus:
+    if isinstance(result, MemberStatus):
+        return result
+    return MemberStatus(member=result.member, region=result.region, state="unreachable", reason=result.reason)
+
+
+def _to_member_plan(result: MemberPlan | UnreachableMember) -> MemberPlan:
+    if isinstance(result, MemberPlan):
+        return result
+    return MemberPlan(
+        member=result.member, region=result.region, state="unreachable", complete=False, reason=result.reason
+    )
+
+
+def _to_fetch_result(result: FetchBlobsResponse | UnreachableMember) -> MemberFetchResult:
+    if isinstance(result, UnreachableMember):
+        return MemberFetchResult(
+            member=result.member,
+            region=result.region,
+            state="unreachable",
+            queued=0,
+            present=0,
+            unknown=0,
+            denied=0,
+            reason=result.reason,
+        )
+    return MemberFetchResult(
+        member=result.member,
+        region=result.region,
+        state="ok",
+        queued=result.queued,
+        present=result.present,
+        unknown=result.unknown,
+        denied=result.denied,
+        reason="",
+    )

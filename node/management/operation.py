@@ -1,0 +1,85 @@
+"""The declaration of a management API operation. Its route, its OpenAPI entry and the CLI's request derive from it."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, Generic, Literal, TypeVar, get_type_hints
+
+from node.access import Action
+from node.errors import ManagementError
+from node.management.services import Services
+from node.schemas.api import ApiRequest
+from node.schemas.replication import Schema
+
+PREFIX = "/api/v1"
+
+Q = TypeVar("Q", bound=ApiRequest)
+R = TypeVar("R", bound=Schema)
+Method = Literal["GET", "POST", "PUT", "DELETE"]
+EventStream = Callable[[Services, Any], Awaitable[AsyncIterator[bytes]]]
+
+
+@dataclass(frozen=True, slots=True)
+class Operation(Generic[Q, R]):
+    """An HTTP method on a path, which takes a request `Q` and returns a response `R` as JSON.
+
+    The fields of `Q` that `path` names are path parameters. The others form the JSON body of a POST or PUT, and the
+    query string of a GET or DELETE.
+
+    Attributes:
+        permission: The action that the caller must be allowed, on the request's `repository` if it has that field.
+        errors: The errors that the handler raises, other than those that any request can cause.
+        status: The HTTP status of a successful response.
+        stream: The handler for clients that accept `text/event-stream`. It returns the chunks of the response.
+    """
+
+    method: Method
+    path: str
+    handler: Callable[[Services, Q], Awaitable[R]]
+    request_type: type[Q]
+    response_type: type[R]
+    permission: Action
+    errors: tuple[type[ManagementError], ...]
+    status: int
+    stream: EventStream | None
+
+    @property
+    def name(self) -> str:
+        """The operation id, which is the name of the handler."""
+        return self.handler.__name__
+
+    @property
+    def path_parameters(self) -> list[str]:
+        """The names of the fields that are part of the path."""
+        return re.findall(r"\{(\w+)\}", self.path)
+
+    @property
+    def has_body(self) -> bool:
+        """Whether the other fields are sent as a JSON body, as opposed to a query string."""
+        return self.method in ("POST", "PUT")
+
+
+def operation(
+    method: Method,
+    path: str,
+    permission: Action,
+    *errors: type[ManagementError],
+    status: int = 200,
+    stream: EventStream | None = None,
+) -> Callable[[Callable[[Services, Q], Awaitable[R]]], Operation[Q, R]]:
+    """Declare a handler as the operation at `path` below /api/v1, with the types in its annotations.
+
+    The handler's docstring is published in the OpenAPI document.
+    """
+
+    def declare(handler: Callable[[Services, Q], Awaitable[R]]) -> Operation[Q, R]:
+        types = get_type_hints(handler)
+        _, request = inspect.signature(handler).parameters
+        return Operation(
+            method, f"{PREFIX}{path}", handler, types[request], types["return"], permission, errors, status, stream
+        )
+
+    return declare

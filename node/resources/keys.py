@@ -1,0 +1,179 @@
+"""The cluster's secret keys, which encrypt the secret fields of resources before they enter the log.
+
+The keys are files in `<data>/keys`, so neither the log nor a snapshot contains them. The first secret creates the first
+key. A new key is sent to every member over mutual TLS, and only then is its id recorded in the log, which makes it the
+active key. Old keys stay for old values. A member that lacks a key, for example on a new disk, fetches it from a peer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from msgspec import Meta
+
+from consensus.proposer import Proposer
+from consensus.state.commands import ResourceWrite, WriteResources
+from consensus.state.resources import list_resources
+from consensus.system import atomic_file, entropy
+from consensus.system.directories import make_directory
+from node.cluster.calls import peer_call
+from node.cluster.client import ClusterClient, UnreachableMember
+from node.config.schema import Config
+from node.errors import SecretUnavailable
+from node.metadata.background_reads import BackgroundReader
+from node.metadata.outcomes import propose
+from node.schemas.replication import Schema
+
+KEY_KIND = "SecretKey"  # An internal kind, which the API does not expose. The name of a resource is a key id.
+KEY_BYTES = 32
+NONCE_BYTES = 12
+
+
+class KeyRequest(Schema, frozen=True):
+    """A request for the key with an id."""
+
+    key_id: Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
+
+
+class KeyDelivery(Schema, frozen=True):
+    """A key for a member to store."""
+
+    key: Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
+
+
+class KeyReply(Schema, frozen=True):
+    """A member's reply. `key` is the requested key, and is empty if the member lacks it or none was requested."""
+
+    member: str
+    region: str
+    key: bytes = b""
+
+
+@dataclass(frozen=True, slots=True)
+class KeyFiles:
+    """The key files of this node."""
+
+    config: Config
+
+    def load(self, key_id: str) -> bytes | None:
+        """Return a key, or None if its file is missing or damaged."""
+        with suppress(FileNotFoundError):
+            key = (self._directory / key_id).read_bytes()
+            return key if id_of(key) == key_id else None
+        return None
+
+    def store(self, key: bytes) -> None:
+        """Store a key durably, readable only by the node's user.
+
+        Raises:
+            OSError: the file cannot be written.
+        """
+        make_directory(self._directory)
+        atomic_file.put(self._directory / id_of(key), key)
+
+    def reply(self, key: bytes = b"") -> KeyReply:
+        """Return this member's reply to a call."""
+        return KeyReply(member=self.config.node.name, region=self.config.node.region, key=key)
+
+    @property
+    def _directory(self) -> Path:
+        return self.config.data / "keys"
+
+
+@peer_call("keys/store")
+async def store_key(files: KeyFiles, request: KeyDelivery) -> KeyReply:
+    """Store a new key."""
+    await asyncio.to_thread(files.store, request.key)
+    return files.reply()
+
+
+@peer_call("keys/fetch")
+async def fetch_key(files: KeyFiles, request: KeyRequest) -> KeyReply:
+    """Return a key if the member has it."""
+    return files.reply(files.load(request.key_id) or b"")
+
+
+KEY_CALLS = (store_key, fetch_key)
+
+
+def id_of(key: bytes) -> str:
+    """Return the id of a key, which is also its checksum."""
+    return hashlib.sha256(key).hexdigest()[:32]
+
+
+class Keyring:
+    """Encryption with the cluster's keys (AES-256-GCM).
+
+    An encrypted value has the form `<key id>:<base64 of nonce and ciphertext>`. It is bound to a `purpose`, such as the
+    resource and field that hold it, and cannot be decrypted for another.
+    """
+
+    def __init__(self, files: KeyFiles, read: BackgroundReader, proposer: Proposer, cluster: ClusterClient) -> None:
+        self._files = files
+        self._read = read
+        self._proposer = proposer
+        self._cluster = cluster
+
+    async def encrypt(self, secret: str, purpose: str) -> str:
+        """Encrypt a secret with the active key. A new key is created if there is none, or if it has been lost.
+
+        Raises:
+            SecretUnavailable: a new key is needed, and a member is unreachable.
+        """
+        recorded = await self._read(lambda txn: list_resources(txn, KEY_KIND))
+        active = max(recorded, key=lambda each: each.version, default=None)
+        key = (await self._find(active.name) if active else None) or await self.rotate()
+        nonce = entropy.token_bytes(NONCE_BYTES)
+        sealed = nonce + AESGCM(key).encrypt(nonce, secret.encode(), purpose.encode())
+        return f"{id_of(key)}:{base64.b64encode(sealed).decode()}"
+
+    async def decrypt(self, value: str, purpose: str) -> str:
+        """Decrypt a value that `encrypt` returned.
+
+        Raises:
+            SecretUnavailable: no reachable member has the key, or the value is damaged.
+        """
+        key_id, _, encoded = value.partition(":")
+        key = await self._find(key_id)
+        if key is None:
+            raise SecretUnavailable(f"cannot decrypt {purpose}: no reachable member has the key {key_id}")
+        try:
+            sealed = base64.b64decode(encoded)
+            return AESGCM(key).decrypt(sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], purpose.encode()).decode()
+        except (InvalidTag, ValueError) as error:
+            raise SecretUnavailable(f"cannot decrypt {purpose}: the value is damaged; apply it again") from error
+
+    async def rotate(self) -> bytes:
+        """Create a key, send it to every member, make it the active key, and return it.
+
+        Raises:
+            SecretUnavailable: a member is unreachable. The active key is unchanged.
+        """
+        key = entropy.token_bytes(KEY_BYTES)
+        for reply in await self._cluster.call_others(store_key, KeyDelivery(key=key)):
+            if isinstance(reply, UnreachableMember):
+                raise SecretUnavailable(
+                    f"cannot store a secret yet: a new secret key must reach every member, but {reply.member} is "
+                    f"unreachable ({reply.reason})"
+                )
+        await asyncio.to_thread(self._files.store, key)
+        await propose(self._proposer, WriteResources((ResourceWrite(KEY_KIND, id_of(key), b"{}"),)))
+        return key
+
+    async def _find(self, key_id: str) -> bytes | None:
+        if key := self._files.load(key_id):
+            return key
+        for reply in await self._cluster.call_others(fetch_key, KeyRequest(key_id=key_id)):
+            if isinstance(reply, KeyReply) and id_of(reply.key) == key_id:
+                with suppress(OSError):  # Another process may be storing it. Otherwise it is fetched again next time.
+                    await asyncio.to_thread(self._files.store, reply.key)
+                return reply.key
+        return None

@@ -1,0 +1,110 @@
+"""Resource kinds. A kind is a typed spec, from which its validation, OpenAPI schema and reference page derive."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar
+
+import msgspec
+from msgspec import Meta
+
+from consensus.model.spec import ResourceSpec
+from consensus.state.resources import get_resource
+from consensus.state.view import ReadTxn, ResourceRows
+from consensus.version import INITIAL_CLUSTER_VERSION
+
+if TYPE_CHECKING:
+    from node.cluster.client import ClusterClient
+    from node.cluster.local import LocalMember
+
+SINGLETON_NAME = "default"
+
+Secret = Annotated[str, Meta(max_length=16_384, extra_json_schema={"writeOnly": True})]
+"""The type of a spec field that is encrypted in the log and never returned. It must be top-level and default to ""."""
+
+S = TypeVar("S", bound=ResourceSpec)
+
+
+def schema_of(struct_type: type[msgspec.Struct]) -> dict[str, Any]:
+    """Return the JSON Schema of a Struct, with its fields at the top level and nested types under `$defs`."""
+    definitions = msgspec.json.schema(struct_type)["$defs"]
+    schema: dict[str, Any] = definitions.pop(struct_type.__name__)
+    return {**schema, "$defs": definitions} if definitions else schema
+
+
+def since(version: int) -> Meta:
+    """Annotate a spec field that was added to a released kind. It is rejected below that cluster version."""
+    return Meta(extra_json_schema={"x-since": version})
+
+
+@dataclass(frozen=True, slots=True)
+class Review:
+    """A proposed change, to which a kind's `review` function adds warnings and notes.
+
+    `before` and `after` hold all resources of the kind's `related` kinds, with their secret fields encrypted. The
+    change is committed only if none of those resources has changed in the meantime.
+    """
+
+    before: ResourceRows
+    after: ResourceRows
+    dry_run: bool
+    local: LocalMember
+    cluster: ClusterClient
+    warnings: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class ResourceKind(Generic[S]):
+    """A kind of resource.
+
+    Attributes:
+        name: The name in documents, in CamelCase.
+        spec_type: The type of the spec. Its docstring describes the kind.
+        since: The lowest cluster version that allows the kind.
+        singleton: Whether the kind has at most one resource, whose name is "default".
+        max_count: The maximum number of resources of this kind.
+        secret_scope: The fields that determine where the secrets are sent, such as a URL. A document that changes one
+            of them must supply the secrets again.
+        review: A function that checks a change against other resources. It raises ValueError to reject the change.
+            Kinds that share a function are reviewed together.
+        related: The kinds that `review` needs to see, usually including this one.
+    """
+
+    name: str
+    spec_type: type[S]
+    since: int = INITIAL_CLUSTER_VERSION
+    singleton: bool = False
+    max_count: int = 10_000
+    secret_scope: tuple[str, ...] = ("url",)
+    review: Callable[[Review], Awaitable[None]] | None = None
+    related: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        if repr(self.schema).count("'writeOnly': True") != len(self.secret_fields):
+            raise TypeError(f"a secret of {self.name} would not be encrypted: declare it as a top-level `Secret` field")
+
+    @cached_property
+    def schema(self) -> dict[str, Any]:
+        """The JSON Schema of the spec."""
+        return schema_of(self.spec_type)
+
+    @cached_property
+    def secret_fields(self) -> tuple[str, ...]:
+        """The names of the fields of type `Secret`."""
+        return tuple(name for name, schema in self.schema["properties"].items() if schema.get("writeOnly"))
+
+    def get(self, txn: ReadTxn, name: str = SINGLETON_NAME) -> S | None:
+        """Return the spec of a resource, without its secrets, or None if the resource does not exist."""
+        stored = get_resource(txn, self.name, name)
+        return msgspec.convert(self.without_secrets(stored.spec), self.spec_type) if stored else None
+
+    def secret_purpose(self, name: str, field_name: str) -> str:
+        """Return the purpose to which the encryption of a resource's secret field is bound."""
+        return f"{self.name}/{name}/{field_name}"
+
+    def without_secrets(self, spec: bytes) -> dict[str, Any]:
+        """Decode a stored spec and leave out its secret fields."""
+        return {name: value for name, value in msgspec.json.decode(spec).items() if name not in self.secret_fields}

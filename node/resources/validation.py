@@ -1,0 +1,99 @@
+"""Validation of resource documents, with errors that name the field."""
+
+from __future__ import annotations
+
+import difflib
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+from node.errors import InvalidRequest, Problem
+from node.resources.kinds import SINGLETON_NAME, ResourceKind
+from node.schemas.resources import ResourceDocument
+
+MAX_SPEC_BYTES = 64 * 1024
+
+_LOCATION = re.compile(r"(.*?)(?: - at `(?:key` in `)?\$\.?(.*)`)?", re.DOTALL)
+_FIELD_ERROR = re.compile(r"Object (contains unknown|missing required) field `(.*)`", re.DOTALL)
+
+
+def validate(
+    document: ResourceDocument, kinds: Mapping[str, ResourceKind[Any]], cluster_version: int
+) -> dict[str, Any]:
+    """Check a document against its kind, and return its spec in canonical form, without default values.
+
+    Raises:
+        InvalidRequest: the document is invalid. The problem's field is relative to the document.
+    """
+    kind = kinds.get(document.kind)
+    if kind is None:
+        raise InvalidRequest(Problem(unknown_kind_message(document.kind, kinds), "kind"))
+    if kind.since > cluster_version:
+        raise InvalidRequest(Problem(_needs_upgrade(kind.name, kind.since, cluster_version), "kind"))
+    if kind.singleton and document.name != SINGLETON_NAME:
+        raise InvalidRequest(Problem(f"a cluster has one {kind.name}, which must be named {SINGLETON_NAME}", "name"))
+    try:
+        spec: dict[str, Any] = msgspec.to_builtins(
+            msgspec.convert(document.spec, kind.spec_type), order="deterministic"
+        )
+    except msgspec.ValidationError as error:
+        message, path = explain(error, kind.schema)
+        raise InvalidRequest(Problem(message, f"spec.{path}".rstrip("."))) from error
+    for name in spec:
+        if (version := kind.schema["properties"][name].get("x-since", 0)) > cluster_version:
+            raise InvalidRequest(Problem(_needs_upgrade(name, version, cluster_version), f"spec.{name}"))
+    encoded = msgspec.json.encode(spec)
+    if len(encoded) > MAX_SPEC_BYTES:
+        raise InvalidRequest(Problem(f"the spec has {len(encoded)} bytes, and the limit is {MAX_SPEC_BYTES}", "spec"))
+    canonical: dict[str, Any] = msgspec.json.decode(encoded)  # This turns tuples into lists, as in a stored spec.
+    return canonical
+
+
+def unknown_kind_message(name: str, kinds: Mapping[str, object]) -> str:
+    """Return the error message for an unknown kind, with the most similar name or else all names."""
+    similar = difflib.get_close_matches(name, kinds, n=1)
+    hint = f"did you mean {similar[0]}?" if similar else f"the kinds are {', '.join(sorted(kinds))}"
+    return f"unknown kind {name!r}; {hint}"
+
+
+def explain(error: msgspec.ValidationError, schema: Mapping[str, Any]) -> Problem:
+    """Convert a msgspec error into a message and the path of the field. `schema` is the JSON Schema of the value.
+
+    The message never contains a field's value, which may be a secret.
+    """
+    located = _LOCATION.fullmatch(str(error))
+    assert located
+    message, path = located[1], (located[2] or "")[:300]
+    fields = schema.get("properties", {})
+    if match := _FIELD_ERROR.fullmatch(message):
+        name = match[2][:80]
+        similar = difflib.get_close_matches(name, fields, n=1) if not path else []
+        unknown = f"unknown field; did you mean {similar[0]}?" if similar else "unknown field"
+        message = unknown if match[1] == "contains unknown" else "this field is required"
+        return Problem(message, f"{path}.{name}".lstrip("."))
+    if "matching regex" in message:
+        examples = next((each for pattern, each in _examples(schema) if repr(pattern) in message), None)
+        return Problem(f"expected a value such as {' or '.join(examples)}" if examples else "invalid format", path)
+    first_word = message.partition(" ")[0]  # The message of a `__post_init__` check starts with the name of a field.
+    if first_word in fields and not path:
+        return Problem(message, first_word)
+    if first_word.istitle():  # The name of a kind, such as ReplicationRule, keeps its capitals.
+        message = f"{message[0].lower()}{message[1:]}"
+    return Problem(message[:300].replace("`", ""), path)
+
+
+def _examples(schema: object) -> Iterator[tuple[str, list[str]]]:
+    """Yield each pattern in a JSON Schema that has examples, together with them."""
+    if isinstance(schema, dict) and isinstance(schema.get("pattern"), str) and "examples" in schema:
+        yield schema["pattern"], schema["examples"]
+    for child in schema.values() if isinstance(schema, dict) else schema if isinstance(schema, list) else ():
+        yield from _examples(child)
+
+
+def _needs_upgrade(subject: str, version: int, cluster_version: int) -> str:
+    return (
+        f"{subject} needs cluster version {version}, but the cluster is at version {cluster_version}; "
+        "see `meridian cluster version`"
+    )

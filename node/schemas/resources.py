@@ -1,0 +1,84 @@
+"""Resources and changes to them, as the management API sends and receives them."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal
+
+from msgspec import Meta
+
+from consensus.model.globs import END
+from consensus.model.spec import ResourceName
+from node.schemas.api import ApiRequest
+from node.schemas.replication import Schema
+
+MAX_DOCUMENTS = 10_000
+
+KindName = Annotated[str, Meta(min_length=1, max_length=63, description="The kind of resource.")]
+Version = Annotated[int, Meta(ge=0, lt=1 << 62)]
+Owner = Annotated[str, Meta(max_length=63, pattern=f"^[A-Za-z0-9._-]*{END}")]
+
+
+class ResourceDocument(ApiRequest, frozen=True):
+    """One resource. Secret fields of the spec are never returned.
+
+    Attributes:
+        version: The log index of the last change. In a request it is a condition: the resource must have this version,
+            or must not exist if it is 0.
+        owner: The team or pipeline that manages the resource. It limits what pruning deletes.
+        updated: The time of the last change. It is ignored in a request.
+        updated_by: The actor of the last change. It is ignored in a request.
+    """
+
+    kind: KindName
+    name: ResourceName
+    spec: dict[str, Any]
+    version: Version | None = None
+    owner: Owner = ""
+    updated: str = ""
+    updated_by: str = ""
+
+
+class ApplyRequest(ApiRequest, frozen=True):
+    """A request to create or replace resources, all together or not at all.
+
+    Attributes:
+        owner: The owner of the resources that do not name one.
+        prune: Whether to delete the resources that have the owner `owner` and are not in the request.
+        dry_run: Whether to only report the changes.
+    """
+
+    resources: Annotated[tuple[ResourceDocument, ...], Meta(max_length=MAX_DOCUMENTS)]
+    owner: Owner = ""
+    prune: bool = False
+    dry_run: bool = False
+
+
+class ResourceChange(Schema, frozen=True):
+    """The effect of a request on one resource.
+
+    Attributes:
+        before: The resource before the change, or null if it did not exist.
+        after: The resource after the change, or null if it is deleted. In a dry run a changed resource has no version.
+        changed_secrets: The names of the secret fields whose values change.
+    """
+
+    kind: str
+    name: str
+    action: Literal["created", "updated", "deleted", "unchanged"]
+    before: ResourceDocument | None
+    after: ResourceDocument | None
+    changed_secrets: tuple[str, ...] = ()
+
+
+class ApplyResult(Schema, frozen=True):
+    """The changes that a request made, or would make if it is a dry run.
+
+    Attributes:
+        warnings: Consequences that may not be intended, such as images that can no longer be pulled.
+        notes: Other consequences, such as the bytes that each member would fetch. Only a dry run has them.
+    """
+
+    dry_run: bool
+    changes: tuple[ResourceChange, ...]
+    warnings: tuple[str, ...]
+    notes: tuple[str, ...]

@@ -1,0 +1,171 @@
+"""Writes the golden data of this release's cluster version: `python -m tests.consensus.golden.generate`.
+
+Run it once per release, after adding the release's new commands and fields to `write_commands`. It overwrites only the
+data of MAX_CLUSTER_VERSION. Never regenerate data that has been released: if a test of that data fails, the code has
+become incompatible with existing clusters.
+
+Each log starts with the log of the previous version, so its hash also covers the migration of a populated state.
+"""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from chaos.harness.images import CONFIG, LAYER, build_index, build_manifest, descriptor, descriptor_of
+from consensus.log.port import Entry
+from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST, parse_manifest
+from consensus.model.names import RepositoryName, StoreId, Tag
+from consensus.model.parts import PART_DIGEST_BYTES, part_count
+from consensus.state import commands as c
+from consensus.state.codec import command_name, encode
+from consensus.state.machine import StateMachine
+from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
+from tests.support.consensus.state_node import snapshot_of
+from tests.support.content import MIB, typed_digest
+from tests.support.upgrade.golden import CLUSTER_ID, GoldenData, GoldenEntry, describe_result
+
+START_MS = 1_800_000_000_000
+APP, BASE = (RepositoryName(f"v{MAX_CLUSTER_VERSION}/{name}") for name in ("app", "base"))
+EU, US = StoreId("e" * 32), StoreId("f" * 32)
+STABLE, LATEST = Tag("stable"), Tag("latest")
+
+
+class LogWriter:
+    """Applies commands to a state in one client session, and records the entries and their results."""
+
+    def __init__(self, state: StateMachine, log: list[GoldenEntry]) -> None:
+        self.log = log
+        self._state = state
+        self._sequence = 0
+        state.apply([each.entry for each in log])
+        self._append(Entry(len(log) + 1, b"", is_noop=True), "")
+        self._proposer = self.append(c.Envelope(0, 0, 0, self.now_ms, c.RegisterProposer("golden"))).index
+
+    @property
+    def now_ms(self) -> int:
+        return START_MS + 1000 * len(self.log)
+
+    def propose(self, command: c.Command, status: c.ResultStatus = c.ResultStatus.DONE) -> int:
+        """Append a command that must have this status, and return its index. The last three results stay stored."""
+        self._sequence += 1
+        session = (self._proposer, self._sequence, max(0, self._sequence - 3))
+        result = self.append(c.Envelope(*session, self.now_ms, command, c.Actor("zoë", "192.0.2.1"), "eu"))
+        assert result.status is status, (command, result)
+        return result.index
+
+    def append(self, envelope: c.Envelope[c.Command]) -> c.CommandResult:
+        return self._append(Entry(len(self.log) + 1, encode(envelope)), command_name(envelope.command))
+
+    def repeat_last_entry(self) -> None:
+        self._append(Entry(len(self.log) + 1, self.log[-1].payload), self.log[-1].command)
+
+    def _append(self, entry: Entry, name: str) -> c.CommandResult:
+        (result,) = self._state.apply([entry])
+        self.log.append(GoldenEntry(entry.index, name, describe_result(result), entry.payload))
+        return result
+
+
+def blob(name: str, size_bytes: int = 100, algorithm: str = "sha256") -> c.BlobDescriptor:
+    parts = bytes(PART_DIGEST_BYTES * part_count(size_bytes)) if size_bytes > MIB else b""
+    return c.BlobDescriptor(typed_digest(f"{APP}/{name}".encode(), algorithm), size_bytes, parts)
+
+
+def put(content: bytes, *tags: Tag, media_type: str = OCI_MANIFEST) -> c.PutManifest:
+    facts = parse_manifest(content, media_type).facts
+    return c.PutManifest(APP, typed_digest(content), len(content), content, facts, tags)
+
+
+def image(layer: c.BlobDescriptor, **fields: Any) -> bytes:
+    config = descriptor(str(blob("config").digest), 100, CONFIG)
+    return build_manifest(config, [descriptor(str(layer.digest), layer.size_bytes, LAYER)], **fields)
+
+
+def write_commands(log: LogWriter) -> None:
+    """Append every command with every field, and leave rows in every table."""
+    log.propose(c.RaiseClusterVersion(MAX_CLUSTER_VERSION))
+    for member in ("eu-1", "us-1"):
+        log.propose(c.AddLeaseHolder(member))
+    log.propose(c.RemoveLeaseHolder("us-1"))
+    _write_images(log)
+    _write_garbage_collection(log)
+    _write_resources(log)
+    log.propose(c.SaveCursor("golden", 5))
+    log.propose(c.TrimEvents(upto=2, policy_version=0))
+    log.append(c.Envelope(10**6, 1, 0, log.now_ms, c.AddLeaseHolder("unknown-session")))
+
+
+def _write_images(log: LogWriter) -> None:
+    small, large = blob("small", algorithm="sha512"), blob("large", 5 * MIB)
+    log.propose(c.RecordBlobs(BASE, EU, (large,)))
+    log.propose(c.RecordBlobs(APP, EU, (blob("config"), small)))
+    log.propose(put(image(large)), c.ResultStatus.NOT_FOUND)
+    log.propose(c.MountBlob(APP, large.digest, BASE))
+    log.propose(c.RecordBlobs(APP, US, (large, blob("unlinked")), create_links=False))
+    first, second = put(image(small), STABLE, LATEST), put(image(large), STABLE)
+    log.propose(first.expecting(c.ABSENT))
+    log.repeat_last_entry()
+    log.propose(second.expecting(c.ABSENT), c.ResultStatus.CONFLICT)
+    log.propose(second.expecting(first.digest))
+    log.propose(c.DeleteBlob(APP, large.digest), c.ResultStatus.REJECTED)
+
+    child = descriptor_of(image(large), OCI_MANIFEST)
+    index = build_index([child, descriptor_of(b"absent", OCI_MANIFEST)])
+    log.propose(replace(put(index, Tag("multi"), media_type=OCI_INDEX), sparse=True))
+    signature = image(small, subject=child, artifactType="application/vnd.example.signature", annotations={"by": "zoë"})
+    for part, content in enumerate((signature[:100], signature[100:])):
+        log.propose(c.StageContent(APP, typed_digest(signature), part, 2, content))
+    log.propose(replace(put(signature), content=None))
+    log.propose(c.StageContent(APP, typed_digest(b"unfinished"), 0, 2, b"unfin"))
+
+    log.propose(c.DeleteTag(APP, LATEST, first.digest))
+    log.propose(c.DeleteManifest(APP, first.digest))
+    moves = (c.TagMove(APP, STABLE, second.digest, first.digest), c.TagMove(APP, LATEST, None, second.digest))
+    log.propose(c.MoveTags(moves, "rollback", sparse=True))
+    expired, restorable = (put(image(small, annotations={"name": name})) for name in ("expired", "restorable"))
+    for manifest in (expired, restorable):
+        log.propose(manifest)
+    log.propose(c.DeleteManifest(APP, expired.digest))
+    log.propose(c.ExpireManifests(before_ms=log.now_ms, policy_version=0))
+    log.propose(c.DeleteManifest(APP, restorable.digest))
+
+
+def _write_garbage_collection(log: LogWriter) -> None:
+    deleted, swept, marked = blobs = (blob("deleted"), blob("swept"), blob("marked"))
+    index = log.propose(c.RecordBlobs(APP, EU, blobs))
+    log.propose(c.DeleteBlob(APP, deleted.digest))
+    log.propose(c.MarkBlobs(APP, (swept.digest, marked.digest, blob("config").digest), index))
+    log.propose(c.SweepBlobs(APP, (swept.digest,), log.now_ms))
+    log.propose(c.DropBlobLocations(EU, (deleted.digest, swept.digest, marked.digest), denied=False))
+    log.propose(c.DropBlobLocations(US, (blob("large").digest,), denied=True))
+
+
+def _write_resources(log: LogWriter) -> None:
+    spec = b'{"repositories":["**"],"regions":["eu"]}'
+    kept, removed = (c.ResourceWrite("ReplicationRule", f"{name}-{len(log.log)}", spec, 0, "ci") for name in "ab")
+    index = log.propose(c.WriteResources((kept, removed)))
+    log.propose(c.WriteResources((kept,)), c.ResultStatus.CONFLICT)
+    log.propose(c.WriteResources((replace(removed, spec=None, expected=index),), {"ReplicationRule": index}))
+
+
+def main() -> None:
+    """Write the golden data, and print the name of its directory."""
+    golden = GoldenData(MAX_CLUSTER_VERSION)
+    previous = GoldenData(MAX_CLUSTER_VERSION - 1).log() if MAX_CLUSTER_VERSION > INITIAL_CLUSTER_VERSION else []
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        closing(StateMachine.open(Path(directory, "state"), CLUSTER_ID)) as state,
+    ):
+        writer = LogWriter(state, previous)
+        write_commands(writer)
+        golden.write(writer.log, state.hash(), snapshot_of(state, Path(directory, "snapshot")))
+    sys.stdout.write(f"wrote {golden.directory}\n")
+
+
+if __name__ == "__main__":
+    main()

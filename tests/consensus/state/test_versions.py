@@ -1,0 +1,199 @@
+"""Tests for cluster versions: migrations, and the entries and states that a build must refuse."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import AsyncIterator
+from contextlib import closing
+from pathlib import Path
+
+import msgpack
+import pytest
+from msgspec.structs import replace
+
+from consensus.db import files
+from consensus.db.migrations import MIGRATIONS
+from consensus.errors import InvalidCommand, VersionUnsupported
+from consensus.log.port import Entry
+from consensus.log.standalone import StandaloneLog
+from consensus.model.names import StoreId, Tag
+from consensus.replica import Replica
+from consensus.state import events
+from consensus.state.codec import encode
+from consensus.state.commands import Actor, AddLeaseHolder, Command, Envelope, RaiseClusterVersion, SaveCursor
+from consensus.state.lookup_cache import LookupCache
+from consensus.state.machine import StateMachine
+from consensus.state.view import ReadTxn, StateReader
+from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
+from tests.support.consensus.state_node import REPOSITORY, V1, StateNode, put, record
+
+NEXT = MAX_CLUSTER_VERSION + 1
+MIGRATION = (
+    "CREATE TABLE test_notes (text TEXT PRIMARY KEY) STRICT",
+    "INSERT INTO test_notes SELECT name FROM tags",
+    "ALTER TABLE tags ADD COLUMN test_column INTEGER NOT NULL DEFAULT 0",
+    "UPDATE tags SET actor = 'migrated:' || actor",
+)
+NEW_COMMAND = SaveCursor("test", 1)
+
+
+@pytest.fixture
+def new_command(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make `NEW_COMMAND` need the next cluster version."""
+    monkeypatch.setattr(SaveCursor, "since", NEXT)
+
+
+@pytest.fixture
+def next_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make this build support the next cluster version."""
+    monkeypatch.setitem(MIGRATIONS, NEXT, MIGRATION)
+    for module in ("db.files", "state.machine", "replica"):
+        monkeypatch.setattr(f"consensus.{module}.MAX_CLUSTER_VERSION", NEXT)
+
+
+@pytest.fixture
+async def replica(tmp_path: Path) -> AsyncIterator[Replica]:
+    log = StandaloneLog.open(tmp_path / "wal")
+    with closing(StateMachine.open(tmp_path / "state", "cluster")) as state:
+        async with Replica.open(log, state) as replica:
+            yield replica
+    await log.close()
+
+
+def entry(index: int, command: Command) -> Entry:
+    """Return an entry of the session that `StateNode` registers."""
+    return Entry(index, encode(Envelope(1, index, 0, 1, command)))
+
+
+def altered(command: dict[str, object] | None = None, **envelope: object) -> bytes:
+    """Return the payload of a valid entry after adding or replacing fields of its command and its envelope."""
+    fields = msgpack.unpackb(entry(3, AddLeaseHolder("altered")).payload)
+    return bytes(msgpack.packb(fields | envelope | {"command": fields["command"] | (command or {})}))
+
+
+UNSUPPORTED = {
+    "unknown command": (altered({"type": "add_note"}), "cannot decode log entry 3 .*add_note"),
+    "unknown field": (altered({"weight": 1}), "cannot decode log entry 3 .*weight"),
+    "unknown envelope field": (altered(trace="x"), "cannot decode log entry 3 .*trace"),
+    "garbage": (b"\xc1 not a command", "cannot decode log entry 3 .*install the release that the other members run"),
+    "empty": (b"", "cannot decode log entry 3"),
+    "version too high": (entry(3, RaiseClusterVersion(NEXT)).payload, rf"install Meridian 0\.{NEXT} or later"),
+    "command too new": (entry(3, NEW_COMMAND).payload, "entry 3 is a save_cursor command, which cluster version"),
+}
+
+
+@pytest.mark.usefixtures("new_command")
+@pytest.mark.parametrize("case", UNSUPPORTED)
+def test_apply_stops_at_an_unsupported_entry(node: StateNode, tmp_path: Path, case: str) -> None:
+    payload, message = UNSUPPORTED[case]
+    batch = [entry(2, AddLeaseHolder("before")), Entry(3, payload), entry(4, AddLeaseHolder("after"))]
+    with closing(StateNode(tmp_path / "expected")) as expected:
+        expected.state.apply(batch[:1])
+        for entries in (batch, batch[1:]):  # The second attempt is what a restarted node makes.
+            with pytest.raises(VersionUnsupported, match=message):
+                node.state.apply(entries)
+            assert node.state.applied == 2
+            assert node.views.hash() == (2, expected.state.hash())
+
+
+@pytest.mark.usefixtures("next_release", "new_command")
+def test_new_command_applies_in_the_batch_that_raises_the_version(node: StateNode) -> None:
+    node.state.apply([entry(2, RaiseClusterVersion(NEXT)), entry(3, NEW_COMMAND)])
+    assert node.views.read(lambda txn: (txn.cluster_version, events.controller_cursor(txn, "test"))) == (NEXT, 1)
+
+
+@pytest.mark.usefixtures("next_release")
+def test_migration_runs_once_and_the_version_never_falls(node: StateNode) -> None:
+    node.apply(put(b"{}", "v1"))
+    for version in (NEXT, NEXT, INITIAL_CLUSTER_VERSION):
+        node.apply(RaiseClusterVersion(version))
+        assert node.state.cluster_version == NEXT
+    with node.views.snapshot() as txn:
+        assert txn.rows("SELECT actor FROM tags") == [("migrated:system",)]
+        upgrades = events.read_events(txn, None, 10, types="cluster.upgraded").events
+    assert [event.detail for event in upgrades] == [f"from {INITIAL_CLUSTER_VERSION} to {NEXT}"]
+
+
+@pytest.mark.usefixtures("next_release")
+def test_failing_migration_changes_nothing(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    index = node.apply(put(b"{}", "v1"))
+    before, batch = node.views.hash(), [entry(index + 1, record()), entry(index + 2, RaiseClusterVersion(NEXT))]
+    monkeypatch.setitem(MIGRATIONS, NEXT, (*MIGRATION, "INSERT INTO test_notes VALUES ('v1')"))
+    with pytest.raises(sqlite3.IntegrityError):
+        node.state.apply(batch)
+    assert node.views.hash() == (node.state.applied, node.state.hash()) == before
+    assert node.state.cluster_version == INITIAL_CLUSTER_VERSION
+    monkeypatch.setitem(MIGRATIONS, NEXT, MIGRATION)
+    node.state.apply(batch)
+    assert node.state.cluster_version == NEXT
+
+
+@pytest.mark.usefixtures("next_release")
+def test_open_readers_keep_working_across_a_migration(node: StateNode) -> None:
+    node.apply(put(b"{}", "v1"))
+    cache = LookupCache(node.views, ReadTxn.resolve)
+    manifest = cache.find(REPOSITORY, V1).value
+    assert manifest is not None
+    with node.views.snapshot() as txn:
+        assert txn.tags(REPOSITORY, None, 10) == ["v1"]
+        node.apply(RaiseClusterVersion(NEXT))
+        assert (txn.cluster_version, txn.rows("SELECT actor FROM tags")) == (INITIAL_CLUSTER_VERSION, [("system",)])
+    with node.views.snapshot() as txn:
+        assert (txn.cluster_version, txn.rows("SELECT text FROM test_notes")) == (NEXT, [("v1",)])
+        assert (txn.resolve(REPOSITORY, V1), txn.resolve(REPOSITORY, Tag("v2"))) == (manifest, None)
+    assert cache.find(REPOSITORY, V1).value == manifest
+
+
+@pytest.mark.usefixtures("next_release", "new_command")
+async def test_propose_refuses_a_new_command_until_the_version_is_raised(replica: Replica) -> None:
+    proposer = await replica.register("test")
+    message = f"save_cursor needs cluster version {NEXT}, but the cluster is at version {INITIAL_CLUSTER_VERSION}"
+    with pytest.raises(InvalidCommand, match=message):
+        await replica.propose(proposer, 1, 0, NEW_COMMAND)
+    assert replica.status.commit == proposer
+    await replica.propose(proposer, 2, 1, RaiseClusterVersion(NEXT))
+    assert (await replica.propose(proposer, 3, 2, NEW_COMMAND)).index == proposer + 2
+
+
+@pytest.mark.parametrize(
+    ("command", "actor"),
+    [
+        (AddLeaseHolder("line\nbreak"), "test"),
+        (SaveCursor("test", -1), "test"),
+        (replace(record(), store=StoreId("not a store id")), "test"),
+        (replace(record(), blobs=()), "test"),
+        (record(), ""),
+        (Command(), "test"),
+        (RaiseClusterVersion(NEXT), "test"),
+    ],
+)
+async def test_propose_never_appends_an_entry_that_would_stop_it(
+    replica: Replica, command: Command, actor: str
+) -> None:
+    proposer = await replica.register("test")
+    with pytest.raises(InvalidCommand):
+        await replica.propose(proposer, 1, 0, command, Actor(actor))
+    assert (await replica.propose(proposer, 2, 1, record())).index == proposer + 1
+
+
+@pytest.mark.parametrize(
+    ("script", "message"),
+    [
+        (  # Release 0.1 had no cluster version.
+            "UPDATE meta SET schema_version = 6; ALTER TABLE meta DROP COLUMN cluster_version",
+            "the state has schema 6, which Meridian .* cannot read or upgrade: run the release that wrote the state",
+        ),
+        (f"UPDATE meta SET cluster_version = {NEXT}", rf"install Meridian 0\.{NEXT} or later"),  # noqa: S608
+    ],
+    ids=["release 0.1", "next release"],
+)
+def test_state_of_an_unsupported_release_is_refused_and_unchanged(tmp_path: Path, script: str, message: str) -> None:
+    path = files.create(tmp_path, "cluster")
+    with closing(sqlite3.connect(path)) as connection:
+        connection.executescript(script)
+    before = path.read_bytes()
+    with pytest.raises(VersionUnsupported, match=message):
+        StateMachine.open(tmp_path, "cluster")
+    with pytest.raises(VersionUnsupported, match=message):
+        StateReader(tmp_path)
+    assert path.read_bytes() == before

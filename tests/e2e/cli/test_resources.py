@@ -1,0 +1,135 @@
+"""Tests for `meridian apply`, `get`, `delete` and `export` against real nodes."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import yaml
+
+from chaos.harness.node import NodeProcess
+from node.features.enabled import KINDS
+from tests.support.cli import fails, meridian, succeeds
+from tests.support.nodes import running_node
+from tests.support.oci_client import push_image
+
+SPECS = {
+    "ReplicationRule": {"repositories": ["team/**"], "regions": ["eu"], "tags": ["*", "1.0", "no", "2030-01-31"]},
+    "ResidencyRule": {"repositories": ["hr/**"], "regions": ["us"]},
+    "BandwidthLimit": {"bytes_per_second": 25_000_000, "hours": [22, 6]},
+    "DurabilityRule": {"repositories": ["prod/**"], "copies": 2},
+    "PullOnlyRule": {"regions": ["ap"]},
+    "PrefetchRule": {"repositories": ["**"]},
+    "HistoryPolicy": {"max_events": 1000},
+    "UpgradePolicy": {},
+}
+
+
+@pytest.fixture(scope="module")
+def shared_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
+    with running_node(tmp_path_factory.mktemp("node"), gateways=1) as running:
+        yield running
+
+
+@pytest.fixture
+def node(shared_node: NodeProcess) -> NodeProcess:
+    """A node without resources."""
+    for name in stored(shared_node):
+        shared_node.api(f"/resources/{name}", method="DELETE").raise_for_status()
+    return shared_node
+
+
+def stored(node: NodeProcess) -> list[str]:
+    return [f"{each['kind']}/{each['name']}" for each in node.api("/resources").json()["items"]]
+
+
+def rule(name: str, pattern: str = "a") -> str:
+    return f"---\nkind: PrefetchRule\nname: {name}\nspec:\n  repositories:\n  - {pattern}\n"
+
+
+def apply(node: NodeProcess, text: str, *arguments: str, code: int = 0) -> subprocess.CompletedProcess[str]:
+    (node.directory / "input.yaml").write_text(text)
+    result = meridian("apply", "-f", "input.yaml", *arguments, cwd=node.directory)
+    assert result.returncode == code, result
+    return result
+
+
+def test_export_applied_to_an_empty_node_exports_the_same(node: NodeProcess, tmp_path: Path) -> None:
+    assert {*SPECS} == {kind.name for kind in KINDS}, "add an example of the new kind"
+    node.apply(*({"kind": kind, "name": "default", "spec": spec} for kind, spec in SPECS.items()))
+    node.apply({"kind": "PrefetchRule", "name": "1e3", "owner": "team", "spec": {"repositories": ["a"]}})
+    exported = succeeds(node.directory, "export")
+    documents = [*yaml.safe_load_all(exported)]
+    assert {each["kind"]: each["spec"] for each in documents if each["name"] == "default"} == SPECS
+    assert {key for each in documents for key in each} == {"kind", "name", "spec", "owner"}
+    with running_node(tmp_path, gateways=1) as empty:
+        assert apply(empty, exported).stdout.splitlines() == [f"{name} created" for name in stored(node)]
+        assert succeeds(empty.directory, "export") == exported
+        again = apply(empty, succeeds(node.directory, "export", "-o", "json"))
+        assert again.stdout.splitlines() == [f"{name} unchanged" for name in stored(node)]
+    selected = json.loads(succeeds(node.directory, "export", "upgradepolicy", "pullonlyrules", "-o", "json"))
+    assert [each["kind"] for each in selected] == ["PullOnlyRule", "UpgradePolicy"]
+
+
+def test_bad_documents_are_located_and_nothing_is_applied(node: NodeProcess) -> None:
+    (node.directory / "more.yaml").write_text("kind: PullOnlyRule\nname: c\nspec:\n  regions:\n  - ap\n  - Not valid\n")
+    result = apply(node, rule("good") + rule("bad") + "  repositorys: []\n", "-f", "more.yaml", code=1)
+    assert result.stderr.splitlines() == [
+        "input.yaml:13: spec.repositorys: PrefetchRule bad: unknown field; did you mean repositories?",
+        "more.yaml:6: spec.regions[1]: PullOnlyRule c: expected a value such as eu or us-east",
+        "meridian: nothing was applied",
+    ]
+    assert apply(node, rule("good") + "---\na: b: c\n", code=1).stderr.startswith("input.yaml:8: invalid YAML: ")
+    assert (result.stdout, stored(node)) == ("", [])
+
+
+def test_prune_deletes_only_the_resources_of_its_owner(node: NodeProcess) -> None:
+    for name, owner in (("kept", "a"), ("old", "a"), ("other", "b"), ("unowned", "")):
+        node.apply({"kind": "PrefetchRule", "name": name, "owner": owner, "spec": {"repositories": ["a"]}})
+    pruned = apply(node, rule("kept"), "--prune", "--owner", "a")
+    assert pruned.stdout == "PrefetchRule/kept unchanged\nPrefetchRule/old deleted\n"
+    changes = json.loads(apply(node, rule("new"), "--prune", "--json").stdout)["changes"]
+    assert [(each["name"], each["action"]) for each in changes] == [("new", "created"), ("unowned", "deleted")]
+    assert stored(node) == ["PrefetchRule/kept", "PrefetchRule/new", "PrefetchRule/other"]
+
+
+def test_edit_of_an_outdated_version_is_a_conflict(node: NodeProcess) -> None:
+    apply(node, rule("edited", "first"))
+    text = succeeds(node.directory, "get", "PrefetchRule", "edited", "-o", "yaml")
+    version = yaml.safe_load(text)["version"]
+    assert apply(node, text.replace("first", "second")).stdout == "PrefetchRule/edited updated\n"
+    conflict = apply(node, text.replace("first", "third"), code=1).stderr
+    assert conflict.startswith(f"input.yaml:6: version: PrefetchRule edited: expected version {version}, but ")
+    assert "expected version" in fails(node.directory, 1, "delete", "PrefetchRule", "edited", "--version", str(version))
+    (current,) = json.loads(succeeds(node.directory, "get", "prefetchrules", "--json"))
+    assert current["spec"] == {"repositories": ["second"]}
+
+
+def test_dry_run_shows_a_diff_and_warns_about_unpullable_images(node: NodeProcess) -> None:
+    with node.client() as client:
+        push_image(client, "v1")
+    node.apply({"kind": "ResidencyRule", "name": "hr", "spec": {"repositories": ["hr/**"], "regions": ["eu"]}})
+    before = node.api("/resources").json()
+    result = apply(node, "{kind: ResidencyRule, name: hr, spec: {repositories: [team/**], regions: [eu]}}", "--dry-run")
+    assert [line for line in result.stdout.splitlines() if line[0] not in " @"] == [
+        "ResidencyRule/hr updated (dry run)",
+        "--- current/ResidencyRule/hr",
+        "+++ new/ResidencyRule/hr",
+        "-  - hr/**",
+        "+  - team/**",
+    ]
+    assert result.stderr == "warning: images become unpullable in every region: 1 tag in team/app\n"
+    assert "-name: hr\n" in succeeds(node.directory, "delete", "ResidencyRule", "hr", "--dry-run")
+    assert node.api("/resources").json() == before
+
+
+def test_resources_are_listed_and_deleted(node: NodeProcess) -> None:
+    node.apply({"kind": "PrefetchRule", "name": "a", "owner": "team", "spec": {"repositories": ["a"]}})
+    assert [line.split()[0] for line in succeeds(node.directory, "get").splitlines()] == ["KIND", *sorted(SPECS)]
+    assert succeeds(node.directory, "get", "PrefetchRule").splitlines()[1].split()[:3] == ["PrefetchRule", "a", "team"]
+    assert "usually pulled: a\n" in succeeds(node.directory, "replication", "policy", "show")
+    assert succeeds(node.directory, "delete", "prefetchrule/a") == "PrefetchRule/a deleted\n"
+    assert fails(node.directory, 1, "get", "PrefetchRule/a") == "PrefetchRule a not found"

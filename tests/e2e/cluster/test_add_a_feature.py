@@ -1,0 +1,144 @@
+"""Follows docs/development/add-a-feature.md on a copy of the source tree, and runs the result as a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import difflib
+import hmac
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+
+from chaos.harness.cluster import loopback_cluster
+from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess
+from tests.support.nodes import TEST_SETTINGS, wait_until_ready
+from tests.support.oci_client import push_image
+from tests.support.waiting import eventually
+
+ROOT = Path(__file__).parents[3]
+PAGE = (ROOT / "docs/development/add-a-feature.md").read_text()
+PACKAGES = ("consensus", "replication", "node")
+NEW_PACKAGE = "node/features/announcements/"
+# A code block, with the path of its file if the sentence before it ends with one.
+CODE_BLOCK = re.compile(
+    r"(?:`(?P<path>[\w/.]+)`:\n\n)?^```(?P<language>\w+)\n(?P<text>.*?)^```$", re.MULTILINE | re.DOTALL
+)
+
+
+def follow_page(tree: Path) -> list[str]:
+    """Create and patch the files that the page shows, and return its shell commands."""
+    commands = []
+    for path, language, text in CODE_BLOCK.findall(PAGE):
+        if language == "sh":
+            commands += text.splitlines()
+        elif language == "diff":
+            old, new = ("".join(f"{line[1:]}\n" for line in text.splitlines() if line[:1] != sign) for sign in "+-")
+            content = (tree / path).read_text()
+            assert content.count(old) == 1, f"this change does not apply to {path}:\n{text}"
+            (tree / path).write_text(content.replace(old, new))
+        else:
+            assert not (tree / path).exists(), f"this block must name a new file:\n{text}"
+            (tree / path).parent.mkdir(exist_ok=True)
+            (tree / path).write_text(text)
+    return commands
+
+
+def sources(tree: Path) -> dict[str, list[str]]:
+    files = [file for package in PACKAGES for file in (tree / package).rglob("*") if file.suffix in {".py", ".sql"}]
+    return {file.relative_to(tree).as_posix(): file.read_text().splitlines() for file in files}
+
+
+@pytest.fixture
+def tree(tmp_path: Path) -> Path:
+    """An unchanged copy of the product's source tree."""
+    for package in PACKAGES:
+        shutil.copytree(ROOT / package, tmp_path / "source" / package)
+    return tmp_path / "source"
+
+
+def test_page_changes_at_most_three_lines_outside_the_new_package(tree: Path) -> None:
+    before = sources(tree)
+    follow_page(tree)
+    outside = {name: lines for name, lines in sources(tree).items() if not name.startswith(NEW_PACKAGE)}
+    assert outside.keys() == before.keys()
+    changed = [name for name in before if before[name] != outside[name]]
+    lines = [line for name in changed for line in difflib.ndiff(before[name], outside[name]) if line[0] in "+-"]
+    assert 0 < len(lines) <= 3, lines
+
+
+def run(command: str, tree: Path, node: NodeProcess) -> str:
+    """Run one of the page's `meridian` commands against a node, and return its output."""
+    program, *arguments = shlex.split(command)
+    assert program == "meridian"
+    environment = os.environ | {"MERIDIAN_SERVER": f"http://{node.address}", "PYTHONPATH": str(tree)}
+    result = subprocess.run(
+        [sys.executable, "-m", "node.cli", *arguments],
+        cwd=tree,
+        env=environment,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert result.returncode == 0, result.stderr
+    return result.stdout
+
+
+def announced(node: NodeProcess) -> dict[str, str]:
+    """Return the signature of each image that the node has announced."""
+    return {record["image"]: record["signature"] for record in node.events("tag_announced")}
+
+
+def push(node: NodeProcess, image: str) -> None:
+    repository, tag = image.split(":")
+    with node.client() as client:
+        push_image(client, tag, repository)
+
+
+def wait_until_handled(node: NodeProcess) -> None:
+    """Wait until the controller has saved a cursor after the last tag, using the operation that the page adds."""
+    cursor = int(node.api("/events?types=tag.set").json()["items"][-1]["cursor"])
+    eventually(lambda: int(node.api("/announcements/progress").json().get("cursor", 0)) >= cursor)
+
+
+def test_controller_of_the_page_runs_on_one_member_and_continues_on_another(tree: Path, tmp_path: Path) -> None:
+    commands = follow_page(tree)
+    secret = yaml.safe_load((tree / "announcer.yaml").read_text())["spec"]["signing_key"]
+
+    def signed(image: str) -> dict[str, str]:
+        return {image: hmac.new(secret.encode(), image.encode(), "sha256").hexdigest()}
+
+    settings = {**TEST_SETTINGS, "node.gateways": 1}
+    with loopback_cluster(tmp_path, ("eu", "us", "ap"), settings, relayed=(), prefix=KILL_ON_PARENT_EXIT) as cluster:
+        for node in cluster.nodes.values():
+            node.use_source_root(tree)
+            node.start()
+        wait_until_ready(*cluster.nodes.values())
+        output = "".join(run(command, tree, cluster["us"]) for command in commands)
+        assert "team/**" in output
+        assert secret not in output
+
+        push(cluster["ap"], "other/app:v1")
+        push(cluster["ap"], "team/app:v1")
+        wait_until_handled(cluster["ap"])
+        first = cluster[asyncio.run(cluster.leader())]
+        others = [node for node in cluster.nodes.values() if node is not first]
+        eventually(lambda: announced(first))
+        assert [*map(announced, (first, *others))] == [signed("team/app:v1"), {}, {}]
+
+        first.kill()
+        second = cluster[asyncio.run(cluster.leader())]
+        others.remove(second)
+        shutil.rmtree(second.data_dir / "keys")  # The new leader must fetch the key from the third member.
+        push(second, "team/app:v2")
+        wait_until_handled(second)
+        eventually(lambda: announced(second))
+        assert [*map(announced, (second, *others))] == [signed("team/app:v2"), {}]
+    files = [file for node in cluster.nodes.values() for file in node.directory.rglob("*") if file.is_file()]
+    assert not [file for file in files if secret.encode() in file.read_bytes()]

@@ -1,0 +1,230 @@
+"""The steps that every management request goes through: routing, parsing, authorization, limits and errors."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from consensus.errors import LogFull, LogUnavailable
+from consensus.model.names import RepositoryName
+from node.access import Action, Principal
+from node.api.management import app
+from node.errors import StateUnconfirmed
+from node.features.enabled import OPERATIONS
+from node.management.operation import PREFIX, Operation
+from tests.support.management import ManagedNode, api_client, document, managed_node, problems
+from tests.support.waiting import until
+
+JSON_TYPE = {"content-type": "application/json"}
+STREAM = {"accept": "text/event-stream"}
+CONTRADICTION = {"rules": [{"name": "a", "repositories": ["**"], "regions": ["eu"]}], "pull_only": ["eu"]}
+# A valid value for each required field of any operation.
+FIELDS: dict[str, Any] = {
+    "repository": "team/app",
+    "repositories": "team/app",
+    "reference": "v1",
+    "tag": "v1",
+    "tags": "v1",
+    "digest": f"sha256:{'0' * 64}",
+    "kind": "UpgradePolicy",
+    "name": "default",
+    "spec": {},
+    "policy": {},
+    "member": "eu-1",
+    "resources": [document("UpgradePolicy", "default")],
+}
+
+
+@dataclass
+class DenyAll:
+    """An access policy that denies everything, and records what it was asked."""
+
+    checks: list[tuple[Action, str | None]] = field(default_factory=list)
+
+    def allows(self, principal: Principal, action: Action, repository: RepositoryName | None) -> bool:
+        self.checks.append((action, str(repository) if repository else None))
+        return False
+
+
+@pytest.fixture
+async def api(data_dir: Path) -> AsyncIterator[ManagedNode]:
+    async with managed_node(data_dir) as api:
+        yield api
+
+
+async def call(client: httpx.AsyncClient, operation: Operation[Any, Any], **headers: str) -> httpx.Response:
+    """Send a well-formed request for an operation."""
+    body = {name: FIELDS[name] for name in operation.request_type.__struct_fields__ if name in FIELDS}
+    path = operation.path.removeprefix(PREFIX).format(**FIELDS)
+    return await client.request(operation.method, path, json=body if operation.has_body else None, headers=headers)
+
+
+async def test_every_operation_checks_its_permission_before_it_acts(data_dir: Path) -> None:
+    policy = DenyAll()
+    async with managed_node(data_dir, policy=policy) as api:
+        await api.node.push_image("team/app", "v1")
+        api.services.stopping.set()  # A stream that is wrongly allowed then ends, so that the test fails at once.
+        applied = api.services.state.applied()
+        for operation in OPERATIONS:
+            for headers in ({}, STREAM):
+                assert problems(await call(api.client, operation, **headers), 403), operation.name
+                repository = "team/app" if "repository" in operation.path_parameters else None
+                assert policy.checks == [(operation.permission, repository)], operation.name
+                policy.checks.clear()
+        assert api.services.state.applied() == applied
+        async with api_client(api.socket_app) as client:
+            for operation in OPERATIONS:
+                assert (await call(client, operation)).status_code in {operation.status, 404, 409}, operation.name
+        assert policy.checks == []
+
+
+def test_no_operation_that_can_write_needs_only_a_read_permission() -> None:
+    assert {each.permission for each in OPERATIONS if each.method != "GET"} <= {Action.MANAGE, Action.PUSH}
+
+
+@pytest.mark.parametrize("path", ["/unknown", "/kinds/", "/resources/a/b/c", "http://localhost/api/v2/kinds"])
+async def test_unknown_path_is_404(api: ManagedNode, path: str) -> None:
+    assert "/api/v1/openapi.json" in problems(await api.client.get(path), 404)[""]
+
+
+async def test_unknown_method_is_405_with_all_methods_of_the_path(api: ManagedNode) -> None:
+    response = await api.client.post("/resources/UpgradePolicy/default", json={})
+    assert problems(response, 405)
+    assert {*response.headers["allow"].split(", ")} == {"GET", "HEAD", "PUT", "DELETE"}
+    assert problems(await api.client.get("/apply"), 405)
+    assert (await api.client.head("/kinds")).status_code == 200
+
+
+@pytest.mark.parametrize("content_type", ["", "text/plain", "application/x-www-form-urlencoded", "application/jsonp"])
+async def test_body_must_be_declared_as_json(api: ManagedNode, content_type: str) -> None:
+    body = b'{"resources": []}'
+    assert problems(await api.client.post("/apply", content=body, headers={"content-type": content_type}), 415)
+    response = await api.client.post(
+        "/apply", content=body, headers={"content-type": "Application/JSON; charset=utf-8"}
+    )
+    assert response.status_code == 200
+
+
+@pytest.mark.parametrize(
+    "body", [b"", b"{", b"[]", b"null", b'{"\xff": 1}', b'{"a": "\\ud800"}', b'{"a":' + b"[" * 100_000], ids=len
+)
+async def test_body_must_be_a_json_object(api: ManagedNode, body: bytes) -> None:
+    assert "not a JSON object" in problems(await api.client.post("/apply", content=body, headers=JSON_TYPE))[""]
+
+
+async def test_body_is_limited_in_size(api: ManagedNode) -> None:
+    async def endless() -> AsyncIterator[bytes]:
+        while True:
+            yield b" " * 65536
+
+    largest = b'{"resources": []}'.ljust(app.MAX_BODY_BYTES)
+    assert (await api.client.post("/apply", content=largest, headers=JSON_TYPE)).status_code == 200
+    assert problems(await api.client.post("/apply", content=largest + b" ", headers=JSON_TYPE), 413)
+    assert problems(await api.client.post("/apply", content=endless(), headers=JSON_TYPE), 413)
+
+
+async def test_body_is_limited_in_time(api: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def stalled() -> AsyncIterator[bytes]:
+        yield b"{"
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(app, "BODY_TIMEOUT_SECONDS", 0.01)
+    assert "did not arrive" in problems(await api.client.post("/apply", content=stalled(), headers=JSON_TYPE))[""]
+
+
+@pytest.mark.parametrize(
+    ("request_line", "body", "name", "message"),
+    [
+        ("GET /resources?limt=1", None, "limt", "unknown field; did you mean limit?"),
+        ("GET /resources?limit=0", None, "limit", ">= 1"),
+        ("GET /resources?limit=1001", None, "limit", "<= 1000"),
+        ("GET /resources?limit=many", None, "limit", "expected int"),
+        ("GET /resources?limit=1&limit=2", None, "limit", "repeated"),
+        ("GET /resources/UpgradePolicy?kind=HistoryPolicy", None, "kind", "differs"),
+        ("DELETE /resources/UpgradePolicy/default?dryrun=true", None, "dryrun", "did you mean dry_run?"),
+        ("POST /apply?dry_run=true", {"resources": []}, "dry_run", "no query parameters"),
+        ("POST /apply", {"resources": [], "dryRun": True}, "dryRun", "did you mean dry_run?"),
+        ("POST /apply", {"resources": [], "dry_run": "true"}, "dry_run", "expected bool"),
+        ("POST /apply", {}, "resources", "required"),
+        ("POST /apply", {"resources": [{"kind": "A", "name": "a"}]}, "resources[0].spec", "required"),
+        ("POST /replication/policy/plan", {"policy": CONTRADICTION}, "policy", "ReplicationRule a replicates"),
+        ("PUT /resources/PrefetchRule/a", {"name": "b", "spec": {}}, "name", "differs"),
+    ],
+)
+async def test_malformed_request_names_the_field(
+    api: ManagedNode, request_line: str, body: object, name: str, message: str
+) -> None:
+    method, path = request_line.split()
+    assert message in problems(await api.client.request(method, path, json=body))[name]
+
+
+async def test_too_many_requests_get_429_until_one_finishes(api: ManagedNode) -> None:
+    release = asyncio.Event()
+
+    async def slow() -> AsyncIterator[bytes]:
+        await release.wait()
+        yield b'{"resources": []}'
+
+    async with asyncio.TaskGroup() as group, api_client(api.socket_app) as socket_client:
+        posts = [api.client.post("/apply", content=slow(), headers=JSON_TYPE) for _ in range(app.MAX_REQUESTS)]
+        tasks = [*map(group.create_task, posts)]
+        await until(lambda: api.node.recorder.started == app.MAX_REQUESTS)
+        refused = await api.client.get("/kinds")
+        assert problems(refused, 429)
+        assert refused.headers["retry-after"] == "1"
+        assert (await socket_client.get("/kinds")).status_code == 200
+        release.set()
+    assert {task.result().status_code for task in tasks} == {200}
+    await api.get("/kinds")
+
+
+async def test_streams_have_their_own_limit(api: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(app, "MAX_STREAMS", 2)
+    monkeypatch.setattr(app, "MAX_REQUESTS", 1)
+    async with asyncio.TaskGroup() as group, asyncio.timeout(30):
+        tasks = [group.create_task(api.client.get("/events", headers=STREAM)) for _ in range(2)]
+        await until(lambda: api.node.recorder.started == 2)
+        assert "streams" in problems(await api.client.get("/events", headers=STREAM), 429)[""]
+        await api.get("/events")
+        api.services.stopping.set()
+    assert {task.result().status_code for task in tasks} == {200}
+    assert (await api.client.get("/events", headers=STREAM)).status_code == 200
+
+
+@pytest.mark.parametrize(
+    ("error", "message"),
+    [
+        (LogUnavailable("no leader"), "no leader. A change may or may not have taken effect."),
+        (LogFull("the disk is full"), "the disk is full"),
+        (StateUnconfirmed("no leader"), "cannot confirm"),
+        (sqlite3.OperationalError("/private/path"), "see its log"),
+        (OSError("/private/path"), "see its log"),
+    ],
+)
+async def test_failure_of_the_node_is_503(
+    api: ManagedNode, monkeypatch: pytest.MonkeyPatch, error: Exception, message: str
+) -> None:
+    async def fail(_: object) -> None:
+        raise error
+
+    monkeypatch.setattr(api.services.proposer, "propose", fail)
+    response = await api.try_apply(document("UpgradePolicy", "default"))
+    assert message in problems(response, 503)[""]
+    assert response.headers["retry-after"] == "1"
+    assert "/private" not in response.text
+
+
+async def test_every_response_is_uncached_and_recorded(api: ManagedNode) -> None:
+    for path in ("/kinds", "/openapi.json", "/resources/Nothing"):
+        headers = (await api.client.get(path)).headers
+        assert (headers["cache-control"], headers["x-content-type-options"]) == ("no-store", "nosniff")
+        assert headers["x-request-id"]
+    recorded = [(record.route, record.status) for record in api.node.recorder.finished]
+    assert recorded == [("api_list_kinds", 200), ("api_openapi", 200), ("api_list_resources", 404)]

@@ -1,0 +1,248 @@
+"""Changes to resources: validation, atomicity, versions, dry runs, pruning, limits and races."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from consensus.model.spec import ResourceSpec
+from consensus.state.commands import Command, CommandResult
+from node.resources import service
+from node.resources.kinds import ResourceKind, Secret
+from node.resources.validation import MAX_SPEC_BYTES
+from tests.support.management import Json, ManagedNode, document, managed_node, problems
+from tests.support.toy_kinds import NEXT_VERSION, TOY, Toy, raise_to_next_version
+
+KINDS = (TOY, ResourceKind("Scarce", Toy, max_count=2), ResourceKind("Future", Toy, since=NEXT_VERSION))
+RULE = {"repositories": ["team/**"], "regions": ["eu"]}
+PULL_ONLY = document("PullOnlyRule", "edge", {"regions": ["eu"]})
+
+
+@pytest.fixture
+async def api(data_dir: Path) -> AsyncIterator[ManagedNode]:
+    async with managed_node(data_dir, kinds=KINDS) as api:
+        yield api
+
+
+def toy(name: str, size: int = 1, **fields: Any) -> Json:
+    return document("Toy", name, {"size": size}, **fields)
+
+
+def rule(**spec: Any) -> Json:
+    return document("ReplicationRule", "rule", RULE | spec)
+
+
+def actions(result: Json) -> dict[str, str]:
+    return {change["name"]: change["action"] for change in result["changes"]}
+
+
+async def sizes(api: ManagedNode) -> dict[str, int]:
+    return {each["name"]: each["spec"].get("size", 0) for each in await api.items("/resources")}
+
+
+def interfere(api: ManagedNode, monkeypatch: pytest.MonkeyPatch, *documents: Json) -> None:
+    """Let another client apply `documents` between the planning and the commit of the next change."""
+    propose = api.services.proposer.propose
+
+    async def propose_later(command: Command) -> CommandResult:
+        monkeypatch.setattr(api.services.proposer, "propose", propose)
+        await api.apply(*documents)
+        return await propose(command)
+
+    monkeypatch.setattr(api.services.proposer, "propose", propose_later)
+
+
+async def test_apply_reports_each_change_and_commits_them_at_one_index(api: ManagedNode) -> None:
+    await api.apply(toy("kept"), toy("changed"))
+    first = (await api.get("/resources/Toy/kept"))["version"]
+    result = await api.apply(toy("kept"), toy("changed", 2), toy("new"))
+    assert actions(result) == {"kept": "unchanged", "changed": "updated", "new": "created"}
+    changed = result["changes"][1]
+    assert (changed["before"]["spec"], changed["after"]["spec"]) == ({"size": 1}, {"size": 2})
+    second = api.services.state.applied()
+    versions = {each["name"]: each["version"] for each in await api.items("/resources")}
+    assert versions == {"kept": first, "changed": second, "new": second}
+    assert versions == {change["name"]: change["after"]["version"] for change in result["changes"]}
+
+
+async def test_equivalent_spec_writes_nothing_to_the_log(api: ManagedNode) -> None:
+    await api.apply(rule())
+    applied = api.services.state.applied()
+    reordered = document("ReplicationRule", "rule", {"priority": 0, **dict(reversed(RULE.items()))})
+    assert actions(await api.apply(reordered)) == {"rule": "unchanged"}
+    assert api.services.state.applied() == applied
+
+
+@pytest.mark.parametrize(
+    ("invalid", "field", "message"),
+    [
+        (document("Toys", "a"), "kind", "unknown kind 'Toys'; did you mean Toy?"),
+        (document("SecretKey", "a"), "kind", "unknown kind"),
+        (document("Toy", "a b"), "name", "such as team-releases"),
+        (document("UpgradePolicy", "mine"), "name", "must be named default"),
+        (toy("valid"), "name", "twice"),
+        (toy("a", labels={}), "labels", "unknown field"),
+        (toy("a", -1), "spec.size", "Toy a: expected int >= 0"),
+        (document("Toy", "a", {"sise": 1}), "spec.sise", "did you mean size?"),
+        (document("Toy", "a", {"text": "x" * MAX_SPEC_BYTES}), "spec", f"the limit is {MAX_SPEC_BYTES}"),
+        (document("PrefetchRule", "a"), "spec.repositories", "required"),
+        (rule(repositories=["team/**", "Team"]), "spec.repositories[1]", "such as team/app or team/**"),
+        (rule(copies=2), "spec.copies", "lists only 1"),
+    ],
+)
+async def test_invalid_document_names_its_field_and_nothing_is_applied(
+    api: ManagedNode, invalid: Json, field: str, message: str
+) -> None:
+    assert message in problems(await api.try_apply(toy("valid"), invalid))[f"resources[1].{field}"]
+    assert await sizes(api) == {}
+
+
+async def test_errors_of_several_documents_are_reported_up_to_a_limit(api: ManagedNode) -> None:
+    response = await api.try_apply(*(toy(f"t{number}", -1) for number in range(100)))
+    assert [*problems(response)] == [f"resources[{number}].spec.size" for number in range(service.MAX_PROBLEMS)]
+
+
+async def test_review_rejects_a_document_that_contradicts_another_resource(api: ManagedNode) -> None:
+    assert "pull-only" in problems(await api.try_apply(toy("a"), PULL_ONLY, rule()))["resources[2].spec"]
+    await api.apply(rule())
+    assert "pull-only" in problems(await api.try_apply(toy("a"), PULL_ONLY))["resources[1].spec"]
+    assert [*await sizes(api)] == ["rule"]
+
+
+async def test_version_is_a_condition_for_the_whole_request(api: ManagedNode) -> None:
+    version = (await api.apply(toy("a", version=0)))["changes"][0]["after"]["version"]
+    for stale in (toy("a", 2, version=0), toy("a", 1, version=version - 1), toy("absent", version=version)):
+        assert "expected version" in problems(await api.try_apply(toy("b"), stale), 409)["resources[1].version"]
+    assert await sizes(api) == {"a": 1}
+    await api.apply(toy("a", 2, version=version))
+    assert await sizes(api) == {"a": 2}
+
+
+async def test_dry_run_reports_the_same_changes_but_makes_none(api: ManagedNode) -> None:
+    await api.apply(toy("changed"), toy("pruned"))
+    applied, documents = api.services.state.applied(), (toy("changed", 2), toy("new"))
+    preview = await api.apply(*documents, prune=True, dry_run=True)
+    assert (preview["dry_run"], api.services.state.applied()) == (True, applied)
+    assert problems(await api.try_apply(toy("changed", version=0), dry_run=True), 409)
+    result = await api.apply(*documents, prune=True)
+    assert actions(result) == {"changed": "updated", "new": "created", "pruned": "deleted"}
+    for change in result["changes"][:2]:
+        del change["after"]["version"]
+    assert preview["changes"] == result["changes"]
+
+
+async def test_prune_deletes_only_the_resources_of_its_owner_in_any_kind(api: ManagedNode) -> None:
+    await api.apply(toy("red-1"), toy("red-2"), rule(), toy("blue", owner="blue"), owner="red")
+    await api.apply(toy("unowned"))
+    assert actions(await api.apply(toy("red-1"), owner="red")) == {"red-1": "unchanged"}
+    result = await api.apply(toy("red-1"), owner="red", prune=True)
+    assert actions(result) == {"red-1": "unchanged", "red-2": "deleted", "rule": "deleted"}
+    assert actions(await api.apply(prune=True)) == {"unowned": "deleted"}
+    assert [*await sizes(api)] == ["blue", "red-1"]
+
+
+async def test_owner_stays_until_another_is_named(api: ManagedNode) -> None:
+    for size, owner, expected in [(1, "red", "red"), (2, "", "red"), (2, "blue", "blue")]:
+        await api.apply(toy("a", size), owner=owner)
+        assert (await api.get("/resources/Toy/a"))["owner"] == expected
+
+
+async def test_taking_over_a_resource_is_warned_about(api: ManagedNode) -> None:
+    assert (await api.apply(toy("a"), owner="red"))["warnings"] == []
+    (warning,) = (await api.apply(toy("a"), owner="blue"))["warnings"]
+    assert warning == "Toy a belonged to the owner red, and passes to blue"
+    assert (await api.apply(toy("a", 7)))["warnings"] == ["Toy a belongs to the owner blue"]
+
+
+async def test_prune_without_an_owner_is_refused_if_all_documents_have_one(api: ManagedNode) -> None:
+    await api.apply(toy("unowned"))
+    assert [*problems(await api.try_apply(toy("a", owner="red"), prune=True))] == ["owner"]
+    assert [*await sizes(api)] == ["unowned"]
+
+
+async def test_shortening_the_history_is_warned_about(api: ManagedNode) -> None:
+    (warning,) = (await api.apply(document("HistoryPolicy", "default", {"max_events": 5}), dry_run=True))["warnings"]
+    assert warning.startswith("max_events falls from 2000000 to 5")
+
+
+@pytest.mark.parametrize("field_type", [Secret | None, tuple[Secret, ...]])
+def test_kind_with_a_secret_that_would_not_be_encrypted_is_refused(field_type: type) -> None:
+    spec_type = msgspec.defstruct("Leaky", [("token", field_type)], bases=(ResourceSpec,), frozen=True)
+    with pytest.raises(TypeError, match="would not be encrypted"):
+        ResourceKind("Leaky", spec_type)  # type: ignore[type-var]
+
+
+async def test_count_of_a_kind_is_limited_after_pruning(api: ManagedNode) -> None:
+    a, b, c = (document("Scarce", name) for name in "abc")
+    await api.apply(a, b)
+    assert "at most 2" in problems(await api.try_apply(a, c))["resources[1].kind"]
+    await api.apply(a, c, prune=True)
+    assert [*await sizes(api)] == ["a", "c"]
+
+
+async def test_change_that_does_not_fit_in_one_command_is_refused(api: ManagedNode) -> None:
+    large = [document("Toy", f"t{number}", {"text": "x" * 60_000}) for number in range(20)]
+    assert "apply fewer resources" in problems(await api.try_apply(*large), 413)[""]
+    assert await sizes(api) == {}
+
+
+async def test_new_kind_and_new_field_wait_for_the_cluster_version(
+    api: ManagedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    documents = document("Future", "a"), document("Toy", "b", {"color": "red"})
+    found = problems(await api.try_apply(*documents))
+    assert [*found] == ["resources[0].kind", "resources[1].spec.color"]
+    assert all(f"needs cluster version {NEXT_VERSION}" in message for message in found.values())
+    await api.apply(document("Toy", "b", {"color": ""}))  # A default is not stored, so an old member can read this.
+    assert (await api.get("/resources/Toy/b"))["spec"] == {}
+    await raise_to_next_version(api.services.proposer, monkeypatch)
+    assert actions(await api.apply(*documents)) == {"a": "created", "b": "updated"}
+
+
+async def test_one_of_several_concurrent_conditional_applies_wins(api: ManagedNode) -> None:
+    responses = await asyncio.gather(*(api.try_apply(toy("a", n, version=0), toy("b", n)) for n in range(8)))
+    statuses = [response.status_code for response in responses]
+    assert sorted(statuses) == [200, *[409] * 7]
+    assert await sizes(api) == dict.fromkeys("ab", statuses.index(200))
+
+
+async def test_concurrent_unconditional_applies_all_succeed(api: ManagedNode) -> None:
+    results = await asyncio.gather(*(api.apply(toy("a", n), toy("b", n)) for n in range(6)))
+    last = max(range(6), key=lambda n: results[n]["changes"][0]["after"]["version"])
+    assert await sizes(api) == {"a": last, "b": last}
+
+
+async def test_concurrent_applies_cannot_combine_into_a_contradiction(
+    api: ManagedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    interfere(api, monkeypatch, PULL_ONLY)
+    assert "pull-only" in problems(await api.try_apply(rule()))["resources[0].spec"]
+
+
+async def test_concurrent_change_to_an_unchanged_document_is_noticed(
+    api: ManagedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await api.apply(toy("a", 1), toy("b", 1))
+    interfere(api, monkeypatch, toy("a", 2), toy("b", 1))
+    await api.apply(toy("a", 1), toy("b", 2))
+    assert await sizes(api) == {"a": 1, "b": 2}
+
+
+async def test_prune_notices_a_concurrent_change_of_ownership(
+    api: ManagedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await api.apply(toy("taken"), owner="red")
+    interfere(api, monkeypatch, toy("taken", owner="blue"), toy("late", owner="red"))
+    assert actions(await api.apply(owner="red", prune=True)) == {"late": "deleted"}
+
+
+async def test_apply_gives_up_if_it_keeps_losing_races(api: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service, "RETRY_SECONDS", 0)
+    interfere(api, monkeypatch, toy("a", 2))
+    assert "nothing was changed" in problems(await api.try_apply(toy("a"), toy("b")), 409)[""]
+    assert await sizes(api) == {"a": 2}

@@ -1,0 +1,258 @@
+"""Controllers run only on the leader, restart after errors, and continue from the cursor that is saved in the log."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+
+from consensus.errors import LogUnavailable
+from consensus.state.commands import ResourceWrite, SaveCursor, TrimEvents, WriteResources
+from consensus.state.events import controller_cursor
+from node import controllers
+from node.controllers import Controller, ControllerContext, run_controllers
+from node.metadata.rpc import MetadataClient, MetadataStatus
+from tests.support.management import ManagedNode, document, managed_node
+from tests.support.toy_kinds import HOOK, NEXT_VERSION, TOY, Hook, raise_to_next_version
+from tests.support.waiting import until
+
+CLUSTER = {
+    "id": "c" * 32,
+    "members": ["eu-1=127.0.0.1:1", "us-1=127.0.0.1:2"],
+    "ca": "ca.pem",
+    "certificate": "node.pem",
+    "key": "node.key",
+}
+LEADING = MetadataStatus(pid=1, applied=0, commit=0, first=1, term=1, leader="eu-1", caught_up=True)
+
+
+@dataclass
+class FakeMetadata:
+    """A metadata server whose status a test sets. It does not respond while `current` is None."""
+
+    current: MetadataStatus | None = LEADING
+    polls: int = 0
+    syncs: int = 0
+
+    async def status(self) -> MetadataStatus:
+        self.polls += 1
+        if self.current is None:
+            raise LogUnavailable("no response")
+        return self.current
+
+    async def sync(self) -> int:
+        self.syncs += 1
+        return 0
+
+    async def wait_for_polls(self) -> None:
+        """Wait until the status has been polled so often that the controllers have had time to react."""
+        target = self.polls + 10
+        await until(lambda: self.polls >= target)
+
+
+@dataclass
+class Job:
+    """A controller that records when it starts and stops, and the resource names in the events that it handles."""
+
+    calls: list[str] = field(default_factory=list)
+    seen: list[str] = field(default_factory=list)
+    fail_once_at: str = ""
+
+    async def __call__(self, context: ControllerContext) -> None:
+        self.calls.append("start")
+        try:
+            async for event in context.events("resource.applied"):
+                self.seen.append(event.resource.removeprefix("Toy/"))
+                if self.seen[-1] == self.fail_once_at:
+                    self.fail_once_at = ""
+                    raise RuntimeError("a bug")
+        finally:
+            self.calls.append("stop")
+
+
+@pytest.fixture
+async def api(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ManagedNode]:
+    monkeypatch.setattr(controllers, "POLL_SECONDS", 0.002)
+    monkeypatch.setattr(controllers, "MIN_RESTART_SECONDS", 0.002)
+    async with managed_node(data_dir, kinds=[TOY, HOOK], cluster=CLUSTER) as api:
+        yield api
+
+
+def context_of(api: ManagedNode, metadata: FakeMetadata) -> ControllerContext:
+    return ControllerContext(
+        config=api.services.config,
+        read=api.services.read,
+        metadata=cast(MetadataClient, metadata),
+        proposer=api.services.proposer,
+        cluster=api.services.cluster,
+        keyring=api.keyring,
+        is_clock_in_sync=lambda: asyncio.sleep(0, True),
+    )
+
+
+@asynccontextmanager
+async def running(api: ManagedNode, *jobs: Controller, **status: Any) -> AsyncIterator[FakeMetadata]:
+    metadata = FakeMetadata(replace(LEADING, **status))
+    task = asyncio.create_task(run_controllers(jobs, context_of(api, metadata)))
+    try:
+        yield metadata
+    finally:
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await task
+
+
+async def create(api: ManagedNode, names: str) -> None:
+    await api.apply(*(document("Toy", name) for name in names))
+
+
+def saved_cursor(api: ManagedNode) -> int | None:
+    return api.services.state.read(lambda txn: controller_cursor(txn, "job"))
+
+
+@pytest.mark.parametrize("status", [{"leader": "us-1"}, {"leader": None}, {"caught_up": False}], ids=str)
+async def test_controller_starts_only_on_a_leader_that_has_caught_up(api: ManagedNode, status: dict[str, Any]) -> None:
+    job = Job()
+    async with running(api, Controller("job", job), **status) as metadata:
+        await metadata.wait_for_polls()
+        assert job.calls == []
+        metadata.current = LEADING
+        await until(lambda: job.calls)
+        await metadata.wait_for_polls()
+        assert (job.calls, metadata.syncs) == (["start"], 1)
+    assert job.calls == ["start", "stop"]
+
+
+async def test_standalone_node_runs_controllers_without_a_leader(data_dir: Path) -> None:
+    job = Job()
+    async with managed_node(data_dir) as api, running(api, Controller("job", job), leader=None):
+        await until(lambda: job.calls)
+
+
+@pytest.mark.parametrize("status", [replace(LEADING, leader="us-1"), replace(LEADING, caught_up=False), None])
+async def test_controller_is_cancelled_when_leadership_is_lost(api: ManagedNode, status: MetadataStatus | None) -> None:
+    job = Job()
+    async with running(api, Controller("job", job)) as metadata:
+        await until(lambda: job.calls)
+        metadata.current = status
+        await metadata.wait_for_polls()
+        assert job.calls == ["start", "stop"]
+        metadata.current = LEADING
+        await until(lambda: job.calls == ["start", "stop", "start"])
+
+
+async def test_controller_that_returns_runs_again_only_in_a_new_term(api: ManagedNode) -> None:
+    names: list[tuple[str, tuple[str, ...]]] = []
+
+    async def run_once(context: ControllerContext) -> None:
+        names.append((context.name, context.controllers))
+
+    async with running(api, Controller("once", run_once), Controller("job", Job())) as metadata:
+        await metadata.wait_for_polls()
+        assert names == [("once", ("once", "job"))]
+        metadata.current = replace(LEADING, term=3)
+        await until(lambda: len(names) == 2)
+
+
+async def test_failed_controller_repeats_its_batch_and_does_not_disturb_others(
+    api: ManagedNode, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(controllers, "EVENT_BATCH_SIZE", 2)
+    await create(api, "abcde")
+    job, other = Job(fail_once_at="d"), Job()
+    async with running(api, Controller("job", job), Controller("other", other)):
+        await until(lambda: "e" in job.seen and "e" in other.seen)
+        assert ("".join(job.seen), job.calls) == ("abcdcde", ["start", "stop", "start"])
+        assert ("".join(other.seen), other.calls) == ("abcde", ["start"])
+    failures = [vars(record) for record in caplog.records if record.message == "controller_failed"]
+    assert [(each["controller"], each["reason"]) for each in failures] == [("job", "RuntimeError('a bug')")]
+
+
+async def test_restart_delay_doubles_up_to_a_limit(api: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    delays: list[float] = []
+    sleep = asyncio.sleep
+
+    async def skip_long_sleeps(seconds: float) -> None:
+        delays.extend([seconds] if seconds >= 1 else [])
+        await sleep(min(seconds, 0.001))
+
+    async def fail(_: ControllerContext) -> None:
+        raise LogUnavailable("no quorum")
+
+    monkeypatch.setattr(controllers, "MIN_RESTART_SECONDS", 10)
+    monkeypatch.setattr(asyncio, "sleep", skip_long_sleeps)
+    async with running(api, Controller("job", fail)):
+        await until(lambda: len(delays) >= 5)
+    assert delays[:5] == [10, 20, 40, 60, 60]
+
+
+async def test_next_leader_continues_from_the_saved_cursor(api: ManagedNode) -> None:
+    first, second = Job(), Job()
+    await create(api, "a")
+    async with running(api, Controller("job", first)):
+        await create(api, "b")
+        await until(lambda: saved_cursor(api) == 2)
+    await create(api, "cd")
+    async with running(api, Controller("job", second)):
+        await until(lambda: saved_cursor(api) == 4)
+    assert (first.seen, second.seen) == (["a", "b"], ["c", "d"])
+
+
+async def test_cursor_passes_events_of_other_types_and_an_idle_controller_writes_nothing(
+    api: ManagedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(controllers, "IDLE_SAVE_SECONDS", 0)
+    job = Job()
+    async with running(api, Controller("job", job)) as metadata:
+        await api.node.push_image("team/app", "v1")
+        await until(lambda: saved_cursor(api) == 2)
+        applied = api.services.state.applied()
+        await metadata.wait_for_polls()
+        assert (job.seen, api.services.state.applied()) == ([], applied)
+
+
+async def test_controller_skips_events_that_have_been_trimmed(api: ManagedNode) -> None:
+    await create(api, "abcd")
+    for command in (SaveCursor("job", 1), TrimEvents(3, 0)):
+        await api.services.proposer.propose(command)
+    job = Job()
+    async with running(api, Controller("job", job)):
+        await until(lambda: saved_cursor(api) == 4)
+        assert (job.seen, job.calls) == (["d"], ["start"])
+
+
+async def test_controller_waits_for_its_cluster_version(api: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    job = Job()
+    async with running(api, Controller("job", job, since=NEXT_VERSION)) as metadata:
+        await metadata.wait_for_polls()
+        assert job.calls == []
+        await raise_to_next_version(api.services.proposer, monkeypatch)
+        await until(lambda: job.calls)
+
+
+async def test_controller_is_the_actor_of_its_commands(api: ManagedNode) -> None:
+    async def write(context: ControllerContext) -> None:
+        await context.propose(WriteResources((ResourceWrite("Toy", "a", b"{}"),)))
+
+    async with running(api, Controller("job", write)):
+        await until(lambda: api.items("/events"))
+    assert [event["actor"] for event in await api.items("/events")] == ["system:job"]
+
+
+async def test_periodic_work_waits_for_acknowledged_writes_each_time(api: ManagedNode) -> None:
+    metadata = FakeMetadata()
+    rounds = context_of(api, metadata).every(0)
+    for count in (1, 2):
+        await anext(rounds)
+        assert metadata.syncs == count
+
+
+async def test_controller_reads_resources_with_their_secrets(api: ManagedNode) -> None:
+    await api.apply(document("Hook", "a", {"url": "x", "token": "secret"}), document("Hook", "b", {"url": "y"}))
+    assert await context_of(api, FakeMetadata()).resources(HOOK) == {"a": Hook("x", "secret"), "b": Hook("y")}
+    assert api.services.state.read(lambda txn: HOOK.get(txn, "a")) == Hook("x")

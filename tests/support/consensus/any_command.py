@@ -1,0 +1,137 @@
+"""Hypothesis strategies for any valid command, envelope or result, with the whole range of values in each field.
+
+Names are often those of `tests.support.consensus.strategies`, so that a command can follow one of its logs and find
+something to act on.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from consensus.model.manifest import MAX_INTEGER, MAX_MANIFEST_BYTES, ManifestFacts
+from consensus.model.names import Digest, RepositoryName, StoreId, Tag
+from consensus.model.parts import MIN_MULTIPART_BYTES, PART_BYTES, part_count
+from consensus.state import commands
+from consensus.state.commands import MAX_BLOB_BYTES, MAX_TIME_MS, BlobDescriptor, Command, PutManifest
+from tests.support.consensus import strategies
+from tests.support.content import typed_digest
+
+
+def short_tuples(values: st.SearchStrategy[Any], min_size: int = 0) -> st.SearchStrategy[tuple[Any, ...]]:
+    return st.lists(values, min_size=min_size, max_size=4).map(tuple)
+
+
+def up_to(maximum: int) -> st.SearchStrategy[int]:
+    return st.sampled_from([0, maximum]) | st.integers(0, maximum)
+
+
+def with_matching_content(command: PutManifest) -> PutManifest:
+    content = command.content or b""
+    return replace(command, digest=typed_digest(content), size_bytes=len(content), content=content)
+
+
+DIGESTS = st.one_of(
+    strategies.DIGEST,
+    strategies.BLOB,
+    st.binary(min_size=32, max_size=32).map(lambda raw: Digest("sha256", raw.hex())),
+    st.binary(min_size=64, max_size=64).map(lambda raw: Digest("sha512", raw.hex())),
+)
+REPOSITORIES = strategies.REPOSITORIES | st.from_regex(r"\A[a-z0-9]{1,9}([._-][a-z0-9]{1,9})?(/[a-z]{1,9}){0,3}\Z").map(
+    RepositoryName.parse
+)
+TAGS = strategies.TAGS | st.from_regex(r"\A[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}\Z").map(Tag.parse)
+STORES = strategies.STORES | st.binary(min_size=16, max_size=16).map(lambda raw: StoreId(raw.hex()))
+COUNTS = up_to(MAX_INTEGER)
+TIMES = up_to(MAX_TIME_MS)
+LABELS = st.text(st.characters(min_codepoint=32, max_codepoint=126), min_size=1, max_size=255)
+OPTIONAL_LABELS = st.just("") | LABELS
+TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=40)
+FACTS = st.builds(
+    ManifestFacts,
+    media_type=st.sampled_from(["application/vnd.oci.image.manifest.v1+json", "text/plain", "a/b"]),
+    artifact_type=st.none() | LABELS,
+    subject=st.none() | DIGESTS,
+    blobs=st.just(()) | short_tuples(DIGESTS),
+    manifests=short_tuples(DIGESTS),
+    annotations=short_tuples(st.tuples(TEXT, TEXT)),
+)
+PUTS = st.builds(
+    PutManifest,
+    repository=REPOSITORIES,
+    digest=DIGESTS,
+    size_bytes=up_to(MAX_MANIFEST_BYTES),
+    content=st.none() | st.sampled_from(strategies.CONTENTS[:-1]) | st.binary(max_size=200),
+    facts=FACTS,
+    tags=short_tuples(TAGS),
+    expected=st.none() | DIGESTS,
+    sparse=st.booleans(),
+    create_only=st.booleans(),
+)
+BLOBS = st.one_of(
+    st.builds(BlobDescriptor, DIGESTS, up_to(MAX_BLOB_BYTES)),
+    st.integers(MIN_MULTIPART_BYTES, 50 * PART_BYTES).flatmap(
+        lambda size: st.builds(
+            BlobDescriptor,
+            DIGESTS,
+            st.just(size),
+            st.binary(min_size=16, max_size=16).map(lambda part: part * part_count(size)),
+        )
+    ),
+)
+STAGES = st.integers(1, commands.MAX_PARTS).flatmap(
+    lambda parts: st.builds(
+        commands.StageContent,
+        REPOSITORIES,
+        DIGESTS,
+        part=st.integers(0, parts - 1),
+        parts=st.just(parts),
+        content=st.binary(min_size=1, max_size=200),
+    )
+)
+MOVES = st.builds(commands.TagMove, REPOSITORIES, TAGS, st.none() | DIGESTS, st.none() | DIGESTS)
+WRITES = st.builds(
+    commands.ResourceWrite, LABELS, LABELS, st.none() | st.binary(max_size=50), st.none() | COUNTS, OPTIONAL_LABELS
+)
+_FIELDS: dict[type[Command], tuple[st.SearchStrategy[Any], ...]] = {
+    commands.RegisterProposer: (LABELS,),
+    commands.RecordBlobs: (REPOSITORIES, STORES, short_tuples(BLOBS, min_size=1), st.booleans()),
+    commands.MountBlob: (REPOSITORIES, DIGESTS, st.none() | REPOSITORIES),
+    commands.DeleteTag: (REPOSITORIES, TAGS, st.none() | DIGESTS),
+    commands.DeleteManifest: (REPOSITORIES, DIGESTS),
+    commands.DeleteBlob: (REPOSITORIES, DIGESTS),
+    commands.MoveTags: (short_tuples(MOVES), LABELS, st.booleans()),
+    commands.AddLeaseHolder: (LABELS,),
+    commands.RemoveLeaseHolder: (LABELS,),
+    commands.WriteResources: (short_tuples(WRITES), st.dictionaries(LABELS, COUNTS, max_size=1)),
+    commands.MarkBlobs: (REPOSITORIES, short_tuples(DIGESTS), COUNTS),
+    commands.SweepBlobs: (REPOSITORIES, short_tuples(DIGESTS), TIMES),
+    commands.DropBlobLocations: (STORES, short_tuples(DIGESTS), st.booleans()),
+    commands.ExpireManifests: (TIMES, COUNTS),
+    commands.TrimEvents: (COUNTS, COUNTS),
+    commands.SaveCursor: (LABELS, COUNTS),
+    commands.RaiseClusterVersion: (COUNTS,),
+}
+COMMAND_STRATEGIES: dict[type[Command], st.SearchStrategy[Command]] = {
+    commands.StageContent: STAGES,
+    PutManifest: PUTS | PUTS.map(with_matching_content),
+    **{command_type: st.builds(command_type, *fields) for command_type, fields in _FIELDS.items()},
+}
+COMMANDS = st.one_of(*COMMAND_STRATEGIES.values())
+ACTORS = st.builds(
+    commands.Actor,
+    st.text(st.characters(min_codepoint=32, exclude_categories=["Cs"]), min_size=1, max_size=255),
+    OPTIONAL_LABELS,
+)
+ENVELOPES = st.builds(commands.Envelope, COUNTS, COUNTS, COUNTS, TIMES, COMMANDS, ACTORS, OPTIONAL_LABELS)
+RESULTS = st.builds(
+    commands.CommandResult,
+    status=st.sampled_from(commands.ResultStatus),
+    index=COUNTS,
+    mod_index=COUNTS,
+    reason=st.sampled_from(commands.ResultReason),
+    digests=short_tuples(DIGESTS),
+    created=st.booleans(),
+)

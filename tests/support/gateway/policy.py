@@ -1,0 +1,17 @@
+"""Changes the replication policy directly in the log, without the validation and review of the management API."""
+
+from __future__ import annotations
+
+from consensus.model.policy import POLICY_KINDS, ReplicationPolicy
+from consensus.state.commands import ResourceWrite, WriteResources
+from consensus.state.resources import list_resources
+from consensus.state.view import StateReader
+from tests.support.consensus.policies import write_policy
+
+
+def replace_policy(views: StateReader, policy: ReplicationPolicy) -> WriteResources:
+    """Return a command that writes the resources of `policy`, and deletes all other policy resources in `views`."""
+    stored = views.read(lambda txn: [each for kind in POLICY_KINDS for each in list_resources(txn, kind)])
+    writes = {(each.kind, each.name): ResourceWrite(each.kind, each.name, None) for each in stored}
+    writes |= {(each.kind, each.name): each for each in write_policy(policy).writes}
+    return WriteResources(tuple(writes.values()))

@@ -1,0 +1,140 @@
+"""Runs a standalone node with its management API inside the test process, on a real log and state."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import httpx
+
+from consensus.proposer import Proposer
+from node.access import AccessPolicy
+from node.api.admin import Health
+from node.api.management.app import ManagementApp, with_management
+from node.cluster.client import ClusterClient
+from node.cluster.local import LocalMember
+from node.features.enabled import KINDS, OPERATIONS
+from node.management.operation import PREFIX
+from node.management.services import Services
+from node.metadata.consistency import StandaloneConsistency
+from node.metadata.rpc import MetadataClient
+from node.resources.keys import KeyFiles, Keyring
+from node.resources.kinds import ResourceKind
+from node.resources.service import ResourceService
+from tests.support.gateway.node import InProcessNode, gateway_spec, in_process_node
+
+BASE_URL = f"http://localhost{PREFIX}"
+
+Json = dict[str, Any]
+
+
+@dataclass
+class ManagedNode:
+    """An in-process node and its management API.
+
+    Attributes:
+        node: The registry, through which a test pushes images.
+        app: The application of the registry address. `socket_app` is that of the Unix socket.
+        client: A loopback client of `app`. Its paths are relative to /api/v1.
+    """
+
+    node: InProcessNode
+    services: Services
+    keyring: Keyring
+    app: ManagementApp
+    socket_app: ManagementApp
+    client: httpx.AsyncClient
+
+    async def get(self, path: str, **parameters: Any) -> Json:
+        """Send a GET request, which must succeed, and return the response body."""
+        return _body(await self.client.get(path, params=parameters))
+
+    async def post(self, path: str, **fields: Any) -> Json:
+        """Send a POST request, which must succeed, and return the response body."""
+        return _body(await self.client.post(path, json=fields))
+
+    async def apply(self, *documents: Json, **options: Any) -> Json:
+        """Apply resources, which must succeed, and return the result."""
+        return _body(await self.try_apply(*documents, **options))
+
+    async def try_apply(self, *documents: Json, **options: Any) -> httpx.Response:
+        """Apply resources and return the response, whatever its status."""
+        return await self.client.post("/apply", json={"resources": documents, **options})
+
+    async def pages(self, path: str, **parameters: Any) -> list[list[Json]]:
+        """Follow the `next` cursors of a list to its end, and return the items of each page."""
+        pages = [await self.get(path, **parameters)]
+        while pages[-1]["next"] is not None:
+            pages.append(await self.get(path, **parameters | {"after": pages[-1]["next"]}))
+        return [page["items"] for page in pages]
+
+    async def items(self, path: str, **parameters: Any) -> list[Json]:
+        """Return the items on all pages of a list."""
+        return [item for page in await self.pages(path, **parameters) for item in page]
+
+
+@asynccontextmanager
+async def managed_node(
+    directory: Path,
+    *,
+    kinds: Sequence[ResourceKind[Any]] = (),
+    policy: AccessPolicy | None = None,
+    **sections: dict[str, Any],
+) -> AsyncIterator[ManagedNode]:
+    """Run the node `eu-1` in the region `eu`, without controllers, for the duration of the block.
+
+    `kinds` are added to the resource kinds of the product. `policy` applies to the management API only. `sections`
+    overrides keys of the default configuration.
+    """
+    sections["node"] = {"name": "eu-1", "region": "eu", "data_dir": str(directory), **sections.get("node", {})}
+    async with AsyncExitStack() as stack:
+        node = await stack.enter_async_context(in_process_node(directory, policy=None, deadline_seconds=10, **sections))
+        config, read = node.config, StandaloneConsistency(node.state_reader).read
+        proposer: Proposer = node.registry._proposer
+        local = LocalMember("eu-1", "eu", state=directory / "state", blobs=node.blobs, replicator=None)
+        cluster = ClusterClient(local, (), None)
+        keyring = Keyring(KeyFiles(config), read, proposer, cluster)
+        metadata = MetadataClient(directory / "absent.sock")  # The status therefore has no leader, term or commit.
+        stack.push_async_callback(metadata.close)
+        services = Services(
+            config=config,
+            read=read,
+            state=node.state_reader,
+            proposer=proposer,
+            resources=ResourceService(
+                (*KINDS, *kinds), read=read, proposer=proposer, keyring=keyring, local=local, cluster=cluster
+            ),
+            local=local,
+            cluster=cluster,
+            node_status=Health(gateway_spec(directory), metadata).report,
+            stopping=asyncio.Event(),
+        )
+        app = ManagementApp(services, OPERATIONS, node.recorder, policy=policy)
+        socket_app = ManagementApp(services, OPERATIONS, node.recorder, trusted=True, policy=policy)
+        client = await stack.enter_async_context(api_client(with_management(node.app, app)))
+        yield ManagedNode(node, services, keyring, app, socket_app, client)
+
+
+def api_client(app: Any, address: str = "127.0.0.1") -> httpx.AsyncClient:
+    """Return a client of an ASGI application that appears to connect from `address`. It cannot read endless streams."""
+    return httpx.AsyncClient(transport=httpx.ASGITransport(app=app, client=(address, 50_000)), base_url=BASE_URL)
+
+
+def document(kind: str, name: str, spec: Json | None = None, **fields: Any) -> Json:
+    """Return a resource document."""
+    return {"kind": kind, "name": name, "spec": spec or {}, **fields}
+
+
+def problems(response: httpx.Response, status: int = 400) -> dict[str, str]:
+    """Check that a response is an error with this status, and return its messages, keyed by their fields."""
+    assert (response.status_code, response.headers["content-type"]) == (status, "application/json"), response.text
+    return {error.get("field", ""): error["message"] for error in response.json()["errors"]}
+
+
+def _body(response: httpx.Response) -> Json:
+    assert response.is_success, response.text
+    return dict(response.json())

@@ -1,0 +1,125 @@
+"""Creates the next release of Meridian from a copy of this source tree, for the tests of upgrades.
+
+The release supports one more cluster version. It adds a migration, the command `AddNote`, the operation `POST /notes`
+and the resource kind `NotePolicy`. Its migration is not idempotent, so the data shows how often it has run.
+"""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+from consensus.version import MAX_CLUSTER_VERSION, RELEASE
+
+NEXT_VERSION = MAX_CLUSTER_VERSION + 1
+NEXT_RELEASE = f"0.{NEXT_VERSION}.0"
+MIGRATED_PREFIX = "migrated:"  # The migration puts this in front of the actor of every tag.
+FILLER = b"written by the migration"
+
+# While a node's state directory contains the first file, the migration creates the second one and waits before its
+# last statement. By then, SQLite has written uncommitted pages that contain `FILLER` to its write-ahead log.
+PAUSE_FILE, PAUSED_FILE = "pause-migration", "migration-paused"
+
+_ROOT = Path(__file__).resolve().parents[3]
+
+_MIGRATION = f"""
+MIGRATIONS[{NEXT_VERSION}] = (
+    "CREATE TABLE test_notes (id INTEGER PRIMARY KEY, text TEXT NOT NULL) STRICT",
+    "UPDATE tags SET actor = '{MIGRATED_PREFIX}' || actor",
+    "INSERT INTO test_notes (text) WITH RECURSIVE n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n WHERE i < 9000)"
+    " SELECT '{FILLER.decode()}' FROM n",
+    "SELECT pause_if_requested(file) FROM pragma_database_list WHERE name = 'main'",
+    "DELETE FROM test_notes",
+)
+_migrate = migrate
+
+
+def _pause_if_requested(database):
+    import pathlib, time
+
+    while pathlib.Path(database).with_name("{PAUSE_FILE}").exists():
+        pathlib.Path(database).with_name("{PAUSED_FILE}").touch()
+        time.sleep(0.02)
+
+
+def migrate(connection, current, target):
+    connection.create_function("pause_if_requested", 1, _pause_if_requested)
+    connection.execute("PRAGMA cache_size = 10")  # The changes exceed the cache, as they would in a large state.
+    _migrate(connection, current, target)
+"""
+
+_COMMAND = f"""
+class AddNote(Command, frozen=True):
+    since: ClassVar[int] = {NEXT_VERSION}
+
+    text: Label
+"""
+
+_HANDLER = """
+def add_note(ctx, command):
+    ctx.write("INSERT INTO test_notes VALUES (?, ?)", ctx.index, command.text)
+    return ctx.done(ctx.index, created=True)
+
+
+HANDLERS[commands.AddNote] = add_note
+"""
+
+_FEATURE = f'''
+from consensus.model.spec import ResourceSpec
+from consensus.state.commands import AddNote
+from node.access import Action
+from node.management.feature import Feature
+from node.management.operation import operation
+from node.management.services import Services
+from node.metadata.outcomes import propose
+from node.resources.kinds import ResourceKind
+from node.schemas.api import ApiRequest
+
+
+class NotePolicy(ResourceSpec, frozen=True):
+    """The limits on notes."""
+
+    max_notes: int = 10
+
+
+class Note(ApiRequest, frozen=True):
+    """A note."""
+
+    text: str
+
+
+@operation("POST", "/notes", Action.MANAGE)
+async def add_note(services: Services, request: Note) -> Note:
+    """Add a note."""
+    await propose(services.proposer, AddNote(request.text))
+    return request
+
+
+FEATURE = Feature(kinds=(ResourceKind("NotePolicy", NotePolicy, since={NEXT_VERSION}),), operations=(add_note,))
+'''
+
+
+def create_next_build(root: Path) -> Path:
+    """Create the source tree of the next release in `root`, and return `root`."""
+    for package in ("consensus", "replication", "node"):
+        shutil.copytree(_ROOT / package, root / package)
+    version = root / "consensus/version.py"
+    _replace(version, f'RELEASE = "{RELEASE}"', f'RELEASE = "{NEXT_RELEASE}"')
+    _replace(version, f"MAX_CLUSTER_VERSION = {MAX_CLUSTER_VERSION}", f"MAX_CLUSTER_VERSION = {NEXT_VERSION}")
+    _append(root / "consensus/db/migrations.py", _MIGRATION)
+    _append(root / "consensus/state/commands.py", _COMMAND)
+    _append(root / "consensus/state/machine.py", _HANDLER)
+    (root / "node/features/notes.py").write_text(_FEATURE)
+    enabled = "from node.features.notes import FEATURE as NOTES\n\nFEATURES = (\n    NOTES,"
+    _replace(root / "node/features/enabled.py", "FEATURES = (", enabled)
+    return root
+
+
+def _replace(file: Path, old: str, new: str) -> None:
+    text = file.read_text()
+    assert text.count(old) == 1, f"{file} must contain {old!r} exactly once"
+    file.write_text(text.replace(old, new))
+
+
+def _append(file: Path, code: str) -> None:
+    file.write_text(f"{file.read_text()}\n{code}")

@@ -96,4 +96,4 @@ def test_thousands_of_long_patterns_compile_quickly() -> None:
     patterns = tuple(f"p{number}/".ljust(245, "x") for number in range(2000))
     started = time.thread_time()
     assert globs.matches(patterns, patterns[-1])
-    assert time.thread_time() - started < 3  # One automaton for all of them took more than 10 s.
+    assert time.thread_time() - started < 3  # One automaton for all of them takes about 8 s.

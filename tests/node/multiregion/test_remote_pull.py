@@ -13,6 +13,7 @@ from chaos.harness.images import digest_of
 from consensus.model.names import Digest, StoreId
 from consensus.model.parts import PartHasher
 from consensus.state.commands import BlobDescriptor
+from node.storage.downloads import FilesystemDownload
 from node.telemetry.records import RequestRecord
 from tests.support.content import MIB, noise
 from tests.support.gateway.cluster import (
@@ -65,7 +66,7 @@ async def test_concurrent_pulls_share_one_transfer(cluster: InProcessCluster) ->
         assert [answer.text for answer in answers if answer.status_code != 200] == []
         assert all(answer.content == content for answer in answers)
         assert len(await blob_requests(eu, 2)) == 2  # One per piece.
-        await until(lambda: us.fetcher.report(0, []).totals.stored)
+        assert await us.wait_for_blob(digest)
         assert us.fetcher.report(0, []).totals.stored == 1
 
 
@@ -156,7 +157,7 @@ async def test_corrupt_data_is_neither_served_nor_stored(cluster: InProcessClust
         received = await pull_until_aborted(us, digest, ap)
         assert content[:MIB].startswith(received)  # The last part is corrupt.
         assert not await us.has_blob(digest)
-        await until(lambda: us.download_count() == 0)
+        await us.wait_for_downloads()
         # The corrupt source is blocked for a while, but another source is used.
         answer = await us.client.get(blob_url(digest))
         assert (answer.status_code, error_code(answer)) == (503, "UNAVAILABLE")
@@ -178,12 +179,46 @@ async def test_valid_range_of_corrupt_blob_is_served(cluster: InProcessCluster) 
         digest = await us.record_blob(content, ap.store)
         answer = await us.client.get(blob_url(digest), headers={"range": "bytes=100-999999"})
         assert (answer.status_code, answer.content) == (206, content[100:1000000])
-        await until(lambda: us.download_count() == 0)
+        await us.wait_for_downloads()
         answer = await us.client.get(blob_url(digest), headers={"range": "bytes=100-199"})
         assert answer.status_code == 503
         us.fetcher._blocklist._blocked_until.clear()
         answer = await us.client.get(blob_url(digest), headers={"range": "bytes=1048576-1048577"})
         assert answer.status_code == 503
+
+
+@on_uvloop
+async def test_request_while_corrupt_download_is_deleted_gets_only_valid_bytes(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The requests join a transfer that has deleted its files, but has not yet failed or blocked its source."""
+    content = noise(2 * MIB, "being deleted")
+    deleted, resume, discard = asyncio.Event(), asyncio.Event(), FilesystemDownload.discard
+
+    async def discard_and_pause(download: FilesystemDownload) -> None:
+        await discard(download)
+        deleted.set()
+        await resume.wait()
+
+    monkeypatch.setattr(FilesystemDownload, "discard", discard_and_pause)
+    async with (
+        fake_peer(cluster, "ap", lambda request: request.send_all(content[:MIB] * 2)) as ap,
+        two_regions(cluster) as (_, us),
+    ):
+        url = blob_url(await us.record_blob(content, ap.store))
+        try:
+            corrupt = asyncio.create_task(us.client.get(url, headers={"range": f"bytes={MIB}-{MIB + 99}"}))
+            await until(deleted.is_set)
+            valid = await us.client.get(url, headers={"range": "bytes=100-199"})
+            assert (valid.status_code, valid.content) == (206, content[100:200])
+            idle = asyncio.create_task(us.wait_for_downloads())
+            await asyncio.sleep(0)
+            assert (us.download_count(), idle.done()) == (0, False)
+        finally:
+            resume.set()
+        await idle
+        assert (await corrupt).status_code == 503
+        assert (await us.client.get(url, headers={"range": "bytes=100-199"})).status_code == 503
 
 
 @on_uvloop

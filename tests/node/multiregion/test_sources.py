@@ -260,7 +260,7 @@ async def test_corrupt_data_from_only_source_never_reaches_client(
             assert content[first:].startswith(received)
             if first <= at:
                 assert len(received) <= parts.part_start(parts.part_at(at)) - first
-        await until(lambda: us.download_count() == 0)
+        await us.wait_for_downloads()
         assert not await us.has_blob(digest)
         assert (await us.client.get(blob_url(digest))).status_code == 503
         requests_before = len(ap.offsets)

@@ -125,11 +125,19 @@ class ClusterNode:
 
     async def wait_for_blob(self, digest: str) -> bool:
         """Wait until the blob is stored here and no download is in progress, then return True."""
-        await until(lambda: not self.download_count() and self.blobs.contains(Digest.parse(digest)))
+        await until(lambda: self._is_idle() and self.blobs.contains(Digest.parse(digest)))
         return True
 
+    async def wait_for_downloads(self) -> None:
+        """Wait until every transfer has ended and its files are gone."""
+        await until(self._is_idle)
+
+    def _is_idle(self) -> bool:
+        # A transfer deletes its files first. It records its result and blocks corrupt sources only afterwards.
+        return not self.download_count() and not self.fetcher.status.transfers
+
     def download_count(self) -> int:
-        """Return the number of downloads in progress."""
+        """Return the number of downloads that have files on disk."""
         return len(list((self.directory / "downloads").iterdir()))
 
     def prefer_sources(self, *stores: StoreId) -> None:

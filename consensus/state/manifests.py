@@ -134,7 +134,7 @@ def put_manifest(ctx: ApplyContext, command: PutManifest) -> CommandResult:
             return ctx.conflict(tag.mod_index, (tag.digest,) if tag.digest else ())
     if command.content is None:
         drop_staged(ctx, command.repository, command.digest)
-    repository = get_or_create_repository(ctx, command.repository)
+    repository = repository or get_or_create_repository(ctx, command.repository)
     content_id = stored[0] if stored else _insert_content(ctx, command.digest, content or b"")
     rows = ManifestRows(repository, content_id, command.digest, command.facts, references.blobs)
     mod_index, created = write_manifest(ctx, rows)

@@ -12,9 +12,10 @@ from consensus.state.context import ApplyContext, find_repository, select_in
 from consensus.state.events import EventType
 
 _FIND = "SELECT name, digest, mod_index FROM tags CROSS JOIN contents ON id = content WHERE repository = ? AND name IN"
+# With VALUES, SQLite knows that the statement writes one row, and does not open a statement journal.
 _SET = (
-    "INSERT OR REPLACE INTO tags (repository, name, content, mod_index, time_ms, actor)"
-    " SELECT ?, ?, id, ?, ?, ? FROM contents WHERE digest = ?"
+    "INSERT OR REPLACE INTO tags (repository, name, mod_index, time_ms, actor, content)"
+    " VALUES (?, ?, ?, ?, ?, (SELECT id FROM contents WHERE digest = ?))"
 )
 # The third value is the change in the number of tags.
 _TOUCH_REPOSITORY = (

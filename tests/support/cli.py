@@ -34,6 +34,9 @@ def meridian(*arguments: str, cwd: Path, **extra: str) -> subprocess.CompletedPr
         text=True,
         timeout=90,
         check=False,
+        # Linux shares CPU time equally among sessions, and each node has its own. In the one session of all the test
+        # workers, a command can take half a minute to start on a busy machine.
+        start_new_session=True,
     )
 
 

@@ -34,12 +34,15 @@ class _SharedCall:
         while True:
             changed = self._changed
             if self._last and self._last[0] == "complete":
+                # The range is complete, but the blob may not be stored yet, so the reader still needs the download.
+                if self._download and not _is_same_download(last_sent, self._download):
+                    yield self._download
                 yield self._last
                 return
             if self._failure:
                 raise self._failure.with_traceback(None)  # Otherwise the traceback grows with each subscriber.
             if self._download:
-                is_same = last_sent is not None and last_sent[1] == self._download[1]
+                is_same = _is_same_download(last_sent, self._download)
                 last_sent = self._download
                 yield ("limit", last_sent[2]) if is_same else last_sent
             elif self._last:  # No download has started yet, but the replicator is responding.
@@ -68,6 +71,10 @@ class _SharedCall:
     def _notify(self) -> None:
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
+
+
+def _is_same_download(first: Message | None, second: Message) -> bool:
+    return first is not None and first[1] == second[1]
 
 
 class ProgressFanout:

@@ -92,6 +92,26 @@ async def test_blob_is_streamed_while_download_is_in_progress(cluster: InProcess
 
 
 @on_uvloop
+async def test_downloaded_range_is_served_without_another_request_to_the_source(cluster: InProcessCluster) -> None:
+    content = noise(2 * MIB, "already here")
+
+    async def pause_halfway(request: RangeRequest) -> None:
+        await request.send_partial(content, MIB)
+        if request.sent_until < request.stop:
+            await request.resume.wait()
+        await request.send_rest(content)
+
+    async with fake_peer(cluster, "ap", pause_halfway) as ap, two_regions(cluster) as (_, us):
+        digest = await us.record_blob(content, ap.store)
+        for first in range(0, 1000, 100):
+            answer = await us.client.get(blob_url(digest), headers={"range": f"bytes={first}-{first + 99}"})
+            assert (answer.status_code, answer.content) == (206, content[first : first + 100])
+        ap.resume.set()
+        assert await us.wait_for_blob(digest)
+        assert ap.offsets == [0]
+
+
+@on_uvloop
 async def test_second_source_resumes_after_first_disconnects(cluster: InProcessCluster) -> None:
     content = noise(3 * MIB, "broken off")
 

@@ -91,6 +91,17 @@ async def test_late_reader_receives_current_progress(calls: FakeSubscriptions, f
         task.cancel()
 
 
+async def test_download_is_reported_even_if_completion_arrives_with_it(
+    calls: FakeSubscriptions, fanout: ProgressFanout
+) -> None:
+    received, reader = start_reader(fanout)
+    await settle()
+    for message in (("download", "a", 10), ("limit", 1000), ("complete", "a")):
+        calls.queues[0].put_nowait(message)
+    await reader
+    assert received == [("download", "a", 1000), ("complete", "a")]
+
+
 async def test_different_range_gets_its_own_subscription(calls: FakeSubscriptions, fanout: ProgressFanout) -> None:
     tasks = [start_reader(fanout, start)[1] for start in (0, 5, 0)]
     await settle()

@@ -50,9 +50,9 @@ def local() -> None:
 def up() -> None:
     """Start all regions and run in the foreground.
 
-    Prints a line that starts with "ready" once every region responds. If a region does not respond within 240 s, prints
-    the end of its log and exits with code 1. Regions that are already running are adopted. A region that stops later is
-    reported, but not restarted.
+    Prints a line that starts with "ready" once every region responds. If a region fails to start, or does not respond
+    within 240 s, prints the reason and exits with code 1. Regions that are already running are adopted. A region that
+    stops later is reported, but not restarted.
 
     Ctrl-C, SIGTERM or `meridian local down` stops all regions. Their data is kept.
 

@@ -245,6 +245,8 @@ def main() -> None:
         code = EXIT_INTERRUPTED
     except (ConsensusError, OSError) as error:
         code = _print_error(str(error), EXIT_FAILED)
+    except ImportError as error:
+        code = _print_error(f"cannot load a required module: {error}; check the installation", EXIT_FAILED)
     sys.exit(code)
 
 

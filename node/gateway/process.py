@@ -11,7 +11,6 @@ import signal
 import socket
 import sqlite3
 import ssl
-import sys
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -24,13 +23,15 @@ from consensus.leases.shared_status import LeaseStatusReader, boot_id, open_shar
 from consensus.proposer import Proposer
 from consensus.state.view import StateReader
 from node.api.admin import OK, GatewayStorage, Health, create_admin_app
+from node.api.health import HealthProbe
 from node.api.management.app import ManagementApp, with_management
-from node.api.oci.app import create_app
+from node.api.oci.app import create_app, with_cors
 from node.api.oci.context import RedirectUrlFactory
 from node.cluster.client import ClusterClient
 from node.cluster.local import LocalMember
 from node.config.schema import Config, LimitsConfig
 from node.features.enabled import KINDS, OPERATIONS
+from node.http.forwarded import TrustedProxies
 from node.http.server import HttpServer
 from node.management.services import Services
 from node.metadata.consistency import Consistency, StandaloneConsistency, wait_until_caught_up
@@ -71,6 +72,7 @@ class _Opened(NamedTuple):
     management: Services
     cluster: ClusterServices | None
     redirect_url: RedirectUrlFactory | None
+    health: HealthProbe
 
 
 async def serve(launch: ProcessSpec) -> None:
@@ -93,6 +95,7 @@ async def serve(launch: ProcessSpec) -> None:
         admin = HttpServer(create_admin_app(health), ADMIN_LIMITS)
         await admin.start(socket.socket(fileno=launch.admin_descriptor))
         stack.push_async_callback(admin.drain, ADMIN_DRAIN_SECONDS)
+        launch.report_started()
         observer = RequestObserver(launch.name, config.telemetry)
         stack.callback(observer.close)
         opened = await _open_registry(launch, health, metadata, stack, stopping, observer=observer)
@@ -123,10 +126,19 @@ async def _start_servers(
     """Start serving the registry address, the node's Unix socket and, on a member, the peer API."""
     config, upload_proxy = launch.config, opened.cluster.upload_proxy if opened.cluster else None
     registry = create_app(
-        opened.registry, config=config, observe=observer, upload_proxy=upload_proxy, redirect_url=opened.redirect_url
+        opened.registry,
+        config=config,
+        observe=observer,
+        upload_proxy=upload_proxy,
+        redirect_url=opened.redirect_url,
+        health=opened.health,
     )
-    app = with_management(registry, ManagementApp(opened.management, OPERATIONS, observer))
-    public = HttpServer(app, _limits(config), tls=tls, fast_path=registry.fast_path)
+    app = with_management(
+        with_cors(registry, config.http.cors_origins), ManagementApp(opened.management, OPERATIONS, observer)
+    )
+    public = HttpServer(
+        app, _limits(config), tls=tls, fast_path=registry.fast_path, proxies=TrustedProxies(config.http)
+    )
     await public.start(socket.socket(fileno=launch.registry_descriptor))
     local = HttpServer(ManagementApp(opened.management, OPERATIONS, observer, trusted=True), SOCKET_LIMITS)
     await local.start(socket.socket(fileno=launch.api_descriptor))
@@ -188,7 +200,7 @@ async def _open_registry(
     )
     member = (services.local, services.cluster) if services else _standalone_member(config, blobs)
     management = _management_services(health, views, consistency, proposer, member)
-    return _Opened(registry, management, services, url_presigner(config, blobs))
+    return _Opened(registry, management, services, url_presigner(config, blobs), HealthProbe(health, consistency))
 
 
 def _management_services(
@@ -264,4 +276,4 @@ def main(launch: ProcessSpec) -> None:
         uvloop.run(serve(launch))
     except (TlsConfigError, StoreError, StateRejected, IdentityError, OSError, sqlite3.Error) as error:
         log.critical("gateway_start_failed", extra={"error": type(error).__name__, "reason": str(error)})
-        sys.exit(1)
+        raise SystemExit(1) from error

@@ -38,6 +38,7 @@ MAX_REGIONS = 7  # The maximum number of members in a cluster.
 LAST_PORT_OFFSET = 300  # Offset of the last of the four port ranges, which are 100 apart.
 MAX_LOG_BYTES = 64 * 1024 * 1024
 TAIL_BYTES = 4096
+START_LOG_BYTES = 1024 * 1024  # The part of the log that is searched for the reason of a failed start.
 STOP_SECONDS = 18.0  # Time until SIGKILL. With the later steps, this keeps `down` within its documented 30 s.
 KILL_SECONDS = 5.0
 RELEASE_SECONDS = 5.0  # Time for the processes of a killed supervisor to release its ports.
@@ -96,6 +97,23 @@ class RegionDirectory:
             file.seek(max(start if start <= size else 0, size - TAIL_BYTES))
             return file.read(TAIL_BYTES).decode("utf-8", "replace")
         return ""
+
+    def start_failure(self, start: int) -> str:
+        """Return the logged reason why the start that began at byte offset `start` cannot succeed, or "".
+
+        A region whose metadata server keeps failing may keep running to serve pulls, but it never becomes ready.
+        """
+        reason = ""
+        with contextlib.suppress(OSError), self.log_file.open("rb") as file:
+            file.seek(start if start <= self.log_bytes() else 0)
+            for line in file.readlines(START_LOG_BYTES):
+                with contextlib.suppress(ValueError):
+                    match json.loads(line):
+                        case {"event": "node_start_failed", "reason": str(reason)}:
+                            break
+                        case {"event": "process_keeps_failing", "child": "metadata", "reason": str(cause)}:
+                            reason = f"the metadata server keeps failing: {cause}"
+        return reason
 
     def log_bytes(self) -> int:
         """Return the size of the log in bytes, or 0 if there is no log."""
@@ -369,25 +387,30 @@ def wait_started(region: LocalRegion, deadline: float, *, log_start: int) -> boo
 
 
 def wait_ready(
-    region: LocalRegion,
+    log_starts: Mapping[LocalRegion, int],
     deadline: float,
     *,
-    log_start: int,
     pause: Callable[[], None] = lambda: time.sleep(POLL_SECONDS),
 ) -> None:
-    """Wait until the region's `/readyz` succeeds.
+    """Wait until `/readyz` succeeds in every region of `log_starts`, which has the size of each log before the start.
+
+    The regions are checked in turn, because one that has failed can leave the others without a quorum.
 
     Raises:
-        LocalClusterError: the supervisor has exited, or `deadline` (on the monotonic clock) has passed. The message
-            includes the end of the log.
+        LocalClusterError: a start has failed, or `deadline` (on the monotonic clock) has passed. The message includes
+            the logged reason, or else the end of the log.
     """
-    while not region.ready():
-        _check_starting(region, deadline, log_start)
+    waiting = list(log_starts)
+    while waiting := [region for region in waiting if not region.ready()]:
+        for region in waiting:
+            _check_starting(region, deadline, log_starts[region])
         pause()
 
 
 def _check_starting(region: LocalRegion, deadline: float, log_start: int) -> None:
     exited = region.directory.supervisor_pid() is None
+    if failure := region.directory.start_failure(log_start):
+        raise LocalClusterError(f"region {region.name}: {failure} (see {region.directory.log_file})")
     if exited or clock.monotonic() > deadline:
         reason = "exited during start-up" if exited else "did not become ready in time"
         tail = region.directory.tail(log_start).rstrip()

@@ -74,9 +74,7 @@ def _temporary_cluster(environ: Mapping[str, str]) -> Iterator[list[LocalRegion]
         try:
             for region in members.regions:
                 region.start(environ, members.cluster_section(region))
-            deadline = clock.monotonic() + READY_SECONDS
-            for region in members.regions:
-                wait_ready(region, deadline, log_start=0)
+            wait_ready(dict.fromkeys(members.regions, 0), clock.monotonic() + READY_SECONDS)
             yield list(members.regions)
         finally:
             with _on_stop_signal(signal.SIG_IGN):

@@ -18,7 +18,10 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from types import FrameType
 
+from consensus.db.files import read_meta
+from consensus.db.reader import open_reader
 from consensus.system import clock
+from consensus.version import MAX_CLUSTER_VERSION
 from node.local.cluster import (
     KILL_SECONDS,
     POLL_SECONDS,
@@ -31,6 +34,7 @@ from node.local.cluster import (
 from node.local.members import LocalMembership
 
 READY_SECONDS = 240.0
+UPGRADE_SECONDS = 10.0
 WATCH_SECONDS = 1.0
 LOCK_WAIT_SECONDS = 2.0
 Echo = Callable[[str], None]
@@ -116,10 +120,11 @@ class _Foreground:
 
     def _start(self, environ: Mapping[str, str], started: list[LocalRegion]) -> None:
         started_at = clock.monotonic()
-        log_starts: dict[str, int] = {}
+        is_new = not any(_state_directory(region).exists() for region in self._members.regions)
+        log_starts: dict[LocalRegion, int] = {}
         for region in self._members.regions:
             self._check_signal()
-            log_starts[region.name] = region.directory.log_bytes()
+            log_starts[region] = region.directory.log_bytes()
             child = region.start(environ, self._members.cluster_section(region))
             if child is not None:
                 self._children.append(child)
@@ -129,9 +134,16 @@ class _Foreground:
             self._echo(f"region {region.name}: {verb}, pid {pid}, http://{region.address}, admin http://{region.admin}")
         for region in self._members.excluded:
             self._echo(f"region {region.name}: {self._members.exclusion_reason}")
-        for region in self._members.regions:
-            wait_ready(region, started_at + READY_SECONDS, log_start=log_starts[region.name], pause=self._pause)
+        wait_ready(log_starts, started_at + READY_SECONDS, pause=self._pause)
+        if is_new:  # An existing cluster may hold its version on purpose.
+            self._wait_for_cluster_version()
         self._echo(f"ready after {clock.monotonic() - started_at:.1f} s; stop with Ctrl-C or `meridian local down`")
+
+    def _wait_for_cluster_version(self) -> None:
+        """Wait briefly until a new cluster has raised its version, so that the first requests get every feature."""
+        deadline = clock.monotonic() + UPGRADE_SECONDS
+        while min(map(_cluster_version, self._members.regions)) < MAX_CLUSTER_VERSION and clock.monotonic() < deadline:
+            self._pause()
 
     def _pause(self) -> None:
         self._signals.wait(POLL_SECONDS)
@@ -156,6 +168,15 @@ class _Foreground:
                     last_pids[region.name] = pid
                     advice = f"restart it with `meridian local start {region.name}`"
                     self._echo(f"region {region.name}: " + (f"running, pid {pid}" if pid else f"down; {advice}"))
+
+
+def _state_directory(region: LocalRegion) -> Path:
+    return region.directory.path / "data" / "state"
+
+
+def _cluster_version(region: LocalRegion) -> int:
+    with contextlib.closing(open_reader(_state_directory(region))) as connection:
+        return read_meta(connection).cluster_version
 
 
 @contextlib.contextmanager

@@ -10,7 +10,6 @@ import asyncio
 import logging
 import os
 import signal
-import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -155,4 +154,4 @@ def main(launch: ProcessSpec) -> None:
         uvloop.run(serve(launch))
     except (StoreError, IdentityError, OSError) as error:
         log.critical("maintenance_start_failed", extra={"error": type(error).__name__, "reason": str(error)})
-        sys.exit(1)
+        raise SystemExit(1) from error

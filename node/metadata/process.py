@@ -14,7 +14,6 @@ import asyncio
 import logging
 import signal
 import sqlite3
-import sys
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -125,6 +124,7 @@ async def serve(spec: ProcessSpec) -> None:
         transfer_leadership = partial(engines.transfer_leadership, engine.member.log) if engine.member else None
         server = serve_metadata(service, spec.metadata_socket, report, transfer_leadership)
         async with server, service.track_caught_up(spec.report_ready):
+            spec.report_started()
             log.info("metadata_serving", extra={"applied": replica.applied})
             await _wait_or_fail(stopping.wait(), replica.failed, *([leases.failed] if leases else []))
             await engines.step_down(engine.log)
@@ -204,4 +204,4 @@ def main(spec: ProcessSpec) -> None:
         if isinstance(error, VersionUnsupported):  # A restart cannot help, so the readiness check reports the reason.
             with suppress(OSError):
                 spec.unsupported_file.write_text(str(error), "utf-8")
-        sys.exit(1)
+        raise SystemExit(1) from error

@@ -10,7 +10,6 @@ import asyncio
 import logging
 import math
 import signal
-import sys
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from functools import partial
@@ -224,4 +223,4 @@ def main(spec: ProcessSpec) -> None:
         uvloop.run(serve(spec))
     except (StoreError, IdentityError, OSError) as error:
         log.critical("replicator_start_failed", extra={"error": type(error).__name__, "reason": str(error)})
-        sys.exit(1)
+        raise SystemExit(1) from error

@@ -6,6 +6,7 @@ broken since the supervisor loaded it.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 from pathlib import Path
@@ -24,6 +25,9 @@ UNSUPPORTED_FILE = "unsupported"
 METRICS_DIRECTORY = "metrics"
 # Sent to a gateway that has been replaced by a reload. It stops as on SIGTERM, but the node keeps running.
 SUPERSEDED_SIGNAL = signal.SIGUSR1
+# The reports that a process writes to its `ready_descriptor`. FAILED is the last one, and the reason follows it.
+STARTED, READY, FAILED = b"0", b"1", b"!"
+MAX_REPORT_BYTES = 2048
 
 
 class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -79,7 +83,24 @@ class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
             else None
         )
 
+    def report_started(self) -> None:
+        """Notify the supervisor that this process responds to status requests, although it may not be ready."""
+        os.write(self.ready_descriptor, STARTED)
+
     def report_ready(self) -> None:
-        """Notify the supervisor that this process is ready. Call this only once."""
-        os.write(self.ready_descriptor, b"1")
-        os.close(self.ready_descriptor)
+        """Notify the supervisor that this process is ready."""
+        os.write(self.ready_descriptor, READY)
+
+    def report_failure(self, error: BaseException) -> None:
+        """Send the supervisor the error with which this process is about to exit."""
+        with contextlib.suppress(OSError):
+            os.write(self.ready_descriptor, failure_report(error))
+
+
+def failure_report(error: BaseException) -> bytes:
+    """Return FAILED and a description of `error`. For `SystemExit`, its cause is described if it has one."""
+    if isinstance(error, SystemExit):
+        error = error.__cause__ or error
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return (FAILED + f"{type(error).__name__}: {error}".encode(errors="replace"))[:MAX_REPORT_BYTES]

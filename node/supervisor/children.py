@@ -12,7 +12,9 @@ from signal import Signals
 
 from consensus.system import clock
 from node.config.schema import SupervisorConfig
-from node.supervisor.forkserver import ForkServer, Program
+from node.runtime.launch import FAILED, MAX_REPORT_BYTES, READY
+from node.supervisor.forkserver import ForkServer, Program, describe_exit
+from node.supervisor.startup import START_ATTEMPTS, StartHistory
 from node.telemetry import metrics
 
 KILL_SECONDS = 5.0
@@ -78,8 +80,8 @@ class RestartBackoff:
 class Supervised:
     """A process that is restarted whenever it exits, until it is stopped.
 
-    `make_program` returns the program for each start. It receives the file descriptor on which the process reports that
-    it is ready.
+    `make_program` returns the program for each start. It receives the file descriptor on which the process reports its
+    progress. `on_change` is called whenever `is_started` or `ready` may have changed.
     """
 
     def __init__(
@@ -89,14 +91,20 @@ class Supervised:
         make_program: Callable[[int], Program],
         config: SupervisorConfig,
         fork_server: ForkServer,
+        *,
+        on_change: Callable[[], None] = lambda: None,
     ) -> None:
         self.kind = kind
         self.name = name
+        self.is_started = False  # The process responds to status requests.
         self.ready = asyncio.Event()
+        self.history = StartHistory(name)
         self.died = asyncio.Event()  # Set after the first exit and never cleared.
         self.child: ChildProcess | None = None
         self._make_program = make_program
         self._fork_server = fork_server
+        self._on_change = on_change
+        self._reason = ""  # The error with which the current run failed, if it is known.
         self._backoff = RestartBackoff(config)
         self._stopping = asyncio.Event()
 
@@ -109,9 +117,11 @@ class Supervised:
             if self._stopping.is_set():
                 return
             delay = self._backoff.next_delay(clock.monotonic() - started_at)
-            extra = {"child": self.name, "status": status, "restart_in_seconds": delay}
+            extra = {"child": self.name, "status": status, "reason": self._reason, "restart_in_seconds": delay}
             log.warning("process_died", extra=extra)
-            metrics.metrics().restarts.labels(self.kind).inc()
+            self._record_failure()
+            with contextlib.suppress(ImportError):  # The children report a broken metrics library.
+                metrics.metrics().restarts.labels(self.kind).inc()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(delay):
                     await self._stopping.wait()
@@ -131,13 +141,22 @@ class Supervised:
             status = await self.child.stop(seconds, stop_signal)
             log.info("process_stopped", extra={"child": self.name, "pid": self.child.pid, "status": status})
 
+    def _record_failure(self) -> None:
+        if not self.history.was_ready:
+            self.history.failures += 1
+            self.history.reason = self._reason
+            if self.history.failures == START_ATTEMPTS:
+                log.error("process_keeps_failing", extra={"child": self.name, "reason": self._reason})
+
     async def _run_once(self) -> int | None:
         """Start the process and return its exit status, or None if it could not be started."""
         reader, writer = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         loop = asyncio.get_running_loop()
+        self._reason = ""
         try:
             child = self.child = ChildProcess(await self._fork_server.start(self._make_program(writer)))
         except OSError as error:
+            self._reason = str(error)
             if not self._stopping.is_set():
                 log.error("process_start_failed", extra={"child": self.name, "reason": str(error)})  # noqa: TRY400
             os.close(reader)
@@ -147,16 +166,33 @@ class Supervised:
         log.info("process_started", extra={"child": self.name, "pid": child.pid})
         if self._stopping.is_set():  # `stop` was called before there was a process to signal.
             child.signal(signal.SIGKILL)
-        loop.add_reader(reader, self._on_ready_pipe, reader)
+        loop.add_reader(reader, self._read_reports, reader)
         try:
-            return await child.exited
+            status = await child.exited
+            self._read_reports(reader)
+            self._reason = self._reason or f"the process {describe_exit(status)}"
+            return status
         finally:
             loop.remove_reader(reader)
             os.close(reader)
+            self.is_started = False
             self.ready.clear()
-            metrics.child_ended(child.pid)
+            self._on_change()
+            with contextlib.suppress(ImportError):
+                metrics.child_ended(child.pid)
 
-    def _on_ready_pipe(self, reader: int) -> None:
-        if os.read(reader, 1):
-            self.ready.set()
-        asyncio.get_running_loop().remove_reader(reader)
+    def _read_reports(self, reader: int) -> None:
+        try:
+            content = os.read(reader, 2 * MAX_REPORT_BYTES)  # Each report is written atomically.
+        except BlockingIOError:
+            return
+        if not content:
+            asyncio.get_running_loop().remove_reader(reader)
+        progress, _, reason = content.partition(FAILED)
+        self._reason = reason.decode(errors="replace") or self._reason
+        if progress:
+            self.is_started = self.history.was_started = True
+            if READY in progress:
+                self.history.was_ready = True
+                self.ready.set()
+            self._on_change()

@@ -12,7 +12,9 @@ killed when the supervisor dies (PR_SET_PDEATHSIG).
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ctypes
+import faulthandler
 import gc
 import importlib
 import os
@@ -21,13 +23,14 @@ import socket
 import subprocess
 import sys
 import time
+import traceback
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import msgspec
 from setproctitle import setproctitle
 
-from node.runtime.launch import ProcessSpec
+from node.runtime.launch import FAILED, MAX_REPORT_BYTES, ProcessSpec, failure_report
 
 START_TIMEOUT_SECONDS = 60.0  # The first start has to wait until all modules are imported.
 CLOSE_SECONDS = 5.0
@@ -72,6 +75,7 @@ class ForkServer:
         self._process: subprocess.Popen[bytes] | None = None
         self._socket: socket.socket | None = None
         self._closed = False
+        self._error: OSError | None = None
         if _prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) != 0:
             raise OSError(ctypes.get_errno(), "cannot make the supervisor a child subreaper (PR_SET_CHILD_SUBREAPER)")
 
@@ -81,14 +85,18 @@ class ForkServer:
         Raises:
             OSError: the process could not be started, or the fork server was closed in the meantime.
         """
+        earlier_error = self._error
         async with self._lock:
             if self._closed:
                 raise ConnectionError("cannot start a process: the fork server is closed")
+            if self._error is not earlier_error:  # Queued calls share a failure, instead of each importing the code.
+                raise ConnectionError(str(self._error))
             try:
-                async with asyncio.timeout(START_TIMEOUT_SECONDS):
-                    return await self._start(program)
-            except BaseException:
+                return await self._start(program)
+            except BaseException as error:
                 self._terminate()  # A late reply would be mistaken for the reply to the next request.
+                if isinstance(error, OSError):
+                    self._error = error
                 raise
 
     async def _start(self, program: Program) -> int:
@@ -97,6 +105,7 @@ class ForkServer:
         if self._socket is None:
             self._open()
         assert self._socket
+        assert self._process
         fields = tuple(
             name
             for name in ProcessSpec.__struct_fields__
@@ -104,9 +113,19 @@ class ForkServer:
         )
         request = msgspec.json.encode(_ForkRequest(program.module, program.spec, fields))
         socket.send_fds(self._socket, [request], [getattr(program.spec, name) for name in fields])
-        reply = await asyncio.get_running_loop().sock_recv(self._socket, 32)
+        try:
+            async with asyncio.timeout(START_TIMEOUT_SECONDS):
+                reply = await asyncio.get_running_loop().sock_recv(self._socket, MAX_REPORT_BYTES)
+        except TimeoutError:
+            raise TimeoutError(f"the fork server did not respond within {START_TIMEOUT_SECONDS:g} s") from None
+        except ConnectionResetError:  # The fork server exited before it had read the request.
+            reply = b""
         if not reply:
-            raise ConnectionError("cannot start a process: the fork server has exited")
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                raise ConnectionError(f"the fork server {describe_exit(self._process.wait(CLOSE_SECONDS))}")
+            raise ConnectionError("the fork server closed its socket")
+        if reply.startswith(FAILED):
+            raise ConnectionError(f"the fork server cannot load the code: {reply[1:].decode(errors='replace')}")
         return int(reply)
 
     def close(self) -> None:
@@ -155,6 +174,13 @@ class ForkServer:
         self._socket = parent_socket
 
 
+def describe_exit(status: int) -> str:
+    """Describe an exit status in the convention of `subprocess`, for example as "exited with status 1"."""
+    if status < 0:
+        return f"was killed by signal {-status} ({signal.strsignal(-status)})"
+    return f"exited with status {status}"
+
+
 def _die_with_parent(parent: int) -> None:
     """Arrange for this process to get SIGKILL when `parent` dies. Exit now if it is already dead."""
     if _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0 or os.getppid() != parent:
@@ -169,14 +195,30 @@ def main() -> None:
     name, descriptor, *modules = sys.argv[1:]
     setproctitle(f"meridian: forkserver of {name}")
     supervisor_pid = os.getppid()
-    for module in modules:
-        importlib.import_module(module)
-    gc.collect()
-    gc.freeze()  # Pages stay shared with the children as long as the garbage collector does not write to them.
+    faulthandler.enable()  # A crash in native code prints the Python stack, here and in the children.
     with socket.socket(fileno=int(descriptor)) as connection:
+        _preload(modules, connection)
         program = _serve_fork_requests(connection, supervisor_pid, name)
     if program is not None:
-        importlib.import_module(program.module).main(program.spec)
+        try:
+            importlib.import_module(program.module).main(program.spec)
+        except BaseException as error:
+            program.spec.report_failure(error)
+            raise
+
+
+def _preload(modules: Sequence[str], connection: socket.socket) -> None:
+    """Import the modules. If that fails, reply to the first request with the error and exit."""
+    try:
+        for module in modules:
+            importlib.import_module(module)
+    except (Exception, SystemExit) as error:  # noqa: BLE001
+        traceback.print_exc()
+        connection.recv(_MAX_REQUEST_BYTES)  # Exiting with an unread request would reset the socket.
+        connection.send(failure_report(error))
+        sys.exit(1)
+    gc.collect()
+    gc.freeze()  # Pages stay shared with the children as long as the garbage collector does not write to them.
 
 
 def _serve_fork_requests(connection: socket.socket, supervisor_pid: int, name: str) -> Program | None:

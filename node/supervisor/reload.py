@@ -31,6 +31,13 @@ RESTARTS: Mapping[str, Mapping[str, frozenset[str]]] = {
         "tls_certificate": NO_EXTRA,
         "tls_key": NO_EXTRA,
     },
+    "http": {
+        "external_url": NO_EXTRA,
+        "trusted_proxies": NO_EXTRA,
+        "forwarded_headers": NO_EXTRA,
+        "proxy_protocol": NO_EXTRA,
+        "cors_origins": NO_EXTRA,
+    },
     "registry": {
         "delete_tags": NO_EXTRA,
         "delete_manifests": NO_EXTRA,
@@ -79,6 +86,7 @@ RESTARTS: Mapping[str, Mapping[str, frozenset[str]]] = {
     "cluster": {"id": NODE, "members": NODE, "ca": NODE, "certificate": NODE, "key": NODE, "congestion_control": NODE},
     "supervisor": {
         "drain_seconds": NO_EXTRA,
+        "start_timeout_seconds": NO_EXTRA,
         "restart_backoff_min_seconds": NO_EXTRA,
         "restart_backoff_max_seconds": NO_EXTRA,
     },

@@ -45,7 +45,8 @@ class NodeResources:
 
     The `registry`, `admin`, `api` and `peer_api` sockets are listening, but no process accepts connections yet.
     `lease_status_descriptor` and `commit_counter_descriptor` refer to memory that the metadata server shares with the
-    gateways. On a standalone node, `peer_api` is None and `lease_status_descriptor` is -1.
+    gateways. On a standalone node, `peer_api` is None and `lease_status_descriptor` is -1. `has_data` is whether the
+    state was readable and not empty when the node started.
     """
 
     identity: NodeIdentity
@@ -56,6 +57,7 @@ class NodeResources:
     peer_api: socket.socket | None = None
     lease_status_descriptor: int = -1
     commit_counter_descriptor: int = -1
+    has_data: bool = False
 
 
 @contextlib.contextmanager
@@ -78,7 +80,7 @@ def acquire_resources(config: Config) -> Iterator[NodeResources]:
         make_directory(config.data)
         stack.enter_context(_locked(config.data / "lock"))
         identity = NodeIdentity.from_config(config)
-        _check_state_version(config.data / "state")
+        has_data = _state_has_data(config.data / "state")
         runtime = runtime_directory(config)
         _prepare_runtime(runtime)
         stack.callback(shutil.rmtree, runtime / METRICS_DIRECTORY, ignore_errors=True)
@@ -92,19 +94,33 @@ def acquire_resources(config: Config) -> Iterator[NodeResources]:
         lease_status_descriptor = -1 if standalone else stack.enter_context(_shared_memory("leases"))
         commit_counter_descriptor = stack.enter_context(_shared_memory("commit-counter"))
         yield NodeResources(
-            identity, runtime, registry, admin, api, peer_api, lease_status_descriptor, commit_counter_descriptor
+            identity,
+            runtime,
+            registry,
+            admin,
+            api,
+            peer_api,
+            lease_status_descriptor,
+            commit_counter_descriptor,
+            has_data,
         )
 
 
-def _check_state_version(directory: Path) -> None:
-    """Raise VersionUnsupported if the state needs another release. The metadata server reports all other problems."""
+def _state_has_data(directory: Path) -> bool:
+    """Return whether the state is readable and has applied a log entry.
+
+    Raises:
+        VersionUnsupported: the state needs another release. The metadata server reports all other problems.
+    """
     try:
         if path := files.current(directory):
-            files.open_reader(path).close()
+            with contextlib.closing(files.open_reader(path)) as connection:
+                return files.read_meta(connection).applied > 0
     except VersionUnsupported:
         raise
     except (StateRejected, sqlite3.Error, OSError):
         pass
+    return False
 
 
 @contextlib.contextmanager

@@ -4,6 +4,8 @@ The processes are the metadata server, the gateways, the maintenance process and
 supervisor serves no requests and imports neither gRPC nor any HTTP code. If it dies, the whole node dies, so it does as
 little as possible.
 
+- Start: the node exits if it cannot become able to serve (`node.supervisor.startup`).
+- While no gateway is up, connections are refused (`node.supervisor.refusal`).
 - SIGTERM or SIGINT: the gateways stop accepting connections and finish the requests in flight. The other processes then
   stop, and finally the supervisor exits.
 - SIGHUP: the configuration file is read again. New gateways take over the same sockets, and the old ones drain once the
@@ -16,6 +18,7 @@ import asyncio
 import logging
 import os
 import signal
+import socket
 from collections.abc import Awaitable, Sequence
 from functools import partial
 from pathlib import Path
@@ -32,8 +35,10 @@ from node.runtime.identity import IdentityError
 from node.runtime.launch import METRICS_DIRECTORY, SUPERSEDED_SIGNAL, ProcessSpec
 from node.supervisor.children import Supervised
 from node.supervisor.forkserver import ForkServer, Program
+from node.supervisor.refusal import Refuser
 from node.supervisor.reload import plan_reload
 from node.supervisor.resources import NodeResources, ResourceUnavailable, acquire_resources, bound_address
+from node.supervisor.startup import can_serve, start_failure
 from node.telemetry import metrics
 from node.telemetry.logs import configure_logging
 
@@ -41,6 +46,8 @@ MAX_DRAIN_SECONDS = 24.0  # Together with the later shutdown steps, this keeps t
 DRAIN_MARGIN_SECONDS = 1.0
 PROCESS_STOP_SECONDS = 4.0
 RELOAD_SECONDS = 30.0
+ABORT_SECONDS = 1.0  # The time that each process has to exit after a failed start.
+START_POLL_SECONDS = 0.1
 
 # Settings for gRPC's C core. It needs no fork handlers, because no process forks after it has started to use gRPC, and
 # it must not write its own lines to the log.
@@ -70,10 +77,13 @@ def run(config: Config, config_path: Path | None) -> int:
         with acquire_resources(config) as resources:
             variables = metrics.prepare_metrics(resources.runtime / METRICS_DIRECTORY)
             environment = {**loader.environment(), **variables, **_GRPC_ENVIRONMENT}
-            asyncio.run(NodeSupervisor(config, config_path, resources, environment).serve())
+            reason = asyncio.run(NodeSupervisor(config, config_path, resources, environment).serve())
     except (ResourceUnavailable, IdentityError, VersionUnsupported, ConfigError, TlsConfigError, OSError) as error:
-        log.error("node_start_failed", extra={"reason": str(error)})  # noqa: TRY400
+        reason = str(error)
+    if reason:
+        log.error("node_start_failed", extra={"reason": reason})
         return 1
+    log.info("node_stopped")
     return 0
 
 
@@ -102,10 +112,18 @@ class NodeSupervisor:
         self._reload = asyncio.Event()
         self._gateways: list[Supervised] = []
         self._auxiliary: dict[str, Supervised] = {}  # Processes that are not needed to serve clients.
+        self._refusers: dict[socket.socket, Refuser] = {}  # By listening socket.
+        self._start_failure = ""
 
-    async def serve(self) -> None:
-        """Run until SIGTERM or SIGINT, then wait for all processes to exit."""
-        loop = asyncio.get_running_loop()
+    async def serve(self) -> str:
+        """Run until SIGTERM, SIGINT or a failed start, then wait for all processes to exit.
+
+        Returns the reason why the start failed, or "" after a signal.
+        """
+        loop, resources = asyncio.get_running_loop(), self._resources
+        listeners = filter(None, (resources.registry, resources.admin, resources.api, resources.peer_api))
+        self._refusers = {each: Refuser(each, is_tls=each is resources.peer_api) for each in listeners}
+        self._update_refusers()
         loop.add_signal_handler(signal.SIGTERM, self._stopping.set)
         loop.add_signal_handler(signal.SIGINT, self._stopping.set)
         loop.add_signal_handler(signal.SIGHUP, self._reload.set)
@@ -116,11 +134,37 @@ class NodeSupervisor:
             self._auxiliary = {name: self._start_auxiliary(self._config, name) for name in names}
             processes = [self._metadata, *self._auxiliary.values(), *self._gateways]
             announce_task = self._tasks.create_task(self._log_when_ready(processes))
+            start_task = self._tasks.create_task(self._stop_if_start_fails())
             while await self._wait_for_reload():
                 await self._reload_once()
             announce_task.cancel()
+            start_task.cancel()
             await self._drain()
-        log.info("node_stopped")
+        return self._start_failure
+
+    async def _stop_if_start_fails(self) -> None:
+        has_data, started_at = self._resources.has_data, clock.monotonic()
+        while not self._stopping.is_set():
+            metadata, gateways = self._metadata.history, [gateway.history for gateway in self._gateways]
+            if can_serve(metadata, gateways, has_data=has_data):
+                return
+            timed_out = clock.monotonic() - started_at > self._config.supervisor.start_timeout_seconds
+            self._start_failure = start_failure(metadata, gateways, has_data=has_data, timed_out=timed_out)
+            if self._start_failure:
+                self._stopping.set()
+            await asyncio.sleep(START_POLL_SECONDS)
+
+    def _update_refusers(self) -> None:
+        """Refuse connections on the sockets that no gateway serves. A gateway serves the admin address first."""
+        is_started = any(gateway.is_started for gateway in self._gateways)
+        is_ready = any(gateway.ready.is_set() for gateway in self._gateways)
+        for listener, refuser in self._refusers.items():
+            if listener is self._resources.registry:
+                refuser.is_tls = bool(self._config.listen.tls_certificate)
+            if is_started if listener is self._resources.admin else is_ready:
+                refuser.stop()
+            else:
+                refuser.start()
 
     async def _log_when_ready(self, processes: Sequence[Supervised]) -> None:
         await _wait_until_ready(processes)
@@ -151,7 +195,9 @@ class NodeSupervisor:
         ]
 
     def _supervise(self, kind: str, name: str, make_program: partial[Program], config: Config) -> Supervised:
-        process = Supervised(kind, name, make_program, config.supervisor, self._fork_server)
+        process = Supervised(
+            kind, name, make_program, config.supervisor, self._fork_server, on_change=self._update_refusers
+        )
         self._tasks.create_task(process.run(), name=name)
         return process
 
@@ -190,20 +236,20 @@ class NodeSupervisor:
         log.info("node_draining")
         for gateway in self._gateways:
             gateway.disable_restart()
-        self._resources.registry.close()
-        self._resources.admin.close()
-        if self._resources.peer_api:
-            self._resources.peer_api.close()
+        while self._refusers:
+            listener, refuser = self._refusers.popitem()
+            refuser.close()
+            listener.close()
         await self._stop_gateways(self._gateways)
-        await asyncio.gather(
-            *(process.stop(PROCESS_STOP_SECONDS) for process in (self._metadata, *self._auxiliary.values()))
-        )
+        seconds = ABORT_SECONDS if self._start_failure else PROCESS_STOP_SECONDS
+        await asyncio.gather(*(process.stop(seconds) for process in (self._metadata, *self._auxiliary.values())))
         self._fork_server.close()
 
     async def _stop_gateways(
         self, gateways: Sequence[Supervised], stop_signal: signal.Signals = signal.SIGTERM
     ) -> None:
         seconds = min(self._config.supervisor.drain_seconds, MAX_DRAIN_SECONDS) + DRAIN_MARGIN_SECONDS
+        seconds = ABORT_SECONDS if self._start_failure else seconds
         await asyncio.gather(*(gateway.stop(seconds, stop_signal) for gateway in gateways))
 
     async def _reload_once(self) -> None:
@@ -225,6 +271,7 @@ class NodeSupervisor:
         self._config = plan.config
         configure_logging("supervisor", self._config.telemetry)
         old, self._gateways = self._gateways, gateways
+        self._update_refusers()
         self._tasks.create_task(self._stop_gateways(old, SUPERSEDED_SIGNAL))
         for process in (self._metadata, *self._auxiliary.values()):
             process.set_backoff(self._config.supervisor)

@@ -13,7 +13,27 @@ from __future__ import annotations
 import sqlite3
 
 # The SQL statements that lead to each cluster version from the one before it.
-MIGRATIONS: dict[int, tuple[str, ...]] = {}
+MIGRATIONS: dict[int, tuple[str, ...]] = {
+    3: (
+        "CREATE INDEX repositories_with_manifests ON repositories (name) WHERE manifests > 0",
+        # A row of these two tables can now have megabytes of annotations. They become rowid tables, because a search
+        # in a table WITHOUT ROWID loads every row that it compares.
+        "ALTER TABLE referrers RENAME TO old_referrers",
+        "CREATE TABLE referrers (repository INTEGER NOT NULL, subject BLOB NOT NULL, digest BLOB NOT NULL,"
+        " content INTEGER NOT NULL, artifact_type TEXT, annotations BLOB NOT NULL,"
+        " PRIMARY KEY (repository, subject, digest)) STRICT",
+        "INSERT INTO referrers SELECT * FROM old_referrers",
+        "DROP TABLE old_referrers",
+        "CREATE INDEX referrers_by_type ON referrers (repository, subject, artifact_type, digest)",
+        "ALTER TABLE deleted_manifests RENAME TO old_deleted_manifests",
+        "CREATE TABLE deleted_manifests (content INTEGER NOT NULL, repository INTEGER NOT NULL,"
+        " time_ms INTEGER NOT NULL, media_type TEXT NOT NULL, artifact_type TEXT, subject BLOB, annotations BLOB,"
+        " children BLOB NOT NULL, PRIMARY KEY (content, repository)) STRICT",
+        "INSERT INTO deleted_manifests SELECT * FROM old_deleted_manifests",
+        "DROP TABLE old_deleted_manifests",
+        "CREATE INDEX deleted_manifests_by_time ON deleted_manifests (time_ms, content, repository)",
+    ),
+}
 
 
 def migrate(connection: sqlite3.Connection, current: int, target: int) -> None:

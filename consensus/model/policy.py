@@ -129,9 +129,10 @@ class PrefetchRule(ResourceSpec, frozen=True, kw_only=True):
     repositories: Repositories
 
 
+RESIDENCY_KIND = "ResidencyRule"
 POLICY_KINDS: dict[str, type[ResourceSpec]] = {
     "ReplicationRule": ReplicationRuleSpec,
-    "ResidencyRule": ResidencyRule,
+    RESIDENCY_KIND: ResidencyRule,
     "BandwidthLimit": BandwidthLimit,
     "DurabilityRule": DurabilityRule,
     "PullOnlyRule": PullOnlyRule,
@@ -206,7 +207,7 @@ def build_policy(resources: Iterable[tuple[str, str, bytes]]) -> ReplicationPoli
                 ReplicationRule(name=name, **msgspec.structs.asdict(spec))
                 for name, spec in specs["ReplicationRule"].items()
             ),
-            residency=tuple(specs["ResidencyRule"].values()),
+            residency=tuple(specs[RESIDENCY_KIND].values()),
             pull_only=tuple(dict.fromkeys(each for rule in specs["PullOnlyRule"].values() for each in rule.regions)),
             prefetch=tuple(
                 dict.fromkeys(each for rule in specs["PrefetchRule"].values() for each in rule.repositories)

@@ -5,8 +5,17 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from consensus.model.names import Digest, StoreId
-from consensus.state import events, gc, tombstones
-from consensus.state.commands import BlobDescriptor, CommandResult, DeleteBlob, MountBlob, RecordBlobs, ResultReason
+from consensus.model.policy import RESIDENCY_KIND
+from consensus.state import events, gc, resources, tombstones
+from consensus.state.commands import (
+    BlobDescriptor,
+    CommandResult,
+    DeleteBlob,
+    MountBlob,
+    MountBlobIfUnchanged,
+    RecordBlobs,
+    ResultReason,
+)
 from consensus.state.context import (
     MAX_RESULT_DIGESTS,
     ApplyContext,
@@ -74,6 +83,13 @@ def mount_blob(ctx: ApplyContext, command: MountBlob) -> CommandResult:
     target = get_or_create_repository(ctx, command.repository)
     ctx.write("INSERT INTO links VALUES (?, ?, ?)", target, blob, ctx.index)
     return ctx.done(ctx.index, created=True)
+
+
+def mount_blob_if_unchanged(ctx: ApplyContext, command: MountBlobIfUnchanged) -> CommandResult:
+    """Mount a blob, unless the residency rules that allowed the mount have changed."""
+    if resources.kind_mod_index(ctx, RESIDENCY_KIND) != command.residency_version:
+        return resources.conflict(ctx)
+    return mount_blob(ctx, MountBlob(command.repository, command.digest, command.source))
 
 
 def delete_blob(ctx: ApplyContext, command: DeleteBlob) -> CommandResult:

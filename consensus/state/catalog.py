@@ -10,7 +10,7 @@ MAX_LISTED_TAGS = 20
 
 _REPOSITORIES = (
     "SELECT name, tags, manifests, size_bytes, created_ms, updated_ms FROM repositories WHERE name > ?"
-    " ORDER BY name LIMIT ?"
+    " AND manifests > 0 ORDER BY name LIMIT ?"
 )
 _TAGS = (
     "SELECT t.name, c.digest, m.media_type, m.image_bytes, t.time_ms, t.actor FROM tags t"
@@ -63,7 +63,7 @@ class ListedManifest(NamedTuple):
 
 
 def repositories(txn: ReadTxn, after: str, limit: int) -> list[ListedRepository]:
-    """Return up to `limit` repositories whose names follow `after` in ASCII order."""
+    """Return up to `limit` repositories that have manifests and whose names follow `after` in ASCII order."""
     return [ListedRepository(*row) for row in txn.query(_REPOSITORIES, after, limit)]
 
 

@@ -30,4 +30,5 @@ def raise_cluster_version(ctx: ApplyContext, command: RaiseClusterVersion) -> Co
         migrate(ctx.connection, ctx.cluster_version, command.version)
         events.record(ctx, EventType.CLUSTER_UPGRADED, detail=f"from {ctx.cluster_version} to {command.version}")
         ctx.cluster_version = command.version
+        ctx.catalog_mod_index = ctx.index  # Version 2 did not record when a repository became empty.
     return ctx.done(ctx.index)

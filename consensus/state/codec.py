@@ -2,11 +2,12 @@
 
 Decoding is strict: an unknown command or field is an error, and names go through the parsers of
 `consensus.model.names`. For any input, decoding either returns a value or raises `InvalidCommand`, and its memory use
-is proportional to the size of the input, which `MAX_BULK_COMMAND_BYTES` limits.
+is proportional to the size of the input, which `MAX_BULK_COMMAND_BYTES` or the size of staged content limits.
 """
 
 from __future__ import annotations
 
+import hashlib
 import operator
 from functools import reduce
 from typing import Any, TypeVar
@@ -19,17 +20,21 @@ from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state.commands import (
     MAX_BULK_COMMAND_BYTES,
     MAX_COMMAND_BYTES,
+    MAX_PARTS,
     MAX_STAGED_PART_BYTES,
     Command,
     CommandResult,
     Envelope,
     PutManifest,
+    PutStagedManifest,
     StageContent,
 )
 
 T = TypeVar("T")
 
 _ENVELOPE_BYTES = 2048  # More than the other fields of an envelope can take.
+_MAX_ENTRY_BYTES = MAX_BULK_COMMAND_BYTES + _ENVELOPE_BYTES
+_MAX_STAGED_BYTES = MAX_PARTS * MAX_STAGED_PART_BYTES
 _CONTENT_HEADER_BYTES = 8
 
 
@@ -53,6 +58,7 @@ _ANY_COMMAND: Any = reduce(operator.or_, Command.__subclasses__())
 _ENCODER = msgspec.msgpack.Encoder(enc_hook=_encode_name)
 _COMMANDS: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(_ANY_COMMAND, dec_hook=_decode_name)
 _ENVELOPES = msgspec.msgpack.Decoder(Envelope[_ANY_COMMAND], dec_hook=_decode_name)
+_PUTS = msgspec.msgpack.Decoder(PutManifest, dec_hook=_decode_name)
 _RESULTS = msgspec.msgpack.Decoder(CommandResult, dec_hook=_decode_name)
 
 
@@ -119,17 +125,33 @@ def split_manifest(command: PutManifest) -> tuple[Command, ...]:
     """Return the commands that write a manifest and its content to the log, in the order to propose them.
 
     A command that fits in one entry is returned alone. Otherwise the content is split into `StageContent` commands,
-    followed by the `PutManifest` without content. The result of the last command is the result of the push.
+    followed by the `PutManifest` without content. If that is still too large, it is staged as well, which needs cluster
+    version 3. The result of the last command is the result of the push.
     """
     content, without_content = command.content or b"", replace(command, content=None)
-    if not content or len(encode_command(without_content)) + len(content) + _CONTENT_HEADER_BYTES <= MAX_COMMAND_BYTES:
+    encoded = _encode(without_content, _MAX_STAGED_BYTES)
+    if not content or len(encoded) + len(content) + _CONTENT_HEADER_BYTES <= MAX_COMMAND_BYTES:
         return (command,)
+    staged = _stage(command.repository, command.digest, content)
+    if len(encoded) <= MAX_COMMAND_BYTES:
+        return (*staged, without_content)
+    digest = Digest("sha256", hashlib.sha256(encoded).hexdigest())
+    return (*staged, *_stage(command.repository, digest, encoded), PutStagedManifest(command.repository, digest))
+
+
+def decode_staged_put(payload: bytes) -> PutManifest:
+    """Decode a `PutManifest` that `split_manifest` has staged.
+
+    Raises:
+        InvalidCommand: the payload is not such a command.
+    """
+    return _decode(_PUTS, payload, _MAX_STAGED_BYTES)
+
+
+def _stage(repository: RepositoryName, digest: Digest, content: bytes) -> list[StageContent]:
     size = MAX_STAGED_PART_BYTES
     pieces = [content[start : start + size] for start in range(0, len(content), size)]
-    staged = [
-        StageContent(command.repository, command.digest, part, len(pieces), piece) for part, piece in enumerate(pieces)
-    ]
-    return (*staged, without_content)
+    return [StageContent(repository, digest, part, len(pieces), piece) for part, piece in enumerate(pieces)]
 
 
 def _encode(value: object, max_bytes: int) -> bytes:
@@ -141,8 +163,8 @@ def _encode(value: object, max_bytes: int) -> bytes:
     return payload
 
 
-def _decode(decoder: msgspec.msgpack.Decoder[T], payload: bytes) -> T:
-    _check_size(payload, MAX_BULK_COMMAND_BYTES + _ENVELOPE_BYTES)
+def _decode(decoder: msgspec.msgpack.Decoder[T], payload: bytes, max_bytes: int = _MAX_ENTRY_BYTES) -> T:
+    _check_size(payload, max_bytes)
     try:
         return decoder.decode(payload)
     except DECODE_ERRORS as error:

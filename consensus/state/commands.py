@@ -5,7 +5,7 @@ add one, declare it here with the cluster version that introduces it, and list i
 Never rename or change a released command, because members must be able to apply old logs. Add a new one instead.
 
 A manifest that does not fit in one command is sent as `StageContent` parts, followed by a `PutManifest` without
-content.
+content. If even that command is too large, it is staged too, and `PutStagedManifest` applies it.
 """
 
 from __future__ import annotations
@@ -115,6 +115,20 @@ class MountBlob(Command, frozen=True):
     source: RepositoryName | None
 
 
+class MountBlobIfUnchanged(Command, frozen=True):
+    """A `MountBlob` that is a conflict if a residency rule has changed since the proposer checked the rules.
+
+    `residency_version` is the mod index of the kind ResidencyRule.
+    """
+
+    since: ClassVar[int] = 3
+
+    repository: RepositoryName
+    digest: Digest
+    source: RepositoryName | None
+    residency_version: Index
+
+
 class StageContent(Command, frozen=True):
     """A command that uploads one part of a manifest that is too large for a single command.
 
@@ -156,6 +170,15 @@ class PutManifest(Command, frozen=True):
         return msgspec.structs.replace(self, expected=expected, create_only=precondition is ABSENT)
 
 
+class PutStagedManifest(Command, frozen=True):
+    """A command that applies a `PutManifest` whose encoding was staged under `command_digest`, its SHA-256 digest."""
+
+    since: ClassVar[int] = 3
+
+    repository: RepositoryName
+    command_digest: Digest
+
+
 class DeleteTag(Command, frozen=True):
     """A command that deletes a tag but keeps its manifest.
 
@@ -170,7 +193,8 @@ class DeleteTag(Command, frozen=True):
 class DeleteManifest(Command, frozen=True):
     """A command that deletes a manifest and every tag that points at it.
 
-    `MoveTags` can restore the manifest until `ExpireManifests` removes it.
+    From cluster version 3 on, it is rejected with MANIFEST_IN_USE while a tagged index contains the manifest at any
+    depth. `MoveTags` can restore the manifest until `ExpireManifests` removes it.
     """
 
     repository: RepositoryName
@@ -368,6 +392,8 @@ class ResultReason(StrEnum):
     MANIFEST_UNKNOWN = "manifest_unknown"  # NOT_FOUND
     TAG_UNKNOWN = "tag_unknown"  # NOT_FOUND
     BLOB_IN_USE = "blob_in_use"  # REJECTED: `digests` lists some or all manifests that reference the blob.
+    MANIFEST_IN_USE = "manifest_in_use"  # REJECTED: `tags` lists some or all tags that the command would break.
+    TOO_MANY_REFERENCES = "too_many_references"  # REJECTED: see `consensus.state.reachability.MAX_REFERENCES`.
     SIZE_MISMATCH = "size_mismatch"  # REJECTED: the blob or manifest is already known with a different size.
     STAGE_INCOMPLETE = "stage_incomplete"  # REJECTED: staged parts of the manifest are missing. Stage them again.
     PROPOSER_UNKNOWN = "proposer_unknown"  # REJECTED: the session does not exist or has expired. Register again.
@@ -391,3 +417,4 @@ class CommandResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     reason: ResultReason = ResultReason.NONE
     digests: tuple[Digest, ...] = ()
     created: bool = False
+    tags: tuple[Tag, ...] = ()

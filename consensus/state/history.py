@@ -27,7 +27,9 @@ from consensus.state.context import ApplyContext, find_repository
 from consensus.state.events import EventType
 
 EXPIRE_BATCH_SIZE = 100
-MAX_TREE_MANIFESTS = 10_000  # A manifest with more descendants than this cannot be the target of a rollback.
+MAX_EXPIRED_ROWS = 50_000  # From cluster version 3 on, a batch ends once it has deleted this many rows.
+MAX_TREE_MANIFESTS = 100_000  # A manifest with more descendants than this cannot be the target of a rollback.
+MAX_TREE_MANIFESTS_V2 = 10_000  # The same limit before cluster version 3.
 
 _LIVE = "SELECT id FROM contents CROSS JOIN manifests ON content = id AND repository = ? WHERE digest = ?"
 _CHILDREN = "SELECT child FROM manifest_children WHERE content = ? AND repository = ? ORDER BY child"
@@ -50,7 +52,13 @@ class RestorePlan(NamedTuple):
 
 
 def plan_restore(
-    connection: sqlite3.Connection, repository: int, digest: Digest, visited: set[tuple[int, Digest]], *, sparse: bool
+    connection: sqlite3.Connection,
+    repository: int,
+    digest: Digest,
+    visited: set[tuple[int, Digest]],
+    *,
+    sparse: bool,
+    cluster_version: int,
 ) -> RestorePlan:
     """Find out what is needed to make a manifest and all of its descendants pullable. This changes nothing.
 
@@ -66,7 +74,7 @@ def plan_restore(
             restores.append(item)
         elif (repository, item) not in visited and (repository, item) not in seen:
             seen.add((repository, item))
-            if len(seen) > MAX_TREE_MANIFESTS:
+            if len(seen) > (MAX_TREE_MANIFESTS if cluster_version >= 3 else MAX_TREE_MANIFESTS_V2):
                 return RestorePlan([], item)
             if live := connection.execute(_LIVE, (repository, item.packed)).fetchone():
                 stack += [Digest.from_bytes(child) for (child,) in connection.execute(_CHILDREN, (live[0], repository))]
@@ -95,7 +103,14 @@ def move_tags(ctx: ApplyContext, command: MoveTags) -> CommandResult:
         if tag.digest != move.current:
             return ctx.conflict(ctx.index, (tag.digest,) if tag.digest else ())
         if move.target:
-            plan = plan_restore(ctx.connection, repository, move.target, visited, sparse=command.sparse)
+            plan = plan_restore(
+                ctx.connection,
+                repository,
+                move.target,
+                visited,
+                sparse=command.sparse,
+                cluster_version=ctx.cluster_version,
+            )
             if plan.missing:
                 return ctx.not_found(ResultReason.MANIFEST_UNKNOWN, [plan.missing], mod_index=ctx.index)
             restores += plan.restores
@@ -117,7 +132,10 @@ def expire_manifests(ctx: ApplyContext, command: ExpireManifests) -> CommandResu
         "SELECT content, repository FROM deleted_manifests WHERE time_ms <= ? ORDER BY time_ms, content, repository"
         " LIMIT ?"
     )
+    changes_before = ctx.connection.total_changes
     for content, repository in ctx.rows(query, command.before_ms, EXPIRE_BATCH_SIZE):
+        if ctx.cluster_version >= 3 and ctx.connection.total_changes - changes_before >= MAX_EXPIRED_ROWS:
+            break
         manifests.forget_deleted(ctx, repository, content)
         ctx.write(
             "DELETE FROM contents WHERE id = ?1 AND NOT EXISTS (SELECT 1 FROM manifests WHERE content = ?1)"

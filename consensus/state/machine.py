@@ -43,9 +43,11 @@ MAX_TIME_STEP_MS = 60_000  # Limit per command, so that one wrong clock cannot a
 HANDLERS: dict[type[Command], Callable[[ApplyContext, Any], CommandResult]] = {
     commands.RecordBlobs: blobs.record_blobs,
     commands.MountBlob: blobs.mount_blob,
+    commands.MountBlobIfUnchanged: blobs.mount_blob_if_unchanged,
     commands.DeleteBlob: blobs.delete_blob,
     commands.StageContent: manifests.stage,
     commands.PutManifest: manifests.put_manifest,
+    commands.PutStagedManifest: manifests.put_staged_manifest,
     commands.DeleteManifest: manifests.delete_manifest,
     commands.DeleteTag: tags.delete_tag,
     commands.MoveTags: history.move_tags,

@@ -10,11 +10,21 @@ import hashlib
 from typing import NamedTuple
 
 import msgpack
+from msgspec.structs import replace
 
-from consensus.model.manifest import ManifestFacts
-from consensus.model.names import Digest, RepositoryName
-from consensus.state import events, gc, tags, tombstones
-from consensus.state.commands import CommandResult, DeleteManifest, PutManifest, ResultReason, StageContent
+from consensus.errors import InvalidCommand
+from consensus.model.manifest import ManifestFacts, is_opaque
+from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.state import events, gc, reachability, tags, tombstones
+from consensus.state.codec import decode_staged_put
+from consensus.state.commands import (
+    CommandResult,
+    DeleteManifest,
+    PutManifest,
+    PutStagedManifest,
+    ResultReason,
+    StageContent,
+)
 from consensus.state.context import ApplyContext, find_content, find_repository, get_or_create_repository, select_in
 from consensus.state.events import EventType
 
@@ -43,6 +53,7 @@ _KEEP_DELETED = (
     " FROM manifests m WHERE content = ?1 AND repository = ?2"
 )
 _COUNT = "UPDATE repositories SET manifests = manifests + ?, updated_ms = ? WHERE id = ?"
+_REPOSITORY_MANIFESTS = "SELECT manifests FROM repositories WHERE id = ?"
 
 
 def stage(ctx: ApplyContext, command: StageContent) -> CommandResult:
@@ -109,7 +120,7 @@ class ManifestRows(NamedTuple):
 class _References(NamedTuple):
     blobs: list[int]
     missing: list[Digest]  # Blobs and child manifests that are not in the repository.
-    mod_index: int  # The highest mod index of the blobs and children that were found.
+    mod_index: int  # The highest mod index of the blobs and manifests that were found.
 
 
 def put_manifest(ctx: ApplyContext, command: PutManifest) -> CommandResult:
@@ -128,6 +139,8 @@ def put_manifest(ctx: ApplyContext, command: PutManifest) -> CommandResult:
     references = _find_references(ctx, repository, command)
     if references.missing:
         return ctx.not_found(ResultReason.BLOB_UNKNOWN, references.missing, mod_index=ctx.index if repository else 0)
+    if repository and ctx.cluster_version >= 3 and (refusal := _check_pullable(ctx, repository, command, stored)):
+        return refusal
     tag_rows = tags.find_tags(ctx, repository, command.tags)
     for tag in tag_rows:
         if _fails_precondition(tag, command):
@@ -144,6 +157,21 @@ def put_manifest(ctx: ApplyContext, command: PutManifest) -> CommandResult:
     return ctx.done(max(mod_index, references.mod_index, *tag_indexes), created=created)
 
 
+def put_staged_manifest(ctx: ApplyContext, command: PutStagedManifest) -> CommandResult:
+    """Apply a `PutManifest` that was staged because it does not fit in one log entry."""
+    encoded = assemble_staged(ctx, command.repository, command.command_digest)
+    if encoded is None:
+        return ctx.rejected(ResultReason.STAGE_INCOMPLETE, mod_index=ctx.index)
+    drop_staged(ctx, command.repository, command.command_digest)
+    try:
+        put = decode_staged_put(encoded) if hashlib.sha256(encoded).hexdigest() == command.command_digest.hex else None
+    except InvalidCommand:
+        put = None
+    if put is None or put.repository != command.repository:
+        return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
+    return put_manifest(ctx, put)
+
+
 def delete_manifest(ctx: ApplyContext, command: DeleteManifest) -> CommandResult:
     """Delete a manifest from the repository, together with its tags and its entry in the referrers list."""
     repository = find_repository(ctx, command.repository)
@@ -157,6 +185,8 @@ def delete_manifest(ctx: ApplyContext, command: DeleteManifest) -> CommandResult
     if row is None:
         return ctx.not_found(ResultReason.MANIFEST_UNKNOWN, [command.digest], mod_index=ctx.index)
     content, subject = row
+    if ctx.cluster_version >= 3 and (refusal := _check_not_in_use(ctx, repository, command.digest)):
+        return refusal
     _keep_deleted(ctx, repository, content, command.digest)
     query = (
         "SELECT name, mod_index FROM tags INDEXED BY tags_by_content WHERE repository = ? AND content = ? ORDER BY name"
@@ -166,7 +196,7 @@ def delete_manifest(ctx: ApplyContext, command: DeleteManifest) -> CommandResult
     _remove_references(ctx, repository, content, command.digest, subject)
     ctx.write("DELETE FROM manifests WHERE content = ? AND repository = ?", content, repository)
     tombstones.add(ctx, repository, tombstones.MANIFEST, command.digest.packed)
-    ctx.write(_COUNT, -1, events.event_time(ctx), repository)
+    _count_manifest(ctx, repository, -1, events.event_time(ctx))
     events.record(ctx, EventType.MANIFEST_DELETED, command.repository, digest=command.digest)
     return ctx.done(ctx.index)
 
@@ -175,6 +205,48 @@ def forget_deleted(ctx: ApplyContext, repository: int, content: int) -> None:
     """Remove the record of a deleted manifest, if there is one."""
     if ctx.write("DELETE FROM deleted_manifests WHERE content = ? AND repository = ?", content, repository):
         ctx.write("DELETE FROM deleted_manifest_blobs WHERE content = ? AND repository = ?", content, repository)
+
+
+def _check_pullable(
+    ctx: ApplyContext, repository: int, command: PutManifest, stored: tuple[int, int] | None
+) -> CommandResult | None:
+    """Return a refusal if the push would create an image that cannot be pulled, or would break another tag."""
+    if command.facts.manifests and not command.sparse:
+        missing = reachability.missing_descendants(ctx.connection, repository, command.facts.manifests)
+        if missing is None:
+            return ctx.rejected(ResultReason.TOO_MANY_REFERENCES, mod_index=ctx.index)
+        if missing:
+            return ctx.not_found(ResultReason.BLOB_UNKNOWN, missing, mod_index=ctx.index)
+    if not stored:
+        return None
+    row = ctx.row("SELECT media_type FROM manifests WHERE content = ? AND repository = ?", stored[0], repository)
+    if row is None or row[0] == command.facts.media_type or is_opaque(row[0]):
+        return None
+    # With another media type, the manifest could lose its references, and clients could reject it.
+    own_tags = reachability.tags_of(ctx.connection, repository, stored[0], len(command.tags) + 1)
+    if other_tags := [tag for tag in own_tags if tag not in command.tags]:
+        return _in_use(ctx, other_tags)
+    return _check_not_in_use(ctx, repository, command.digest)
+
+
+def _check_not_in_use(ctx: ApplyContext, repository: int, digest: Digest) -> CommandResult | None:
+    """Return a refusal if a tagged index contains the manifest at any depth."""
+    needed_by = reachability.tags_of_ancestors(ctx.connection, repository, digest)
+    if needed_by is None:
+        return ctx.rejected(ResultReason.TOO_MANY_REFERENCES, mod_index=ctx.index)
+    return _in_use(ctx, needed_by) if needed_by else None
+
+
+def _in_use(ctx: ApplyContext, needed_by: list[Tag]) -> CommandResult:
+    result = ctx.rejected(ResultReason.MANIFEST_IN_USE, mod_index=ctx.index)
+    return replace(result, tags=tuple(needed_by[: reachability.MAX_TAGS]))
+
+
+def _count_manifest(ctx: ApplyContext, repository: int, change: int, time_ms: int) -> None:
+    """Count an added or deleted manifest. A repository's first and last manifests change the catalog."""
+    ctx.write(_COUNT, change, time_ms, repository)
+    if ctx.cluster_version >= 3 and ctx.row(_REPOSITORY_MANIFESTS, repository)[0] == max(change, 0):
+        ctx.catalog_mod_index = ctx.index
 
 
 def _keep_deleted(ctx: ApplyContext, repository: int, content: int, digest: Digest) -> None:
@@ -217,7 +289,8 @@ def _find_references(ctx: ApplyContext, repository: int | None, command: PutMani
         missing += [
             digest for digest, packed in zip(facts.manifests, packed_digests, strict=True) if packed not in children
         ]
-        mod_indexes += children.values()
+        # From version 3 on, the result also depends on the descendants of the children.
+        mod_indexes += [ctx.index] if ctx.cluster_version >= 3 else children.values()
     return _References([blob for blob, _ in blobs.values()], missing, max(mod_indexes, default=0))
 
 
@@ -254,7 +327,7 @@ def write_manifest(ctx: ApplyContext, rows: ManifestRows) -> tuple[int, bool]:
     details = (facts.artifact_type, image_bytes, time_ms, ctx.actor.name)
     ctx.write(_PUT, content, repository, facts.media_type, subject, ctx.index, *details)
     if row is None:
-        ctx.write(_COUNT, 1, time_ms, repository)
+        _count_manifest(ctx, repository, 1, time_ms)
         forget_deleted(ctx, repository, content)
     if subject:
         annotations = msgpack.packb(facts.annotations)

@@ -65,13 +65,15 @@ REFERENCING_MANIFESTS = (
     " WHERE b.digest = ? LIMIT ?"
 )
 # The blobs of a manifest, of its descendants, and of the referrers of any of them. Each manifest is visited once, every
-# row is found by key, and the number of rows is limited.
+# row is found by key, and the number of rows is limited. `subjects` avoids most searches in `referrers`, where each
+# comparison of keys reads a whole row, which may have megabytes of annotations.
 IMAGE_BLOBS = (
     "WITH RECURSIVE tree (content) AS (SELECT m.content FROM contents c CROSS JOIN manifests m ON m.content = c.id"
     " AND m.repository = ?1 WHERE c.digest = ?2 UNION SELECT c.id FROM tree t CROSS JOIN manifest_children k"
     " ON k.content = t.content AND k.repository = ?1 CROSS JOIN contents c ON c.digest = k.child"
-    " UNION SELECT f.content FROM tree t CROSS JOIN contents c ON c.id = t.content CROSS JOIN referrers f"
-    " ON f.repository = ?1 AND f.subject = c.digest LIMIT ?3)"
+    " UNION SELECT f.content FROM tree t CROSS JOIN contents c ON c.id = t.content"
+    " CROSS JOIN subjects s ON s.repository = ?1 AND s.digest = c.digest"
+    " CROSS JOIN referrers f ON f.repository = ?1 AND f.subject = s.digest LIMIT ?3)"
     " SELECT DISTINCT b.digest, b.size_bytes FROM tree t CROSS JOIN manifest_blobs m ON m.content = t.content"
     " AND m.repository = ?1 CROSS JOIN blobs b ON b.id = m.blob LIMIT ?3"
 )
@@ -83,8 +85,8 @@ RELATED_MANIFESTS = (
     " UNION SELECT s.content FROM related n CROSS JOIN manifests m ON m.content = n.content AND m.repository = ?1"
     " CROSS JOIN contents c ON c.digest = m.subject CROSS JOIN manifests s ON s.content = c.id AND s.repository = ?1"
     " LIMIT ?3)"
-    " SELECT n.content, m.media_type, CASE WHEN ?4 THEN c.bytes END FROM related n"
-    " CROSS JOIN manifests m ON m.content = n.content AND m.repository = ?1 CROSS JOIN contents c ON c.id = n.content"
+    " SELECT n.content, m.media_type, m.artifact_type FROM related n"
+    " CROSS JOIN manifests m ON m.content = n.content AND m.repository = ?1"
 )
 TAGGED = (
     "SELECT t.mod_index, r.name, c.digest, t.name FROM tags t CROSS JOIN repositories r ON r.id = t.repository"
@@ -113,7 +115,7 @@ MANIFEST_BLOBS = (
 )
 REPOSITORY = "SELECT id, mod_index, tags_mod_index FROM repositories WHERE name = ?"
 TAGS = "SELECT name FROM tags WHERE repository = ? AND name > ? ORDER BY name LIMIT ?"
-REPOSITORIES = "SELECT name FROM repositories WHERE name > ? ORDER BY name LIMIT ?"
+REPOSITORIES = "SELECT name FROM repositories WHERE name > ? AND manifests > 0 ORDER BY name LIMIT ?"
 REFERRERS = (
     "SELECT f.digest, m.media_type, c.size_bytes, f.artifact_type, f.annotations FROM referrers f"
     " CROSS JOIN manifests m ON m.content = f.content AND m.repository = f.repository"

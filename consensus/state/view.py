@@ -27,6 +27,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -36,13 +37,13 @@ import msgpack
 from consensus.db import files
 from consensus.db.hash import state_hash
 from consensus.db.reader import DatabaseReader, open_reader
-from consensus.model.manifest import types_of
 from consensus.model.names import Digest, Reference, RepositoryName, StoreId, Tag
 from consensus.model.policy import NO_POLICY, POLICY_KINDS, CurrentPolicy, ManifestSelectors, build_policy
 from consensus.state import queries, tombstones
 from consensus.state.context import select_in
 
 MAX_REFERENCING_MANIFESTS = 4
+MAX_REFERRERS_BYTES = 1024 * 1024
 
 T = TypeVar("T")
 ResourceRows = list[tuple[str, str, bytes]]  # The kind, name and JSON spec of each resource.
@@ -90,7 +91,12 @@ class Referrer:
     media_type: str
     size_bytes: int
     artifact_type: str | None
-    annotations: dict[str, str]
+    packed_annotations: bytes
+
+    @property
+    def annotations(self) -> dict[str, str]:
+        """The manifest's annotations. They are decoded on each access, because there may be megabytes of them."""
+        return dict(msgpack.unpackb(self.packed_annotations, use_list=False))
 
 
 class PushedManifest(NamedTuple):
@@ -259,24 +265,19 @@ class ReadTxn:
         rows = self.rows(queries.IMAGE_BLOBS, self.repository_id(repository), digest.packed, limit)
         return [(Digest.from_bytes(packed), size) for packed, size in rows]
 
-    def related_manifests(
-        self, repository: RepositoryName, digest: Digest, limit: int, *, with_types: bool = False
-    ) -> list[ManifestSelectors]:
+    def related_manifests(self, repository: RepositoryName, digest: Digest, limit: int) -> list[ManifestSelectors]:
         """Return the types and tags by which placement rules can match a manifest.
 
         The result covers up to `limit` manifests: the manifest itself, the indexes that contain it, and the subjects of
-        any of them. Types are included only if `with_types` is true, because that requires reading each manifest.
+        any of them.
         """
         self.observe(self.applied)
         repository_id = self.repository_id(repository)
-        # Iterate lazily, because one row may hold megabytes.
-        rows = self._connection.execute(queries.RELATED_MANIFESTS, (repository_id, digest.packed, limit, with_types))
         return [
             ManifestSelectors(
-                types_of(media_type, content) if with_types else (),
-                tuple(self._names(queries.MANIFEST_TAGS, repository_id, content_id, limit)),
+                tuple(filter(None, types)), tuple(self._names(queries.MANIFEST_TAGS, repository_id, content_id, limit))
             )
-            for content_id, media_type, content in rows
+            for content_id, *types in self.rows(queries.RELATED_MANIFESTS, repository_id, digest.packed, limit)
         ]
 
     def manifest_tags(self, repository: RepositoryName, digest: Digest, limit: int) -> list[str]:
@@ -330,8 +331,8 @@ class ReadTxn:
         return self._names(queries.TAGS, repository_id, _text(after), limit)
 
     def repositories(self, after: str | None, limit: int) -> list[str]:
-        """Return up to `limit` repositories that follow `after` in ASCII order, including empty ones."""
-        self.observe(self._read_meta().catalog_mod_index)
+        """Return up to `limit` repositories that follow `after` in ASCII order. Only those with manifests count."""
+        self.observe(self._read_meta().catalog_mod_index if self.cluster_version >= 3 else self.applied)
         return self._names(queries.REPOSITORIES, _text(after), limit)
 
     def referrers(
@@ -339,7 +340,8 @@ class ReadTxn:
     ) -> list[Referrer]:
         """Return up to `limit` manifests in the repository that refer to `subject`, ordered by packed digest.
 
-        The result is filtered by `artifact_type` unless that is None. The subject need not exist.
+        The result is filtered by `artifact_type` unless that is None. The subject need not exist. The result ends
+        early once its annotations exceed MAX_REFERRERS_BYTES, so only an empty result marks the end of the list.
         """
         values = [repository.value, subject.packed, after.packed if after else b"", limit]
         query = queries.ALL_REFERRERS
@@ -347,10 +349,14 @@ class ReadTxn:
             query = queries.REFERRERS_OF_TYPE
             values.append(_text(artifact_type))
         self.observe(*(self._row(queries.SUBJECT, repository.value, subject.packed) or ()))
-        return [
-            Referrer(Digest.from_bytes(digest), media_type, size_bytes, kind, dict(msgpack.unpackb(annotations)))
-            for digest, media_type, size_bytes, kind, annotations in self.rows(query, *values)
-        ]
+        referrers, size_bytes = list[Referrer](), 0
+        with closing(self._connection.execute(query, values)) as rows:
+            for digest, *fields in rows:
+                referrers.append(Referrer(Digest.from_bytes(digest), *fields))
+                size_bytes += len(referrers[-1].packed_annotations)
+                if size_bytes > MAX_REFERRERS_BYTES:
+                    break
+        return referrers
 
     def has_store(self, store: StoreId) -> bool:
         """Return whether the store has ever been recorded as the location of a blob."""

@@ -23,15 +23,16 @@ from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST, parse_manifest
 from consensus.model.names import RepositoryName, StoreId, Tag
 from consensus.model.parts import PART_DIGEST_BYTES, part_count
 from consensus.state import commands as c
-from consensus.state.codec import command_name, encode
+from consensus.state.codec import command_name, encode, encode_command
 from consensus.state.machine import StateMachine
 from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
+from tests.support.consensus.commands import staged_put
 from tests.support.consensus.state_node import snapshot_of
 from tests.support.content import MIB, typed_digest
 from tests.support.upgrade.golden import CLUSTER_ID, GoldenData, GoldenEntry, describe_result
 
 START_MS = 1_800_000_000_000
-APP, BASE = (RepositoryName(f"v{MAX_CLUSTER_VERSION}/{name}") for name in ("app", "base"))
+APP, BASE, NESTED = (RepositoryName(f"v{MAX_CLUSTER_VERSION}/{name}") for name in ("app", "base", "nested"))
 EU, US = StoreId("e" * 32), StoreId("f" * 32)
 STABLE, LATEST = Tag("stable"), Tag("latest")
 
@@ -93,6 +94,8 @@ def write_commands(log: LogWriter) -> None:
         log.propose(c.AddLeaseHolder(member))
     log.propose(c.RemoveLeaseHolder("us-1"))
     _write_images(log)
+    _write_nested_indexes(log)
+    _write_mounts(log)
     _write_garbage_collection(log)
     _write_resources(log)
     log.propose(c.SaveCursor("golden", 5))
@@ -133,6 +136,44 @@ def _write_images(log: LogWriter) -> None:
     log.propose(c.DeleteManifest(APP, expired.digest))
     log.propose(c.ExpireManifests(before_ms=log.now_ms, policy_version=0))
     log.propose(c.DeleteManifest(APP, restorable.digest))
+
+
+def _write_nested_indexes(log: LogWriter) -> None:
+    """Append each refusal that keeps a tag pullable, in a repository that ends up empty."""
+
+    def nested(content: bytes, media_type: str, *tags: Tag) -> c.PutManifest:
+        return replace(put(content, *tags, media_type=media_type), repository=NESTED)
+
+    leaf = nested(build_index([]), OCI_INDEX)
+    inner = nested(build_index([descriptor_of(leaf.content or b"", OCI_INDEX)]), OCI_INDEX)
+    outer = nested(build_index([descriptor_of(inner.content or b"", OCI_INDEX)]), OCI_INDEX, STABLE)
+    for command in (leaf, inner, c.DeleteManifest(NESTED, leaf.digest)):
+        log.propose(command)
+    log.propose(outer, c.ResultStatus.NOT_FOUND)
+    log.propose(leaf)
+    *parts, staged = staged_put(NESTED, encode_command(outer))
+    log.propose(staged, c.ResultStatus.REJECTED)
+    for step in (*parts, staged, inner):
+        log.propose(step)
+    *parts, malformed = staged_put(NESTED, b"not a command")
+    for part in parts:
+        log.propose(part)
+    log.propose(malformed, c.ResultStatus.REJECTED)
+    log.propose(replace(inner, facts=parse_manifest(b"", "text/x-opaque").facts), c.ResultStatus.REJECTED)
+    for manifest in (outer, inner):
+        log.propose(c.DeleteManifest(NESTED, manifest.digest))
+    log.propose(c.MoveTags((c.TagMove(NESTED, STABLE, None, outer.digest),), "rollback"))
+    log.propose(c.DeleteManifest(NESTED, leaf.digest), c.ResultStatus.REJECTED)
+    log.repeat_last_entry()
+    for manifest in (outer, inner, leaf):
+        log.propose(c.DeleteManifest(NESTED, manifest.digest))
+
+
+def _write_mounts(log: LogWriter) -> None:
+    rule = c.ResourceWrite("ResidencyRule", f"v{MAX_CLUSTER_VERSION}", b'{"repositories":["hr/*"],"regions":["ap"]}')
+    version, digest = log.propose(c.WriteResources((rule,))), blob("config").digest
+    log.propose(c.MountBlobIfUnchanged(NESTED, digest, APP, version - 1), c.ResultStatus.CONFLICT)
+    log.propose(c.MountBlobIfUnchanged(NESTED, digest, APP, version))
 
 
 def _write_garbage_collection(log: LogWriter) -> None:

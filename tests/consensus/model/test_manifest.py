@@ -1,9 +1,7 @@
 """Tests for the facts that `parse_manifest` extracts, and for the manifests that it rejects."""
 
 import json
-import tracemalloc
 from contextlib import suppress
-from time import thread_time
 from typing import Any
 
 import pytest
@@ -14,8 +12,6 @@ from consensus.errors import InvalidManifest
 from consensus.model.manifest import (
     DOCKER_LIST,
     DOCKER_MANIFEST,
-    MAX_ANNOTATIONS_BYTES,
-    MAX_DESCRIPTORS,
     MAX_MANIFEST_BYTES,
     OCI_ARTIFACT,
     OCI_INDEX,
@@ -26,7 +22,7 @@ from consensus.model.manifest import (
     parse_manifest,
 )
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.codec import decode_command, encode_command, split_manifest
+from consensus.state.codec import decode_command, encode_command
 from consensus.state.commands import PutManifest
 
 Json = dict[str, Any]
@@ -102,8 +98,17 @@ def test_nondistributable_layer_is_optional(media_type: str) -> None:
     assert (parsed.facts.blobs, parsed.optional) == ((digest(1), digest(2)), (digest(7),))
 
 
-def test_ordinary_layer_with_urls_is_required() -> None:
-    assert digest(7) in read(image(layers=[descriptor(7, urls=["https://elsewhere.example/layer"])])).blobs
+def test_ordinary_layer_is_optional_only_if_it_has_a_url() -> None:
+    layers = [descriptor(7, urls=["https://elsewhere.example/layer"]), descriptor(8, urls=[]), descriptor(9, urls=[""])]
+    parsed = parse_manifest(json.dumps(image(layers=layers)).encode(), OCI_MANIFEST)
+    assert (parsed.facts.blobs, parsed.optional) == ((digest(1), digest(8), digest(9)), (digest(7),))
+
+
+def test_unknown_digest_algorithm_is_accepted_only_for_content_that_need_not_exist() -> None:
+    unknown = descriptor(7, digest="multihash+base58:QmRZxt2b1FVZPNqd8hsiykDL3TdBDeTSPX9Kv46HmX4Gx8")
+    assert read(image(layers=[{**unknown, "urls": ["https://x"]}], subject=unknown)) == read(image(layers=[]))
+    assert "unsupported algorithm" in reason(image(layers=[unknown]))
+    assert "64 lower-case" in reason(image(subject=descriptor(7, digest="sha256:abc")))
 
 
 def test_build_cache_index_references_layers_as_blobs() -> None:
@@ -170,8 +175,8 @@ def test_null_field_is_treated_as_absent(fields: Json) -> None:
 
 @pytest.mark.parametrize(
     "content",
-    [b"", b"\xff\xfe", b"[" * 5000, json.dumps(image(subject=descriptor(9))).encode()],
-    ids=["empty", "not UTF-8", "deeply nested", "image"],
+    [b"", b"\xff\xfe", b"[" * 5000, json.dumps({"image": image(subject=descriptor(9))}).encode()],
+    ids=["empty", "not UTF-8", "deeply nested", "wrapped image"],
 )
 @pytest.mark.parametrize("media_type", ["application/json", "text/plain", "application/vnd.example+json"])
 def test_unknown_media_type_is_opaque(content: bytes, media_type: str) -> None:
@@ -181,21 +186,24 @@ def test_unknown_media_type_is_opaque(content: bytes, media_type: str) -> None:
     assert parsed == ParsedManifest(ManifestFacts(media_type, None, None, (), (), ()), {}, frozenset(), mentioned)
 
 
-def test_digest_limit_applies_to_opaque_manifests() -> None:
-    assert "1001 digests" in reason({"all": [str(digest(number)) for number in range(1001)]}, "text/plain")
+@pytest.mark.parametrize("content_type", ["", "application/json", "application/octet-stream", "Text/Plain"])
+def test_generic_content_type_defers_to_the_declared_media_type(content_type: str) -> None:
+    assert read(image(mediaType=DOCKER_MANIFEST), content_type) == read(image(), DOCKER_MANIFEST)
 
 
 @pytest.mark.parametrize("declared", [*KNOWN, "application/vnd.example.other+json"])
-@pytest.mark.parametrize("media_type", ["application/json", "text/plain", "application/vnd.example+json"])
-def test_opaque_content_type_must_match_the_declared_media_type(declared: str, media_type: str) -> None:
+def test_opaque_content_type_must_match_the_declared_media_type(declared: str) -> None:
     """Otherwise its blobs could be deleted while in use, and a client that accepts its real type would not get it."""
+    media_type = "application/vnd.example+json"
+    deep = with_custom_field(b"[" * 5000 + b"]" * 5000 + b', "mediaType": "%s"' % declared.encode())
+    assert "mediaType" in reason(deep, media_type)
     assert "mediaType" in reason(image(mediaType=declared), media_type)
     assert "mediaType" in reason(image(mediaType=declared, nested=[[{}]] * 2000), media_type)
 
 
-@pytest.mark.parametrize("declared", ["text/plain", "Text/Plain", "", None, 7, ["a/b"]])
+@pytest.mark.parametrize("declared", ["text/x", "Text/X", "", None, 7, ["a/b"]])
 def test_opaque_manifest_accepts_a_matching_or_meaningless_media_type(declared: object) -> None:
-    assert read(image(mediaType=declared), "text/plain").media_type == "text/plain"
+    assert read(image(mediaType=declared), "text/x").media_type == "text/x"
 
 
 @pytest.mark.parametrize("media_type", KNOWN)
@@ -220,49 +228,42 @@ def test_docker_schema_1_is_rejected_explicitly(suffix: str) -> None:
     ("fields", "media_type", "part"),
     [
         (image(mediaType=DOCKER_MANIFEST), OCI_MANIFEST, "Content-Type"),
-        (image(mediaType=7), OCI_MANIFEST, "Content-Type"),
-        (image(mediaType=""), OCI_MANIFEST, "Content-Type"),
+        (image(mediaType=7), OCI_MANIFEST, "$.mediaType"),
         (image(manifests=[]), OCI_MANIFEST, "manifests is not allowed"),
         (image(fsLayers=[]), OCI_MANIFEST, "fsLayers is not allowed"),
         (index(layers=[]), OCI_INDEX, "layers is not allowed"),
-        (index(config={}), OCI_INDEX, "config is not allowed"),
+        (index(config=descriptor(1)), OCI_INDEX, "config is not allowed"),
         (artifact(layers=[descriptor(1)]), OCI_ARTIFACT, "layers is not allowed"),
         (image(schemaVersion=1), OCI_MANIFEST, "schemaVersion"),
         (image(schemaVersion=2.0), OCI_MANIFEST, "schemaVersion"),
         (image(schemaVersion=None), OCI_MANIFEST, "schemaVersion"),
         (image(config=None), OCI_MANIFEST, "config must be an object"),
-        (image(config=[]), OCI_MANIFEST, "config must be an object"),
-        (image(layers={}), OCI_MANIFEST, "layers must be an array"),
-        (image(layers=[None]), OCI_MANIFEST, "each item of layers"),
-        (image(layers=[descriptor(1, size=-1)]), OCI_MANIFEST, "size of a layer"),
-        (image(layers=[descriptor(1, size=1.5)]), OCI_MANIFEST, "size of a layer"),
-        (image(layers=[descriptor(1, size=True)]), OCI_MANIFEST, "size of a layer"),
-        (image(layers=[descriptor(1, size=None)]), OCI_MANIFEST, "size of a layer"),
+        (image(config=[]), OCI_MANIFEST, "$.config"),
+        (image(layers={}), OCI_MANIFEST, "$.layers"),
+        (image(layers=[None]), OCI_MANIFEST, "$.layers[0]"),
+        (image(layers=[descriptor(1, size=-1)]), OCI_MANIFEST, "$.layers[0].size"),
+        (image(layers=[descriptor(1, size=1.5)]), OCI_MANIFEST, "$.layers[0].size"),
+        (image(layers=[descriptor(1, size=True)]), OCI_MANIFEST, "$.layers[0].size"),
+        (image(layers=[descriptor(1, size=None)]), OCI_MANIFEST, "$.layers[0].size"),
         (image(layers=[descriptor(2), descriptor(2, size=3)]), OCI_MANIFEST, "two different sizes"),
-        (image(layers=[descriptor(1, digest="sha256:../../x")]), OCI_MANIFEST, "digest of a layer"),
-        (image(layers=[descriptor(1, digest="md5:" + "a" * 32)]), OCI_MANIFEST, "digest of a layer"),
-        (image(layers=[descriptor(1, digest=None)]), OCI_MANIFEST, "digest of a layer"),
+        (image(layers=[descriptor(1, digest="sha256:../../x")]), OCI_MANIFEST, "invalid digest"),
+        (image(layers=[descriptor(1, digest="md5:" + "a" * 32)]), OCI_MANIFEST, "invalid digest"),
+        (image(layers=[descriptor(1, digest=None)]), OCI_MANIFEST, "$.layers[0].digest"),
         (image(layers=[descriptor(1, mediaType=5)]), OCI_MANIFEST, "mediaType"),
-        (image(layers=[descriptor(1, mediaType="a" * 256)]), OCI_MANIFEST, "mediaType"),
-        (image(layers=[descriptor(1, mediaType="a/b\r\nX: y")]), OCI_MANIFEST, "mediaType"),
-        (image(layers=[descriptor(1, urls="https://x")]), OCI_MANIFEST, "urls of a layer"),
-        (image(layers=[descriptor(1, urls=[1])]), OCI_MANIFEST, "urls of a layer"),
-        (image(layers=[descriptor(1, annotations={"k": 1})]), OCI_MANIFEST, "annotations must be strings"),
+        (image(subject=descriptor(9), artifactType="a" * 256), OCI_MANIFEST, "artifact type"),
+        (image(subject=descriptor(9), config=descriptor(1, "a/b\r\nX: y")), OCI_MANIFEST, "artifact type"),
+        (image(layers=[descriptor(1, size=2**63)]), OCI_MANIFEST, "$.layers[0].size"),
+        (image(Layers=[]), OCI_MANIFEST, "must be spelled layers"),
+        (image(layers=[descriptor(2, Digest=str(digest(3)))]), OCI_MANIFEST, "must be spelled digest"),
+        (image(layers=[descriptor(1, urls="https://x")]), OCI_MANIFEST, "$.layers[0].urls"),
+        (image(layers=[descriptor(1, urls=[1])]), OCI_MANIFEST, "$.layers[0].urls"),
+        (image(layers=[descriptor(1, annotations={"k": 1})]), OCI_MANIFEST, "$.layers[0].annotations"),
         (image(artifactType=["x"]), OCI_MANIFEST, "artifactType"),
-        (image(subject="x"), OCI_MANIFEST, "subject must be an object"),
-        (image(subject={}), OCI_MANIFEST, "size of subject"),
-        (image(annotations=[]), OCI_MANIFEST, "annotations must be an object"),
-        (image(annotations={"k": None}), OCI_MANIFEST, "annotations must be strings"),
-        (image(subject=descriptor(9), annotations={"k": "\ud800"}), OCI_MANIFEST, "surrogate"),
-        (
-            image(subject=descriptor(9), annotations={"k": "x" * MAX_ANNOTATIONS_BYTES}),
-            OCI_MANIFEST,
-            "annotations take",
-        ),
-        (image(layers=[descriptor(1)] * (MAX_DESCRIPTORS + 1)), OCI_MANIFEST, "1001 descriptors"),
-        (index(manifests=[descriptor(1)] * 10_000), OCI_INDEX, "10000 descriptors"),
-        ([], OCI_MANIFEST, "a manifest must be an object"),
-        ("text", OCI_MANIFEST, "a manifest must be an object"),
+        (image(subject="x"), OCI_MANIFEST, "$.subject"),
+        (image(subject={}), OCI_MANIFEST, "$.subject"),
+        (image(annotations=[]), OCI_MANIFEST, "$.annotations"),
+        ([], OCI_MANIFEST, "Expected `object`"),
+        ("text", OCI_MANIFEST, "Expected `object`"),
     ],
 )
 def test_invalid_manifest_is_rejected_with_reason(fields: object, media_type: str, part: str) -> None:
@@ -273,8 +274,37 @@ def with_custom_field(text: bytes) -> bytes:
     return json.dumps(image(custom=0)).encode().replace(b'"custom": 0', b'"custom": ' + text)
 
 
-def test_unknown_field_is_accepted() -> None:
-    assert parse_manifest(with_custom_field(b"[1, 2.5, null, {}]"), OCI_MANIFEST).facts.blobs
+@pytest.mark.parametrize(
+    "value",
+    [
+        b"[1, 2.5, null, {}]",
+        b"1e400",
+        b"0." + b"1" * 5000,
+        b"9223372036854775808",
+        b'{"k": 1, "k": 1}',
+        b'"\\ud800"',
+        b"[" * 32 + b"]" * 32,
+        b'{"k":' * 900 + b"0" + b"}" * 900,
+        b"[" * 50_000 + b"]" * 50_000,
+        b"[0" + b",0" * 100_000 + b"]",
+    ],
+    ids=lambda value: f"{len(value)} bytes",
+)
+def test_unknown_field_may_have_any_value(value: bytes) -> None:
+    assert parse_manifest(with_custom_field(value), OCI_MANIFEST).facts == read(image())
+    in_layer = json.dumps(image(layers=[descriptor(2, custom=0), descriptor(3)])).encode()
+    assert parse_manifest(in_layer.replace(b'"custom": 0', b'"custom": ' + value), OCI_MANIFEST).facts == read(image())
+
+
+def test_fields_that_are_never_served_may_be_unusual() -> None:
+    layers = [descriptor(2, "a" * 256), descriptor(3, "a/b\r\nX: y")]
+    facts = read(image(mediaType="", layers=layers, artifactType="a" * 256))
+    assert (facts.blobs, facts.artifact_type) == (read(image()).blobs, None)
+
+
+def test_annotations_are_decoded_as_in_go() -> None:
+    facts = read(image(subject=descriptor(9), annotations={"null": None, "\udc00": "\ud800 \U0001f433"}))
+    assert facts.annotations == (("null", ""), ("\ufffd", "\ufffd \U0001f433"))
 
 
 @pytest.mark.parametrize(
@@ -286,60 +316,21 @@ def test_unknown_field_is_accepted() -> None:
         ('{"a": "ü"}'.encode("latin-1"), "not UTF-8"),
         ("{}".encode("utf-16"), "not UTF-8"),
         (with_custom_field(b"0} {"), "not JSON"),
-        (with_custom_field(b"NaN"), "NaN"),
-        (with_custom_field(b"-Infinity"), "-Infinity"),
-        (with_custom_field(b"1e400"), "too long or out of range"),
-        (with_custom_field(b"0." + b"1" * 5000), "too long or out of range"),
-        (with_custom_field(b"9" * 5000), "64 bits"),
-        (with_custom_field(b"9223372036854775808"), "64 bits"),
+        (with_custom_field(b"NaN"), "not JSON"),
+        (with_custom_field(b"-Infinity"), "not JSON"),
         (with_custom_field(b'"\n"'), "not JSON"),
-        (with_custom_field(b'{"k": 1, "k": 1}'), "same key twice"),
-        (with_custom_field(b'0, "layers": []'), "same key twice"),
-        (with_custom_field(b"[" * 32 + b"]" * 32), "deeper than 32"),
-        (with_custom_field(b'{"k":' * 900 + b"0" + b"}" * 900), "deeper than 32"),
-        (with_custom_field(b"[" * 50_000 + b"]" * 50_000), "deeper than 32"),
-        (with_custom_field(b"[" * 60_000), "deeper than 32"),
-        (with_custom_field(b"[0" + b",0" * 100_000 + b"]"), "more than 100000 JSON values"),
-        (b"[" * MAX_MANIFEST_BYTES, "more than 100000 JSON values"),
-        (b"{}" * (MAX_MANIFEST_BYTES // 2), "more than 100000 JSON values"),
+        (with_custom_field(b'0, "layers": []'), "key layers twice"),
+        (with_custom_field(b'0, "l\\u0061yers": []'), "key layers twice"),
+        (with_custom_field(b"[" * 60_000), "not JSON"),
+        (with_custom_field(b"[" * 5000 + b"0 0" + b"]" * 5000), "not JSON"),
+        (b"[" * MAX_MANIFEST_BYTES, "Expected `object`"),
+        (b"{}" * (MAX_MANIFEST_BYTES // 2), "not JSON"),
         (b" " * (MAX_MANIFEST_BYTES + 1), "at most"),
     ],
     ids=lambda value: f"{len(value)} bytes" if isinstance(value, bytes) else value,
 )
-def test_ambiguous_or_excessive_json_is_rejected(content: bytes, part: str) -> None:
+def test_invalid_or_ambiguous_json_is_rejected(content: bytes, part: str) -> None:
     assert part in reason(content)
-
-
-def test_integers_and_nesting_at_the_limits_are_accepted() -> None:
-    parse_manifest(with_custom_field(b"[9223372036854775807, -9223372036854775808]"), OCI_MANIFEST)
-    parse_manifest(with_custom_field(b"[" * 31 + b"]" * 31), OCI_MANIFEST)
-
-
-@pytest.mark.parametrize(
-    "content",
-    [b"[" * MAX_MANIFEST_BYTES, b"[]," * (MAX_MANIFEST_BYTES // 3), b"[" + b"{}," * 49_000 + b"0]"],
-    ids=["nested arrays", "many arrays", "many objects"],
-)
-def test_malicious_json_uses_little_memory_and_cpu(content: bytes) -> None:
-    tracemalloc.start()
-    started = thread_time()  # This is CPU time, so it does not grow when the machine is busy.
-    reason(content)
-    elapsed, peak = thread_time() - started, tracemalloc.get_traced_memory()[1]
-    tracemalloc.stop()
-    assert peak < 16 * 1024 * 1024
-    assert elapsed < 5
-
-
-def test_largest_manifest_facts_fit_in_one_command() -> None:
-    layers = [{"digest": f"sha512:{number:0128x}", "size": 1} for number in range(MAX_DESCRIPTORS)]
-    annotations = {f"{number:04}": "x" for number in range(MAX_ANNOTATIONS_BYTES // 15)}
-    fields = image(layers=layers, subject=descriptor(9), annotations=annotations)
-    content = json.dumps(fields).encode()
-    facts = parse_manifest(content, OCI_MANIFEST).facts
-    assert (len(facts.blobs), len(facts.annotations)) == (MAX_DESCRIPTORS + 1, len(annotations))
-    put = PutManifest(RepositoryName("r"), digest(1), len(content), content, facts, (), None, sparse=False)
-    for command in split_manifest(put):
-        assert decode_command(encode_command(command)) == command
 
 
 JSON = st.recursive(

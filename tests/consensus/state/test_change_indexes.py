@@ -6,6 +6,7 @@ differ, the mod index of the later read is greater than the earlier index.
 
 import tempfile
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -30,6 +31,7 @@ from consensus.state.commands import (
     DeleteTag,
     ExpireManifests,
     MoveTags,
+    RaiseClusterVersion,
     RecordBlobs,
     RemoveLeaseHolder,
     ResourceWrite,
@@ -114,7 +116,7 @@ QUERIES: list[Query] = [
     *(("kind_mod_index", (kind,)) for kind in KINDS),
     ("compiled", (KINDS, sorted)),
     *(
-        ("inspect", (lambda db, digest=digest: plan_restore(db, 1, digest, set(), sparse=False),))
+        ("inspect", (lambda db, digest=digest: plan_restore(db, 1, digest, set(), sparse=False, cluster_version=3),))
         for digest in DIGESTS[:3]
     ),
     *((resources.list_resources, (kind,)) for kind in KINDS),
@@ -266,6 +268,37 @@ def test_list_has_the_index_of_its_last_change(node: StateNode) -> None:
     assert node.mod_index(lambda txn: txn.referrers(REPOSITORY, DIGESTS[2], None, None, 9)) == deleted
 
 
+def list_catalog(txn: ReadTxn) -> list[str]:
+    return txn.repositories(None, 9)
+
+
+def test_catalog_has_the_index_at_which_a_repository_became_empty_or_nonempty(node: StateNode) -> None:
+    def catalog_and_mod_index() -> tuple[list[str], int]:
+        return node.views.read(list_catalog), node.mod_index(list_catalog)
+
+    node.apply(record())
+    assert node.views.read(list_catalog) == []
+    first = node.apply(put(b"plain"))
+    for command in (put(b"layered"), put(b"plain", "v1"), DeleteManifest(REPOSITORY, DIGESTS[0])):
+        node.apply(command)
+        assert catalog_and_mod_index() == (["r"], first)
+    emptied = node.apply(DeleteManifest(REPOSITORY, DIGESTS[1]))
+    node.apply(record(STORES[1]))
+    assert catalog_and_mod_index() == ([], emptied)
+    restored = node.apply(MoveTags((TagMove(REPOSITORY, Tag("v1"), None, DIGESTS[0]),), "rollback"))
+    assert catalog_and_mod_index() == (["r"], restored)
+
+
+def test_catalog_mod_index_covers_a_repository_that_was_emptied_at_version_2(tmp_path: Path) -> None:
+    with closing(StateNode(tmp_path / "old", cluster_version=2)) as node:
+        node.apply(put(b"plain"))
+        for command in (DeleteManifest(REPOSITORY, DIGESTS[0]), RaiseClusterVersion(3)):
+            index = node.apply(command)
+            assert (node.views.read(list_catalog), node.mod_index(list_catalog)) == ([], index)
+        node.apply(record())
+        assert node.mod_index(list_catalog) == index
+
+
 def test_blob_has_the_index_of_its_newest_location(node: StateNode) -> None:
     one = node.apply(record(STORES[0]))
     other = node.apply(record(STORES[1], count=1))
@@ -285,7 +318,7 @@ def test_recording_a_copy_does_not_relink_a_deleted_blob(node: StateNode) -> Non
     with node.views.snapshot() as txn:
         assert [txn.blob_locations(blob) for blob in BLOB_DIGESTS[:2]] == [[STORES[0]], [STORES[0], STORES[1]]]
         assert txn.missing(REPOSITORY, BLOB_DIGESTS[:2], []) == [BLOB_DIGESTS[0]]
-        assert txn.repositories(None, 9) == [str(REPOSITORY)]
+        assert not txn.has_repository(NAMES[1])
     assert node.mod_index(lambda txn: txn.blob(REPOSITORY, BLOB_DIGESTS[0])) == deleted
     assert node.mod_index(partial(ReadTxn.blob_locations, digest=BLOB_DIGESTS[1])) == copied
 
@@ -327,7 +360,7 @@ def test_lease_holder_list_has_the_index_of_its_last_change(node: StateNode) -> 
 
 def test_restored_manifest_and_its_tag_have_the_index_of_the_rollback(node: StateNode) -> None:
     node.apply(put(b"plain", "v1"))
-    untouched = node.apply(put(b"index", "v2"))
+    untouched = node.apply(put(b"layered" * 9, "v2"))
     node.apply(DeleteManifest(REPOSITORY, DIGESTS[0]))
     restored = node.apply(MoveTags((TagMove(REPOSITORY, Tag("v1"), None, DIGESTS[0]),), "rollback"))
     assert node.mod_index(resolves(Tag("v1"))) == node.mod_index(resolves(DIGESTS[0])) == restored

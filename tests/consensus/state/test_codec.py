@@ -1,23 +1,21 @@
 """Tests that commands and results round-trip through the codec, and that it rejects all other input."""
 
-import json
 import time
 import tracemalloc
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import count, islice
 from typing import Any
 
 import msgpack
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from consensus.errors import InvalidCommand
 from consensus.log.port import MAX_PAYLOAD_BYTES
 from consensus.model.manifest import (
-    _ANNOTATION_OVERHEAD_BYTES,
-    MAX_ANNOTATIONS_BYTES,
-    MAX_DESCRIPTORS,
     MAX_INTEGER,
     MAX_MANIFEST_BYTES,
     OCI_MANIFEST,
@@ -30,6 +28,7 @@ from consensus.state.codec import (
     decode,
     decode_command,
     decode_result,
+    decode_staged_put,
     encode,
     encode_command,
     encode_result,
@@ -48,6 +47,7 @@ from consensus.state.commands import (
     Envelope,
     MountBlob,
     PutManifest,
+    PutStagedManifest,
     RecordBlobs,
     RegisterProposer,
     ResourceWrite,
@@ -93,7 +93,7 @@ def test_result_round_trips(result: CommandResult) -> None:
 
 
 def assert_rejected_or_valid(payload: bytes) -> None:
-    for parse in (decode, decode_command, decode_result):
+    for parse in (decode, decode_command, decode_result, decode_staged_put):
         with suppress(InvalidCommand):
             parse(payload)
 
@@ -206,6 +206,8 @@ FIELDS: dict[str, tuple[dict[str, Any], dict[str, list[object]]]] = {
         },
     ),
     "mount_blob": (TARGET | {"source": None}, {"source": [False]}),
+    "mount_blob_if_unchanged": (TARGET | {"source": None, "residency_version": 0}, {"residency_version": [-1, 2**63]}),
+    "put_staged_manifest": ({"repository": "team/app", "command_digest": PACKED}, {"command_digest": [b"", None]}),
     "stage_content": (
         TARGET | {"part": 0, "parts": 2, "content": b"x"},
         {"part": [2], "parts": [0, 65], "content": [b"", b"x" * (MAX_STAGED_PART_BYTES + 1)]},
@@ -377,21 +379,48 @@ def test_bulk_command_fits_up_to_its_own_limit() -> None:
         encode_command(write(room_bytes + 1))
 
 
-@pytest.mark.parametrize("annotations", [1, 100])
-def test_largest_legal_manifest_fits(annotations: int) -> None:
-    subject, config, *layers = (
-        {"mediaType": "a/b", "digest": f"sha512:{number:0128x}", "size": 1} for number in range(MAX_DESCRIPTORS + 2)
-    )
-    value = "v" * (MAX_ANNOTATIONS_BYTES // annotations - _ANNOTATION_OVERHEAD_BYTES - 40)
-    fields = {"schemaVersion": 2, "artifactType": "a" * 255, "subject": subject, "config": config, "layers": layers}
-    fields["annotations"] = {f"{number:040}": value for number in range(annotations)}
-    content = json.dumps(fields).encode().ljust(MAX_MANIFEST_BYTES)
+def descriptors(algorithm: str, length: int) -> Iterator[str]:
+    return (f'{{"digest":"{algorithm}:{number:0{length}x}","size":1}}' for number in count())
+
+
+@pytest.mark.parametrize(
+    ("field", "items"),
+    [
+        ('"layers":[%s]', lambda: descriptors("sha256", 64)),
+        ('"layers":[%s]', lambda: descriptors("sha512", 128)),
+        ('"annotations":{%s}', lambda: (f'"{number}":"{"v" * 256}"' for number in count())),
+    ],
+    ids=["sha256 layers", "sha512 layers", "annotations"],
+)
+def test_largest_legal_manifest_fits(field: str, items: Callable[[], Iterator[str]]) -> None:
+    config = next(descriptors("sha512", 128))
+    start = f'{{"schemaVersion":2,"artifactType":"{"a" * 255}","subject":{config},"config":{config},'
+    values = ",".join(islice(items(), 50_000))[: MAX_MANIFEST_BYTES - 1000]
+    content = f"{start}{field % values[: values.rindex(',{' if '[' in field else ',')]}}}".encode()
+    content = content.ljust(MAX_MANIFEST_BYTES)
     facts, digest = parse_manifest(content, OCI_MANIFEST).facts, Digest("sha512", "ab" * 64)
     tags = tuple(Tag(f"{number:0128}") for number in range(MAX_TAGS))
-    for command in split_manifest(
-        PutManifest(LONGEST_NAME, digest, len(content), content, facts, tags, digest, sparse=True)
-    ):
+    whole = PutManifest(LONGEST_NAME, digest, len(content), content, facts, tags, digest, sparse=True)
+    *parts, last = split_manifest(whole)
+    for command in (*parts, last):
         assert_fits(command)
+    assert isinstance(last, PutStagedManifest)
+    staged = [part.content for part in parts if isinstance(part, StageContent) and part.digest == last.command_digest]
+    assert decode_staged_put(b"".join(staged)) == replace(whole, content=None)
+
+
+def test_command_is_staged_only_once_it_exceeds_the_limit() -> None:
+    """Everything that fits in one entry must also work at cluster version 2."""
+
+    def annotated(size: int) -> PutManifest:
+        command = put_manifest(b"x" * 100, 0)
+        return replace(command, facts=replace(command.facts, annotations=(("k", "v" * size),)))
+
+    room_bytes = MAX_COMMAND_BYTES - len(encode_command(replace(annotated(100_000), content=None))) + 100_000
+    for size, last_type in ((room_bytes, PutManifest), (room_bytes + 1, PutStagedManifest)):
+        *_, last = split_manifest(annotated(size))
+        assert isinstance(last, last_type)
+        assert_fits(last)
 
 
 def test_manifest_is_split_before_it_exceeds_the_limit() -> None:

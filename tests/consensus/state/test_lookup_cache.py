@@ -55,7 +55,7 @@ SETUP: list[Command] = [
 CHANGES: dict[str, list[Command]] = {
     "tag moved to an existing manifest": [put(b"index", "v1")],
     "tag deleted": [DeleteTag(REPOSITORY, V1, None)],
-    "media type changed": [replace(put(b"plain"), facts=OPAQUE)],
+    "media type changed": [replace(put(b"plain", "v1"), facts=OPAQUE)],
     "tagged manifest deleted": [DeleteManifest(REPOSITORY, DIGESTS[0])],
     "blob deleted and pushed again": [DeleteBlob(REPOSITORY, BLOB_DIGESTS[0]), record()],
     "blobs swept": [MarkBlobs(REPOSITORY, BLOB_DIGESTS, 99), SweepBlobs(REPOSITORY, BLOB_DIGESTS, 99)],

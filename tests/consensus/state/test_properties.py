@@ -2,7 +2,7 @@
 
 import tempfile
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from itertools import pairwise
 from pathlib import Path
 
@@ -11,8 +11,9 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from consensus.db import files
+from consensus.db.reader import open_reader
 from consensus.log.port import Entry
-from consensus.state.codec import encode
+from consensus.state.codec import decode, encode
 from consensus.state.commands import (
     Command,
     CommandResult,
@@ -90,6 +91,18 @@ def test_state_is_independent_of_batching_compaction_and_restarts(entries: list[
 
 
 @settings(max_examples=examples(60))
+@given(logs())
+def test_everything_that_a_tag_reaches_exists(entries: list[Entry]) -> None:
+    with temporary_state() as (state, directory), closing(open_reader(directory)) as connection:
+        for entry in entries:
+            before = invariants.incomplete_tags(connection)
+            state.apply([entry])
+            is_sparse = not entry.is_noop and getattr(decode(entry.payload).command, "sparse", False)
+            if state.cluster_version >= 3 and not is_sparse:
+                assert invariants.incomplete_tags(connection) <= before
+
+
+@settings(max_examples=examples(60))
 @given(logs(), st.data())
 def test_duplicate_proposal_changes_nothing_and_returns_the_same_result(
     entries: list[Entry], data: st.DataObject
@@ -122,7 +135,10 @@ def test_any_command_that_encodes_can_be_applied(
     entries: list[Entry], envelopes: list[tuple[Envelope[Command], int]]
 ) -> None:
     """The one exception is a cluster version that this build does not support, at which apply has to stop."""
-    entries = list(entries)
+    entries = [
+        *entries,
+        Entry(len(entries) + 1, encode(Envelope(1, 999, 0, 0, RaiseClusterVersion(MAX_CLUSTER_VERSION)))),
+    ]
     for sequence, (envelope, has_session) in enumerate(envelopes, 1000):
         command = envelope.command
         if isinstance(command, RaiseClusterVersion):

@@ -5,6 +5,7 @@ import pkgutil
 import re
 import sqlite3
 from collections.abc import Iterator
+from contextlib import closing
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
@@ -13,6 +14,8 @@ import pytest
 
 from consensus import state
 from consensus.db import files
+from consensus.version import INITIAL_CLUSTER_VERSION
+from tests.support.consensus.state_node import create_state
 
 # These tables may be scanned, because they have one row or a small size limit.
 BOUNDED_TABLES = {"meta", "staged", "proposers", "lease_holders", "resource_kinds"}
@@ -50,12 +53,12 @@ STATEMENTS = statements()
 
 def parameters(statement: str) -> int:
     numbered = [number for number in range(1, 10) if f"?{number}" in statement]
-    return max(numbered) if numbered else statement.count("?")
+    return max(numbered, default=0) + len(re.findall(r"\?(?!\d)", statement))
 
 
 @pytest.fixture(scope="module")
 def empty(tmp_path_factory: pytest.TempPathFactory) -> Iterator[sqlite3.Connection]:
-    connection = files.open_reader(files.create(tmp_path_factory.mktemp("plans") / "state", "cluster"))
+    connection = files.open_reader(create_state(tmp_path_factory.mktemp("plans") / "state", "cluster"))
     yield connection
     connection.close()
 
@@ -81,6 +84,13 @@ def test_statement_does_not_scan_an_unbounded_table(empty: sqlite3.Connection, s
     assert not any("AUTOMATIC" in line for line in plan), plan
 
 
+def test_statements_also_run_on_the_initial_schema(tmp_path: Path) -> None:
+    """A new build uses the old schema until all members have been upgraded."""
+    with closing(files.open_reader(create_state(tmp_path, "cluster", INITIAL_CLUSTER_VERSION))) as connection:
+        for statement in STATEMENTS:
+            query_plan(connection, statement)
+
+
 @pytest.mark.parametrize(
     ("fragment", "search"),
     [
@@ -101,6 +111,10 @@ def test_statement_does_not_scan_an_unbounded_table(empty: sqlite3.Connection, s
         ("UNION ALL SELECT b.size_bytes", "SEARCH k USING PRIMARY KEY (content=? AND repository=?)"),
         ("FROM manifest_children WHERE content", "PRIMARY KEY (content=? AND repository=?)"),
         ("FROM tags WHERE repository = ? AND content", "tags_by_content (repository=? AND content=?)"),
+        ("AND k.child = ?", "manifest_children_by_child (repository=? AND child=?)"),
+        ("FROM manifest_children g", "SEARCH g USING PRIMARY KEY (content=? AND repository=?)"),
+        ("k LEFT JOIN contents", "SEARCH k USING PRIMARY KEY (content=? AND repository=?)"),
+        ("AND manifests > 0", "repositories_with_manifests (name>?)"),
     ],
 )
 def test_statement_uses_its_most_selective_index(empty: sqlite3.Connection, fragment: str, search: str) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -20,12 +20,22 @@ from consensus.model.names import StoreId, Tag
 from consensus.replica import Replica
 from consensus.state import events
 from consensus.state.codec import encode
-from consensus.state.commands import Actor, AddLeaseHolder, Command, Envelope, RaiseClusterVersion, SaveCursor
+from consensus.state.commands import (
+    Actor,
+    AddLeaseHolder,
+    Command,
+    Envelope,
+    MountBlobIfUnchanged,
+    PutStagedManifest,
+    RaiseClusterVersion,
+    SaveCursor,
+)
 from consensus.state.lookup_cache import LookupCache
 from consensus.state.machine import StateMachine
 from consensus.state.view import ReadTxn, StateReader
 from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
 from tests.support.consensus.state_node import REPOSITORY, V1, StateNode, put, record
+from tests.support.consensus.strategies import DIGESTS
 
 NEXT = MAX_CLUSTER_VERSION + 1
 MIGRATION = (
@@ -35,6 +45,12 @@ MIGRATION = (
     "UPDATE tags SET actor = 'migrated:' || actor",
 )
 NEW_COMMAND = SaveCursor("test", 1)
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[StateNode]:
+    with closing(StateNode(tmp_path / "state", cluster_version=INITIAL_CLUSTER_VERSION)) as node:
+        yield node
 
 
 @pytest.fixture
@@ -79,6 +95,8 @@ UNSUPPORTED = {
     "empty": (b"", "cannot decode log entry 3"),
     "version too high": (entry(3, RaiseClusterVersion(NEXT)).payload, rf"install Meridian 0\.{NEXT} or later"),
     "command too new": (entry(3, NEW_COMMAND).payload, "entry 3 is a save_cursor command, which cluster version"),
+    "staged put": (entry(3, PutStagedManifest(REPOSITORY, DIGESTS[0])).payload, "version 2 does not allow"),
+    "checked mount": (entry(3, MountBlobIfUnchanged(REPOSITORY, DIGESTS[0], None, 0)).payload, "2 does not allow"),
 }
 
 
@@ -87,7 +105,7 @@ UNSUPPORTED = {
 def test_apply_stops_at_an_unsupported_entry(node: StateNode, tmp_path: Path, case: str) -> None:
     payload, message = UNSUPPORTED[case]
     batch = [entry(2, AddLeaseHolder("before")), Entry(3, payload), entry(4, AddLeaseHolder("after"))]
-    with closing(StateNode(tmp_path / "expected")) as expected:
+    with closing(StateNode(tmp_path / "expected", cluster_version=INITIAL_CLUSTER_VERSION)) as expected:
         expected.state.apply(batch[:1])
         for entries in (batch, batch[1:]):  # The second attempt is what a restarted node makes.
             with pytest.raises(VersionUnsupported, match=message):

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import msgpack
 import pytest
 
 from consensus.db import files
@@ -25,8 +26,17 @@ from consensus.state.commands import (
     ResultStatus,
 )
 from consensus.state.machine import StateMachine
-from consensus.state.view import MAX_REFERENCING_MANIFESTS, BlobMetadata, BlobView, ManifestView, Referrer, StateReader
+from consensus.state.view import (
+    MAX_REFERENCING_MANIFESTS,
+    MAX_REFERRERS_BYTES,
+    BlobMetadata,
+    BlobView,
+    ManifestView,
+    Referrer,
+    StateReader,
+)
 from tests.support.consensus.reads import SingleReads
+from tests.support.consensus.state_node import create_state
 from tests.support.content import typed_digest
 
 APP = RepositoryName("team/app")
@@ -38,6 +48,7 @@ class Node:
     """A state machine and a reader of the same directory."""
 
     def __init__(self, directory: Path) -> None:
+        create_state(directory, "cluster")
         self.directory = directory
         self.state = StateMachine.open(directory, "cluster")
         self.state.apply([Entry(1, encode(Envelope(0, 0, 0, 1, RegisterProposer("test"))))])
@@ -119,7 +130,7 @@ def test_resolved_mod_index_covers_tag_and_manifest(node: Node) -> None:
     assert resolved_mod_index(node, "t") == moved
     back = node.apply(put(APP, b"one", "t"))
     assert resolved_mod_index(node, "t") == back
-    retyped = node.apply(put(APP, b"one", media_type=OCI_INDEX))
+    retyped = node.apply(put(APP, b"one", "t", media_type=OCI_INDEX))  # The tag itself does not change.
     assert resolved_mod_index(node, "t") == retyped
 
 
@@ -312,13 +323,15 @@ def test_any_string_is_accepted_as_a_pagination_cursor(node: Node, after: str) -
     assert node.reads.referrers(APP, SUBJECT, after, None, 5) == []
 
 
-def test_repositories_are_created_on_push_and_listed_when_empty(node: Node) -> None:
+def test_repositories_are_created_on_push_and_listed_while_they_have_manifests(node: Node) -> None:
     assert node.reads.repositories(None, 10) == []
     assert not node.reads.has_repository(APP)
     node.apply(put(RepositoryName("b"), b"m", "t"), record(RepositoryName("a/b"), b"x"), put(RepositoryName("a"), b"m"))
-    node.apply(DeleteTag(RepositoryName("b"), Tag("t"), None), DeleteManifest(RepositoryName("b"), typed_digest(b"m")))
-    assert node.reads.repositories(None, 10) == ["a", "a/b", "b"]
-    assert node.reads.repositories("a", 1) == ["a/b"]
+    node.apply(DeleteTag(RepositoryName("b"), Tag("t"), None))
+    assert node.reads.repositories(None, 10) == ["a", "b"]
+    assert node.reads.repositories("a", 1) == ["b"]
+    node.apply(DeleteManifest(RepositoryName("b"), typed_digest(b"m")))
+    assert node.reads.repositories(None, 10) == ["a"]
     assert node.reads.tags(RepositoryName("b"), None, 10) == []
     assert node.reads.has_repository(RepositoryName("b"))
 
@@ -332,9 +345,10 @@ def test_referrers_are_listed_filtered_and_paginated(node: Node) -> None:
         put(APP, b"elsewhere", subject=typed_digest(b"elsewhere")),
         put(OTHER, b"other", subject=SUBJECT),
     )
-    signature = Referrer(typed_digest(b"sig"), OCI_MANIFEST, 3, "application/sig", dict(annotations))
-    sbom = Referrer(typed_digest(b"sbom"), OCI_INDEX, 4, "application/sbom", {})
-    plain = Referrer(typed_digest(b"plain"), OCI_MANIFEST, 5, None, {})
+    signature = Referrer(typed_digest(b"sig"), OCI_MANIFEST, 3, "application/sig", msgpack.packb(annotations))
+    sbom = Referrer(typed_digest(b"sbom"), OCI_INDEX, 4, "application/sbom", msgpack.packb(()))
+    plain = Referrer(typed_digest(b"plain"), OCI_MANIFEST, 5, None, msgpack.packb(()))
+    assert (signature.annotations, plain.annotations) == (dict(annotations), {})
     everything = sorted([signature, sbom, plain], key=lambda referrer: referrer.digest.packed)
     assert node.reads.referrers(APP, SUBJECT, None, None, 10) == everything
     assert node.reads.referrers(APP, SUBJECT, "application/sig", None, 10) == [signature]
@@ -342,6 +356,13 @@ def test_referrers_are_listed_filtered_and_paginated(node: Node) -> None:
     assert node.reads.referrers(APP, SUBJECT, None, everything[0].digest, 1) == everything[1:2]
     assert node.reads.referrers(APP, typed_digest(b"absent"), None, None, 10) == []
     assert node.reads.referrers(RepositoryName("nowhere"), SUBJECT, None, None, 10) == []
+
+
+def test_batch_of_referrers_ends_once_its_annotations_exceed_the_limit(node: Node) -> None:
+    annotations = (("k", "v" * (MAX_REFERRERS_BYTES // 10)),)
+    node.apply(*(put(APP, b"%d" % number, subject=SUBJECT, annotations=annotations) for number in range(12)))
+    first = node.reads.referrers(APP, SUBJECT, None, None, 99)
+    assert [len(first), len(node.reads.referrers(APP, SUBJECT, None, first[-1].digest, 99))] == [10, 2]
 
 
 def test_reads_see_the_latest_commit_and_leave_no_transaction_open(node: Node) -> None:

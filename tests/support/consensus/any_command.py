@@ -99,6 +99,8 @@ _FIELDS: dict[type[Command], tuple[st.SearchStrategy[Any], ...]] = {
     commands.RegisterProposer: (LABELS,),
     commands.RecordBlobs: (REPOSITORIES, STORES, short_tuples(BLOBS, min_size=1), st.booleans()),
     commands.MountBlob: (REPOSITORIES, DIGESTS, st.none() | REPOSITORIES),
+    commands.MountBlobIfUnchanged: (REPOSITORIES, DIGESTS, st.none() | REPOSITORIES, COUNTS),
+    commands.PutStagedManifest: (REPOSITORIES, DIGESTS),
     commands.DeleteTag: (REPOSITORIES, TAGS, st.none() | DIGESTS),
     commands.DeleteManifest: (REPOSITORIES, DIGESTS),
     commands.DeleteBlob: (REPOSITORIES, DIGESTS),
@@ -134,4 +136,5 @@ RESULTS = st.builds(
     reason=st.sampled_from(commands.ResultReason),
     digests=short_tuples(DIGESTS),
     created=st.booleans(),
+    tags=short_tuples(TAGS),
 )

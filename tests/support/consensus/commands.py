@@ -1,8 +1,8 @@
 """Small valid commands for tests that check how a command is delivered rather than what it does."""
 
 from consensus.model.names import RepositoryName, StoreId
-from consensus.state.commands import BlobDescriptor, MountBlob, RecordBlobs
-from tests.support.content import numbered_digest
+from consensus.state.commands import BlobDescriptor, MountBlob, PutStagedManifest, RecordBlobs, StageContent
+from tests.support.content import numbered_digest, typed_digest
 
 REPOSITORY = RepositoryName.parse("team/app")
 STORE = StoreId("0" * 32)
@@ -16,3 +16,13 @@ def record(number: int, repository: RepositoryName = REPOSITORY) -> RecordBlobs:
 def mount(number: int) -> MountBlob:
     """Return a command that mounts blob `number`. Its result is NOT_FOUND unless the blob was recorded."""
     return MountBlob(REPOSITORY, numbered_digest(number), None)
+
+
+def staged_put(repository: RepositoryName, encoded: bytes) -> tuple[StageContent, StageContent, PutStagedManifest]:
+    """Return the commands that stage an encoded `PutManifest` in two parts, however small it is, and apply it."""
+    digest, half = typed_digest(encoded), len(encoded) // 2
+    return (
+        StageContent(repository, digest, 0, 2, encoded[:half]),
+        StageContent(repository, digest, 1, 2, encoded[half:]),
+        PutStagedManifest(repository, digest),
+    )

@@ -120,6 +120,14 @@ _TAGS = """
     SELECT r.name, t.name, digest FROM tags t JOIN repositories r ON r.id = repository
     JOIN contents c ON c.id = content"""
 
+_INCOMPLETE_TAGS = """
+    WITH RECURSIVE reached (repository, name, root, digest) AS (
+        SELECT repository, name, digest, digest FROM tags JOIN contents c ON c.id = content
+        UNION SELECT r.repository, r.name, r.root, k.child FROM reached r JOIN contents c ON c.digest = r.digest
+        JOIN manifest_children k ON k.content = c.id AND k.repository = r.repository)
+    SELECT repository, name, root FROM reached r WHERE r.digest NOT IN (
+        SELECT digest FROM manifests m JOIN contents c ON c.id = m.content WHERE m.repository = r.repository)"""
+
 ModIndexes = dict[tuple[str, int, str | int], int]
 
 
@@ -145,6 +153,14 @@ def check(connection: sqlite3.Connection) -> None:
 def mod_indexes(connection: sqlite3.Connection) -> ModIndexes:
     """Return every mod index, keyed by the record or list that it belongs to."""
     return {(kind, first, second): mod_index for kind, first, second, mod_index in connection.execute(_MOD_INDEXES)}
+
+
+def incomplete_tags(connection: sqlite3.Connection) -> set[tuple[int, str, bytes]]:
+    """Return the repository, name and target of each tag that reaches a missing manifest at any depth.
+
+    From cluster version 3 on, only a sparse command may add such a tag. `check` covers the blobs of the manifests.
+    """
+    return set(connection.execute(_INCOMPLETE_TAGS))
 
 
 def check_progress(before: ModIndexes, after: ModIndexes) -> None:

@@ -9,7 +9,7 @@ The commands are:
 
     register NAME                                  open a session; later commands use the newest session
     record REPOSITORY BLOB=SIZE ... [store=a]
-    mount REPOSITORY BLOB [from=REPOSITORY]
+    mount REPOSITORY BLOB [from=REPOSITORY] [residency=VERSION]
     stage REPOSITORY MANIFEST PART/PARTS           stage one slice of the manifest's bytes
     put REPOSITORY MANIFEST [tags=A,B] [blobs=A,B] [children=M,N] [subject=M] [type=T] [artifact=T] [expect=M|absent]
         [sparse] [staged] [content=CONTENT] [size=N] [annotation=TEXT]
@@ -24,6 +24,9 @@ The commands are:
     expire [before=SECONDS]                        remove the manifests that were deleted at or before that time
     policy VERSION [REGION,REGION]                 put a rule that replicates everything to the regions, or delete it
                                                    if there are none; VERSION is the rule's expected version
+    residency [REGION,REGION]                      put a rule that denies the regions to `hr/*`, or delete it
+    upgrade VERSION                                raise the cluster version; a script that has this command starts at
+                                                   the initial version, and all others start at the highest one
     compact INDEX                                  compact the tombstones up to that index
     retry                                          repeat the last proposal with the same proposer and sequence
     raw HEX                                        apply a raw entry, which need not be a valid command
@@ -66,7 +69,9 @@ from consensus.state.commands import (
     ExpireManifests,
     MarkBlobs,
     MountBlob,
+    MountBlobIfUnchanged,
     PutManifest,
+    RaiseClusterVersion,
     RecordBlobs,
     RegisterProposer,
     RemoveLeaseHolder,
@@ -77,7 +82,9 @@ from consensus.state.commands import (
     WriteResources,
 )
 from consensus.state.machine import StateMachine
+from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
 from tests.support.consensus import invariants
+from tests.support.consensus.state_node import create_state
 from tests.support.content import typed_digest
 
 DIRECTORY = Path(__file__).parents[2] / "consensus/state/scenarios"
@@ -86,6 +93,7 @@ TYPES = {
     "image": "application/vnd.oci.image.manifest.v1+json",
     "index": "application/vnd.oci.image.index.v1+json",
     "docker": "application/vnd.docker.distribution.manifest.v2+json",
+    "opaque": "application/octet-stream",
 }
 _WORDS = {media_type: word for word, media_type in TYPES.items()}
 
@@ -93,7 +101,8 @@ _WORDS = {media_type: word for word, media_type in TYPES.items()}
 class Scenario:
     """The state machine of one script, and the names that the script has used."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, cluster_version: int = MAX_CLUSTER_VERSION) -> None:
+        create_state(directory, CLUSTER, cluster_version)
         self._directory = directory
         self._state = StateMachine.open(directory, CLUSTER)
         self._index = self._state.applied
@@ -170,9 +179,10 @@ class Scenario:
     def _format_result(self, result: CommandResult) -> str:
         reason = f" {result.reason}" if result.reason else ""
         digests = "".join(f" {self._word(str(digest))}" for digest in result.digests)
+        tags = f" tags={','.join(map(str, result.tags))}" if result.tags else ""
         created = " created" if result.created else ""
         indexes = f"index={result.index} mod_index={result.mod_index}"
-        return f"{self._index}: {result.status}{reason}{digests}{created} {indexes}"
+        return f"{self._index}: {result.status}{reason}{digests}{tags}{created} {indexes}"
 
     def _word(self, digest: str) -> str:
         return self._words.get(digest, digest[:15])
@@ -210,7 +220,10 @@ class Scenario:
 
     def mount(self, words: list[str], options: dict[str, str]) -> Command:
         source = RepositoryName.parse(options["from"]) if "from" in options else None
-        return MountBlob(RepositoryName.parse(words[0]), self._digest(words[1]), source)
+        fields = RepositoryName.parse(words[0]), self._digest(words[1]), source
+        if "residency" in options:
+            return MountBlobIfUnchanged(*fields, int(options["residency"]))
+        return MountBlob(*fields)
 
     def stage(self, words: list[str], _options: dict[str, str]) -> Command:
         part, parts = (int(number) for number in words[2].split("/"))
@@ -264,6 +277,13 @@ class Scenario:
         spec = msgspec.json.encode({"repositories": ["**"], "regions": regions[0].split(",")}) if regions else None
         return WriteResources((ResourceWrite("ReplicationRule", "all", spec, int(version)),))
 
+    def residency(self, words: list[str], _options: dict[str, str]) -> Command:
+        spec = msgspec.json.encode({"repositories": ["hr/*"], "regions": words[0].split(",")}) if words else None
+        return WriteResources((ResourceWrite("ResidencyRule", "hr", spec),))
+
+    def upgrade(self, words: list[str], _options: dict[str, str]) -> Command:
+        return RaiseClusterVersion(int(words[0]))
+
     def expire(self, _words: list[str], options: dict[str, str]) -> Command:
         return ExpireManifests(1000 * int(options.get("before", self._seconds)), 0)
 
@@ -307,6 +327,8 @@ _COMMANDS: dict[str, Callable[[Scenario, list[str], dict[str, str]], Command]] =
     "add-lease-holder": Scenario.add_lease_holder,
     "remove-lease-holder": Scenario.remove_lease_holder,
     "policy": Scenario.policy,
+    "residency": Scenario.residency,
+    "upgrade": Scenario.upgrade,
     "expire": Scenario.expire,
     "mark": Scenario.mark,
     "sweep": Scenario.sweep,
@@ -362,7 +384,7 @@ def _split(line: str) -> tuple[list[str], dict[str, str]]:
 
 def replay(script: str, directory: Path) -> str:
     """Run a script and return its text with the current output."""
-    scenario = Scenario(directory)
+    scenario = Scenario(directory, INITIAL_CLUSTER_VERSION if "\nupgrade " in script else MAX_CLUSTER_VERSION)
     try:
         return "\n\n".join(_replay_block(block, scenario) for block in script.strip().split("\n\n")) + "\n"
     finally:

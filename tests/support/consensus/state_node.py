@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from itertools import product
 from pathlib import Path
 from typing import Any
 
-from consensus.db import snapshot
+from consensus.db import files, snapshot
 from consensus.db.commit_counter import CommitCounter
+from consensus.db.migrations import migrate
 from consensus.db.snapshot import VerifiedSnapshot
 from consensus.log.port import Entry
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
@@ -18,6 +20,7 @@ from consensus.state.commands import Command, Envelope, PutManifest, RecordBlobs
 from consensus.state.lookup_cache import CachedLookup, LookupCache
 from consensus.state.machine import StateMachine
 from consensus.state.view import ReadTxn, StateReader
+from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
 from tests.support.consensus.strategies import BLOBS, DIGESTS, FACTS, OPAQUE
 from tests.support.content import typed_digest
 
@@ -28,10 +31,21 @@ STORES = [StoreId(letter * 32) for letter in "abc"]
 V1 = Tag("v1")
 
 
+def create_state(directory: Path, cluster_id: str, cluster_version: int = MAX_CLUSTER_VERSION) -> Path:
+    """Create an empty state at a cluster version, without the log entry and the event that would have raised it."""
+    path = files.create(directory, cluster_id)
+    with closing(sqlite3.connect(path)) as connection, connection:
+        migrate(connection, INITIAL_CLUSTER_VERSION, cluster_version)
+    return path
+
+
 class StateNode:
     """A state machine that has one registered proposer, and a reader of its state."""
 
-    def __init__(self, directory: Path, commit_counter: CommitCounter | None = None) -> None:
+    def __init__(
+        self, directory: Path, commit_counter: CommitCounter | None = None, cluster_version: int = MAX_CLUSTER_VERSION
+    ) -> None:
+        create_state(directory, "cluster", cluster_version)
         self.state = StateMachine.open(directory, "cluster", commit_counter)
         self.views = StateReader(directory)
         self.state.apply([Entry(1, encode(Envelope(0, 0, 0, 1, RegisterProposer("test"))))])

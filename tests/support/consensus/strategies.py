@@ -12,7 +12,7 @@ from consensus.log.port import Entry
 from consensus.model.history import HISTORY_POLICY_KIND
 from consensus.model.manifest import MAX_INTEGER, OCI_INDEX, OCI_MANIFEST, ManifestFacts
 from consensus.model.names import RepositoryName, StoreId, Tag
-from consensus.state.codec import encode, split_manifest
+from consensus.state.codec import encode, encode_command, split_manifest
 from consensus.state.commands import (
     ABSENT,
     SYSTEM,
@@ -28,6 +28,7 @@ from consensus.state.commands import (
     ExpireManifests,
     MarkBlobs,
     MountBlob,
+    MountBlobIfUnchanged,
     MoveTags,
     PutManifest,
     RaiseClusterVersion,
@@ -42,13 +43,14 @@ from consensus.state.commands import (
     TrimEvents,
     WriteResources,
 )
-from consensus.version import MAX_CLUSTER_VERSION
+from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
+from tests.support.consensus.commands import staged_put
 from tests.support.consensus.policies import policies, write_policy
 from tests.support.content import typed_digest
 
 REPOSITORIES = st.sampled_from([RepositoryName("r"), RepositoryName("s")])
 BLOBS = [BlobDescriptor(typed_digest(b"blob-%d" % number), number) for number in range(4)]
-CONTENTS = [b"plain", b"layered", b"index", b"signature", b"signature of index", b"large" * 40_000]
+CONTENTS = [b"plain", b"layered", b"index", b"signature", b"signature of index", b"outer index", b"large" * 40_000]
 DIGESTS = [typed_digest(content) for content in CONTENTS]
 ARTIFACT = "application/vnd.example.artifact"
 FACTS = {
@@ -57,6 +59,7 @@ FACTS = {
     b"index": ManifestFacts(OCI_INDEX, None, None, (), (DIGESTS[0], DIGESTS[1]), ()),
     b"signature": ManifestFacts(OCI_MANIFEST, ARTIFACT, DIGESTS[1], (BLOBS[2].digest,), (), (("k", "v"),)),
     b"signature of index": ManifestFacts(OCI_MANIFEST, None, DIGESTS[2], (), (), ()),
+    b"outer index": ManifestFacts(OCI_INDEX, None, None, (), (DIGESTS[2], DIGESTS[0]), ()),
     b"large" * 40_000: ManifestFacts(OCI_INDEX, None, DIGESTS[0], (BLOBS[3].digest,), (DIGESTS[0],), ()),
 }
 OPAQUE = ManifestFacts("application/octet-stream", None, None, (), (), ())
@@ -80,9 +83,10 @@ def puts(draw: st.DrawFn) -> tuple[Command, ...]:
         tags=tuple(tags),
         sparse=draw(st.booleans()),
     ).expecting(draw(st.sampled_from([None, None, ABSENT, *DIGESTS])))
-    # Some parts of a large manifest are lost.
-    commands = [command for command in split_manifest(whole) if draw(st.integers(0, 9))]
-    return tuple(commands)
+    commands = split_manifest(whole)
+    if not whole.sparse and draw(st.booleans()):
+        commands = (*commands[:-1], *staged_put(whole.repository, encode_command(commands[-1])))
+    return tuple(command for command in commands if draw(st.integers(0, 9)))  # Some parts are lost.
 
 
 DIGEST = st.sampled_from(DIGESTS)
@@ -156,8 +160,28 @@ def rollbacks(draw: st.DrawFn) -> tuple[Command, ...]:
     return RecordBlobs(repository, draw(STORES), tuple(BLOBS)), *pushes, *deletions, *interference, restore
 
 
+@st.composite
+def races(draw: st.DrawFn) -> tuple[Command, ...]:
+    """Generate the push of nested indexes, and then a race between tagging them and deleting their descendants."""
+    repository, tag = draw(REPOSITORIES), draw(TAGS)
+    pushes = [
+        PutManifest(repository, typed_digest(content), len(content), content, FACTS[content], ())
+        for content in (b"plain", b"layered", b"index", b"outer index")
+    ]
+    outer = pushes[-1]
+    racing = [
+        DeleteManifest(repository, DIGESTS[1]),
+        replace(outer, tags=(tag,)),
+        MoveTags((TagMove(repository, tag, None, outer.digest),), "rollback"),
+        ExpireManifests(10**12, 0),
+        DeleteManifest(repository, DIGESTS[2]),
+    ]
+    return RecordBlobs(repository, draw(STORES), tuple(BLOBS)), *pushes, *draw(st.permutations(racing))
+
+
 COMMANDS: st.SearchStrategy[Command] = st.one_of(
     RECORDS,
+    st.builds(MountBlobIfUnchanged, REPOSITORIES, BLOB, st.none() | REPOSITORIES, VERSIONS),
     st.builds(MountBlob, REPOSITORIES, BLOB, st.none() | REPOSITORIES),
     st.builds(DeleteTag, REPOSITORIES, TAGS, st.none() | DIGEST),
     st.builds(DeleteManifest, REPOSITORIES, DIGEST),
@@ -185,17 +209,26 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
 _SINGLE_COMMANDS = COMMANDS.map(lambda command: (command,))
 # `one_of` would ignore the repetitions that give the weights.
 OPERATIONS: st.SearchStrategy[tuple[Command, ...]] = st.sampled_from(
-    [puts()] * 4 + [_SINGLE_COMMANDS] * 12 + [rollbacks()] * 3
+    [puts()] * 4 + [_SINGLE_COMMANDS] * 12 + [rollbacks()] * 3 + [races()] * 2
 ).flatmap(lambda strategy: strategy)
 
 
 @st.composite
 def logs(draw: st.DrawFn) -> list[Entry]:
-    """Generate a log that registers two proposers and then has any commands, duplicates, clock jumps and no-ops."""
+    """Generate a log that registers two proposers and then has any commands, duplicates, clock jumps and no-ops.
+
+    Most logs raise the cluster version at once. The others raise it later or never.
+    """
     commands = [command for group in draw(st.lists(OPERATIONS, max_size=MAX_OPERATIONS)) for command in group]
     payloads = [encode(Envelope(0, 0, 0, 5_000, RegisterProposer(name))) for name in ("one", "two")]
-    sequences = {1: 0, 2: 0}
+    sequences, version = {1: 0, 2: 0}, INITIAL_CLUSTER_VERSION
+    if draw(st.integers(0, 3)) < 3:
+        commands.insert(0, RaiseClusterVersion(MAX_CLUSTER_VERSION))
     for command in commands:
+        if command.since > version:
+            continue
+        if isinstance(command, RaiseClusterVersion):
+            version = max(version, command.version)
         time_ms = draw(st.sampled_from([0, 5_000, 30_000, 10**12]))
         if isinstance(command, RegisterProposer):
             payloads.append(encode(Envelope(0, 0, 0, time_ms, command)))

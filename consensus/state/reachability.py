@@ -1,0 +1,81 @@
+"""The checks that keep every tag pullable: whatever a tag reaches through indexes stays in the repository.
+
+A manifest that a tagged index contains cannot be deleted. A manifest that only untagged indexes contain can, so pushing
+an index checks all of its descendants. The state machine makes both checks. They change nothing, so a gateway can also
+make them in a read transaction.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Sequence
+
+from consensus.model.names import Digest, Tag
+from consensus.state.context import select_in
+
+# A check gives up after following this many references between manifests, because it delays all other writes. The
+# largest possible index has about 45,000 children. The children of the index that is being pushed do not count.
+MAX_REFERENCES = 50_000
+MAX_TAGS = 10
+
+_TAGS = "SELECT name FROM tags INDEXED BY tags_by_content WHERE repository = ? AND content = ? ORDER BY name LIMIT ?"
+_PARENTS = (
+    "SELECT k.content, c.digest FROM manifest_children k INDEXED BY manifest_children_by_child"
+    " CROSS JOIN contents c ON c.id = k.content WHERE k.repository = ? AND k.child = ? ORDER BY k.content LIMIT ?"
+)
+_IS_INDEX = "EXISTS (SELECT 1 FROM manifest_children g WHERE g.content = c.id AND g.repository = ?1)"
+_INDEXES = f"SELECT c.id FROM contents c WHERE {_IS_INDEX} AND c.digest IN"  # noqa: S608
+_CHILDREN = (
+    f"SELECT k.child, m.content, {_IS_INDEX} FROM manifest_children k LEFT JOIN contents c ON c.digest = k.child"  # noqa: S608
+    " LEFT JOIN manifests m ON m.content = c.id AND m.repository = ?1 WHERE k.content = ?2 AND k.repository = ?1"
+    " ORDER BY k.child"
+)
+
+
+def tags_of(connection: sqlite3.Connection, repository: int | None, content: int, limit: int) -> list[Tag]:
+    """Return the first `limit` tags that point at a manifest, which is given by the id of its content."""
+    return [Tag(name) for (name,) in connection.execute(_TAGS, (repository, content, limit)).fetchall()]
+
+
+def tags_of_ancestors(connection: sqlite3.Connection, repository: int | None, digest: Digest) -> list[Tag] | None:
+    """Return up to MAX_TAGS tags of the indexes that contain a manifest at any depth.
+
+    Returns None if no tag was found within MAX_REFERENCES.
+    """
+    tags: list[Tag] = []
+    pending, seen, remaining = [digest.packed], set[int](), MAX_REFERENCES
+    while pending:
+        parents = connection.execute(_PARENTS, (repository, pending.pop(), remaining + 1)).fetchall()
+        for content, packed in parents:
+            if content not in seen:
+                seen.add(content)
+                pending.append(packed)
+                tags += tags_of(connection, repository, content, MAX_TAGS - len(tags))
+                if len(tags) == MAX_TAGS:
+                    return tags
+        remaining -= len(parents)
+        if remaining < 0:
+            return tags or None
+    return tags
+
+
+def missing_descendants(
+    connection: sqlite3.Connection, repository: int | None, children: Sequence[Digest]
+) -> list[Digest] | None:
+    """Return some of the manifests that `children` contain at any depth, but that the repository lacks.
+
+    The result is empty if none is missing, and None if there are more than MAX_REFERENCES references to check.
+    """
+    seen = {content for (content,) in select_in(connection, _INDEXES, (repository,), [c.packed for c in children])}
+    pending, remaining = sorted(seen), MAX_REFERENCES
+    while pending:
+        rows = connection.execute(_CHILDREN, (repository, pending.pop())).fetchall()
+        if missing := [Digest.from_bytes(child) for child, content, _ in rows if content is None]:
+            return missing
+        remaining -= len(rows)
+        if remaining < 0:
+            return None
+        indexes = [content for _, content, is_index in rows if is_index and content not in seen]
+        seen.update(indexes)
+        pending += indexes
+    return []

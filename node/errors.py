@@ -6,6 +6,10 @@
     ├── BlobUnknown             the repository has no such blob
     ├── BlobNotLocal            the blob belongs to the repository, but this node does not store it
     ├── BlobInUse               manifests in the repository reference the blob
+    ├── ManifestInUse           a tag reaches the manifest through an index, so it cannot be deleted
+    ├── MediaTypeConflict       a tag reaches the manifest, so its media type cannot be changed
+    ├── TooManyReferences       too many indexes contain each other to check that every tag stays pullable
+    ├── UpgradeUnfinished       the request needs a higher cluster version
     ├── UploadUnknown           the upload was never started, or has been completed, cancelled or expired
     ├── UploadOutOfOrder        the chunk does not start at the upload's current offset
     ├── UploadLengthMismatch    the chunk is longer or shorter than declared
@@ -32,18 +36,23 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
-from consensus.model.names import Digest, Reference, RepositoryName
+from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from replication.durability.quorum import MissingCopies
 
 
 @dataclass(frozen=True, slots=True)
 class UploadProgress:
-    """An open upload as the client sees it: its signed ID and the number of bytes received so far."""
+    """An open upload as the client sees it: its signed ID and the number of bytes received so far.
+
+    `next_offset` is where the client's next request starts. It is less than `offset` if the client is sending earlier
+    bytes again.
+    """
 
     repository: RepositoryName
     signed_id: str
     upload_id: str
     offset: int
+    next_offset: int
 
 
 class RegistryError(Exception):
@@ -87,6 +96,49 @@ class BlobInUse(RegistryError):
     def __init__(self, manifests: Sequence[Digest]) -> None:
         super().__init__("cannot delete the blob: manifests in this repository reference it. Delete them first.")
         self.manifests = tuple(manifests)
+
+
+class ManifestInUse(RegistryError):
+    """Tagged indexes contain the manifest. `tags` lists some or all of their tags."""
+
+    def __init__(self, digest: Digest, tags: Sequence[Tag]) -> None:
+        super().__init__(
+            f"cannot delete manifest {digest}: it is part of an image with {_name_tags(tags)}, which could no longer "
+            "be pulled. Delete or move the tag first."
+        )
+        self.tags = tuple(tags)
+
+
+class MediaTypeConflict(RegistryError):
+    """Tags depend on the manifest's current media type. `tags` lists some or all of them."""
+
+    def __init__(self, digest: Digest, tags: Sequence[Tag]) -> None:
+        super().__init__(
+            f"cannot change the media type of manifest {digest}: the image with {_name_tags(tags)} could no longer be "
+            "pulled. Push the manifest with its original Content-Type."
+        )
+        self.tags = tuple(tags)
+
+
+def _name_tags(tags: Sequence[Tag]) -> str:
+    return f"the tag{'s' if len(tags) > 1 else ''} {', '.join(map(str, tags))}"
+
+
+class TooManyReferences(RegistryError):
+    """Checking that all tags stay pullable would follow more than `limit` references between manifests."""
+
+    def __init__(self, digest: Digest, limit: int) -> None:
+        super().__init__(
+            f"cannot check that all tags stay pullable: manifest {digest} is connected to more than {limit} entries of "
+            "other indexes. Use fewer nested indexes, and delete indexes before their children."
+        )
+
+
+class UpgradeUnfinished(RegistryError):
+    """The request needs a higher cluster version."""
+
+    def __init__(self, subject: str, version: int) -> None:
+        super().__init__(f"{subject} needs cluster version {version}. Finish upgrading all members, and retry.")
 
 
 class UploadUnknown(RegistryError):

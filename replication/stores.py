@@ -18,13 +18,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import AsyncIterator
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from consensus.model.names import Digest, StoreId
 from consensus.state.commands import BlobDescriptor
 from replication.pieces import Pieces
 
 NO_OWNER = "0" * 8  # The owner ID of uploads that have no particular owner.
+MAX_RECEIVED_BODIES = 1024  # The longest list of request bodies that an upload can store.
 
 
 def owner_of(upload_id: str) -> str:
@@ -78,6 +79,17 @@ class InvalidStore(StoreError):
 
     An operator has to resolve this.
     """
+
+
+class ReceivedBody(NamedTuple):
+    """The body of one request to an upload, which equals the upload's bytes [start, stop).
+
+    Bodies overlap if a client has sent bytes again. `acknowledged` is false if the request did not get a 202 response.
+    """
+
+    start: int
+    stop: int
+    acknowledged: bool
 
 
 class BlobReader(Protocol):
@@ -148,6 +160,26 @@ class Upload(Protocol):
     @property
     def offset(self) -> int:
         """The number of bytes received so far."""
+
+    @property
+    def bodies(self) -> list[ReceivedBody]:
+        """The requests so far. The caller appends to this list, and `suspend` and `commit` save it.
+
+        After `resume`, it is empty only if the upload is. If the list was lost, it has one item for all bytes.
+        """
+
+    @property
+    def is_committed(self) -> bool:
+        """Whether an earlier request has committed the upload. Its bytes can then be neither read nor extended."""
+
+    def is_contended(self) -> bool:
+        """Return whether any process has failed to `resume` the upload within the last second because it is locked."""
+
+    async def read(self, offset: int, length: int) -> bytes:
+        """Read `length` of the received bytes, or fewer at their end. Errors are as for `write`."""
+
+    async def has_digest(self, digest: Digest) -> bool:
+        """Return whether the bytes received so far have the digest. Errors are as for `write`."""
 
     async def write(self, chunk: bytes) -> None:
         """Append `chunk` to the upload. After an error, only `abort` and `suspend` are useful.

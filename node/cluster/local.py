@@ -308,18 +308,17 @@ class LocalMember:
         return report
 
     async def _present(self, digests: Sequence[Digest]) -> list[Digest]:
-        semaphore = asyncio.Semaphore(MAX_CONCURRENT_STATS)
+        remaining, present = iter(digests), set[Digest]()
 
-        async def is_present(digest: Digest) -> bool:
-            async with semaphore:
-                try:
+        async def worker() -> None:
+            for digest in remaining:
+                with suppress(BlobNotFound):
                     await self._blobs.stat(digest)
-                except BlobNotFound:
-                    return False
-                return True
+                    present.add(digest)
+                await asyncio.sleep(0)  # A store may respond from its cache, and an image may have very many blobs.
 
-        result = await asyncio.gather(*map(is_present, digests))
-        return [digest for digest, present in zip(digests, result, strict=True) if present]
+        await asyncio.gather(*(worker() for _ in range(MAX_CONCURRENT_STATS)))
+        return [digest for digest in digests if digest in present]
 
     def _allowed_requests(self, records: Mapping[Digest, BlobRecord]) -> list[BlobRequest]:
         """Return fetch requests for the blobs that residency rules allow in this region."""

@@ -9,6 +9,7 @@ This is the only module of a node that accesses the environment. The keys are do
 
 from __future__ import annotations
 
+import ipaddress
 import os
 import re
 import tomllib
@@ -46,11 +47,11 @@ def is_valid_string(value: str) -> bool:
 def describe_accepted_values(expected: Any) -> str:
     """Describe the values that a key of this type accepts, for error messages and documentation."""
     kind = _type_info(expected)
+    title = (getattr(msgspec.inspect.type_info(expected), "extra_json_schema", None) or {}).get("title")
     if isinstance(kind, msgspec.inspect.VarTupleType):
-        return (
-            f"a list of at most {kind.max_length} strings of the form NAME=HOST:PORT[/PORT] "
-            "(comma-separated in an environment variable)"
-        )
+        return f"a list of at most {kind.max_length} {title} (comma-separated in an environment variable)"
+    if title:
+        return str(title)
     if isinstance(kind, msgspec.inspect.BoolType):
         return "true or false"
     if isinstance(kind, msgspec.inspect.LiteralType):
@@ -222,8 +223,24 @@ def check(config: Config) -> None:
         raise ConfigError("[wal] segment_bytes: expected at most retain_bytes")
     if config.storage.cache_max_bytes and config.s3.bucket:
         raise ConfigError("[storage] cache_max_bytes: expected 0 with s3.bucket, because blobs in S3 are not evicted")
+    check_http(config)
     check_cluster(config)
     check_exposure(config)
+
+
+def check_http(config: Config) -> None:
+    """Validate `[http]`.
+
+    Raises:
+        ConfigError: a trusted proxy is not an address or a network, or the PROXY protocol has no trusted proxies.
+    """
+    for text in config.http.trusted_proxies:
+        try:
+            ipaddress.ip_network(text)
+        except ValueError as error:
+            raise ConfigError(f"[http] trusted_proxies: expected an IP address or network, but {error}") from error
+    if config.http.proxy_protocol and not config.http.trusted_proxies:
+        raise ConfigError("[http] trusted_proxies: expected a value because http.proxy_protocol is true")
 
 
 def check_cluster(config: Config) -> None:

@@ -17,6 +17,7 @@ from node.config.addresses import peer_api_addresses, raft_addresses
 HostPort = Annotated[str, Meta(pattern=r"^(\[[0-9a-fA-F:]+\]|[0-9A-Za-z.-]+):[0-9]{1,5}\Z")]
 _MEMBER = r"^[a-z0-9][a-z0-9.-]{0,62}=(\[[0-9a-fA-F:]+\]|[0-9A-Za-z.-]+):[0-9]{1,5}(/[0-9]{1,5})?\Z"
 _URL = r"^(https?://[^\s]+)?\Z"
+_ORIGIN = r"https?://(\[[0-9a-f:]+\]|[a-z0-9._-]+)(:[0-9]{1,5})?"
 MemberAddress = Annotated[str, Meta(pattern=_MEMBER)]
 Positive = Annotated[int, Meta(ge=1)]
 Seconds = Annotated[float, Meta(gt=0, le=31_536_000)]
@@ -92,6 +93,49 @@ class ListenConfig(Section, frozen=True):
     tls_key: Annotated[
         str, Meta(description="The path of a PEM file with the unencrypted private key for listen.tls_certificate.")
     ] = ""
+
+
+class HttpConfig(Section, frozen=True):
+    """Load balancers and reverse proxies in front of the registry address, and access from web pages."""
+
+    external_url: Annotated[
+        str,
+        Meta(
+            pattern=rf"^({_ORIGIN}/?)?\Z",
+            title="an http or https URL in lower case and without a path, such as https://registry.example.com",
+        ),
+        Meta(
+            description="The URL at which clients reach the registry. Upload URLs start with it. If empty, they use "
+            "the scheme and host of each request."
+        ),
+    ] = ""
+    trusted_proxies: Annotated[
+        tuple[str, ...],
+        Meta(max_length=256, title="IP addresses or networks, such as 10.0.0.0/8"),
+        Meta(
+            description="The proxies that may report the address, scheme and host of their clients. Such reports from "
+            "any other address are ignored. The management API does not serve these addresses."
+        ),
+    ] = ()
+    forwarded_headers: Annotated[
+        Literal["x-forwarded", "forwarded"],
+        Meta(
+            description="The headers that the trusted proxies set: X-Forwarded-For, -Proto, -Host and -Port, or "
+            "Forwarded (RFC 7239). The others are ignored, because clients can set them."
+        ),
+    ] = "x-forwarded"
+    proxy_protocol: Annotated[
+        bool,
+        Meta(description="Whether trusted proxies may start a connection with a PROXY protocol header (v1 or v2)."),
+    ] = False
+    cors_origins: Annotated[
+        tuple[Annotated[str, Meta(pattern=rf"^(\*|{_ORIGIN})\Z")], ...],
+        Meta(max_length=256, title="origins without a trailing slash, such as https://ui.example.com, or *"),
+        Meta(
+            description="The origins of the web pages that may use the OCI API from a browser (CORS). They can do "
+            "everything that their visitors can. Pages from other origins cannot read responses."
+        ),
+    ] = ()
 
 
 class RegistryConfig(Section, frozen=True):
@@ -177,7 +221,10 @@ class LimitsConfig(Section, frozen=True):
     page_size: Annotated[
         int,
         Meta(ge=1, le=100000),
-        Meta(description="The default and maximum number of entries in one page of a listing."),
+        Meta(
+            description="The number of entries that a listing reads at a time. A longer list is streamed, and is not "
+            "read as one snapshot."
+        ),
     ] = 1000
     manifest_cache_bytes: Annotated[
         int, Meta(ge=0), Meta(description="The size of each gateway process's in-memory manifest cache, in bytes.")
@@ -312,7 +359,7 @@ class ClusterConfig(Section, frozen=True):
     ] = ""
     members: Annotated[
         tuple[MemberAddress, ...],
-        Meta(max_length=7),
+        Meta(max_length=7, title="strings of the form NAME=HOST:PORT[/PORT]"),
         Meta(
             description="All members, including this node, as NAME=HOST:PORT[/PORT]. The first port is the member's "
             "listen.raft port. The second is its listen.peer_api port, and defaults to the first plus 100. "
@@ -352,6 +399,13 @@ class SupervisorConfig(Section, frozen=True):
         Meta(gt=0, lt=30),
         Meta(description="The time, in seconds, that requests in flight have to finish after SIGTERM."),
     ] = 20.0
+    start_timeout_seconds: Annotated[
+        Seconds,
+        Meta(
+            description="The time, in seconds, after which a node exits if its processes have not started. It does not "
+            "limit replaying the log, installing a snapshot or waiting for a quorum."
+        ),
+    ] = 180.0
     restart_backoff_min_seconds: Annotated[
         Seconds, Meta(description="The initial delay, in seconds, before a process that has died is restarted.")
     ] = 0.1
@@ -392,6 +446,7 @@ class Config(Section, frozen=True):
 
     node: NodeConfig = NodeConfig()
     listen: ListenConfig = ListenConfig()
+    http: HttpConfig = HttpConfig()
     registry: RegistryConfig = RegistryConfig()
     auth: AuthConfig = AuthConfig()
     limits: LimitsConfig = LimitsConfig()

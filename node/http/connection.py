@@ -15,6 +15,7 @@ import httptools
 
 from consensus.system import entropy
 from node.http.cycle import READ_AHEAD_BYTES, RequestCycle
+from node.http.forwarded import Forwarded
 from node.http.head import (
     BODY_TIMEOUT,
     CLIENT_LIMIT_EXCEEDED,
@@ -28,6 +29,7 @@ from node.http.head import (
     RejectionError,
     RequestHead,
 )
+from node.http.request import FORWARDED
 from node.http.writer import SocketWriter
 
 if TYPE_CHECKING:
@@ -56,8 +58,11 @@ class HttpConnection(asyncio.BufferedProtocol):
         self.loop = loop
         self.client_key = ""  # The client whose connection limit this connection counts against.
         self.is_over_limit = False  # The client is over its limit, and the connection is opened only to send a 429.
+        self.peer: tuple[str, int] | None = None  # The address of the socket's peer, or from a PROXY protocol header.
+        self.is_proxy = False  # The peer is a trusted proxy, whose headers name the client of each request.
+        self.is_via_proxy = False  # The peer is a trusted proxy, or has connected through one.
         self._parser: Any = None
-        self._client: tuple[str, int] | None = None
+        self._client: tuple[str, int] | None = None  # The client of the latest request.
         self._cycles: list[RequestCycle] = []  # The first is being served. The last may still be incomplete.
         self._reading_paused = False
         self._discarding_input = False  # Further input is dropped without being parsed.
@@ -83,8 +88,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         self.transport = cast(asyncio.Transport, transport)
         self._last_activity_at = self.loop.time()  # A TLS handshake may have taken time since `__init__`.
         self.writer = SocketWriter(self.transport, self._plain_socket)
-        peer = transport.get_extra_info("peername")
-        self._client = (peer[0], peer[1]) if isinstance(peer, tuple) else None
+        self._client = self.peer
         verify_peer = self.server.verify_peer
         if verify_peer and not verify_peer(transport.get_extra_info("peercert") or {}):
             self._discarding_input = True
@@ -216,6 +220,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         """Start a new request head (httptools callback)."""
         self._parser_progressed = True
         self._head = RequestHead(self.server.limits, self._last_activity_at)
+        self._client = self.peer  # A proxy reuses its connections for other clients.
 
     def on_url(self, url: bytes) -> None:
         """Append to the request target, which may be delivered in pieces (httptools callback)."""
@@ -240,11 +245,16 @@ class HttpConnection(asyncio.BufferedProtocol):
             return
         version = parser.get_http_version()
         keep_alive = version == "1.1" and parser.should_keep_alive()
+        forwarded = self._identify_client(head) if self.is_via_proxy else None
         if keep_alive and self._try_fast_path(method, head):
             return
         scope = head.close(method, version)
         server = self.server
         scope.update(server=server.address, client=self._client, scheme=server.scheme, extensions=server.extensions)
+        if forwarded is not None:
+            scope[FORWARDED] = forwarded
+        if self.is_proxy and not self._cycles and self._count_against(self._client) > 0:
+            raise RejectionError(CLIENT_LIMIT_EXCEEDED)
         self._enqueue(
             RequestCycle(
                 self,
@@ -277,6 +287,21 @@ class HttpConnection(asyncio.BufferedProtocol):
             self._discarding_input = True  # Data after the connection's last request is ignored.
         if cycle.response_complete:
             self._finish_cycle()
+
+    def _identify_client(self, head: RequestHead) -> Forwarded:
+        forwarded = self.server.proxies.resolve(head.headers) if self.is_proxy else Forwarded()
+        if forwarded.address:
+            self._client = (forwarded.address, 0)
+        return forwarded
+
+    def _count_against(self, client: tuple[str, int] | None) -> int:
+        """Count a proxy's connection against the client that is using it, and return the excess over its limit."""
+        server = self.server
+        server.backlog.update(self.client_key, self._backlog_bytes, 0)
+        server.release(self)
+        excess = server.reserve(self, client[0]) if client else 0
+        server.backlog.update(self.client_key, 0, self._backlog_bytes)
+        return excess
 
     def _try_fast_path(self, method: bytes, head: RequestHead) -> bool:
         server = self.server
@@ -318,6 +343,8 @@ class HttpConnection(asyncio.BufferedProtocol):
             self._linger() if self._in_head else self.transport.close()
         else:
             self._last_activity_at = self.loop.time()
+            if self.is_proxy:
+                self._count_against(None)
         self.maybe_resume_reading()
 
     @property

@@ -261,6 +261,8 @@ class RequestCycle:
         is_bodyless = status in _WITHOUT_BODY or self.scope["method"] == "HEAD"
         self._remaining = 0 if is_bodyless else int(by_name.get(b"content-length", -1))
         if self._remaining < 0:
+            # The application produces such a body as it is sent, so a client that stops reading need not hold much.
+            self._connection.transport.set_write_buffer_limits(_JOIN_BYTES)
             self._chunked = self.scope["http_version"] == "1.1"
             self.keep_alive = self.keep_alive and self._chunked
             if self._chunked:

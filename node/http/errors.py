@@ -8,7 +8,6 @@ RequestError
 │   ├── LengthMismatch      Content-Range and Content-Length disagree
 │   └── TooManyParameters   the request has too many parameters or tags
 ├── MalformedTag            the tag is invalid, so no manifest can have it
-├── TypeNotAcceptable       the client does not accept the manifest's media type
 ├── BodyTimeout             the body took too long overall, although it never stalled
 ├── RangeUnsatisfiable      the range contains no byte of the blob
 ├── ClientLimitExceeded     a per-client limit has been reached; retry
@@ -60,14 +59,6 @@ class MalformedTag(RequestError):
     def __init__(self, invalid: InvalidName) -> None:
         super().__init__(str(invalid))
         self.invalid = invalid
-
-
-class TypeNotAcceptable(RequestError):
-    """The Accept header does not allow `media_type`, the manifest's actual type."""
-
-    def __init__(self, media_type: str) -> None:
-        super().__init__(f"the manifest has media type {media_type}. Add that type to the Accept header to pull it.")
-        self.media_type = media_type
 
 
 class BodyTimeout(RequestError):

@@ -119,7 +119,7 @@ class RequestHead:
         elif name == b"content-length":
             self.body_bytes = int(value)
         elif name == b"transfer-encoding":
-            if value.lower() != b"chunked":  # Any other coding would be stored without being decoded.
+            if value.lower().rstrip(b" ") != b"chunked":  # Any other coding would be stored without being decoded.
                 raise RejectionError(MALFORMED)
             self.body_bytes = None
         elif name == b"expect":
@@ -135,7 +135,7 @@ class RequestHead:
             raise RejectionError(INVALID_HOST)
         url = httptools.parse_url(self.url)
         raw_path = url.path or b"/"
-        if raw_path[0] != _SLASH or url.fragment is not None:
+        if (raw_path[0] != _SLASH and (method, raw_path) != (b"OPTIONS", b"*")) or url.fragment is not None:
             raise RejectionError(MALFORMED)
         self.is_open = False
         self.expects_continue = self.expects_continue and version == "1.1" and self.body_bytes != 0

@@ -12,6 +12,7 @@ from consensus.system import entropy
 from node.access import ANONYMOUS, Principal
 from node.config.addresses import client_key
 from node.http.errors import ClientClosedRequest, MalformedRequest, TooManyParameters
+from node.http.forwarded import Forwarded
 from node.telemetry.records import RequestRecord
 
 Message = MutableMapping[str, Any]
@@ -20,10 +21,12 @@ Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
 SEND_FILE = "http.response.zerocopysend"  # An ASGI extension in which the server sends part of an open file.
+FORWARDED = "meridian.forwarded"  # The scope key of a `Forwarded`, if the request came through a trusted proxy.
 
 MAX_PARAMETERS = 128
 MIN_SENDFILE_BYTES = 64 * 1024  # For less data, an ordinary write is just as fast.
 _REQUEST_ID = re.compile(rb"[A-Za-z0-9._-]{1,128}")
+_AUTHORITY = re.compile(r"(\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9._-]{1,253})(:[0-9]{1,5})?")
 _LENGTH = re.compile(r"[0-9]{1,18}", re.ASCII)
 
 
@@ -130,7 +133,10 @@ class Request:
             return []
         if self._parameters is None:
             self._parameters = _parse_query(self.query)
-        return self._parameters.get(name, [])
+        values = self._parameters.get(name, [])
+        if any("\ufffd" in value for value in values):
+            raise MalformedRequest(f"invalid query parameter {name!r}: expected percent-encoded UTF-8")
+        return values
 
     @property
     def client(self) -> str:
@@ -143,6 +149,13 @@ class Request:
         """The actor that the events of this request record."""
         peer = self.scope.get("client")
         return Actor(self.principal.name or "anonymous", peer[0] if peer else "")
+
+    @property
+    def base_url(self) -> str:
+        """The scheme and host that the client requested, such as `https://example.com`, or "" without a valid host."""
+        forwarded: Forwarded = self.scope.get(FORWARDED) or Forwarded()
+        authority = forwarded.authority(self.header(b"host") or "")
+        return f"{forwarded.scheme or self.scope['scheme']}://{authority}" if _AUTHORITY.fullmatch(authority) else ""
 
     def should_sendfile(self, size_bytes: int) -> bool:
         """Return whether SEND_FILE is available and worthwhile for this many bytes."""
@@ -179,6 +192,11 @@ class Request:
         except OSError as error:
             raise ClientClosedRequest from error
 
+    async def send_body(self, content: bytes, *, more: bool) -> None:
+        """Send part of the response body like `send`, and count its bytes. `more` is false for the last part."""
+        await self.send({"type": "http.response.body", "body": content, "more_body": more})
+        self.bytes_out += len(content)
+
     def record(self, seconds: float) -> RequestRecord:
         """Return the telemetry record of this finished request."""
         client = self.scope.get("client")
@@ -210,10 +228,7 @@ def _parse_query(query: bytes) -> dict[str, list[str]]:
     if len(pairs) > MAX_PARAMETERS:
         raise TooManyParameters(f"too many query parameters: the limit is {MAX_PARAMETERS}")
     parameters: dict[str, list[str]] = {}
-    try:
-        for pair in pairs:
-            name, _, value = pair.decode("ascii").partition("=")
-            parameters.setdefault(unquote(name, errors="strict"), []).append(unquote(value, errors="strict"))
-    except UnicodeDecodeError as error:
-        raise MalformedRequest("invalid query string: expected percent-encoded UTF-8") from error
+    for pair in pairs:  # Invalid bytes become U+FFFD. They are an error only in a parameter that is read.
+        name, _, value = pair.decode("ascii", "replace").partition("=")
+        parameters.setdefault(unquote(name), []).append(unquote(value))
     return parameters

@@ -13,10 +13,12 @@ from typing import Any, Protocol
 
 from consensus.system import clock
 from node.config.addresses import client_key
-from node.config.schema import LimitsConfig
+from node.config.schema import HttpConfig, LimitsConfig
 from node.http.connection import HttpConnection
 from node.http.cycle import RequestCycle
+from node.http.forwarded import TrustedProxies
 from node.http.head import RequestHead
+from node.http.proxy_protocol import read_proxy_header
 from node.http.request import SEND_FILE, Receive, Scope, Send
 from node.http.writer import SocketWriter
 from node.runtime.fair_share import PerClientUsage
@@ -98,6 +100,7 @@ class HttpServer:
         tls: ssl.SSLContext | None = None,
         verify_peer: VerifyPeer | None = None,
         fast_path: FastPath | None = None,
+        proxies: TrustedProxies | None = None,
     ) -> None:
         """Create a server.
 
@@ -107,6 +110,7 @@ class HttpServer:
         self.app = app
         self.verify_peer = verify_peer
         self.fast_path = fast_path
+        self.proxies = proxies or TrustedProxies(HttpConfig())
         self.limits = limits
         self.scheme = "https" if tls else "http"
         self.extensions: Mapping[str, Any] = {} if tls else {SEND_FILE: {}}
@@ -180,6 +184,11 @@ class HttpServer:
             return self.limits.idle_seconds
         return 0.0 if now - self.draining_since > IDLE_GRACE_SECONDS else IDLE_GRACE_SECONDS
 
+    def reserve(self, connection: HttpConnection, address: str) -> int:
+        """Count the connection against the limit of the client at an IP address, and return the excess over it."""
+        connection.client_key = client_key(address)
+        return self._usage.add(connection.client_key) - self.limits.connections_per_client
+
     def release(self, connection: HttpConnection) -> None:
         """Stop counting the connection against its client's limit. Idempotent."""
         if connection.client_key:
@@ -232,7 +241,7 @@ class HttpServer:
             return
         accepted.setblocking(False)
         connection = HttpConnection(self, asyncio.get_running_loop(), None if self._tls else accepted)
-        if isinstance(peer, tuple) and not self._reserve_slot(connection, client_key(peer[0])):
+        if isinstance(peer, tuple) and not self._admit(connection, (peer[0], peer[1])):
             accepted.close()
             return
         task = connection.loop.create_task(self._open(accepted, connection))
@@ -241,14 +250,18 @@ class HttpServer:
         if not self._has_capacity:
             self._stop_accepting()
 
-    def _reserve_slot(self, connection: HttpConnection, client: str) -> bool:
+    def _admit(self, connection: HttpConnection, peer: tuple[str, int]) -> bool:
         """Count the connection against its client's limit, and return whether to open it.
 
         The limit prevents one client from using all slots. A few connections above it are opened just to send a 429.
-        With TLS they are closed immediately, because sending the error would cost a handshake.
+        With TLS they are closed immediately, because sending the error would cost a handshake. A trusted proxy has no
+        limit, because each of its requests counts against the client that sent it.
         """
-        connection.client_key = client
-        excess = self._usage.add(client) - self.limits.connections_per_client
+        connection.peer, connection.is_proxy = peer, self.proxies.includes(peer[0])
+        if connection.is_proxy:
+            connection.is_via_proxy = True
+            return True
+        excess = self.reserve(connection, peer[0])
         connection.is_over_limit = excess > 0
         if excess > (0 if self._tls else SPARE_CONNECTIONS_PER_CLIENT):
             self.release(connection)
@@ -263,11 +276,30 @@ class HttpServer:
         try:
             if accepted.family in (AF_INET, AF_INET6):
                 accepted.setsockopt(IPPROTO_TCP, TCP_NODELAY, 1)
+            if connection.is_proxy and self.proxies.use_proxy_protocol:
+                await self._read_proxy_header(accepted, connection)
             await connection.loop.connect_accepted_socket(lambda: connection, accepted, ssl=self._tls, **timeouts)
         except (OSError, TimeoutError) as error:
             log.debug("connection_setup_failed", extra={"reason": str(error)})
             accepted.close()
             self.release(connection)
+
+    async def _read_proxy_header(self, accepted: socket, connection: HttpConnection) -> None:
+        """Attribute the connection to the client that its PROXY protocol header names, if it has such a header.
+
+        Raises:
+            OSError: the connection must be closed.
+        """
+        try:
+            async with asyncio.timeout(self.limits.header_seconds):
+                header = await read_proxy_header(accepted)
+        except ValueError as error:
+            log.info("request_refused", extra={"reason": str(error), "client": (connection.peer or ("",))[0]})
+            raise ConnectionError(error) from error
+        if header.size_bytes:
+            connection.is_proxy = False  # The proxy relays the HTTP headers as an unknown client may have sent them.
+        if header.client and not self._admit(connection, header.client):
+            raise ConnectionError(f"{header.client[0]} has too many open connections")
 
     def _sweep(self) -> None:
         self._check_connections()

@@ -13,21 +13,26 @@ from consensus.state.commands import (
     DeleteManifest,
     DeleteTag,
     MountBlob,
+    MountBlobIfUnchanged,
     PutManifest,
     RecordBlobs,
     ResultReason,
     ResultStatus,
 )
+from consensus.state.reachability import MAX_REFERENCES
 from node.errors import (
     BlobInUse,
     BlobUnknown,
     ManifestIncomplete,
+    ManifestInUse,
     ManifestUnknown,
+    MediaTypeConflict,
     OutcomeUnknown,
     RegistryError,
     RepositoryUnknown,
     SizeConflict,
     TagConflict,
+    TooManyReferences,
 )
 
 
@@ -51,7 +56,15 @@ def error_for_result(command: Command, result: CommandResult) -> RegistryError:
             return TagConflict(result.digests[0] if result.digests else None)
         case (PutManifest(), ResultReason.BLOB_UNKNOWN):
             return ManifestIncomplete(result.digests)
-        case (MountBlob() | DeleteBlob(), ResultReason.BLOB_UNKNOWN):
+        case (PutManifest(), ResultReason.MANIFEST_IN_USE):
+            return MediaTypeConflict(command.digest, result.tags)
+        case (DeleteManifest(), ResultReason.MANIFEST_IN_USE):
+            return ManifestInUse(command.digest, result.tags)
+        case (PutManifest() | DeleteManifest(), ResultReason.TOO_MANY_REFERENCES):
+            return TooManyReferences(command.digest, MAX_REFERENCES)
+        case (MountBlob() | MountBlobIfUnchanged() | DeleteBlob(), ResultReason.BLOB_UNKNOWN):
+            return BlobUnknown(command.repository, command.digest)
+        case (MountBlobIfUnchanged(), ResultReason.RESOURCE_CHANGED):  # The client uploads the blob instead.
             return BlobUnknown(command.repository, command.digest)
         case (DeleteTag(), ResultReason.TAG_UNKNOWN):
             return ManifestUnknown(command.repository, command.tag)

@@ -10,24 +10,42 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
 
 from msgspec.structs import replace
 
 from consensus.errors import InvalidManifest
-from consensus.model.manifest import ManifestFacts, ParsedManifest, parse_manifest
+from consensus.model.manifest import ManifestFacts, ParsedManifest, complexity, is_opaque, parse_manifest
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.policy import ReplicationPolicy
 from consensus.proposer import Proposer
+from consensus.state import reachability
 from consensus.state.codec import split_manifest
-from consensus.state.commands import ABSENT, Command, PutManifest, RecordBlobs, ResultReason, ResultStatus
+from consensus.state.commands import (
+    ABSENT,
+    Command,
+    PutManifest,
+    PutStagedManifest,
+    RecordBlobs,
+    ResultReason,
+    ResultStatus,
+)
 from consensus.state.view import ReadTxn, StateReader
 from consensus.system import clock
-from node.errors import ManifestDigestMismatch, ManifestIncomplete, OutcomeUnknown, TagConflict, WriteQuorumNotMet
+from node.errors import (
+    ManifestDigestMismatch,
+    ManifestIncomplete,
+    OutcomeUnknown,
+    TagConflict,
+    UpgradeUnfinished,
+    WriteQuorumNotMet,
+)
+from node.http.errors import ClientLimitExceeded
 from node.metadata.consistency import Consistency
 from node.metadata.outcomes import error_for_result, propose
 from node.registry.conditions import UNCONDITIONAL, Condition
@@ -38,10 +56,12 @@ T = TypeVar("T")
 
 _INLINE_BYTES = 64 * 1024  # Up to this size, parsing on the event loop is faster than handing off to a thread.
 _MAX_ATTEMPTS = 5  # For a tag that other clients keep moving, and for staged parts that other pushes evict.
-_MAX_CONCURRENT_STAGING = (
-    2  # Multi-part manifests per gateway. The state holds the parts of 16 manifests across all gateways.
-)
-_STAGING_TIMEOUT_SECONDS = 15.0
+_MAX_CONCURRENT_STAGING = 2  # Multi-part manifests per gateway. The state holds 64 MiB of parts across all gateways.
+_MAX_SIMPLE_VALUES = 100_000  # A manifest with more values than this can take up to 100 MB while it is being pushed.
+_MAX_CONCURRENT_COMPLEX = 1
+_SLOT_TIMEOUT_SECONDS = 30.0
+_LOOKUP_BATCH = 1000  # References per read transaction, which blocks the event loop.
+_UPGRADE_WAIT_SECONDS = 5.0  # A new cluster raises its version about a second after it has started.
 _LATE_SECONDS = 10.0  # After waiting longer than this for copies, a push no longer overwrites a tag that has moved.
 
 
@@ -49,9 +69,9 @@ _LATE_SECONDS = 10.0  # After waiting longer than this for copies, a push no lon
 class ManifestPush:
     """A manifest push request.
 
-    `digest` is the digest that the client specified, or None for a push by tag. `condition` applies to the tags, and a
-    condition that is not static allows only one tag. `client` is the key for per-client limits. `raise_on_disconnect`
-    waits until the client disconnects and then raises.
+    `media_type` is empty if the request has no Content-Type. `digest` is the digest that the client specified, or None
+    for a push by tag. `condition` applies to the tags, and a condition that is not static allows only one tag. `client`
+    is the key for per-client limits. `raise_on_disconnect` waits until the client disconnects and then raises.
     """
 
     content: bytes
@@ -123,34 +143,28 @@ class ManifestPusher:
         self._sparse = sparse
         self._durability = durability
         self._staging = asyncio.Semaphore(_MAX_CONCURRENT_STAGING)
+        self._complex = asyncio.Semaphore(_MAX_CONCURRENT_COMPLEX)
 
     async def push(self, repository: RepositoryName, push: ManifestPush) -> ManifestPushResult:
         """Validate a manifest, wait for any required copies, and commit it.
 
         `Registry.push_manifest` lists the errors.
         """
+        if len(push.content) <= _MAX_SIMPLE_VALUES or complexity(push.content) <= _MAX_SIMPLE_VALUES:
+            return await self._push(repository, push)
+        async with _slot(self._complex):
+            return await self._push(repository, push)
+
+    async def _push(self, repository: RepositoryName, push: ManifestPush) -> ManifestPushResult:
         if len(push.content) <= _INLINE_BYTES:
             digest, parsed = _hash_and_parse(push)
         else:
             digest, parsed = await asyncio.to_thread(_hash_and_parse, push)
         tag = None if push.condition.is_static or not push.tags else push.tags[0]
-        find = partial(self._find, repository=repository, parsed=parsed, tag=tag)
-        lookup = None if parsed.ambiguous or parsed.optional or tag else self._views.read(find)
-        if lookup is None or lookup.missing:
-            lookup = await self._consistency.read(find)
-            if lookup.missing:
-                raise ManifestIncomplete(lookup.missing)
-        elif self._durability:  # The policy may have been replaced through another node.
-            (policy,) = await self._consistency.read(lambda txn: (durability_policy(txn, repository),))
-            lookup = lookup._replace(policy=policy)
-        for (
-            descriptor_digest,
-            size_bytes,
-        ) in lookup.size_mismatches.items():  # Clients would reject the image when they pull it.
-            raise InvalidManifest(
-                f"the manifest declares {parsed.sizes[descriptor_digest]} bytes for {descriptor_digest}, but its "
-                f"actual size is {size_bytes}"
-            )
+        if len(parsed.sizes) + len(parsed.optional) <= _LOOKUP_BATCH:
+            lookup = await self._look_up(repository, parsed, tag)
+        else:
+            lookup = await self._look_up_in_batches(repository, parsed, tag)
         location_commands: Sequence[RecordBlobs] = ()
         previous_targets, is_late = list[Digest | None](), False
         if lookup.policy:
@@ -177,6 +191,32 @@ class ManifestPusher:
             put_operation = self._propose(command.expecting(push.condition.expected(None)))
         await (self._propose_with_locations(location_commands, put_operation) if location_commands else put_operation)
         return ManifestPushResult(digest, parsed.facts.subject)
+
+    async def _look_up(self, repository: RepositoryName, parsed: ParsedManifest, tag: Tag | None) -> _Lookup:
+        """Check the manifest's references, and return the state that the push depends on."""
+        find = partial(self._find, repository=repository, parsed=parsed, tag=tag)
+        lookup = None if parsed.ambiguous or parsed.optional or tag else self._views.read(find)
+        if lookup is None or lookup.missing:
+            lookup = await self._consistency.read(find)
+            if lookup.missing:
+                raise ManifestIncomplete(lookup.missing)
+        elif self._durability:  # The policy may have been replaced through another node.
+            (policy,) = await self._consistency.read(lambda txn: (durability_policy(txn, repository),))
+            lookup = lookup._replace(policy=policy)
+        for digest, size_bytes in lookup.size_mismatches.items():  # Clients would reject the image when they pull it.
+            raise InvalidManifest(
+                f"the manifest declares {parsed.sizes[digest]} bytes for {digest}, but its actual size is {size_bytes}"
+            )
+        return lookup
+
+    async def _look_up_in_batches(self, repository: RepositoryName, parsed: ParsedManifest, tag: Tag | None) -> _Lookup:
+        lookups = []
+        for batch in _batches(parsed):
+            lookups.append(await self._look_up(repository, batch, tag))
+            await asyncio.sleep(0)
+        blobs = tuple(dict.fromkeys(chain.from_iterable(each.facts.blobs for each in lookups)))
+        manifests = tuple(chain.from_iterable(each.facts.manifests for each in lookups))
+        return lookups[-1]._replace(facts=replace(parsed.facts, blobs=blobs, manifests=manifests))
 
     async def _ensure_copies(
         self, repository: RepositoryName, push: ManifestPush, facts: ManifestFacts, policy: ReplicationPolicy
@@ -222,6 +262,9 @@ class ManifestPusher:
         if self._sparse:
             children = set(facts.manifests)
             missing = [digest for digest in missing if digest not in children]
+        elif facts.manifests and not missing and txn.cluster_version < 3:  # Later, the state machine checks this.
+            repository_id = txn.repository_id(repository)
+            missing = txn.inspect(lambda db: reachability.missing_descendants(db, repository_id, facts.manifests) or [])
         size_mismatches = {digest: size for digest, size in sizes.items() if parsed.sizes.get(digest, size) != size}
         view = txn.resolve(repository, tag) if tag else None
         return _Lookup(
@@ -270,28 +313,24 @@ class ManifestPusher:
         if not parts:
             await propose(self._proposer, last)
             return
-        async with self._staging_slot():
+        if isinstance(last, PutStagedManifest):
+            await self._require_cluster_version(last.since)
+        async with _slot(self._staging):
             for _ in range(_MAX_ATTEMPTS):
                 await self._stage(parts)
                 outcome = await self._proposer.propose(last)
                 if outcome.status is ResultStatus.DONE:
                     return
                 if outcome.reason is not ResultReason.STAGE_INCOMPLETE:
-                    raise error_for_result(last, outcome)
+                    raise error_for_result(command, outcome)
         raise OutcomeUnknown("the manifest's staged parts repeatedly expired before it could be committed")
 
-    @asynccontextmanager
-    async def _staging_slot(self) -> AsyncIterator[None]:
-        """Limit concurrent multi-part pushes, which would otherwise keep evicting each other's staged parts."""
-        try:
-            async with asyncio.timeout(_STAGING_TIMEOUT_SECONDS):
-                await self._staging.acquire()
-        except TimeoutError as error:
-            raise OutcomeUnknown("too many large manifests are being pushed at once") from error
-        try:
-            yield
-        finally:
-            self._staging.release()
+    async def _require_cluster_version(self, version: int) -> None:
+        deadline = clock.monotonic() + _UPGRADE_WAIT_SECONDS
+        while self._views.read(lambda txn: txn.cluster_version) < version:
+            if clock.monotonic() > deadline:
+                raise UpgradeUnfinished("a manifest with so many descriptors or annotations", version)
+            await asyncio.sleep(_UPGRADE_WAIT_SECONDS / 50)
 
     async def _stage(self, parts: Sequence[Command]) -> None:
         try:
@@ -300,6 +339,29 @@ class ManifestPusher:
                     group.create_task(propose(self._proposer, part))
         except ExceptionGroup as failures:
             raise failures.exceptions[0] from failures
+
+
+@asynccontextmanager
+async def _slot(slots: asyncio.Semaphore) -> AsyncIterator[None]:
+    """Limit the concurrent pushes of large manifests, which use much memory and evict each other's staged parts."""
+    try:
+        async with asyncio.timeout(_SLOT_TIMEOUT_SECONDS):
+            await slots.acquire()
+    except TimeoutError as error:
+        raise ClientLimitExceeded("too many large manifests are being pushed at once. Retry shortly.") from error
+    try:
+        yield
+    finally:
+        slots.release()
+
+
+def _batches(parsed: ParsedManifest) -> Iterator[ParsedManifest]:
+    """Split a manifest into parts that each have up to _LOOKUP_BATCH references of each kind."""
+    facts = parsed.facts
+    for start in range(0, max(len(facts.blobs), len(facts.manifests), len(parsed.optional)), _LOOKUP_BATCH):
+        part = slice(start, start + _LOOKUP_BATCH)
+        batch = replace(facts, blobs=facts.blobs[part], manifests=facts.manifests[part])
+        yield ParsedManifest(batch, parsed.sizes, parsed.ambiguous, parsed.optional[part])
 
 
 async def _cancel_on_disconnect(push: ManifestPush, operation: Coroutine[Any, Any, T]) -> T:
@@ -342,7 +404,7 @@ def _classify_children(txn: ReadTxn, repository: RepositoryName, parsed: ParsedM
     """Decide which of the manifest's references count as blobs.
 
     An ambiguous child counts as a blob if the repository has it as a blob but not as a manifest. An optional blob
-    counts if the repository has it.
+    counts if the repository has it. An opaque manifest also references the manifests whose digests it contains.
     """
     facts = parsed.facts
     if not (parsed.ambiguous or parsed.optional):
@@ -351,10 +413,12 @@ def _classify_children(txn: ReadTxn, repository: RepositoryName, parsed: ParsedM
     optional = (digest for digest in parsed.optional if digest not in missing)
     absent = set(txn.missing(repository, (), facts.manifests)) & parsed.ambiguous
     blobs = absent - set(txn.missing(repository, tuple(absent), ()))
+    mentioned = parsed.optional if is_opaque(facts.media_type) else ()
+    not_manifests = blobs.union(txn.missing(repository, (), mentioned))
     return replace(
         facts,
         blobs=tuple(dict.fromkeys((*facts.blobs, *optional, *(child for child in facts.manifests if child in blobs)))),
-        manifests=tuple(child for child in facts.manifests if child not in blobs),
+        manifests=tuple(child for child in (*facts.manifests, *mentioned) if child not in not_manifests),
     )
 
 

@@ -9,16 +9,25 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
-from consensus.model.policy import ReplicationPolicy
+from consensus.model.policy import RESIDENCY_KIND, ReplicationPolicy
 from consensus.proposer import Proposer
-from consensus.state.commands import DeleteBlob, DeleteManifest, DeleteTag, MountBlob, MoveTags, TagMove
+from consensus.state import reachability
+from consensus.state.commands import (
+    DeleteBlob,
+    DeleteManifest,
+    DeleteTag,
+    MountBlob,
+    MountBlobIfUnchanged,
+    MoveTags,
+    TagMove,
+)
 from consensus.state.gc_queries import grace_seconds, is_marked
 from consensus.state.view import BlobView, ManifestView, ReadTxn, Referrer, StateReader
 from consensus.system import clock
@@ -27,12 +36,14 @@ from node.errors import (
     BlobNotLocal,
     BlobUnknown,
     ConditionFailed,
+    ManifestInUse,
     ManifestUnknown,
     OperationDisabled,
     RegionDenied,
     RepositoryUnknown,
     StateUnconfirmed,
     TagConflict,
+    TooManyReferences,
 )
 from node.metadata.consistency import Consistency, StandaloneConsistency
 from node.metadata.lease_reads import read_options
@@ -45,11 +56,8 @@ from node.registry.policy import ResidencyCheck, check_residency, durability_pol
 from node.registry.upload_ids import UploadIds
 from node.registry.uploads import UploadLimits, UploadListener, UploadService
 from replication.fetch.sources import BlobRequest
-from replication.placement.scan import build_blob_request, is_allowed, is_denied
+from replication.placement.scan import build_blob_request, is_allowed, is_denied, mount_sources
 from replication.stores import BlobNotFound, BlobReader, BlobStore, StoreFailed, StoreUnavailable, UploadStore
-
-T = TypeVar("T")
-Listing = Callable[[Digest | None, int], list[Referrer]]  # Takes (after, limit) and returns one batch.
 
 log = logging.getLogger(__name__)
 
@@ -186,7 +194,9 @@ class Registry:
         Raises:
             InvalidManifest: the manifest is malformed or declares a wrong size.
             ManifestDigestMismatch: the content does not match the given digest.
-            ManifestIncomplete: a referenced blob or manifest is not in the repository.
+            ManifestIncomplete: a referenced blob or manifest is not in the repository, at any depth.
+            MediaTypeConflict, TooManyReferences: another tag would break, or that cannot be checked.
+            UpgradeUnfinished: the manifest is too complex for the cluster version.
             WriteQuorumNotMet: the blobs are not in as many regions as the policy requires.
             TagConflict: a tag does not satisfy the push's condition.
             OutcomeUnknown: the push could not be completed and should be retried.
@@ -218,14 +228,13 @@ class Registry:
             OperationDisabled: `registry.delete_manifests` is false.
             ManifestUnknown: the manifest does not exist.
             ConditionFailed: the digest does not satisfy `condition`.
+            ManifestInUse, TooManyReferences: a tagged index contains the manifest, or that cannot be checked.
         """
         if not self._config.delete_manifests:
             raise OperationDisabled(
                 "deleting manifests is disabled on this registry (registry.delete_manifests is false)"
             )
-        await self.resolve(repository, digest)
-        if not condition.holds(digest):
-            raise ConditionFailed(digest)
+        await self._consistency.read(partial(_check_deletable, repository, digest, condition))
         await self._delete_excess_tags(repository, digest)
         await propose(self._proposer, DeleteManifest(repository, digest))
 
@@ -328,7 +337,8 @@ class Registry:
     async def mount_blob(self, repository: RepositoryName, digest: Digest, source: RepositoryName | None) -> bool:
         """Link a blob from `source` (from any repository if None) into this repository.
 
-        Return False if there is no such blob or its data has been lost. The client then uploads it.
+        Return False if there is no such blob, its data has been lost, or the mount would let it into a region that a
+        residency rule denies to the source. The client then uploads it.
         """
         if not await self._link_blob(repository, digest, source):
             return False
@@ -371,23 +381,17 @@ class Registry:
         return tags
 
     async def repositories(self, after: str | None, limit: int) -> list[str]:
-        """Return up to `limit` repositories that follow `after`, in ASCII order."""
+        """Return up to `limit` repositories that have manifests and follow `after`, in ASCII order."""
         return await self._consistency.read(lambda txn: txn.repositories(after, limit))
 
     async def referrers(
-        self,
-        repository: RepositoryName,
-        subject: Digest,
-        artifact_type: str | None,
-        collect: Callable[[Listing], T],
-    ) -> T:
-        """Call `collect` with a listing of the manifests that refer to `subject`, and return its result.
+        self, repository: RepositoryName, subject: Digest, artifact_type: str | None, after: Digest | None, limit: int
+    ) -> list[Referrer]:
+        """Return a batch of the manifests that refer to `subject`, as `ReadTxn.referrers` does.
 
         Neither the subject nor the repository needs to exist.
         """
-        return await self._consistency.read(
-            lambda txn: collect(partial(txn.referrers, repository, subject, artifact_type))
-        )
+        return await self._consistency.read(lambda txn: txn.referrers(repository, subject, artifact_type, after, limit))
 
     def _upload_listener(self, repository: RepositoryName) -> UploadListener | None:
         if self._remote is None:
@@ -435,22 +439,18 @@ class Registry:
 
     async def _link_blob(self, repository: RepositoryName, digest: Digest, source: RepositoryName | None) -> bool:
         """Link the blob into the repository like `mount_blob`, without checking that its data still exists."""
-
-        def check(txn: ReadTxn) -> tuple[bool, bool]:
-            """Return whether the blob is already linked, and whether this state allows linking it."""
-            is_linked = txn.blob(repository, digest) is not None
-            return is_linked, is_linked or source is None or txn.blob(source, digest) is not None
-
-        if self._views.read(check) != (False, True):  # Otherwise the state machine decides.
-            is_linked, can_link = await self._consistency.read(check)
-            if not can_link:
+        plan = partial(_plan_mount, repository, digest, source)
+        is_linked, command = self._views.read(plan)
+        if is_linked or not isinstance(command, MountBlobIfUnchanged):  # Otherwise the state machine decides.
+            is_linked, command = await self._consistency.read(plan)
+            if command is None:
                 return False
             # Check the GC mark with a separate local read. The mark is only as fresh as the whole state, and a
             # consistent read of the whole state would wait for all other regions.
             if is_linked and not self._views.read(lambda txn: is_marked(txn, repository, digest)):
                 return True
         try:
-            await propose(self._proposer, MountBlob(repository, digest, source))
+            await propose(self._proposer, command)
         except BlobUnknown:
             return False
         return True
@@ -484,3 +484,32 @@ class Registry:
         if view is not None:
             check_residency(txn, repository, self._region)
         return view
+
+
+def _check_deletable(repository: RepositoryName, digest: Digest, condition: Condition, txn: ReadTxn) -> None:
+    """Make the checks of `Registry.delete_manifest` before any of the manifest's tags are deleted."""
+    if txn.resolve(repository, digest) is None:
+        raise ManifestUnknown(repository, digest)
+    if not condition.holds(digest):
+        raise ConditionFailed(digest)
+    tags = txn.inspect(partial(reachability.tags_of_ancestors, repository=txn.repository_id(repository), digest=digest))
+    if tags is None:
+        raise TooManyReferences(digest, reachability.MAX_REFERENCES)
+    if tags:
+        raise ManifestInUse(digest, tags)
+
+
+def _plan_mount(
+    repository: RepositoryName, digest: Digest, source: RepositoryName | None, txn: ReadTxn
+) -> tuple[bool, MountBlob | MountBlobIfUnchanged | None]:
+    """Return whether the repository already has the blob, and the command that mounts it if that is allowed."""
+    if txn.blob(repository, digest) is not None:
+        return True, MountBlob(repository, digest, repository)  # This only removes a garbage collection mark.
+    if source and txn.blob(source, digest) is None:
+        return False, None
+    name = next(mount_sources(txn, digest, repository.value, source.value if source else None), None)
+    if name is None:
+        return False, None
+    if txn.cluster_version < MountBlobIfUnchanged.since:
+        return False, MountBlob(repository, digest, RepositoryName(name))
+    return False, MountBlobIfUnchanged(repository, digest, RepositoryName(name), txn.kind_mod_index(RESIDENCY_KIND))

@@ -3,12 +3,16 @@
 The MAC (HMAC-SHA-256, truncated to 128 bits) covers the UUID, the node and the repository. An ID therefore cannot be
 guessed, used with another repository or pointed at another node. The ID includes the node because only that node has
 the upload's data.
+
+In a URL, the ID is followed by `-<offset>` once the upload has data (see `node.registry.upload_retries`). The offset is
+not a query parameter, because some clients append `?digest=` to the URL without parsing it.
 """
 
 from __future__ import annotations
 
 import hashlib
 import hmac
+import re
 
 from consensus.model.names import RepositoryName
 from node.errors import UploadUnknown
@@ -16,6 +20,18 @@ from replication.stores import NO_OWNER
 
 _MAX_CHARACTERS = 256
 _MAC_CHARACTERS = 32
+_WITH_OFFSET = re.compile(r"(.{1,256}\.[0-9a-f]+)-([0-9]{1,18})")
+
+
+def with_offset(signed_id: str, offset: int) -> str:
+    """Return the last segment of the URL for a request that continues an upload at `offset`."""
+    return f"{signed_id}-{offset}" if offset else signed_id
+
+
+def split_offset(segment: str) -> tuple[str, int]:
+    """Return the signed ID and the offset in the last segment of an upload's URL."""
+    match = _WITH_OFFSET.fullmatch(segment)
+    return (match[1], int(match[2])) if match else (segment, 0)
 
 
 def owner_node(signed_id: str) -> str:
@@ -38,12 +54,12 @@ class UploadIds:
         return f"{upload_id}.{self._node_id}.{self._mac(upload_id, self._node_id, repository)}"
 
     def verify(self, signed_id: str, repository: RepositoryName) -> str:
-        """Verify a signed ID and return the store's ID for the upload.
+        """Verify a signed ID, which may be followed by an offset, and return the store's ID for the upload.
 
         Raises:
             UploadUnknown: this node did not issue the ID for this repository.
         """
-        payload, _, mac = signed_id.rpartition(".")
+        payload, _, mac = split_offset(signed_id)[0].rpartition(".")
         upload_id, _, node_id = payload.partition(".")
         if len(signed_id) > _MAX_CHARACTERS or not signed_id.isascii() or node_id != self._node_id:
             raise UploadUnknown

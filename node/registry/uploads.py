@@ -2,20 +2,22 @@
 
 A request locks an upload only while it runs, so any gateway of the node can serve the next request. Data is passed as
 an async iterator. If the iterator raises because the client disconnected, the data received so far is kept and the
-client can resume.
+client can resume. `node.registry.upload_retries` handles the requests that a client sends again instead.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Protocol
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.parts import MIN_MULTIPART_BYTES
 from consensus.proposer import Proposer
 from consensus.state.commands import BlobDescriptor, RecordBlobs
+from consensus.system import clock
 from node.errors import (
     ContentTooLarge,
     TooManyUploads,
@@ -26,10 +28,24 @@ from node.errors import (
 )
 from node.metadata.outcomes import propose
 from node.registry.policy import ResidencyCheck
-from node.registry.upload_ids import UploadIds
-from replication.stores import BlobStore, StoreError, Upload, UploadNotFound, UploadStore
+from node.registry.upload_ids import UploadIds, split_offset
+from node.registry.upload_retries import (
+    BodyWriter,
+    Chunks,
+    ResentBytesDiffer,
+    find_intended_ranges,
+    read_ranges,
+    resend_offsets,
+    yield_if_stalled,
+)
+from replication.stores import BlobStore, StoreError, Upload, UploadBusy, UploadNotFound, UploadStore, owner_of
 
-Chunks = AsyncIterator[bytes]
+LOCK_WAIT_SECONDS = 5.0  # Long enough for a stalled request to release the upload.
+FINISH_WAIT_SECONDS = 30.0  # A repeated final request may also have to wait for the first one to commit the blob.
+MAX_LOCK_WAITERS = 256  # Per gateway. Further requests for a locked upload fail immediately.
+
+_MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.01, 0.25
+
 Mount = Callable[[RepositoryName, Digest, RepositoryName | None], Awaitable[bool]]
 
 
@@ -78,7 +94,7 @@ class UploadService:
         residency: ResidencyCheck,
         listener_for: Callable[[RepositoryName], UploadListener | None] = lambda repository: None,
     ) -> None:
-        """Create the service. `listener_for` is called once per request, and `mount` is `Registry.mount_blob`."""
+        """Create the service. `mount` is `Registry.mount_blob`."""
         self._sessions = sessions
         self._blobs = blobs
         self._proposer = proposer
@@ -87,6 +103,7 @@ class UploadService:
         self._limits = limits
         self._residency = residency
         self._listener_for = listener_for
+        self._lock_waiters = 0
 
     async def begin(self, repository: RepositoryName, algorithm: str, client: str = "") -> UploadProgress:
         """Start an empty upload that counts against the client's limit.
@@ -103,18 +120,26 @@ class UploadService:
     async def append(
         self, repository: RepositoryName, signed_id: str, chunks: Chunks, span: ChunkRange | None
     ) -> UploadProgress:
-        """Append data to an upload.
+        """Append data to an upload, except for any that it already has from a failed attempt.
 
         Raises:
             UploadUnknown: the upload does not exist.
-            UploadOutOfOrder: `span` does not start at the upload's current offset.
+            UploadBusy: another request is using the upload.
+            UploadOutOfOrder: `span` neither starts at the upload's current offset nor repeats a failed request.
             UploadLengthMismatch: the data is longer or shorter than `span`.
             ContentTooLarge: the blob would exceed the size limit.
         """
         async with self._locked(repository, signed_id) as upload:
-            await self._receive(repository, upload, chunks, span, self._listener_for(repository))
+            if upload.is_committed:
+                raise UploadUnknown
+            body, is_received = self._body_writer(repository, upload, signed_id, span), False
+            try:
+                await self._receive(repository, upload, chunks, span, body=body)
+                is_received = True
+            finally:
+                body.record(acknowledged=is_received)
             await upload.suspend()
-        return self._progress(repository, upload)
+        return replace(self._progress(repository, upload), next_offset=body.stop if body.size_bytes else upload.offset)
 
     async def finish(
         self, repository: RepositoryName, signed_id: str, chunks: Chunks, *, span: ChunkRange | None, digest: Digest
@@ -124,14 +149,19 @@ class UploadService:
         If the log is unavailable, the verified data is kept and a retry does not have to send it again. This method
         raises the same errors as `append`, and DigestMismatch if the data does not match `digest`.
         """
-        listener = self._listener_for(repository)
         try:
-            async with self._locked(repository, signed_id) as upload:
+            async with self._locked(repository, signed_id, FINISH_WAIT_SECONDS) as upload:
+                if upload.is_committed:  # An earlier attempt committed the upload, and this is the same data again.
+                    async with yield_if_stalled(upload, chunks) as watched_chunks:
+                        await _discard(watched_chunks)
+                    await self._commit(repository, upload, digest)
+                    return
+                body = self._body_writer(repository, upload, signed_id, span)
                 try:
-                    await self._receive(repository, upload, chunks, span, listener)
-                except UploadNotFound:  # An earlier attempt committed the upload, and this is the same data again.
-                    await _discard(chunks)
-                await self._commit(repository, upload, digest, listener)
+                    await self._receive(repository, upload, chunks, span, body=body)
+                finally:
+                    body.record(acknowledged=False)
+                await self._commit_as_intended(repository, upload, digest)
         except (UploadUnknown, UploadNotFound) as error:
             self._upload_ids.verify(signed_id, repository)
             if not await self._mount(repository, digest, repository):
@@ -140,11 +170,14 @@ class UploadService:
 
     async def push(self, repository: RepositoryName, chunks: Chunks, digest: Digest, client: str = "") -> None:
         """Upload a whole blob in one call. On failure the upload is removed. Errors are as for `begin` and `finish`."""
-        listener = self._listener_for(repository)
-        upload = await self._begin(repository, digest.algorithm, client)
+        await self._fill_and_commit(repository, await self._begin(repository, digest.algorithm, client), chunks, digest)
+
+    async def _fill_and_commit(
+        self, repository: RepositoryName, upload: Upload, chunks: Chunks, digest: Digest
+    ) -> None:
         try:
-            await self._receive(repository, upload, chunks, None, listener)
-            await self._commit(repository, upload, digest, listener)
+            await self._receive(repository, upload, chunks, None, body=self._body_writer(repository, upload, "", None))
+            await self._commit(repository, upload, digest)
         except BaseException:
             await upload.abort()
             raise
@@ -195,9 +228,11 @@ class UploadService:
         return upload
 
     @asynccontextmanager
-    async def _locked(self, repository: RepositoryName, signed_id: str) -> AsyncIterator[Upload]:
+    async def _locked(
+        self, repository: RepositoryName, signed_id: str, wait_seconds: float | None = None
+    ) -> AsyncIterator[Upload]:
         try:
-            upload = await self._sessions.resume(self._upload_ids.verify(signed_id, repository))
+            upload = await self._lock(self._upload_ids.verify(signed_id, repository), wait_seconds or LOCK_WAIT_SECONDS)
         except UploadNotFound as error:
             raise UploadUnknown from error
         try:
@@ -205,40 +240,71 @@ class UploadService:
         finally:
             await upload.suspend()
 
-    async def _receive(
-        self,
-        repository: RepositoryName,
-        upload: Upload,
-        chunks: Chunks,
-        span: ChunkRange | None,
-        listener: UploadListener | None,
-    ) -> None:
-        remaining_bytes = self._limits.blob_bytes - upload.offset
-        if span:
-            if span.start != upload.offset:
-                raise UploadOutOfOrder(self._progress(repository, upload))
-            if span.length > remaining_bytes:
-                raise ContentTooLarge("a blob", self._limits.blob_bytes)
-        received = 0
-        async for chunk in chunks:
-            received += len(chunk)
-            if span and received > span.length:
-                raise UploadLengthMismatch(
-                    f"the chunk is longer than the {span.length} bytes declared in Content-Range"
-                )
-            if received > remaining_bytes:
-                raise ContentTooLarge("a blob", self._limits.blob_bytes)
-            if chunk:
-                await upload.write(chunk)
-            if listener and upload.offset >= MIN_MULTIPART_BYTES:  # Smaller blobs are quick to copy afterwards.
-                listener.on_growing(self._upload_ids.sign(upload.upload_id, repository))
-                listener = None
-        if span and received != span.length:
-            raise UploadLengthMismatch(f"the chunk has {received} bytes, but Content-Range declares {span.length}")
+    async def _lock(self, upload_id: str, wait_seconds: float) -> Upload:
+        """Lock an upload. A retry often arrives before the node has noticed that the first attempt has failed."""
+        deadline, pause = clock.monotonic() + wait_seconds, _MIN_POLL_SECONDS
+        while True:
+            try:
+                return await self._sessions.resume(upload_id)
+            except UploadBusy:
+                if clock.monotonic() >= deadline or self._lock_waiters >= MAX_LOCK_WAITERS:
+                    raise
+            self._lock_waiters += 1
+            try:
+                await asyncio.sleep(pause)
+            finally:
+                self._lock_waiters -= 1
+            pause = min(2 * pause, _MAX_POLL_SECONDS)
 
-    async def _commit(
-        self, repository: RepositoryName, upload: Upload, digest: Digest, listener: UploadListener | None
+    def _body_writer(
+        self, repository: RepositoryName, upload: Upload, signed_id: str, span: ChunkRange | None
+    ) -> BodyWriter:
+        """Decide where the body of a request may belong, and return its writer."""
+        start = span.start if span else split_offset(signed_id)[1]
+        failed_starts = [body.start for body in upload.bodies[-1:] if not body.acknowledged]
+        if start > upload.offset or (span and start not in (upload.offset, *failed_starts)):
+            raise UploadOutOfOrder(self._progress(repository, upload))
+        if span and start + span.length > self._limits.blob_bytes:
+            raise ContentTooLarge("a blob", self._limits.blob_bytes)
+        offsets = [start] if span and start < upload.offset else resend_offsets(upload, start)
+        return BodyWriter(upload, offsets, is_placed=span is not None, max_bytes=self._limits.blob_bytes)
+
+    async def _receive(
+        self, repository: RepositoryName, upload: Upload, chunks: Chunks, span: ChunkRange | None, *, body: BodyWriter
     ) -> None:
+        is_announced = False
+        async with yield_if_stalled(upload, chunks) as watched_chunks:
+            async for chunk in watched_chunks:
+                if span and body.size_bytes + len(chunk) > span.length:
+                    raise UploadLengthMismatch(
+                        f"the chunk is longer than the {span.length} bytes declared in Content-Range"
+                    )
+                try:
+                    await body.write(chunk)
+                except ResentBytesDiffer as error:
+                    raise UploadOutOfOrder(self._progress(repository, upload)) from error
+                if not is_announced and upload.offset >= MIN_MULTIPART_BYTES:  # Smaller blobs are quick to copy later.
+                    is_announced = True
+                    if listener := self._listener_for(repository):
+                        listener.on_growing(self._upload_ids.sign(upload.upload_id, repository))
+        if span and body.size_bytes != span.length:
+            raise UploadLengthMismatch(
+                f"the chunk has {body.size_bytes} bytes, but Content-Range declares {span.length}"
+            )
+
+    async def _commit_as_intended(self, repository: RepositoryName, upload: Upload, digest: Digest) -> None:
+        """Commit the upload or, if the digest shows that its requests were meant differently, a corrected copy."""
+        is_doubtful = len(upload.bodies) > 1 and not await upload.has_digest(digest)
+        ranges = await find_intended_ranges(upload, digest) if is_doubtful else None
+        if ranges is None:
+            await self._commit(repository, upload, digest)
+            return
+        corrected = await self._sessions.begin(digest.algorithm, owner_of(upload.upload_id))
+        await self._fill_and_commit(repository, corrected, read_ranges(upload, ranges), digest)
+        with suppress(StoreError):
+            await upload.abort()
+
+    async def _commit(self, repository: RepositoryName, upload: Upload, digest: Digest) -> None:
         """Check residency again, commit the upload, and record the blob in the log.
 
         A residency rule may have been added since the upload started. If one is added after this check, residency
@@ -246,7 +312,7 @@ class UploadService:
         """
         self._residency.check(repository)
         fact = await upload.commit(digest)
-        if listener:
+        if listener := self._listener_for(repository):
             listener.on_committed(self._upload_ids.sign(upload.upload_id, repository), fact)
         await propose(self._proposer, RecordBlobs(repository, self._blobs.store_id, (fact,)))
         with suppress(StoreError):  # The blob is recorded. Upload expiry removes any leftovers.
@@ -254,7 +320,7 @@ class UploadService:
 
     def _progress(self, repository: RepositoryName, upload: Upload) -> UploadProgress:
         signed_id = self._upload_ids.sign(upload.upload_id, repository)
-        return UploadProgress(repository, signed_id, upload.upload_id, upload.offset)
+        return UploadProgress(repository, signed_id, upload.upload_id, upload.offset, upload.offset)
 
 
 async def _discard(chunks: Chunks) -> None:

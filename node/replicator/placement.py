@@ -90,7 +90,7 @@ class PlacementController:
         self._scanned_until_ms = (
             0  # Every push in the cluster up to this time has been scanned. 0 before the first scan.
         )
-        self._rescan_requested = False  # A required blob was removed, so a new full scan is needed.
+        self._rescan_requested = False  # A required blob was removed or was not planned.
         self._cursor = ScanCursor()
         self._max_listing_age = LISTING_MAX_AGE_SECONDS  # The maximum age of the cached store listing.
         self._is_scanned = False  # Whether a full scan has finished under this policy version.
@@ -114,7 +114,7 @@ class PlacementController:
             self._slo_tracker.record_stored(digest, clock.wall_ms())
 
     def request_rescan(self) -> None:
-        """Request a new full scan, because a blob that the policy requires here was removed."""
+        """Request a new full scan, because a blob that the policy requires here was removed or was not planned."""
         self._rescan_requested = True
 
     @property
@@ -283,6 +283,7 @@ class PlacementController:
             self._blobs.contains_now,
             lambda requirement, missing: pushes.append((requirement, missing)),
             self._blobs.probably_contains,
+            self.request_rescan,
         )
         cursor, fetches = scan.advance(txn, cursor, new_limit=new_limit, old_limit=old_limit)
         has_more = bool(txn.pushed_manifests(cursor.newest, txn.applied, 1))

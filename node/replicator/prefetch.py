@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Iterable
 from functools import partial
+from itertools import islice
 from pathlib import Path
 
 import msgspec
@@ -31,6 +32,7 @@ from replication.reports import MAX_PULL_STATS, PullStatsReport
 
 PREFETCH_PRIORITY = -1000  # Lower than the priority of any rule.
 BATCH_SIZE = 32  # Images per planning step.
+MAX_BLOBS_PER_STEP = 1000  # Per image. Later steps plan the rest, so that a huge image does not fill the backlog.
 SAVE_INTERVAL_SECONDS = 300.0  # The time between two saves of the pull model.
 MAX_DOWNTIME_MS = 600_000  # After a downtime up to this long, the pushes that happened during it are still processed.
 
@@ -158,13 +160,14 @@ class Prefetcher:
         repository = scheduled.pattern.repository
         if not allows_prefetch(policy, repository, self._region):
             return []
-        return [
+        fetches = (
             PlannedFetch(digest, size_bytes, PREFETCH_PRIORITY, facts.pushed_ms)
             for digest, size_bytes in txn.image_blobs(
                 RepositoryName(repository), Digest.parse(scheduled.digest), MAX_BLOBS
             )
             if not self._blobs.contains(digest) and (facts := txn.blob_metadata(digest))
-        ]
+        )
+        return [*islice(fetches, MAX_BLOBS_PER_STEP)]
 
     def _update_metrics(self) -> None:
         images = metrics.metrics().policy.prefetch_images

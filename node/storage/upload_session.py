@@ -21,18 +21,28 @@ from typing import NoReturn
 from consensus.model.names import Digest
 from consensus.model.parts import PartHasher, part_count, valid_part_digests
 from consensus.state.commands import BlobDescriptor
+from consensus.system import clock
 from consensus.system.disk import sync_file
 from node.storage.base import NodeStore, disk_errors
 from node.storage.hashing import RunningHash, new_hash, restore_hash
 from node.storage.syscalls import start_write_back
 from node.storage.upload_state import UploadState
-from replication.stores import BlobNotFound, DigestMismatch, StoreError, StoreFailed, UploadBusy, UploadNotFound
+from replication.stores import (
+    BlobNotFound,
+    DigestMismatch,
+    ReceivedBody,
+    StoreError,
+    StoreFailed,
+    UploadBusy,
+    UploadNotFound,
+)
 
 _READ_BYTES = 1024 * 1024
 _PARALLEL_HASH_MIN_BYTES = 1024 * 1024  # Smaller batches are not worth hashing in another thread.
 _MAX_IOVECS = 512  # Chunks per system call. The kernel's limit is 1,024.
 _SPACE_CHECK_INTERVAL_BYTES = 16 * 1024 * 1024
 _WRITE_BACK_BYTES = 8 * 1024 * 1024
+_CONTENDED_MS = 1000
 _DIRECTORY_OPEN_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC | os.O_NOFOLLOW
 _DATA_OPEN_FLAGS = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
 
@@ -126,6 +136,7 @@ class LockedUpload:
         self._write_back_offset = 0  # The offset up to which writeback has been started.
         self.failure: StoreError | None = None
         self.offset = 0
+        self.bodies: list[ReceivedBody] = []
 
     @classmethod
     def begin(cls, store: NodeStore, incarnation: str, directory: Path, algorithm: str) -> LockedUpload:
@@ -163,7 +174,14 @@ class LockedUpload:
             StoreFull: the disk is full.
             StoreFailed: the disk failed.
         """
-        upload = cls(store, incarnation, directory, lock_directory(directory))
+        try:
+            upload = cls(store, incarnation, directory, lock_directory(directory))
+        except UploadBusy:
+            # An access time in the future signals the lock's holder. It needs no disk space and has no other cause.
+            now_ms = clock.wall_ms()
+            with suppress(OSError):
+                os.utime(directory, ((now_ms + _CONTENDED_MS) / 1000, now_ms / 1000))
+            raise
         try:
             upload._reopen(UploadState.read(upload._state_path))
         except BaseException:
@@ -175,6 +193,30 @@ class LockedUpload:
     def committed(self) -> bool:
         """Whether the upload has been committed as a blob."""
         return self._committed is not None
+
+    def is_contended(self) -> bool:
+        """Return whether a `resume` has just failed. The directory is open, so this does not wait for the disk."""
+        with suppress(OSError):
+            return clock.wall_ms() < os.fstat(self._lock).st_atime_ns // 1_000_000
+        return False
+
+    def read(self, offset: int, length: int) -> bytes:
+        """Read `length` bytes, or fewer at the end of the upload.
+
+        Raises:
+            StoreFailed: the disk failed.
+        """
+        with disk_errors("reading an upload"):
+            return b"".join(self._read_chunks(offset, min(offset + length, self.offset)))
+
+    def has_digest(self, digest: Digest) -> bool:
+        """Return whether the bytes have the digest.
+
+        Raises:
+            StoreFailed: the disk failed.
+        """
+        self._hash = self._hash_with(digest.algorithm)
+        return self._hash.hexdigest() == digest.hex
 
     def append(self, chunks: Sequence[bytes], *, last: bool = False) -> None:
         """Append all of `chunks`, or none of them on failure.
@@ -264,6 +306,11 @@ class LockedUpload:
             if self._hash.hexdigest() != state.hexdigest:
                 self._discard_as_lost()
         self.offset = self._write_back_offset = state.offset
+        self.bodies = [  # A request whose bytes could not all be stored has failed.
+            ReceivedBody(start, min(stop, self.offset), acknowledged and stop <= self.offset)
+            for start, stop, acknowledged in state.bodies or [(0, self.offset, True)]
+            if start < self.offset
+        ]
 
     def _restore_hashes(self, state: UploadState) -> None:
         """Restore the blob hash and the part hashes, rereading any bytes that their saved state lacks.
@@ -373,6 +420,7 @@ class LockedUpload:
             hash_state=hasher.state(),
             digest=fact.digest if fact else None,
             parts=fact.parts if fact else self._parts.finished,
+            bodies=tuple(self.bodies),
         )
         state.write(self._state_path)
 

@@ -24,7 +24,7 @@ from node.runtime import threads
 from node.storage.base import NodeStore, disk_errors
 from node.storage.hashing import ALGORITHMS
 from node.storage.upload_session import LockedUpload, discard
-from replication.stores import NO_OWNER, InvalidStore, StoreError, UploadBusy, UploadNotFound, owner_of
+from replication.stores import NO_OWNER, InvalidStore, ReceivedBody, StoreError, UploadBusy, UploadNotFound, owner_of
 
 BATCH_BYTES = 1024 * 1024
 BATCH_CHUNKS = 512  # Limits the per-chunk overhead, which for tiny chunks is many times their size.
@@ -75,6 +75,28 @@ class FilesystemUpload:
     def offset(self) -> int:
         """The number of bytes received, or after a failure the number of bytes that were kept."""
         return self._locked.offset if self._locked.failure else self._offset
+
+    @property
+    def bodies(self) -> list[ReceivedBody]:
+        """The requests so far. The caller appends to this list."""
+        return self._locked.bodies
+
+    @property
+    def is_committed(self) -> bool:
+        """Whether an earlier request has committed the upload."""
+        return self._locked.committed
+
+    def is_contended(self) -> bool:
+        """Return whether another request has just failed to lock the upload."""
+        return self._locked.is_contended()
+
+    async def read(self, offset: int, length: int) -> bytes:
+        """Read `length` of the received bytes, or fewer at their end."""
+        return await self._after_writing(partial(self._locked.read, offset, length))
+
+    async def has_digest(self, digest: Digest) -> bool:
+        """Return whether the bytes received so far have the digest."""
+        return await self._after_writing(partial(self._locked.has_digest, digest))
 
     async def write(self, chunk: bytes) -> None:
         """Append `chunk` to the upload.
@@ -139,6 +161,17 @@ class FilesystemUpload:
             await threads.wait_for_result(
                 self._submit(lambda _: _discard_if_unlocked(self._directory), self._uploads.store.committers)
             )
+
+    async def _after_writing(self, function: Callable[[], T]) -> T:
+        """Write the buffered chunks, and then call `function` in the same thread."""
+
+        def job(chunks: list[bytes]) -> T:
+            if chunks or self._locked.failure:
+                self._locked.append(chunks)
+            return function()
+
+        self._require_lock()
+        return await threads.wait_for_result(self._submit(job))
 
     def _require_lock(self) -> None:
         if not self._has_lock:

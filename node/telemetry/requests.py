@@ -16,9 +16,9 @@ from node.telemetry.tracing import RequestTracer
 if TYPE_CHECKING:
     from prometheus_client import Histogram
 
-# Routes that other members poll. Successful requests to them are left out of the access log as noise.
+# Routes that other members and load balancers poll. Successful requests to them are left out of the access log.
 POLLED_ROUTES = frozenset(
-    {"version", "inventory", "replication", "blob_presence", "fetches", "upload_tail", "upload_mirrors"}
+    {"version", "inventory", "replication", "blob_presence", "fetches", "upload_tail", "upload_mirrors", "health"}
 )
 METHODS = frozenset({"GET", "HEAD", "PUT", "POST", "PATCH", "DELETE", "OPTIONS"})
 

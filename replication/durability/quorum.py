@@ -153,6 +153,7 @@ class WriteQuorum:
         state.requested.difference_update(requested)
         state.unconfirmed.update({*requested}.difference(stored))
         state.unresponsive_since, state.reason, state.responded_at = None, reason, now
+        state.late_at = now + self._response_seconds  # The requests for a large image are sent one after another.
         state.stored.update({*stored} & {*requested})
         for digest in {*stored} & {*requested} & self._pending.keys():
             regions = self._pending[digest]

@@ -54,9 +54,9 @@ def plan(
     missing = [entry for entry in merge_fetches(fetches) if entry.digest not in present]
     bytes_before = _bytes_before([entry for entry in missing if entry.is_late(now_ms)], in_flight)
 
-    def sort_key(fetch: PlannedFetch) -> tuple[int, bool, int, int, Digest]:
+    def sort_key(fetch: PlannedFetch) -> tuple[int, bool, int, int, str]:
         position = bytes_before.get(fetch.digest, fetch.due_ms or 0)
-        return -fetch.priority, fetch.is_late(now_ms), position, -fetch.pushed_ms, fetch.digest
+        return -fetch.priority, fetch.is_late(now_ms), position, -fetch.pushed_ms, fetch.digest.hex
 
     return heapq.nsmallest(limit, missing, key=sort_key)
 
@@ -67,7 +67,7 @@ def _bytes_before(fetches: Iterable[PlannedFetch], in_flight: Iterable[PlannedFe
     totals: Counter[tuple[int, str]] = Counter()
     for fetch in in_flight:
         totals[fetch.priority, fetch.repository] += fetch.size_bytes
-    for fetch in sorted(fetches, key=lambda fetch: (-fetch.pushed_ms, fetch.digest)):
+    for fetch in sorted(fetches, key=lambda fetch: (-fetch.pushed_ms, fetch.digest.hex)):
         offsets[fetch.digest] = totals[fetch.priority, fetch.repository]
         totals[fetch.priority, fetch.repository] += fetch.size_bytes
     return offsets
@@ -174,8 +174,8 @@ class Backlog:
     def _make_room(self, count: int) -> None:
         failing = self._failing
 
-        def retention_key(fetch: PlannedFetch) -> tuple[bool, int, int, Digest]:
-            return fetch.digest not in failing, fetch.priority, fetch.pushed_ms, fetch.digest
+        def retention_key(fetch: PlannedFetch) -> tuple[bool, int, int, str]:
+            return fetch.digest not in failing, fetch.priority, fetch.pushed_ms, fetch.digest.hex
 
         waiting = (fetch for digest, fetch in self._fetches.items() if digest not in self._in_flight)
         dropped = [fetch.digest for fetch in heapq.nsmallest(count, waiting, key=retention_key)]

@@ -64,12 +64,7 @@ def rules_of(policy: ReplicationPolicy, repository: str) -> list[ReplicationRule
 
 def filters_by_manifest(rules: Sequence[ReplicationRule]) -> bool:
     """Return whether any rule filters by tag or type, and so depends on the manifest and its parents."""
-    return any(rule.tags for rule in rules) or filters_by_type(rules)
-
-
-def filters_by_type(rules: Sequence[ReplicationRule]) -> bool:
-    """Return whether any rule filters by type."""
-    return any(rule.types for rule in rules)
+    return any(rule.tags or rule.types for rule in rules)
 
 
 def denied_regions(policy: ReplicationPolicy, repository: str) -> frozenset[str]:

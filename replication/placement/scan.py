@@ -7,7 +7,7 @@ A scan therefore misses nothing if it sees every log entry after some index, and
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
 from consensus.model.names import Digest, RepositoryName, StoreId
@@ -20,14 +20,14 @@ from replication.placement.rules import (
     RegionRequirement,
     denied_regions,
     filters_by_manifest,
-    filters_by_type,
     place,
     rules_of,
 )
 
 BATCH_SIZE = 64  # Manifests per step.
-MAX_RELATED_MANIFESTS = 1000
-MAX_BLOBS = 10_000  # Per image, including its children and referrers.
+MAX_RELATED_MANIFESTS = 1000  # The indexes and subjects above a manifest. Its children do not count.
+# Per image, including its children and referrers. One manifest has up to about 58,000 blobs or 45,000 children.
+MAX_BLOBS = 100_000
 FIRST_REPOSITORIES = 16  # Usually enough to find one that allows the blob in a region.
 MAX_REPOSITORIES = 10_000
 
@@ -56,7 +56,8 @@ class PolicyScan:
 
     `is_present` returns whether a blob is in the local store. `was_present` may return a cached answer, which is good
     enough for old images; it defaults to `is_present`. `on_push` is called for each new push that the region must
-    store, with the missing blobs.
+    store, with the missing blobs. `on_truncated` is called for a new push whose manifests together have too many blobs
+    to plan at once. The caller must then scan the older manifests again, which plans each of them separately.
     """
 
     policy: ReplicationPolicy
@@ -64,6 +65,7 @@ class PolicyScan:
     is_present: Callable[[Digest], bool]
     on_push: Callable[[RegionRequirement, list[PlannedFetch]], None] = ignore_push
     was_present: Callable[[Digest], bool] | None = None
+    on_truncated: Callable[[], None] | None = None
 
     def advance(
         self, txn: ReadTxn, cursor: ScanCursor, *, new_limit: int, old_limit: int
@@ -115,8 +117,10 @@ class PolicyScan:
     def _missing_blobs(
         self, txn: ReadTxn, pushed: PushedManifest, requirement: RegionRequirement
     ) -> list[PlannedFetch]:
-        fetches_for = []
-        for digest, size_bytes in txn.image_blobs(pushed.repository, pushed.digest, MAX_BLOBS):
+        fetches_for, blobs = [], txn.image_blobs(pushed.repository, pushed.digest, MAX_BLOBS)
+        if len(blobs) == MAX_BLOBS and self.on_truncated:
+            self.on_truncated()
+        for digest, size_bytes in blobs:
             if not self.is_present(digest) and (facts := txn.blob_metadata(digest)):
                 due_ms = facts.pushed_ms + 1000 * requirement.deadline_seconds if requirement.deadline_seconds else None
                 fetches_for.append(
@@ -141,13 +145,9 @@ class PolicyScan:
 
 
 def placement_of(txn: ReadTxn, policy: ReplicationPolicy, repository: RepositoryName, digest: Digest) -> Placement:
-    """Return the placement of a manifest. The manifest is read only if a rule filters by tag or type."""
+    """Return the placement of a manifest. Related manifests are read only if a rule filters by tag or type."""
     rules = rules_of(policy, str(repository))
-    selectors = (
-        txn.related_manifests(repository, digest, MAX_RELATED_MANIFESTS, with_types=filters_by_type(rules))
-        if filters_by_manifest(rules)
-        else []
-    )
+    selectors = txn.related_manifests(repository, digest, MAX_RELATED_MANIFESTS) if filters_by_manifest(rules) else []
     return place(policy, str(repository), selectors)
 
 
@@ -165,6 +165,21 @@ def is_allowed(txn: ReadTxn, region: str, digest: Digest) -> bool:
         for limit in (FIRST_REPOSITORIES, MAX_REPOSITORIES)
         for name in txn.repositories_with(digest, limit)
     )
+
+
+def mount_sources(txn: ReadTxn, digest: Digest, target: str, source: str | None) -> Iterator[str]:
+    """Yield the repositories from which the residency rules allow mounting a blob into `target`.
+
+    The candidates are `source` or, if that is None, the repositories that contain the blob. A repository qualifies if
+    `target` is denied in every region in which it is denied itself. Any other mount would let the blob into a region.
+    """
+    policy = txn.policy().policy
+    denied = denied_regions(policy, target)
+    for limit in (FIRST_REPOSITORIES, MAX_REPOSITORIES):
+        names = [source] if source else txn.repositories_with(digest, limit)
+        yield from (name for name in names if denied_regions(policy, name) <= denied)
+        if len(names) < limit:
+            return
 
 
 def is_denied(txn: ReadTxn, region: str, digest: Digest) -> bool:

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from consensus.errors import DECODE_ERRORS, InvalidManifest, InvalidName
-from consensus.model.manifest import parse_manifest
+from consensus.errors import DECODE_ERRORS, InvalidName
+from consensus.model.manifest import is_opaque
 from consensus.model.names import Digest, RepositoryName
 from consensus.state import queries
 from consensus.state.view import ReadTxn
@@ -52,6 +52,16 @@ class _Child(msgspec.Struct):
 
 class _Index(msgspec.Struct):
     manifests: list[_Child] = []
+
+
+class _Blob(msgspec.Struct, gc=False):
+    digest: str
+
+
+class _Image(msgspec.Struct):
+    config: _Blob | None = None
+    layers: list[_Blob] | None = None
+    blobs: list[_Blob] | None = None
 
 
 def read_tag_events(txn: ReadTxn, after: int, since_ms: int) -> tuple[int, list[TagEvent]]:
@@ -92,9 +102,14 @@ def _images(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> Iterato
 
 
 def _config_blob(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> Digest | None:
-    """Return the manifest's first blob that is not the empty descriptor, or None if it has none."""
-    if manifest := txn.manifest(repository, digest):
-        with suppress(InvalidManifest):
-            blobs = parse_manifest(manifest[1], manifest[0].media_type).facts.blobs
-            return next((blob for blob in blobs if str(blob) != _EMPTY_DIGEST), None)
+    """Return the manifest's first blob that is not the empty descriptor, or None if it has none.
+
+    This decodes only the digests, because `parse_manifest` can take seconds, and one tag can have many platforms.
+    """
+    manifest = txn.manifest(repository, digest)
+    if manifest and not is_opaque(manifest[0].media_type):
+        with suppress(*DECODE_ERRORS, InvalidName):
+            image = msgspec.json.decode(manifest[1], type=_Image)
+            blobs = (image.config, *(image.layers or image.blobs or ()))
+            return next((Digest.parse(blob.digest) for blob in blobs if blob and blob.digest != _EMPTY_DIGEST), None)
     return None

@@ -6,12 +6,13 @@ through a DNS name that its author controls (DNS rebinding). A reverse proxy als
 
 from __future__ import annotations
 
-import ipaddress
 import re
 
 from starlette.requests import Request
 
+from node.config.addresses import parse_ip
 from node.errors import NotLocal
+from node.http.request import FORWARDED
 
 _HOST = re.compile(r"(?:\[(?P<ipv6>[0-9a-f:.]+)\]|(?P<name>[a-z0-9.-]+))(?::[0-9]{1,5})?")
 _PROXY_HEADERS = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip")
@@ -26,8 +27,8 @@ def require_local(request: Request) -> None:
     """
     if request.client is None or not _is_loopback(request.client.host):
         raise NotLocal(f"the management API serves only loopback clients. {_HINT}")
-    if any(name in request.headers for name in _PROXY_HEADERS):
-        raise NotLocal(f"the management API does not serve requests through a proxy. {_HINT}")
+    if FORWARDED in request.scope or any(name in request.headers for name in _PROXY_HEADERS):
+        raise NotLocal(f"the management API does not serve proxies, including those in http.trusted_proxies. {_HINT}")
     hosts = [host.lower() for host in request.headers.getlist("host")]
     match = _HOST.fullmatch(hosts[0]) if len(hosts) == 1 else None
     if not match or not (match["name"] == "localhost" or _is_loopback(match["ipv6"] or match["name"])):
@@ -37,8 +38,5 @@ def require_local(request: Request) -> None:
 
 
 def _is_loopback(text: str) -> bool:
-    try:
-        address = ipaddress.ip_address(text)
-    except ValueError:
-        return False
-    return (getattr(address, "ipv4_mapped", None) or address).is_loopback
+    address = parse_ip(text)
+    return address is not None and address.is_loopback

@@ -6,21 +6,29 @@ response, send the response, and record telemetry.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import logging
+from collections.abc import Callable, Sequence
+from functools import lru_cache
 
+from starlette.middleware.cors import CORSMiddleware
+from starlette.types import ASGIApp
+
+from consensus.errors import InvalidName
 from consensus.proposer import current_actor
 from consensus.system import clock
 from node.access import AccessPolicy, AllowAllPolicy, Authorizer
 from node.api.oci import routes
 from node.api.oci.consistency import check_consistency, consistency_headers, parse_read_options
-from node.api.oci.context import Context, RedirectUrlFactory
+from node.api.oci.context import Context, HealthCheck, RedirectUrlFactory
 from node.api.oci.errors import error_response
 from node.api.oci.fast_path import PullFastPath
 from node.api.oci.routes import RouteMatch
 from node.api.oci.upload_proxy import UploadProxy
+from node.api.oci.uploads import with_absolute_location
 from node.config.schema import Config
-from node.http.errors import ClientClosedRequest, MethodNotAllowed
-from node.http.request import Observer, Receive, Request, Scope, Send
+from node.errors import StateUnconfirmed
+from node.http.errors import ClientClosedRequest, MethodNotAllowed, RouteUnknown
+from node.http.request import FORWARDED, Observer, Receive, Request, Scope, Send
 from node.http.response import Response, send_response
 from node.metadata.lease_reads import read_options
 from node.registry.service import Registry
@@ -31,6 +39,15 @@ from replication.stores import BlobDenied
 
 Matcher = Callable[[bytes], RouteMatch]
 CLIENT_CLOSED_REQUEST = 499
+
+_EXPOSED_HEADERS = """
+    Accept-Ranges Allow Content-Range Docker-Content-Digest Docker-Distribution-Api-Version Docker-Upload-UUID ETag Link
+    Location Meridian-Explained Meridian-Index Meridian-Stale OCI-Filters-Applied OCI-Subject OCI-Tag Range Retry-After
+    WWW-Authenticate X-Request-Id
+"""
+_FORWARDING_HEADERS = frozenset({b"forwarded", b"x-forwarded-for", b"x-forwarded-host", b"x-forwarded-proto"})
+
+log = logging.getLogger(__name__)
 
 
 class NullObserver:
@@ -70,16 +87,33 @@ def create_app(
     observe: Observer | None = None,
     upload_proxy: UploadProxy | None = None,
     redirect_url: RedirectUrlFactory | None = None,
-    match: Matcher = routes.match,
+    health: HealthCheck | None = None,
+    peer_match: Matcher | None = None,
 ) -> OciApp:
     """Create the ASGI application.
 
     `policy` defaults to allowing everything, which is the only policy that can be configured so far. `upload_proxy`
     forwards upload requests to other nodes. `redirect_url` returns a URL from which clients can download a blob without
-    going through this node. `match` maps a path to its route.
+    going through this node. `peer_match` replaces the public routes with those of the peer API.
     """
-    context = Context(registry, Authorizer(policy or AllowAllPolicy()), config.limits, upload_proxy, redirect_url)
-    return OciApp(context, observe or NullObserver(), match)
+    access, external_url = Authorizer(policy or AllowAllPolicy()), None if peer_match else config.http.external_url
+    has_cors = bool(config.http.cors_origins)
+    context = Context(registry, access, config.limits, upload_proxy, redirect_url, health, external_url, has_cors)
+    return OciApp(context, observe or NullObserver(), peer_match or routes.match)
+
+
+def with_cors(app: ASGIApp, origins: Sequence[str]) -> ASGIApp:
+    """Return an application that lets web pages from the given origins use `app`. `*` stands for any origin."""
+    if not origins:
+        return app
+    return CORSMiddleware(
+        app,
+        allow_origins=origins,
+        allow_methods=("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE"),
+        allow_headers=("*",),
+        allow_credentials="*" not in origins,
+        expose_headers=_EXPOSED_HEADERS.split(),
+    )
 
 
 async def _serve(context: Context, observer: Observer, match: Matcher, request: Request) -> None:
@@ -92,6 +126,8 @@ async def _serve(context: Context, observer: Observer, match: Matcher, request: 
         current_actor.set(request.actor)
     try:
         response = await _respond(context, match, request)
+        if request.route in (routes.UPLOADS.name, routes.UPLOAD.name) and context.external_url is not None:
+            response = with_absolute_location(response, context.external_url.rstrip("/") or _base_url(request))
         if options.traces:
             response.headers = [*response.headers, *consistency_headers(request, options)]
         # An error while sending cannot become a response. It propagates to the server, which logs it and closes the
@@ -99,20 +135,47 @@ async def _serve(context: Context, observer: Observer, match: Matcher, request: 
         await send_response(request, response)
     except ClientClosedRequest:
         request.status = CLIENT_CLOSED_REQUEST
-    except (TransferError, BlobDenied):
-        pass  # The body is partly sent. The fetcher has logged the error, and the server aborts the connection.
+    except (TransferError, BlobDenied, StateUnconfirmed):
+        pass  # The body is partly sent. The cause is logged where it occurs, and the server aborts the connection.
     finally:
         request.status = request.status or CLIENT_CLOSED_REQUEST
         observer(request.record(clock.monotonic() - started_at))
 
 
+def _base_url(request: Request) -> str:
+    if FORWARDED not in request.scope and not _FORWARDING_HEADERS.isdisjoint(request.headers):
+        _warn_once_of_untrusted_proxy(request.actor.address)
+    return request.base_url
+
+
+@lru_cache(maxsize=256)
+def _warn_once_of_untrusted_proxy(address: str) -> None:
+    reason = "its forwarding headers are ignored, so upload URLs may be wrong. If it is your proxy, add it to"
+    log.warning("proxy_not_trusted", extra={"client": address, "reason": f"{reason} http.trusted_proxies"})
+
+
 async def _respond(context: Context, match: Matcher, request: Request) -> Response:
     try:
-        return await _dispatch(context, match(request.path), request)
+        matched = match(request.path)
+    except (RouteUnknown, InvalidName) as error:
+        redirect = _redirect_to_canonical_path(match, request) if match is routes.match else None  # Not for peers.
+        return redirect or error_response(request, error)
+    try:
+        return await _dispatch(context, matched, request)
     except ClientClosedRequest:
         raise
     except Exception as error:
         return error_response(request, error)
+
+
+def _redirect_to_canonical_path(match: Matcher, request: Request) -> Response | None:
+    """Redirect a path such as `//v2/a/tags/list/`. Serving it directly would bypass a proxy's rules for paths."""
+    try:
+        path = routes.canonical_path(request.path)
+        match(path)
+    except (RouteUnknown, InvalidName):
+        return None
+    return Response(307, ((b"location", path + b"?" + request.query if request.query else path),))
 
 
 async def _dispatch(context: Context, match: RouteMatch, request: Request) -> Response:
@@ -121,6 +184,8 @@ async def _dispatch(context: Context, match: RouteMatch, request: Request) -> Re
     request.allowed = match.route.endpoints
     check_consistency(request)
     endpoint = match.route.endpoints.get(request.method)
+    if request.method == "OPTIONS":
+        return Response(200, ((b"allow", ", ".join((*request.allowed, "OPTIONS")).encode()),))
     if endpoint is None:
         raise MethodNotAllowed(request.method, request.allowed)
     if endpoint.action:

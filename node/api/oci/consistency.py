@@ -28,7 +28,7 @@ from math import ceil
 from node.http.errors import MalformedRequest
 from node.http.request import Request
 from node.http.response import Header
-from node.metadata.lease_reads import ReadMode, ReadOptions, ReadTrace
+from node.metadata.lease_reads import ReadMode, ReadOptions, ReadTrace, read_options
 
 LINEARIZABLE = "linearizable"
 
@@ -60,6 +60,12 @@ def consistency_headers(request: Request, options: ReadOptions) -> list[Header]:
     if options.traces and request.headers.get(_EXPLAIN) == b"1":
         headers.append((b"meridian-explained", ", ".join(map(_format_read, options.traces)).encode()))
     return headers
+
+
+def forbid_later_stale_reads() -> None:
+    """Make further stale reads of this request fail, unless the headers that were sent mark the response as stale."""
+    if (options := read_options.get()) and all(read.mode is not ReadMode.STALE for read in options.traces):
+        options.strict = True
 
 
 def _format_read(read: ReadTrace) -> str:

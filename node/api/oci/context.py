@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from typing import Protocol
 
 from consensus.model.names import Digest
 from node.access import Authorizer
+from node.api.oci.pagination import LongLists
 from node.api.oci.upload_proxy import UploadProxy
 from node.config.schema import LimitsConfig
 from node.http.errors import ClientLimitExceeded, Overloaded
@@ -17,6 +19,13 @@ RedirectUrlFactory = Callable[[Digest], Awaitable[str]]
 
 MAX_BUFFERED_BYTES = 128 * 1024 * 1024
 MAX_CLIENT_BYTES = MAX_BUFFERED_BYTES // 4
+
+
+class HealthCheck(Protocol):
+    """The check behind `/healthz`."""
+
+    async def __call__(self, *, local: bool) -> str:
+        """Return the reason why the node is unhealthy, or "". A `local` check does not require a quorum."""
 
 
 class ManifestBuffer:
@@ -58,7 +67,8 @@ class Context:
 
     `upload_proxy` is None on a standalone node. It is also None in the peer API, so that no request is forwarded twice.
     `redirect_url` returns a URL from which clients can download a blob without going through this node; it raises
-    BlobNotFound or StoreFailed.
+    BlobNotFound or StoreFailed. `health` is None where `/healthz` is not served. `external_url` is empty if it is not
+    configured, and None in the peer API, whose upload URLs stay relative until the forwarding node completes them.
     """
 
     registry: Registry
@@ -66,4 +76,8 @@ class Context:
     limits: LimitsConfig
     upload_proxy: UploadProxy | None = None
     redirect_url: RedirectUrlFactory | None = None
+    health: HealthCheck | None = None
+    external_url: str | None = None
+    has_cors: bool = False
+    long_lists: LongLists = field(default_factory=LongLists)
     manifest_buffer: ManifestBuffer = field(default_factory=ManifestBuffer)

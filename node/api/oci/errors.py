@@ -5,7 +5,7 @@ An exception class that is not listed uses the rule of its nearest base class.
     ConsensusError              consensus.errors
     ├── InvalidName             400 DIGEST_INVALID, NAME_INVALID or MANIFEST_INVALID, depending on the kind of name
     ├── InvalidManifest         400 MANIFEST_INVALID
-    ├── InvalidCommand          400 MANIFEST_INVALID: too many descriptors and annotations for one log entry
+    ├── InvalidCommand          400 MANIFEST_INVALID
     ├── InvalidPolicy           503 UNAVAILABLE, Retry-After: the policy in the state database was edited by hand
     ├── StateRejected           503 UNAVAILABLE, Retry-After: the state database was edited by hand
     └── LogError                503 UNAVAILABLE, Retry-After
@@ -29,6 +29,10 @@ An exception class that is not listed uses the rule of its nearest base class.
     ├── BlobUnknown             404 BLOB_UNKNOWN
     ├── BlobNotLocal            503 UNAVAILABLE, Retry-After
     ├── BlobInUse               405 DENIED, lists the manifests
+    ├── ManifestInUse           405 DENIED, lists the tags
+    ├── MediaTypeConflict       409 MANIFEST_INVALID, lists the tags
+    ├── TooManyReferences       400 UNSUPPORTED
+    ├── UpgradeUnfinished       400 UNSUPPORTED
     ├── UploadUnknown           404 BLOB_UPLOAD_UNKNOWN
     ├── UploadOutOfOrder        416 BLOB_UPLOAD_INVALID, Range, Location
     ├── UploadLengthMismatch    400 SIZE_INVALID
@@ -52,7 +56,6 @@ An exception class that is not listed uses the rule of its nearest base class.
     │   ├── LengthMismatch      400 SIZE_INVALID
     │   └── TooManyParameters   414 UNSUPPORTED
     ├── MalformedTag            404 MANIFEST_UNKNOWN, gives the reason
-    ├── TypeNotAcceptable       404 MANIFEST_UNKNOWN, names the media type
     ├── BodyTimeout             408 UNSUPPORTED
     ├── RangeUnsatisfiable      416 SIZE_INVALID, Content-Range
     ├── ClientLimitExceeded     429 TOOMANYREQUESTS, Retry-After
@@ -129,7 +132,7 @@ _MALFORMED_NAMES = {"digest": ErrorRule(400, "DIGEST_INVALID"), "repository": Er
 RULES: dict[type[BaseException], ErrorRule] = {
     InvalidName: ErrorRule(400, "MANIFEST_INVALID"),
     InvalidManifest: ErrorRule(400, "MANIFEST_INVALID"),
-    InvalidCommand: ErrorRule(400, "MANIFEST_INVALID", 0, "the manifest has too many descriptors and annotations"),
+    InvalidCommand: ErrorRule(400, "MANIFEST_INVALID"),
     LogError: _UNAVAILABLE,
     LogFull: _FULL,
     stores.StoreError: _STORAGE_FAILED,
@@ -157,6 +160,10 @@ RULES: dict[type[BaseException], ErrorRule] = {
     errors.BlobUnknown: ErrorRule(404, "BLOB_UNKNOWN"),
     errors.BlobNotLocal: ErrorRule(503, "UNAVAILABLE", 2, logged=True),
     errors.BlobInUse: ErrorRule(405, "DENIED"),
+    errors.ManifestInUse: ErrorRule(405, "DENIED"),
+    errors.MediaTypeConflict: ErrorRule(409, "MANIFEST_INVALID"),
+    errors.TooManyReferences: ErrorRule(400, "UNSUPPORTED"),
+    errors.UpgradeUnfinished: ErrorRule(400, "UNSUPPORTED"),
     errors.UploadUnknown: ErrorRule(404, "BLOB_UPLOAD_UNKNOWN"),
     errors.UploadOutOfOrder: ErrorRule(416, "BLOB_UPLOAD_INVALID"),
     errors.UploadLengthMismatch: ErrorRule(400, "SIZE_INVALID"),
@@ -179,7 +186,6 @@ RULES: dict[type[BaseException], ErrorRule] = {
     http_errors.LengthMismatch: ErrorRule(400, "SIZE_INVALID"),
     http_errors.TooManyParameters: ErrorRule(414, "UNSUPPORTED"),
     http_errors.MalformedTag: ErrorRule(404, "MANIFEST_UNKNOWN"),
-    http_errors.TypeNotAcceptable: ErrorRule(404, "MANIFEST_UNKNOWN"),
     http_errors.BodyTimeout: ErrorRule(408, "UNSUPPORTED"),
     http_errors.RangeUnsatisfiable: ErrorRule(416, "SIZE_INVALID"),
     http_errors.ClientLimitExceeded: ErrorRule(429, "TOOMANYREQUESTS", 2),
@@ -240,8 +246,8 @@ def _detail(request: Request, error: Exception, rule: ErrorRule) -> dict[str, An
             return {"limit": error.limit}
         case errors.UploadOutOfOrder():
             return {"offset": error.progress.offset}
-        case http_errors.TypeNotAcceptable():
-            return {"mediaType": error.media_type}
+        case errors.ManifestInUse() | errors.MediaTypeConflict():
+            return {"tags": [tag.value for tag in error.tags]}
         case _:
             return {"request_id": request.request_id} if rule.status >= 500 else None
 
@@ -265,7 +271,7 @@ def _headers(request: Request, error: Exception, rule: ErrorRule) -> list[Header
             headers.append((b"etag", entity_tag(error.current)))
         case http_errors.MethodNotAllowed():
             headers.append((b"allow", ", ".join(request.allowed).encode()))
-        case errors.OperationDisabled() | errors.BlobInUse():
+        case errors.OperationDisabled() | errors.BlobInUse() | errors.ManifestInUse():
             headers.append((b"allow", ", ".join(m for m in request.allowed if m != "DELETE").encode()))
         case http_errors.RangeUnsatisfiable():
             headers.append((b"content-range", b"bytes */%d" % error.size_bytes))

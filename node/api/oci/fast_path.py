@@ -14,11 +14,10 @@ from consensus.model.names import Digest, Reference, RepositoryName, parse_refer
 from consensus.system import clock
 from node.access import ANONYMOUS, Action
 from node.api.oci import routes
-from node.api.oci.blobs import blob_headers, content_range
+from node.api.oci.blobs import blob_headers, blob_location, content_range
 from node.api.oci.context import Context
 from node.api.oci.manifests import manifest_headers
-from node.api.oci.ranges import parse_range
-from node.http.accept import is_acceptable
+from node.api.oci.ranges import parse_ranges
 from node.http.errors import RangeUnsatisfiable, RouteUnknown
 from node.http.head import RequestHead
 from node.http.request import MIN_SENDFILE_BYTES, Observer, get_request_id
@@ -32,10 +31,9 @@ MAX_FILE_BYTES = 1024 * 1024  # For larger blobs, the application's overhead is 
 
 # Headers that the application evaluates in a pull but this module does not. Any of them disables the fast path.
 _SLOW_PATH_HEADERS = frozenset(
-    {b"authorization", b"if-match", b"if-none-match", b"if-range", b"meridian-consistency", b"meridian-explain"}
+    b"authorization if-match if-none-match if-range meridian-consistency meridian-explain origin".split()
 )
 _OK, _PARTIAL = b"HTTP/1.1 200 OK\r\n", b"HTTP/1.1 206 Partial Content\r\n"
-_MAX_ACCEPT_BYTES = 1024  # The Accept header is part of a cache key.
 
 _Sent = tuple[int, int]  # The status and the body size in bytes.
 
@@ -44,6 +42,7 @@ class PullFastPath:
     """The implementation of `node.http.server.FastPath` for manifest and blob pulls."""
 
     def __init__(self, context: Context, observer: Observer) -> None:
+        self._vary_line = b"vary: Origin\r\n" if context.has_cors else b""  # As the CORS middleware adds it.
         self._access = context.access
         self._registry = context.registry
         self._pulls = context.registry.fast_pulls
@@ -61,14 +60,13 @@ class PullFastPath:
         if not self._access.allows(ANONYMOUS, Action.PULL, repository):
             return False
         request_id = get_request_id(headers)
-        head_suffix = b"x-request-id: %b\r\n%b\r\n\r\n" % (request_id.encode(), date_line)
+        head_suffix = b"%bx-request-id: %b\r\n%b\r\n\r\n" % (self._vary_line, request_id.encode(), date_line)
         blob = reference if route is routes.BLOB and isinstance(reference, Digest) else None
         try:
             if blob:
                 sent = self._blob(repository, blob, headers.get(b"range"), head_suffix, writer)
             else:
-                accept = b",".join([value for name, value in head.headers if name == b"accept"])
-                sent = self._manifest(repository, reference, accept, head_suffix, writer, head_only=method == b"HEAD")
+                sent = self._manifest(repository, reference, head_suffix, writer, head_only=method == b"HEAD")
         except (ConsensusError, StoreError, RangeUnsatisfiable, sqlite3.Error, OSError):
             return False  # Nothing has been sent. The application hits the same error and reports it.
         if sent is None:
@@ -96,18 +94,17 @@ class PullFastPath:
         self,
         repository: RepositoryName,
         reference: Reference,
-        accept: bytes,
         head_suffix: bytes,
         writer: SocketWriter,
         *,
         head_only: bool,
     ) -> _Sent | None:
-        view = self._pulls.resolve(repository, reference) if len(accept) <= _MAX_ACCEPT_BYTES else None
+        view = self._pulls.resolve(repository, reference)
         if view is None:
             return None
-        lines = _manifest_lines(view.digest, view.media_type, view.size_bytes, isinstance(reference, Digest), accept)
+        lines = _manifest_lines(view.digest, view.media_type, view.size_bytes, isinstance(reference, Digest))
         content = b"" if head_only else self._pulls.content(view)
-        if lines is None or content is None or len(content) >= MIN_SENDFILE_BYTES:
+        if content is None or len(content) >= MIN_SENDFILE_BYTES:
             return None
         writer.write(lines + head_suffix + content)
         return 200, len(content)
@@ -115,15 +112,16 @@ class PullFastPath:
     def _blob(
         self, repository: RepositoryName, digest: Digest, ranges: bytes | None, head_suffix: bytes, writer: SocketWriter
     ) -> _Sent | None:
-        reader = self._pulls.open_blob(repository, digest)
+        reader = None if ranges and b"," in ranges else self._pulls.open_blob(repository, digest)
         if reader is None:
             return None
         try:
             status, status_line, offset, count = 200, _OK, 0, reader.size_bytes
-            if ranges and (part := parse_range(ranges.decode("latin-1"), count)):
+            for part in parse_ranges(ranges.decode("latin-1"), count) if ranges else ():
                 status, status_line = 206, _PARTIAL + b"%b: %b\r\n" % content_range(part, count)
                 offset, count = part.start, part.stop - part.start
-            lines = b"%b%bcontent-length: %d\r\n%b" % (status_line, _blob_lines(digest), count, head_suffix)
+            header_lines = _blob_lines(repository, digest)
+            lines = b"%b%bcontent-length: %d\r\n%b" % (status_line, header_lines, count, head_suffix)
             if not _send(writer, lines, reader, offset, count):
                 return None
         finally:
@@ -170,16 +168,14 @@ def _parse_pull(method: bytes, url: bytes) -> tuple[routes.Route, RepositoryName
 
 
 @lru_cache(maxsize=2048)
-def _manifest_lines(digest: Digest, media_type: str, size_bytes: int, by_digest: bool, accept: bytes) -> bytes | None:
-    """Return the status line and headers for a manifest, or None if the client does not accept its type."""
-    if not is_acceptable([accept.decode("latin-1")], media_type):
-        return None
+def _manifest_lines(digest: Digest, media_type: str, size_bytes: int, by_digest: bool) -> bytes:
+    """Return the status line and headers for a manifest."""
     return _OK + _lines(*manifest_headers(digest, media_type, by_digest), (b"content-length", b"%d" % size_bytes))
 
 
 @lru_cache(maxsize=2048)
-def _blob_lines(digest: Digest) -> bytes:
-    return _lines(*blob_headers(digest))
+def _blob_lines(repository: RepositoryName, digest: Digest) -> bytes:
+    return _lines(*blob_headers(digest), blob_location(repository, digest))
 
 
 def _lines(*headers: Header) -> bytes:

@@ -7,21 +7,17 @@ from collections.abc import Sequence
 from functools import lru_cache, partial
 from typing import NoReturn
 
-import msgspec
-
-from consensus.errors import DECODE_ERRORS, InvalidManifest, InvalidName
+from consensus.errors import InvalidName
 from consensus.model.names import Digest, Reference, RepositoryName, Tag, parse_media_type, parse_reference
 from node.api.oci.context import Context
 from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, require_match
 from node.errors import ContentTooLarge
-from node.http.accept import is_acceptable
 from node.http.errors import (
     BodyTimeout,
     ClientClosedRequest,
     MalformedRequest,
     MalformedTag,
     TooManyParameters,
-    TypeNotAcceptable,
 )
 from node.http.request import Request
 from node.http.response import IMMUTABLE, Header, Response
@@ -35,15 +31,16 @@ _SANDBOX_HEADER: Header = (b"content-security-policy", b"default-src 'none'; san
 
 
 async def get_manifest(context: Context, request: Request, repository: RepositoryName, text: str) -> Response:
-    """Serve a manifest by tag or digest (end-3). HEAD omits the body, and a matching If-None-Match returns 304."""
+    """Serve a manifest by tag or digest (end-3). HEAD omits the body, and a matching If-None-Match returns 304.
+
+    A manifest has only one representation, so it is served whatever the Accept header lists (RFC 9110, section 12.5.1).
+    """
     reference = _parse_lookup_reference(text)
     content = b""
     if request.method == "HEAD":
         view = await context.registry.resolve(repository, reference)
     else:
         view, content = await context.registry.manifest(repository, reference)
-    if not is_acceptable(request.header_lines(b"accept"), view.media_type):
-        raise TypeNotAcceptable(view.media_type)
     headers = manifest_headers(view.digest, view.media_type, isinstance(reference, Digest))
     require_match(request, view.digest)
     if is_fresh(request, view.digest):
@@ -57,7 +54,7 @@ async def put_manifest(context: Context, request: Request, repository: Repositor
     """Push a manifest under a tag (end-7a), or under its digest with optional `tag` parameters (end-7b)."""
     reference = parse_reference(text)
     tags = (reference,) if isinstance(reference, Tag) else ()
-    query_tags = tuple(dict.fromkeys(map(Tag.parse, request.parameters("tag"))))
+    query_tags = tuple(dict.fromkeys(Tag.parse(name) for name in request.parameters("tag") if name))
     if query_tags and tags:
         raise MalformedRequest("tag query parameters are allowed only when the manifest is pushed by digest")
     if len(query_tags) > MAX_TAGS:
@@ -65,11 +62,13 @@ async def put_manifest(context: Context, request: Request, repository: Repositor
     condition = parse_condition(request)
     if len(query_tags) > 1 and not condition.is_static:
         raise MalformedRequest("a conditional push of several tags needs If-Match with one digest, or If-None-Match: *")
+    content_type = request.header(b"content-type")
+    media_type = parse_media_type(content_type) if content_type else ""
     content = await _read_body(context, request)
     try:
         push = ManifestPush(
             content=content,
-            media_type=_media_type(request, content),
+            media_type=media_type,
             digest=reference if isinstance(reference, Digest) else None,
             tags=tags or query_tags,
             condition=condition,
@@ -131,7 +130,6 @@ def manifest_headers(digest: Digest, media_type: str, by_digest: bool) -> tuple[
         (b"content-type", media_type.encode()),
         (b"docker-content-digest", str(digest).encode()),
         (b"etag", entity_tag(digest)),
-        (b"vary", b"accept"),
         _SANDBOX_HEADER,
         *([IMMUTABLE] if by_digest else []),
     )
@@ -172,19 +170,3 @@ async def _raise_on_disconnect(request: Request) -> NoReturn:
 def _check_size(size: int, limit: int) -> None:
     if size > limit:
         raise ContentTooLarge("a manifest", limit)
-
-
-class _MediaTypeField(msgspec.Struct):
-    mediaType: str  # noqa: N815  The specification uses this spelling.
-
-
-def _media_type(request: Request, content: bytes) -> str:
-    content_type = request.header(b"content-type")
-    if content_type:
-        return parse_media_type(content_type)
-    try:
-        return parse_media_type(msgspec.json.decode(content, type=_MediaTypeField).mediaType)
-    except DECODE_ERRORS as error:
-        raise InvalidManifest(
-            "cannot determine the manifest's media type. Set the Content-Type header or the mediaType field."
-        ) from error

@@ -1,18 +1,24 @@
-"""Pagination of listings: the `n` and `last` parameters, and the Link header for the next page (RFC 8288)."""
+"""Pagination of listings: the `n` and `last` parameters, the Link header (RFC 8288), and limits on long pages."""
 
 from __future__ import annotations
 
+import asyncio
 import re
 from dataclasses import dataclass
 from urllib.parse import quote, urlencode
 
-from node.http.errors import MalformedRequest
+from node.http.errors import ClientLimitExceeded, MalformedRequest, Overloaded
 from node.http.request import Request
 from node.http.response import Header
+from node.runtime.fair_share import PerClientUsage
 
+MAX_UNSENT_BYTES = 32 * 1024 * 1024  # In the long pages of one gateway that are not streamed.
+MAX_CLIENT_UNSENT_BYTES = MAX_UNSENT_BYTES // 4
+PIECE_BYTES = 16 * 1024  # A long page is sent in pieces of about this size.
 MAX_LAST_CHARACTERS = 512
 _NUMBER = re.compile(r"[0-9]+", re.ASCII)
-_MAX_DIGITS = 18  # Further digits are ignored, because the number already exceeds any page size.
+_MAX_DIGITS = 18  # Further digits are ignored, because the number already exceeds the length of any list.
+_UNLIMITED: int = 10**_MAX_DIGITS
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,9 +28,54 @@ class PageRequest:
     limit: int
     after: str | None
 
+    @property
+    def is_limited(self) -> bool:
+        """Whether the client has set the limit. Otherwise it exceeds the length of any list."""
+        return self.limit < _UNLIMITED
 
-def parse_page(request: Request, max_limit: int) -> PageRequest:
-    """Parse `n` and `last`. A missing or larger `n` is replaced by `max_limit`.
+
+class LongLists:
+    """The limits on the time and memory that one gateway spends on long lists.
+
+    `build_lock` is held while a long page is built in memory. The page then counts as unsent until it has been sent.
+    """
+
+    def __init__(self) -> None:
+        self.build_lock = asyncio.Lock()
+        self._turn = asyncio.Lock()
+        self._unsent_bytes = 0
+        self._usage = PerClientUsage()
+
+    @property
+    def has_long_pages(self) -> bool:
+        """Whether a long page is being built in memory or is still unsent."""
+        return self.build_lock.locked() or self._unsent_bytes > 0
+
+    async def wait_for_turn(self) -> None:
+        """Wait to read the next batch. Only one list proceeds at a time, so other requests wait for one batch only."""
+        async with self._turn:
+            await asyncio.sleep(0)
+
+    def check_memory(self, client: str) -> None:
+        """Check that another page may be built for the client.
+
+        Raises:
+            ClientLimitExceeded: the client's unsent pages have reached their limit.
+            Overloaded: the gateway's unsent pages have reached their limit.
+        """
+        if self._usage.get(client) >= MAX_CLIENT_UNSENT_BYTES:
+            raise ClientLimitExceeded("this client is reading too many long lists at once. Retry shortly.")
+        if self._unsent_bytes >= MAX_UNSENT_BYTES:
+            raise Overloaded("the registry is sending too many long lists at once. Retry shortly.")
+
+    def add_unsent(self, client: str, size_bytes: int) -> None:
+        """Count an unsent page. A negative size releases it."""
+        self._unsent_bytes += size_bytes
+        self._usage.add(client, size_bytes)
+
+
+def parse_page(request: Request) -> PageRequest:
+    """Parse `n` and `last`. An empty parameter counts as absent.
 
     Raises:
         MalformedRequest: a parameter is invalid.
@@ -32,7 +83,7 @@ def parse_page(request: Request, max_limit: int) -> PageRequest:
     number, last = request.parameter("n"), request.parameter("last")
     if last is not None and len(last) > MAX_LAST_CHARACTERS:
         raise MalformedRequest(f"query parameter 'last' is too long: the limit is {MAX_LAST_CHARACTERS} characters")
-    return PageRequest(max_limit if number is None else min(_parse_number(number), max_limit), last or None)
+    return PageRequest(_parse_number(number) if number else _UNLIMITED, last or None)
 
 
 def _parse_number(text: str) -> int:
@@ -43,5 +94,6 @@ def _parse_number(text: str) -> int:
 
 def next_link(path: str, limit: int, last: str, **parameters: str) -> Header:
     """Return the Link header for the page that follows `last`."""
-    query = urlencode({"n": str(limit), "last": last, **parameters}, quote_via=quote, safe=":/")
+    count = {"n": str(limit)} if limit < _UNLIMITED else {}
+    query = urlencode({**count, "last": last, **parameters}, quote_via=quote, safe=":/")
     return (b"link", f'<{path}?{query}>; rel="next"'.encode())

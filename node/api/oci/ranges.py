@@ -4,12 +4,20 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from itertools import pairwise
 
 from node.http.errors import LengthMismatch, MalformedRange, RangeUnsatisfiable
 from node.registry.uploads import ChunkRange
 
-_ONE_RANGE = re.compile(r"bytes\s*=\s*(?:([0-9]{1,30})-([0-9]{0,30})|-([0-9]{1,30}))\s*", re.ASCII | re.IGNORECASE)
-_CONTENT_RANGE = re.compile(r"([0-9]{1,18})-([0-9]{1,18})", re.ASCII)
+MAX_RANGES = 1024  # This is also the most that podman requests at once.
+MAX_BACKWARD_RANGES = 16  # Ranges that overlap or precede the previous one. Each can cost a request to S3 or a peer.
+
+_RANGE = re.compile(r"([0-9]{1,30})\s*-\s*([0-9]{0,30})|-\s*([0-9]{1,30})", re.ASCII)
+# The specification's `<first>-<last>`, optionally with the unit and the total length of RFC 9110, section 14.4.
+_CONTENT_RANGE = re.compile(
+    r"(?:bytes[\s=]*)?(?:([0-9]{1,18})\s*-\s*(-1|[0-9]{0,18})|\*)(?:\s*/\s*(?:\*|[0-9]{1,18}))?",
+    re.ASCII | re.IGNORECASE,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,44 +28,53 @@ class ByteRange:
     stop: int
 
 
-def parse_range(text: str | None, size_bytes: int) -> ByteRange | None:
-    """Parse a Range header into a range of the blob.
+def parse_ranges(text: str, size_bytes: int) -> list[ByteRange]:
+    """Parse a Range header into ranges of the blob (RFC 9110, section 14.2). Ranges outside the blob are left out.
 
-    None means that the whole blob should be sent: the header is absent or invalid, uses another unit, or has several
-    ranges.
+    The ranges are neither sorted nor merged, because podman expects one part for each of them. An empty list means that
+    the whole blob should be sent: it is empty, or the header is invalid, uses another unit, or would cost more.
 
     Raises:
-        RangeUnsatisfiable: the range contains no byte of the blob.
+        RangeUnsatisfiable: no range contains a byte of the blob.
     """
-    match = _ONE_RANGE.fullmatch(text) if text else None
-    if match is None:
-        return None
-    first, last, suffix = match.groups()
-    if suffix is not None:
-        length = min(int(suffix), size_bytes)
-        if not int(suffix):
-            raise RangeUnsatisfiable(size_bytes)
-        return ByteRange(size_bytes - length, size_bytes) if length else None
-    start = int(first)
-    stop = min(int(last) + 1, size_bytes) if last else size_bytes
-    if start >= stop:
+    unit, _, items = text.partition("=")
+    if not size_bytes or unit.strip().lower() != "bytes" or items.count(",") >= MAX_RANGES:
+        return []
+    matches = [_RANGE.fullmatch(item) for item in map(str.strip, items.split(",")) if item]
+    if not matches or not all(matches):
+        return []
+    ranges = []
+    for first, last, suffix in (match.groups() for match in matches if match):
+        start = max(size_bytes - int(suffix), 0) if suffix else int(first)
+        stop = min(int(last) + 1, size_bytes) if last else size_bytes
+        if start < stop:
+            ranges.append(ByteRange(start, stop))
+    if not ranges:
         raise RangeUnsatisfiable(size_bytes)
-    return ByteRange(start, stop)
+    backward = sum(second.start < first.stop for first, second in pairwise(ranges))
+    is_excessive = backward > MAX_BACKWARD_RANGES or sum(each.stop - each.start for each in ranges) > size_bytes
+    return [] if is_excessive else ranges
 
 
 def parse_content_range(text: str | None, content_length: int | None) -> ChunkRange | None:
-    """Parse an upload chunk's Content-Range (`<first>-<last>`, inclusive). Return None if it is absent.
+    """Parse an upload chunk's Content-Range, whose offsets are inclusive. Return None if it does not place any bytes.
 
     Raises:
         MalformedRange: the header is invalid.
         LengthMismatch: the length of the range differs from `content_length`.
     """
-    if text is None:
+    if not text:
         return None
-    match = _CONTENT_RANGE.fullmatch(text)
-    if match is None or int(match[2]) < int(match[1]):
+    match = _CONTENT_RANGE.fullmatch(text.strip())
+    if match and not match[2]:  # `<first>-` ends where the body ends, and `bytes */<total>` has no offsets.
+        return ChunkRange(int(match[1]), content_length) if match[1] and content_length is not None else None
+    span = ChunkRange(int(match[1]), int(match[2]) - int(match[1]) + 1) if match else ChunkRange(0, -1)
+    if not content_length and span.length == 0:  # An empty chunk, such as `0--1`.
+        return span
+    if match and content_length == 0 and span == ChunkRange(0, 1):  # `0-0` also stands for zero bytes, as in Range.
+        return None
+    if span.length <= 0:
         raise MalformedRange("invalid Content-Range header: expected inclusive offsets <first>-<last>, such as 0-1023")
-    span = ChunkRange(int(match[1]), int(match[2]) - int(match[1]) + 1)
     if content_length is not None and content_length != span.length:
         raise LengthMismatch(f"Content-Range covers {span.length} bytes, but Content-Length is {content_length}")
     return span

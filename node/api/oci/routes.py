@@ -6,14 +6,16 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
-from urllib.parse import unquote_to_bytes
+from urllib.parse import quote, unquote_to_bytes
+
+import msgspec
 
 from consensus.errors import InvalidName
 from consensus.model.names import RepositoryName
 from node.access import Action
 from node.api.oci import blobs, manifests, referrers, tags, uploads
 from node.api.oci.context import Context
-from node.http.errors import RouteUnknown
+from node.http.errors import MalformedRequest, RouteUnknown
 from node.http.request import Request
 from node.http.response import JSON, Response
 
@@ -54,6 +56,23 @@ async def get_base(context: Context, request: Request) -> Response:
     return Response(200, (JSON,), b"{}")
 
 
+async def get_root(context: Context, request: Request) -> Response:
+    """Respond with 200, because load balancers probe `/` by default."""
+    return Response(200, (JSON,), b'{"name":"meridian","api":"/v2/","health":"/healthz"}')
+
+
+async def get_health(context: Context, request: Request) -> Response:
+    """Respond with 200 if the node has a quorum and can serve pulls, or else 503. `scope=local` omits the quorum."""
+    scope = request.parameter("scope") or "cluster"
+    if scope not in ("cluster", "local"):
+        raise MalformedRequest("invalid query parameter 'scope': expected cluster or local")
+    reason = await context.health(local=scope == "local") if context.health else ""
+    body = {"status": "unavailable", "reason": reason} if reason else {"status": "ok"}
+    return Response(503 if reason else 200, (JSON, (b"cache-control", b"no-store")), msgspec.json.encode(body))
+
+
+ROOT = Route("root", dict.fromkeys(("GET", "HEAD"), Endpoint(None, get_root)))
+HEALTH = Route("health", dict.fromkeys(("GET", "HEAD"), Endpoint(None, get_health)))
 BASE = Route("base", dict.fromkeys(("GET", "HEAD"), Endpoint(Action.CONNECT, get_base)))
 CATALOG = Route("catalog", dict.fromkeys(("GET", "HEAD"), Endpoint(Action.LIST, tags.get_catalog)))
 MANIFEST = Route(
@@ -87,6 +106,8 @@ UPLOAD = Route(
 TAGS = Route("tags", dict.fromkeys(("GET", "HEAD"), Endpoint(Action.LIST, tags.get_tags)))
 REFERRERS = Route("referrers", dict.fromkeys(("GET", "HEAD"), Endpoint(Action.PULL, referrers.get_referrers)))
 
+_FIXED_PATHS = {b"/": ROOT, b"*": ROOT, b"/healthz": HEALTH, b"/v2": BASE, b"/v2/": BASE, b"/v2/_catalog": CATALOG}
+
 
 @lru_cache(maxsize=1024)  # The size also bounds the memory that long paths can use.
 def match(path: bytes) -> RouteMatch:
@@ -96,18 +117,25 @@ def match(path: bytes) -> RouteMatch:
         RouteUnknown: no route matches.
         InvalidName: the repository name is invalid.
     """
-    if path in (b"/v2/", b"/v2"):
-        return RouteMatch(BASE, None, ())
+    if path in _FIXED_PATHS:
+        return RouteMatch(_FIXED_PATHS[path], None, ())
     if not path.startswith(b"/v2/"):
         raise RouteUnknown("endpoint not found: the registry API is under /v2/")
-    if path == b"/v2/_catalog":
-        return RouteMatch(CATALOG, None, ())
     segments = _decode(path).split("/")[2:]
     route, name, argument = _find(segments)
     if route is None or not name:
         raise RouteUnknown("endpoint not found: the path is not part of the registry API")
     repository = RepositoryName.parse("/".join(name))
     return RouteMatch(route, repository, (repository, argument))
+
+
+def canonical_path(path: bytes) -> bytes:
+    """Return the path without empty segments and needless escapes.
+
+    Raises:
+        InvalidName: the path cannot be decoded.
+    """
+    return quote("/" + "/".join(filter(None, _decode(path).split("/"))), safe="/:").encode()
 
 
 def _find(segments: list[str]) -> tuple[Route | None, list[str], str]:

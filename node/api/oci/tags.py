@@ -1,29 +1,38 @@
-"""Handlers that list a repository's tags (end-8) and the catalog of repositories."""
+"""Handlers that list a repository's tags (end-8) and the catalog of repositories.
+
+A response has as many names as the client requests with `n`, and all of them without `n`. A list that is longer than
+`limits.page_size` is read in batches and streamed. It is then not one snapshot, but it includes every name that exists
+for the whole duration of the request. A streamed page also includes names that are added to its range while it is sent,
+so it can exceed `n`. Its Link header has already been sent by then, so no other page would have those names.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+import msgspec
+
 from consensus.model.names import RepositoryName
 from node.access import Action
+from node.api.oci.consistency import forbid_later_stale_reads
 from node.api.oci.context import Context
-from node.api.oci.pagination import next_link, parse_page
+from node.api.oci.pagination import PIECE_BYTES, PageRequest, next_link, parse_page
 from node.http.request import Request
-from node.http.response import Response, json_response
+from node.http.response import JSON, Response, json_response
 
-Listing = Callable[[str | None, int], Awaitable[list[str]]]
+Listing = Callable[[str | None, int], Awaitable[list[str]]]  # Returns up to a number of the names that follow a name.
 
 
 async def get_tags(context: Context, request: Request, repository: RepositoryName, _: str) -> Response:
-    """Return one page of tags in ASCII order (end-8)."""
+    """List tags in ASCII order (end-8)."""
     listing = partial(context.registry.tags, repository)
     path = f"/v2/{repository}/tags/list"
-    return await _page(context, request, listing, path=path, key="tags", name=repository.value)
+    return await _list(context, request, listing, path=path, key="tags", name=repository.value)
 
 
 async def get_catalog(context: Context, request: Request) -> Response:
-    """Return one page of the repositories that the caller may list, in ASCII order."""
+    """List the repositories that have manifests and that the caller may list, in ASCII order."""
 
     async def listing(after: str | None, limit: int) -> list[str]:
         visible: list[str] = []
@@ -34,19 +43,75 @@ async def get_catalog(context: Context, request: Request) -> Response:
             after = names[-1] if names else None
         return visible[:limit]
 
-    return await _page(context, request, listing, path="/v2/_catalog", key="repositories")
+    return await _list(context, request, listing, path="/v2/_catalog", key="repositories")
 
 
 def _is_visible(context: Context, request: Request, name: str) -> bool:
     return context.access.allows(request.principal, Action.LIST, RepositoryName(name))
 
 
-async def _page(
+async def _list(
     context: Context, request: Request, listing: Listing, *, path: str, key: str, **fields: str
 ) -> Response:
-    page = parse_page(request, context.limits.page_size)
-    # Request one extra entry to find out whether there is a next page.
-    names = await listing(page.after, page.limit + 1 if page.limit else 0)
-    visible = names[: page.limit]
-    headers = [next_link(path, page.limit, visible[-1])] if len(names) > len(visible) else []
-    return json_response({**fields, key: visible}, headers)
+    page, batch_size = parse_page(request), context.limits.page_size
+    # Request one extra name to find out whether more follow.
+    names = await listing(page.after, min(page.limit, batch_size) + 1 if page.limit else 0)
+    if len(names) <= batch_size or page.limit <= batch_size:
+        headers = [next_link(path, page.limit, names[page.limit - 1])] if len(names) > page.limit else []
+        return json_response({**fields, key: names[: page.limit]}, headers)
+    del names
+
+    async def read_batch(after: str | None, limit: int) -> list[str]:
+        await context.long_lists.wait_for_turn()
+        return await listing(after, limit)
+
+    last = await _last_of_page(read_batch, page, batch_size) if page.is_limited else None
+    headers = [next_link(path, page.limit, last)] if last else []
+    opening = msgspec.json.encode({**fields, key: []}).removesuffix(b"]}")
+    names_in_page = _NameEncoder(read_batch, page.after, last, batch_size)
+    return Response(200, (JSON, *headers), stream=partial(_send_names, opening, names_in_page))
+
+
+async def _last_of_page(listing: Listing, page: PageRequest, batch_size: int) -> str | None:
+    """Return the last name of the page, or None if no other page follows. The Link header needs it."""
+    after, remaining = page.after, page.limit
+    while names := await listing(after, min(remaining + 1, batch_size)):
+        if len(names) > remaining:
+            return names[remaining - 1] if remaining else after
+        after, remaining = names[-1], remaining - len(names)
+        del names  # Many requests may be waiting for their next batch.
+    return None
+
+
+class _NameEncoder:
+    """The names that follow `after`, up to and including `last` unless that is None, as the items of a JSON array.
+
+    Only the position is kept between pieces, so a client that stops reading holds little memory.
+    """
+
+    def __init__(self, listing: Listing, after: str | None, last: str | None, batch_size: int) -> None:
+        self._listing = listing
+        self._after = after
+        self._last = last
+        self._batch_size = self._limit = batch_size
+        self._separator = b""
+
+    async def next_piece(self) -> bytes:
+        """Return about PIECE_BYTES of names or less. The result is empty at the end."""
+        names = await self._listing(self._after, self._limit)
+        names = [name for name in names if name <= self._last] if self._last else names
+        if not names:
+            return b""
+        self._limit = min(self._batch_size, PIECE_BYTES // (max(map(len, names)) + len('"",')))
+        del names[self._limit :]
+        piece = self._separator + msgspec.json.encode(names)[1:-1]
+        self._after, self._separator = names[-1], b","
+        return piece
+
+
+async def _send_names(opening: bytes, names: _NameEncoder, request: Request) -> None:
+    forbid_later_stale_reads()
+    await request.send_body(opening, more=True)
+    while piece := await names.next_piece():
+        await request.send_body(piece, more=True)
+    await request.send_body(b"]}", more=False)

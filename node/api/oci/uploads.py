@@ -2,36 +2,48 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, RepositoryName
 from node.access import Action
+from node.api.oci.blobs import blob_location
 from node.api.oci.context import Context
 from node.api.oci.ranges import parse_content_range
 from node.errors import ContentTooLarge, UploadProgress
 from node.http.request import Request
 from node.http.response import Header, Response
+from node.registry.upload_ids import with_offset
+from replication.stores import DigestMismatch
 
 ALGORITHMS = ("sha256", "sha512")
 _DATA_METHODS = ("PATCH", "PUT")
+_EMPTY_DIGESTS = {Digest(algorithm, hashlib.new(algorithm).hexdigest()) for algorithm in ALGORITHMS}
 
 Handler = Callable[[Context, Request, RepositoryName, str], Awaitable[Response]]
 
 
 async def post_upload(context: Context, request: Request, repository: RepositoryName, _: str) -> Response:
-    """Start an upload, receive a whole blob, or mount a blob (end-4a, end-4b, end-4c, end-11)."""
-    mount, digest = request.parameter("mount"), request.parameter("digest")
-    if mount:
-        mount_digest = Digest.parse(mount)
-        if await _mount(context, request, repository, mount_digest):
-            return _created(repository, mount_digest)
-        return _accepted(await context.registry.uploads.begin(repository, mount_digest.algorithm, request.client))
-    if digest is not None:
-        blob_digest = Digest.parse(digest)
+    """Start an upload, receive a whole blob, or mount a blob (end-4a, end-4b, end-4c, end-11).
+
+    A mount that is impossible for any reason starts an upload. So does a `digest` without its content, because clients
+    that were written for distribution send the content in later requests.
+    """
+    if mounted := await _mount(context, request, repository):
+        return _created(repository, mounted)
+    text = request.parameter("digest")
+    digest = Digest.parse(text) if text else None
+    if digest and (request.has_body or digest in _EMPTY_DIGESTS):
         _check_size(context, request)
-        await context.registry.uploads.push(repository, request.chunks(), blob_digest, request.client)
-        return _created(repository, blob_digest)
+        try:
+            await context.registry.uploads.push(repository, request.chunks(), digest, request.client)
+        except DigestMismatch:
+            if request.bytes_in:  # A chunked body can turn out to be empty.
+                raise
+        else:
+            return _created(repository, digest)
     return _accepted(await context.registry.uploads.begin(repository, _algorithm(request), request.client))
 
 
@@ -59,7 +71,7 @@ def route_to_owner(handle: Handler) -> Handler:
 
 
 async def patch_upload(context: Context, request: Request, repository: RepositoryName, signed_id: str) -> Response:
-    """Append a chunk (end-5). Without Content-Range, the whole body is appended at the current offset."""
+    """Append a chunk (end-5). Without Content-Range, the body starts at the offset in the upload's URL."""
     _check_size(context, request)
     span = parse_content_range(request.header(b"content-range"), request.content_length)
     progress = await context.registry.uploads.append(repository, signed_id, request.chunks(), span)
@@ -94,11 +106,21 @@ def progress_headers(progress: UploadProgress) -> list[Header]:
 
     `Range: 0-0` means either zero bytes or one byte, because the format cannot express an empty range.
     """
+    segment = with_offset(progress.signed_id, progress.next_offset)
     return [
-        (b"location", f"/v2/{progress.repository}/blobs/uploads/{progress.signed_id}".encode()),
+        (b"location", f"/v2/{progress.repository}/blobs/uploads/{segment}".encode()),
         (b"range", b"0-%d" % max(progress.offset - 1, 0)),
         (b"docker-upload-uuid", progress.upload_id.encode()),
     ]
+
+
+def with_absolute_location(response: Response, base_url: str) -> Response:
+    """Prefix the URL of an open upload with `base_url`. Some clients, such as Ollama, cannot use a relative one."""
+    if response.status == 201:
+        return response
+    prefix = base_url.encode()
+    headers = [(name, prefix + value if name == b"location" else value) for name, value in response.headers]
+    return replace(response, headers=headers)
 
 
 def _check_size(context: Context, request: Request) -> None:
@@ -113,19 +135,28 @@ def _check_size(context: Context, request: Request) -> None:
         raise ContentTooLarge("a blob", limit)
 
 
-async def _mount(context: Context, request: Request, repository: RepositoryName, digest: Digest) -> bool:
-    """Try to mount the blob. A caller without pull access to the source gets the same result as for a missing blob."""
-    name = request.parameter("from")
-    source = RepositoryName.parse(name) if name else None
-    if not context.access.allows(request.principal, Action.PULL, source):
-        return False
-    return await context.registry.mount_blob(repository, digest, source)
+async def _mount(context: Context, request: Request, repository: RepositoryName) -> Digest | None:
+    """Try to mount the blob, and return its digest. Without pull access to the source, the blob counts as missing."""
+    text, name = _first(request, "mount"), _first(request, "from")
+    if not text:
+        return None
+    try:
+        digest, source = Digest.parse(text), RepositoryName.parse(name) if name else None
+    except InvalidName:
+        return None
+    is_allowed = context.access.allows(request.principal, Action.PULL, source)
+    return digest if is_allowed and await context.registry.mount_blob(repository, digest, source) else None
+
+
+def _first(request: Request, name: str) -> str:
+    """Return the first value of a mount's parameter, as distribution does. The response shows what was mounted."""
+    return next(iter(request.parameters(name)), "")
 
 
 def _algorithm(request: Request) -> str:
     algorithm = request.parameter("digest-algorithm")
-    if algorithm is None:
-        return ALGORITHMS[0]
+    if not algorithm:  # The store treats an unknown algorithm as SHA-256.
+        return (_first(request, "mount") or request.parameter("digest") or ALGORITHMS[0]).partition(":")[0]
     if algorithm not in ALGORITHMS:
         raise InvalidName("digest", algorithm, f"digest-algorithm must be one of {', '.join(ALGORITHMS)}")
     return algorithm
@@ -136,5 +167,4 @@ def _accepted(progress: UploadProgress) -> Response:
 
 
 def _created(repository: RepositoryName, digest: Digest) -> Response:
-    location = f"/v2/{repository}/blobs/{digest}".encode()
-    return Response(201, ((b"location", location), (b"docker-content-digest", str(digest).encode())))
+    return Response(201, (blob_location(repository, digest), (b"docker-content-digest", str(digest).encode())))

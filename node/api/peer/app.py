@@ -96,7 +96,7 @@ def create_peer_app(
         INVENTORY_PATH.encode(): Route("inventory", {"GET": Endpoint(None, get_inventory)}),
         **extra_routes,
     }
-    return create_app(registry, config=config, policy=policy, observe=observe, match=partial(_match, exact))
+    return create_app(registry, config=config, policy=policy, observe=observe, peer_match=partial(_match, exact))
 
 
 def _int_parameter(request: Request, name: str) -> int:

@@ -6,6 +6,7 @@ back, or is stopped for that purpose, holds the version down.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from typing import Annotated
 
@@ -27,6 +28,7 @@ from node.schemas.api import ApiRequest
 from node.schemas.replication import NoArguments, Schema
 
 INTERVAL_SECONDS = 1.0
+FIRST_INTERVAL_SECONDS = 0.05  # The interval doubles from here, so that a new cluster is not kept waiting.
 
 log = logging.getLogger(__name__)
 
@@ -89,7 +91,8 @@ async def get_cluster_version(services: Services, _: ApiRequest) -> ClusterVersi
 
 async def raise_version(context: ControllerContext) -> None:
     """Raise the cluster version as far as all members allow, until it is the highest that this build supports."""
-    async for _ in context.every(INTERVAL_SECONDS):
+    interval = FIRST_INTERVAL_SECONDS
+    while True:
         current, held = await context.read(_version_and_hold)
         if current >= MAX_CLUSTER_VERSION:
             return
@@ -99,6 +102,9 @@ async def raise_version(context: ControllerContext) -> None:
         if supported > current and not (await context.read(_version_and_hold))[1]:
             await context.propose(RaiseClusterVersion(supported))
             log.info("cluster_version_raised", extra={"version": supported})
+        await asyncio.sleep(interval)
+        await context.metadata.sync()
+        interval = min(2 * interval, INTERVAL_SECONDS)
 
 
 async def _member_versions(cluster: ClusterClient) -> tuple[MemberVersion, ...]:

@@ -172,7 +172,12 @@ def _describe(txn: ReadTxn, move: TagMove, config: RegistryConfig, visited: set[
         repository = require_repository(txn, move.repository.value)
         plan = txn.inspect(
             partial(
-                plan_restore, repository=repository, digest=move.target, visited=visited, sparse=config.sparse_indexes
+                plan_restore,
+                repository=repository,
+                digest=move.target,
+                visited=visited,
+                sparse=config.sparse_indexes,
+                cluster_version=txn.cluster_version,
             )
         )
         restored = len(plan.restores)

@@ -12,7 +12,7 @@ from consensus.model.names import Digest, Reference, RepositoryName
 from consensus.model.policy import CurrentPolicy, ReplicationPolicy
 from consensus.state.view import ReadTxn
 from node.cluster import calls
-from node.cluster.client import UnreachableMember
+from node.cluster.client import PresenceReply, UnreachableMember
 from node.cluster.local import BlobRecord
 from node.errors import MemberUnknown, NotFound, StateUnconfirmed, TooLarge
 from node.features.replication.explain import BlobDetails, lost_stores, member_blob_status, member_image_status
@@ -40,7 +40,7 @@ from node.schemas.replication import (
     RepositoryRequest,
 )
 from replication.placement.pull_model import tag_pattern_of
-from replication.placement.rules import allows_prefetch
+from replication.placement.rules import allows_prefetch, denied_regions
 from replication.placement.scan import placement_of
 
 
@@ -107,6 +107,8 @@ class ReplicationStatus:
     ) -> FetchImageResponse:
         """Request that `members` (all members if None) fetch their missing blobs of an image.
 
+        A member in a region that is denied the repository fetches nothing, even if other repositories share the blobs.
+
         Raises:
             MemberUnknown: one of the names is not a member of the cluster.
             TooLarge: the image references more than MAX_IMAGE_BLOBS blobs.
@@ -114,9 +116,17 @@ class ReplicationStatus:
         if members and (unknown := self._cluster.unknown(members)):
             raise MemberUnknown(unknown)
         _, digests = await self._resolve_image(repository, reference)
-        return FetchImageResponse(
-            members=tuple(map(_to_fetch_result, await self._cluster.request_fetch(digests, members)))
-        )
+        denied = denied_regions((await self._active_policy())[0].policy, repository.value)
+        replies = await self._cluster.presence([]) if denied else []  # This finds the region of each member.
+        skipped = {
+            reply.member: _skipped_fetch(reply, len(digests))
+            for reply in replies
+            if (reply.region in denied or not reply.region) and (members is None or reply.member in members)
+        }
+        selected = [name for name in (self.local.member, *self._cluster.others) if members is None or name in members]
+        fetches = await self._cluster.request_fetch(digests, {*selected} - skipped.keys())
+        results = skipped | {result.member: result for result in fetches}
+        return FetchImageResponse(members=tuple(_to_fetch_result(results[name]) for name in selected))
 
     async def policy(self) -> PolicyStatus:
         """Return the active replication policy, or the local copy if the latest version cannot be confirmed."""
@@ -229,6 +239,12 @@ def _to_member_plan(result: MemberPlan | UnreachableMember) -> MemberPlan:
     return MemberPlan(
         member=result.member, region=result.region, state="unreachable", complete=False, reason=result.reason
     )
+
+
+def _skipped_fetch(reply: PresenceReply, blobs: int) -> FetchBlobsResponse | UnreachableMember:
+    if reply.presence is None:
+        return UnreachableMember(reply.member, reply.region, reply.reason)
+    return FetchBlobsResponse(member=reply.member, region=reply.region, queued=0, present=0, unknown=0, denied=blobs)
 
 
 def _to_fetch_result(result: FetchBlobsResponse | UnreachableMember) -> MemberFetchResult:

@@ -13,7 +13,7 @@ import logging
 import sqlite3
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 
 from consensus.errors import InvalidManifest, StateRejected
@@ -48,6 +48,8 @@ from replication.stores import StoreError
 MAX_WAITING = 256  # Waiting pushes per gateway.
 # Their total manifest size. The rest of the manifest buffer is left for pushes that do not wait.
 MAX_WAITING_BYTES = 32 * 1024 * 1024
+MAX_WAITING_BLOBS = 4 * MAX_IMAGE_BLOBS  # Each takes about 1 KB of memory. A small index can reference very many.
+MAX_MEMBER_REQUESTS = 2  # Per push and member, at the same time. More would time out before they had fetched anything.
 WAIT_FRACTION = 0.25  # The longest wait of one request, as a fraction of the push's deadline.
 RESPONSE_MARGIN_SECONDS = 1.0  # Allowed for a response, in addition to the requested wait.
 MAX_BLOBS_PER_COMMAND = 500
@@ -103,6 +105,7 @@ class DurabilityGate:
         pushes_per_client = MAX_WAITING * limits.connections_per_client // limits.connections
         self._pushes = _Capacity(MAX_WAITING, max(1, pushes_per_client))
         self._bytes = _Capacity(MAX_WAITING_BYTES, MAX_WAITING_BYTES // 4)
+        self._blobs = _Capacity(MAX_WAITING_BLOBS, MAX_WAITING_BLOBS // 2)
 
     async def ensure_copies(
         self, repository: RepositoryName, push: ManifestPush, facts: ManifestFacts, policy: ReplicationPolicy
@@ -115,16 +118,22 @@ class DurabilityGate:
             self._pushes.reserve(push.client, 1, "pushes"),
             self._bytes.reserve(push.client, len(push.content), "manifest bytes"),
         ):
-            return await self._ensure_copies(repository, facts, policy, rule)
+            return await self._ensure_copies(repository, facts, policy, rule, push.client)
 
     async def _ensure_copies(
-        self, repository: RepositoryName, facts: ManifestFacts, policy: ReplicationPolicy, rule: DurabilityRule
+        self,
+        repository: RepositoryName,
+        facts: ManifestFacts,
+        policy: ReplicationPolicy,
+        rule: DurabilityRule,
+        client: str,
     ) -> list[RecordBlobs]:
         started_at, outcome = clock.monotonic(), "failed"
         try:
             blobs = await self._local.read(partial(_referenced_blobs, repository, facts))
             push = _Push(self._local, self._cluster, self._copy_holder, repository, rule=rule, blobs=blobs)
-            location_commands, outcome = await push.run(policy), "stored"
+            with self._blobs.reserve(client, len(blobs), "blobs"):
+                location_commands, outcome = await push.run(policy), "stored"
         except WriteQuorumNotMet as error:
             reasons = {entry.member: entry.reason for entry in error.missing_copies}
             fields = {"repository": repository.value, "copies": rule.copies, "reason": str(error), "members": reasons}
@@ -159,6 +168,7 @@ class _Push:
         self._downloaded_bytes: dict[str, int] = {}  # Bytes downloaded, as last reported by each member.
         self._stored = defaultdict[str, set[Digest]](set)  # Blobs that each store has confirmed.
         self._store_regions: dict[str, str] = {}  # The region of each store that has responded.
+        self._request_slots = defaultdict[str, asyncio.Semaphore](partial(asyncio.Semaphore, MAX_MEMBER_REQUESTS))
         self._unidentified = 0  # The number of members whose identity is still unknown.
 
     async def run(self, policy: ReplicationPolicy) -> list[RecordBlobs]:
@@ -224,6 +234,11 @@ class _Push:
             self._unidentified -= 1
 
     async def _request_copies(self, quorum: WriteQuorum, member: str, digests: Sequence[Digest]) -> None:
+        # A request without blobs only checks that the member is alive, and must not wait behind the others.
+        async with self._request_slots[member] if digests else nullcontext():
+            await self._send_request(quorum, member, digests)
+
+    async def _send_request(self, quorum: WriteQuorum, member: str, digests: Sequence[Digest]) -> None:
         sizes = {digest: self._blobs[digest].facts.size_bytes for digest in digests}
         wait_seconds = self._wait_seconds if digests else 0.0
         reply: StoreCopiesResponse | UnreachableMember

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Iterator, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, Protocol
@@ -31,6 +31,7 @@ from replication.stores import StoreError
 MAX_CONCURRENT_CONFIRMS = 4  # Applies both per request and across all requests.
 # Minimum time allowed for confirming local blobs. The caller times out a few seconds after the wait that it requested.
 CONFIRM_SECONDS = 3.0
+FETCH_BATCH_SIZE = 100  # Once this many blobs are found missing, they are fetched before any more are checked.
 MAX_GATEWAY_FETCHES = 4  # Across all requests to this gateway.
 MAX_NODE_FETCHES = MAX_TRANSFERS // 2  # Across all gateways. The other half is left for client pulls.
 POLL_SECONDS = 0.1  # The interval between checks for blobs that are not in the local state yet.
@@ -80,14 +81,13 @@ class CopyHolder:
         make_reply = partial(StoreCopiesResponse, member=local.member, region=local.region, store_id=local.store_id)
         if await self._is_excluded(repository):
             return make_reply(denied=True, reason="the replication policy does not count copies in this region")
-        missing = {*blobs}
+        missing, unchecked = {*blobs}, iter(blobs.items())
         with suppress(TimeoutError):
             async with asyncio.timeout(max(wait_seconds, CONFIRM_SECONDS)):
-                await self._confirm_all(blobs, missing)
-            remaining_seconds = started_at + wait_seconds - clock.monotonic()
-            if missing and remaining_seconds > 0:
-                async with asyncio.timeout(remaining_seconds):
-                    await self._fetch_all(missing, reasons)
+                while batch := await self._confirm_next(unchecked, missing):
+                    if (remaining_seconds := started_at + wait_seconds - clock.monotonic()) > 0:
+                        async with asyncio.timeout(remaining_seconds):
+                            await self._fetch_all(batch, missing, reasons)
         stored = tuple(str(digest) for digest in blobs if digest not in missing)
         downloaded = await local.received_bytes(missing) if missing else 0
         return make_reply(stored=stored, received_bytes=downloaded, reason=reasons[0] if reasons else "")
@@ -105,29 +105,35 @@ class CopyHolder:
         active = await self._local.read(lambda txn: txn.policy())
         return self._local.region in non_quorum_regions(active.policy, repository.value)
 
-    async def _confirm_all(self, blobs: Mapping[Digest, int], missing: set[Digest]) -> None:
-        """Remove the stored blobs from `missing`. Only a few are checked at a time, so that all requests progress."""
-        remaining = iter(blobs.items())
+    async def _confirm_next(self, unchecked: Iterator[tuple[Digest, int]], missing: set[Digest]) -> list[Digest]:
+        """Check further blobs, remove the stored ones from `missing`, and return the next batch to fetch.
+
+        Only a few are checked at a time, so that all requests progress.
+        """
+        batch: list[Digest] = []
 
         async def worker() -> None:
-            for digest, size_bytes in remaining:
-                if await self._confirm(digest, size_bytes):
-                    missing.discard(digest)
+            while len(batch) < FETCH_BATCH_SIZE and (blob := next(unchecked, None)):
+                if await self._confirm(*blob):
+                    missing.discard(blob[0])
+                else:
+                    batch.append(blob[0])
 
         try:
             async with asyncio.TaskGroup() as group:
-                for _ in range(min(MAX_CONCURRENT_CONFIRMS, len(blobs))):
+                for _ in range(MAX_CONCURRENT_CONFIRMS):
                     group.create_task(worker())
         except ExceptionGroup as failures:
             raise failures.exceptions[0] from failures
+        return batch
 
     async def _confirm(self, digest: Digest, size_bytes: int) -> bool:
         async with self._confirm_slots:
             return await threads.run(self._blobs.committers, partial(self._blobs.confirm, digest, size_bytes))
 
-    async def _fetch_all(self, missing: set[Digest], reasons: list[str]) -> None:
-        """Fetch the blobs in `missing` and remove each one once it is stored. Failures are appended to `reasons`."""
-        unknown = {*missing}
+    async def _fetch_all(self, batch: list[Digest], missing: set[Digest], reasons: list[str]) -> None:
+        """Fetch the blobs, and remove each from `missing` once it is stored. Failures are appended to `reasons`."""
+        unknown = {*batch}
         async with asyncio.TaskGroup() as group:
             while unknown:  # Poll until the local state has them, in one batch because each poll opens the database.
                 try:

@@ -16,7 +16,7 @@ from node.runtime import threads
 from node.storage.s3.multipart import MAX_CONCURRENT_PARTS
 from node.storage.s3.store import S3Store
 from node.storage.uploads import FilesystemUpload, FilesystemUploads
-from replication.stores import NO_OWNER, DigestMismatch
+from replication.stores import NO_OWNER, DigestMismatch, ReceivedBody
 
 # `write` waits when more bytes than this are unsent. With large parts, the limit is one part more than can be in
 # flight.
@@ -38,6 +38,7 @@ class S3Upload:
         self._store = store
         self._staged = staged
         self._has_lock = True
+        self.is_contended, self.read, self.has_digest = staged.is_contended, staged.read, staged.has_digest
         self._multipart = store.new_multipart_upload(staged.directory)
         self._max_lag_bytes = max(MAX_LAG_BYTES, (MAX_CONCURRENT_PARTS + 1) * store.s3.settings.part_bytes)
         self._stalled_at_bytes = -1  # The number of bytes that had been sent when a wait last timed out.
@@ -54,6 +55,16 @@ class S3Upload:
     def offset(self) -> int:
         """The number of bytes received so far."""
         return self._staged.offset
+
+    @property
+    def bodies(self) -> list[ReceivedBody]:
+        """The requests so far. The caller appends to this list."""
+        return self._staged.bodies
+
+    @property
+    def is_committed(self) -> bool:
+        """Whether an earlier request has committed the upload."""
+        return self._staged.is_committed
 
     async def write(self, chunk: bytes) -> None:
         """Append `chunk` to the staging file, and wait if the upload to the bucket is too far behind."""

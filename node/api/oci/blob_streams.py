@@ -1,0 +1,150 @@
+"""Response bodies that stream a whole blob, one range of it, or several ranges (RFC 9110, section 14.6)."""
+
+from __future__ import annotations
+
+import asyncio
+from array import array
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import Any
+
+from consensus.model.parts import PART_BYTES
+from consensus.system import entropy
+from node.api.oci.ranges import ByteRange
+from node.http.errors import ClientClosedRequest
+from node.http.request import SEND_FILE, Message, Request
+from node.http.response import Header
+from node.registry.remote.reader import DownloadReader
+from node.storage.reader import FileReader
+from node.storage.s3.reader import BucketReader
+from replication.fetch.passthrough import Passthrough
+from replication.stores import BlobReader, StoreFailed
+
+CHUNK_BYTES = 512 * 1024
+FILE_CHUNK_BYTES = 2 * 1024 * 1024  # Per sendfile call, which uses no memory in this process.
+# Ranges that are at most this far apart are read as one, because each request to a bucket or a peer takes a round trip.
+MAX_GAP_BYTES = 128 * 1024
+
+OpenReader = Callable[[int, int], Awaitable[BlobReader]]  # Opens the bytes [start, stop) for sequential reading.
+
+
+class BlobBody:
+    """The body of a response with the given ranges of a blob. Several ranges are sent as multipart/byteranges.
+
+    Call `open` before sending the head of the response, so that an error can still be reported. Call `close` last.
+    """
+
+    def __init__(self, open_reader: OpenReader, ranges: Sequence[ByteRange], size_bytes: int) -> None:
+        self._open_reader = open_reader
+        self._starts = array("q", [part.start for part in ranges])  # A slow client keeps these in memory for long.
+        self._stops = array("q", [part.stop for part in ranges])
+        self._size_bytes = size_bytes
+        self._boundary = entropy.token_bytes(16).hex().encode() if len(ranges) > 1 else b""
+        self._reader: BlobReader
+
+    @property
+    def multipart_type(self) -> Header:
+        """The Content-Type header of a response with several ranges."""
+        return b"content-type", b"multipart/byteranges; boundary=" + self._boundary
+
+    @property
+    def length(self) -> int:
+        """The length of the body in bytes."""
+        heads = sum(len(self._part_head(number)) for number in range(len(self._starts)))
+        return heads + sum(self._stops) - sum(self._starts) + len(self._ending)
+
+    async def open(self) -> None:
+        """Open the first range. The errors of `open_reader` propagate."""
+        self._reader = await self._open_reader(self._starts[0], self._stop_of_nearby(0, MAX_GAP_BYTES))
+
+    def close(self) -> None:
+        """Close the blob."""
+        self._reader.close()
+
+    async def send(self, request: Request) -> None:
+        """Send the body at the client's pace. `request.send` blocks while the client is slow."""
+        if self._is_remote:
+            await _cancel_on_disconnect(self._send(request), request)
+        else:
+            await self._send(request)
+
+    @property
+    def _is_remote(self) -> bool:
+        """Whether the reader waits for another node, and can read only the range for which it was opened."""
+        return isinstance(self._reader, DownloadReader | Passthrough)
+
+    @property
+    def _ending(self) -> bytes:
+        return b"\r\n--%b--\r\n" % self._boundary if self._boundary else b""
+
+    def _part_head(self, number: int) -> bytes:
+        if not self._boundary:
+            return b""
+        head = b"--%b\r\nContent-Type: application/octet-stream\r\nContent-Range: bytes %d-%d/%d\r\n\r\n"
+        separator = b"\r\n" if number else b""
+        return separator + head % (self._boundary, self._starts[number], self._stops[number] - 1, self._size_bytes)
+
+    def _stop_of_nearby(self, number: int, max_gap_bytes: int) -> int:
+        """Return the end of the ranges that closely follow each other, beginning with the given one."""
+        while number + 1 < len(self._starts) and 0 <= self._starts[number + 1] - self._stops[number] <= max_gap_bytes:
+            number += 1
+        return self._stops[number]
+
+    async def _send(self, request: Request) -> None:
+        use_sendfile = request.should_sendfile(sum(self._stops) - sum(self._starts))
+        offset, read_stop = self._starts[0], self._stop_of_nearby(0, MAX_GAP_BYTES)
+        for number, (start, stop) in enumerate(zip(self._starts, self._stops, strict=True)):
+            if number and offset == read_stop:
+                # A pass-through fetches whole parts of the blob, and would fetch one again for each of its ranges.
+                max_gap_bytes = PART_BYTES if isinstance(self._reader, Passthrough) else MAX_GAP_BYTES
+                offset, read_stop = start, self._stop_of_nearby(number, max_gap_bytes)
+                if self._is_remote:
+                    self._reader.close()
+                    self._reader = await self._open_reader(offset, read_stop)
+            if isinstance(self._reader, BucketReader):
+                self._reader.read_ahead_stop = read_stop
+            while offset < start and not isinstance(self._reader, FileReader):
+                offset += len(await self._read(offset, start - offset))
+            if self._boundary:
+                await asyncio.sleep(0)  # Many small ranges would otherwise block all other connections.
+                await request.send_body(self._part_head(number), more=True)
+            await self._send_range(request, ByteRange(start, stop), use_sendfile=use_sendfile)
+            offset = stop
+        if self._boundary:
+            await request.send_body(self._ending, more=False)
+
+    async def _send_range(self, request: Request, part: ByteRange, *, use_sendfile: bool) -> None:
+        """Send one range. Only data that is in the page cache is sent with sendfile."""
+        reader, offset, is_sent = self._reader, part.start, False
+        file = reader if use_sendfile and isinstance(reader, FileReader) else None
+        while not is_sent:
+            length = min(FILE_CHUNK_BYTES, part.stop - offset)
+            if file and file.is_cached(offset, length):
+                message: Message = {"type": SEND_FILE, "file": file.fileno(), "offset": offset, "count": length}
+            else:
+                chunk = await self._read(offset, length)
+                message, length = {"type": "http.response.body", "body": chunk}, len(chunk)
+            offset += length
+            is_sent = offset >= part.stop
+            await request.send({**message, "more_body": not is_sent or bool(self._boundary)})
+            request.bytes_out += length
+
+    async def _read(self, offset: int, length: int) -> bytes:
+        chunk = await self._reader.read(offset, min(CHUNK_BYTES, length))
+        if length and not chunk:
+            raise StoreFailed("the blob file was truncated while it was being read")
+        return chunk
+
+
+async def _cancel_on_disconnect(sending: Coroutine[Any, Any, None], request: Request) -> None:
+    """Run `sending`, and stop if the client disconnects, which would go unnoticed while the reader waits for data."""
+    send_task = asyncio.ensure_future(sending)
+    disconnect_task = asyncio.ensure_future(request.wait_for_disconnect())
+    try:
+        await asyncio.wait((send_task, disconnect_task), return_when=asyncio.FIRST_COMPLETED)
+        if not send_task.done():
+            raise ClientClosedRequest
+        await send_task
+    finally:
+        send_task.cancel()
+        disconnect_task.cancel()
+        await asyncio.wait((send_task, disconnect_task))

@@ -1,7 +1,8 @@
 """The linearizability model of a repository's tag list, as a set of names.
 
-A page reports, for every name in its range, whether that name existed at one instant. A listing of several pages counts
-as several reads. An operation on a single tag observes, adds or removes that one name, and digests are ignored. Whether
+A page reports, for every name in its range, whether that name existed at one instant. This holds only for pages of up
+to `limits.page_size` names, so workloads must not request longer ones. A listing of several pages counts as several
+reads. An operation on a single tag observes, adds or removes that one name, and digests are ignored. Whether
 deleting a manifest removes its tag depends on digests, so this model allows both results.
 """
 

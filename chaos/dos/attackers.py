@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
 from http.client import HTTPConnection, HTTPResponse
+from urllib.parse import urlsplit
 
 REPOSITORY = "dos/app"
 CONNECTIONS_PER_ADDRESS = 2000  # Connections per source address. This is below any gateway's per-client limit.
@@ -53,13 +54,13 @@ class Attackers:
         return name
 
     def start_upload(self, client: HTTPConnection) -> str:
-        """Start an upload and return its location.
+        """Start an upload and return the path of its URL.
 
         Raises:
             AttackResponseError: the node did not return 202.
         """
         client.request("POST", f"/v2/{REPOSITORY}/blobs/uploads/", headers={"Content-Length": "0"})
-        return str(expect_status(client.getresponse(), 202).headers["Location"])
+        return urlsplit(str(expect_status(client.getresponse(), 202).headers["Location"])).path
 
     def pull(self, number: int, digest: str, size_bytes: int) -> None:
         """Pull a blob and discard its content.

@@ -12,9 +12,21 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from functools import partial
+from http.client import HTTPConnection, HTTPResponse
 from itertools import repeat
+from time import sleep
 
-from chaos.dos.attackers import BLOCK_BYTES, CONNECTIONS_PER_ADDRESS, REPOSITORY, Attackers, AttackResponseError
+from chaos.dos import manifests
+from chaos.dos.attackers import (
+    BLOCK_BYTES,
+    CONNECTIONS_PER_ADDRESS,
+    REPOSITORY,
+    Attackers,
+    AttackResponseError,
+    expect_status,
+)
+from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, digest_of
+from node.api.oci.ranges import MAX_RANGES
 
 SustainAttack = Callable[[], None]
 
@@ -23,6 +35,8 @@ _ALMOST_FULL_BUFFER = bytes(BLOCK_BYTES - 50_000)  # The node buffers 1 MiB befo
 _KEEPALIVE_BYTES = bytes(600)  # Sent every second. The node disconnects clients that send less.
 _MANY_RANGES = "bytes=" + ",".join(f"{first}-{first}" for first in range(1000, 6000, 2))
 _CONCURRENCY = 16
+_TAGS_PER_PUSH = 50
+_REFERRERS = f"/v2/{REPOSITORY}/referrers/{manifests.SUBJECT}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,12 +44,15 @@ class Attack:
     """A named attack and its size.
 
     `count` is the number of connections, uploads or requests, as given by `name`. `start` takes the attackers, `count`,
-    and an `ExitStack` that ends the attack when it is closed.
+    and an `ExitStack` that ends the attack when it is closed. `prepare` stores content before the node's idle
+    memory is measured. The node must then use less than `max_megabytes` of additional memory.
     """
 
     name: str
     count: int
     start: Callable[[Attackers, int, ExitStack], SustainAttack]
+    prepare: Callable[[Attackers], None] | None = None
+    max_megabytes: int = 100
 
 
 def idle_connections(attackers: Attackers, count: int, stack: ExitStack) -> SustainAttack:
@@ -49,13 +66,7 @@ def idle_connections(attackers: Attackers, count: int, stack: ExitStack) -> Sust
 
 def open_uploads(attackers: Attackers, count: int, stack: ExitStack) -> SustainAttack:
     """Start uploads from several addresses and abandon them."""
-
-    def start_uploads(number: int) -> None:
-        with closing(attackers.client(number * CONNECTIONS_PER_ADDRESS)) as client:
-            for _ in range(number, count, _CONCURRENCY):
-                attackers.start_upload(client)
-
-    _run_in_threads(start_uploads, _CONCURRENCY)
+    _flood(attackers, count, lambda client, _: attackers.start_upload(client))
     return _noop
 
 
@@ -90,20 +101,76 @@ def stalled_readers(attackers: Attackers, count: int, stack: ExitStack) -> Susta
 def range_requests(attackers: Attackers, count: int, stack: ExitStack) -> SustainAttack:
     """Send requests that each have thousands of ranges, for a blob that is small enough to be sent whole."""
     size_bytes = 8192
-    blob = attackers.push(0, size_bytes)
+    blob = f"/v2/{REPOSITORY}/blobs/{attackers.push(0, size_bytes)}"
 
-    def send_requests(number: int) -> None:
-        with closing(attackers.client(number * CONNECTIONS_PER_ADDRESS)) as client:
-            for _ in range(number, count, _CONCURRENCY):
-                client.request("GET", f"/v2/{REPOSITORY}/blobs/{blob}", headers={"Range": _MANY_RANGES})
-                response = client.getresponse()
-                if (response.status, len(response.read())) != (200, size_bytes):
-                    raise AttackResponseError(
-                        f"a request with many ranges did not return the whole blob: status {response.status}"
-                    )
+    def send_request(client: HTTPConnection, _: int) -> None:
+        client.request("GET", blob, headers={"Range": _MANY_RANGES})
+        response = client.getresponse()
+        if (response.status, len(response.read())) != (200, size_bytes):
+            raise AttackResponseError(
+                f"a request with many ranges did not return the whole blob: status {response.status}"
+            )
 
-    _run_in_threads(send_requests, _CONCURRENCY)
+    _flood(attackers, count, send_request)
     return _noop
+
+
+def accepted_ranges(attackers: Attackers, count: int, stack: ExitStack) -> SustainAttack:
+    """Send requests that each have as many one-byte ranges as the node accepts."""
+    blob = f"/v2/{REPOSITORY}/blobs/{attackers.push(0, _LARGE_BYTES)}"
+    _flood(attackers, count, lambda client, _: _get(client, blob, 206, _most_ranges(1)))
+    return _noop
+
+
+def stalled_range_readers(attackers: Attackers, count: int, stack: ExitStack) -> SustainAttack:
+    """Request as many large ranges as the node accepts, and never read the response."""
+    blob = f"/v2/{REPOSITORY}/blobs/{attackers.push(0, _LARGE_BYTES)}"
+    return _stall(attackers, stack, _request_head("GET", blob, _most_ranges(60_000)), count, 206)
+
+
+def stalled_list_readers(target: str, attackers: Attackers, count: int, stack: ExitStack) -> SustainAttack:
+    """Request a long list and never read the response."""
+    return _stall(attackers, stack, _request_head("GET", target), count, 200)
+
+
+def push_long_tags(count: int, attackers: Attackers) -> None:
+    """Create tags of the maximum length. About 30,000 of them fill a socket's buffers."""
+    content = build_index([])
+
+    def push(client: HTTPConnection, number: int) -> None:
+        query = "&".join(f"tag={number:064}{tag:064}" for tag in range(_TAGS_PER_PUSH))
+        expect_status(_put_manifest(client, f"{digest_of(content)}?{query}", content, IMAGE_INDEX), 201)
+
+    _flood(attackers, count // _TAGS_PER_PUSH, push)
+
+
+def push_long_referrer(attackers: Attackers) -> None:
+    """Push a manifest that fills a whole page of referrers."""
+    with closing(attackers.client(0)) as client:
+        expect_status(_put_manifest(client, "v1", manifests.long_annotation(), IMAGE_INDEX), 201)
+
+
+def manifest_flood(
+    build: Callable[[int], bytes], media_type: str, status: int
+) -> Callable[[Attackers, int, ExitStack], SustainAttack]:
+    """Return an attack in which one address pushes the manifests from `build`, and lists referrers after each push.
+
+    A push is repeated for as long as it gets 429. It must then get `status`.
+    """
+
+    def start(attackers: Attackers, count: int, stack: ExitStack) -> SustainAttack:
+        def push(client: HTTPConnection, number: int) -> None:
+            content = build(number)
+            while (response := _put_manifest(client, "v1", content, media_type)).status == 429:
+                client.close()
+                sleep(1.0)
+            expect_status(response, status)
+            _get(client, _REFERRERS, 200, {})
+
+        _flood(attackers, count, push, addresses=1)
+        return _noop
+
+    return start
 
 
 def pulls_and_pushes(size_bytes: int) -> Callable[[Attackers, int, ExitStack], SustainAttack]:
@@ -130,6 +197,11 @@ def all_attacks(scale: float, large_bytes: int) -> tuple[Attack, ...]:
     def scaled(count: int) -> int:
         return max(1, round(count * scale))
 
+    tag_readers = partial(stalled_list_readers, f"/v2/{REPOSITORY}/tags/list")
+    referrer_readers = partial(stalled_list_readers, _REFERRERS)
+    missing_layers = manifest_flood(manifests.many_layers, IMAGE_MANIFEST, 400)
+    deep_nesting = manifest_flood(manifests.deep_nesting, IMAGE_INDEX, 201)
+    annotations = manifest_flood(manifests.many_annotations, IMAGE_INDEX, 201)
     return (
         Attack("idle connections", scaled(10_000), idle_connections),
         Attack("open uploads", scaled(10_000), open_uploads),
@@ -137,6 +209,15 @@ def all_attacks(scale: float, large_bytes: int) -> tuple[Attack, ...]:
         Attack("slow bodies", scaled(1000), slow_bodies),
         Attack("stalled readers", scaled(1000), stalled_readers),
         Attack("requests with many ranges", scaled(10_000), range_requests),
+        Attack("requests with the most accepted ranges", scaled(1000), accepted_ranges),
+        Attack("stalled readers of ranges", scaled(1000), stalled_range_readers),
+        Attack("stalled readers of tags", scaled(1000), tag_readers, partial(push_long_tags, 2000 + scaled(38_000))),
+        Attack("stalled readers of referrers", scaled(1000), referrer_readers, push_long_referrer),
+        # Each gateway buffers 32 MiB of one client's manifests. Storing them also fills 80 MiB of caches in the
+        # metadata server. Decoded annotations take another 70 MB in each of these processes.
+        Attack("manifests with missing layers", scaled(32), missing_layers, max_megabytes=200),
+        Attack("manifests with deep nesting", scaled(32), deep_nesting, max_megabytes=400),
+        Attack("manifests with annotations", scaled(32), annotations, max_megabytes=600),
         Attack(f"pulls and pushes of {large_bytes // 10**6} MB", scaled(16), pulls_and_pushes(large_bytes)),
     )
 
@@ -157,6 +238,42 @@ def _open(attackers: Attackers, stack: ExitStack, requests: Iterable[bytes]) -> 
         with suppress(OSError):  # The node may already have closed the connection.
             connections[-1].sendall(request)
     return connections
+
+
+def _stall(attackers: Attackers, stack: ExitStack, request: bytes, count: int, status: int) -> SustainAttack:
+    """Send the request on many connections, and read only the status. The node may reject some of them with 429."""
+    statuses = {int(each.recv(12)[9:] or 0) for each in _open(attackers, stack, repeat(request, count))}
+    if statuses - {429} != {status}:
+        raise AttackResponseError(f"expected status {status}, got {sorted(statuses)}")
+    return _noop
+
+
+def _most_ranges(length: int) -> dict[str, str]:
+    starts = range(0, _LARGE_BYTES, _LARGE_BYTES // MAX_RANGES)
+    return {"Range": "bytes=" + ",".join(f"{start}-{start + length - 1}" for start in starts)}
+
+
+def _get(client: HTTPConnection, target: str, status: int, headers: dict[str, str]) -> None:
+    client.request("GET", target, headers=headers)
+    expect_status(client.getresponse(), status)
+
+
+def _put_manifest(client: HTTPConnection, reference: str, content: bytes, media_type: str) -> HTTPResponse:
+    client.request("PUT", f"/v2/{REPOSITORY}/manifests/{reference}", content, {"Content-Type": media_type})
+    return client.getresponse()
+
+
+def _flood(
+    attackers: Attackers, count: int, send: Callable[[HTTPConnection, int], object], addresses: int = _CONCURRENCY
+) -> None:
+    """Call `send` with each number below `count`, on several connections at once."""
+
+    def send_share(first: int) -> None:
+        with closing(attackers.client(first % addresses * CONNECTIONS_PER_ADDRESS)) as client:
+            for number in range(first, count, _CONCURRENCY):
+                send(client, number)
+
+    _run_in_threads(send_share, _CONCURRENCY)
 
 
 def _run_in_threads(task: Callable[[int], None], clients: int) -> None:

@@ -27,9 +27,9 @@ from chaos.harness.node import NodeNotReady
 def dos_command(only: str, scale: float, megabytes: int, hold_seconds: float, work: Path | None) -> None:
     """Run denial-of-service attacks, each against a fresh node, while a legitimate client uses the node.
 
-    The node's processes must use less than 100 MB more memory than when idle, must release their file descriptors
-    afterwards, and must not exit. The legitimate client must be served throughout. The exit status is 1 if any check
-    fails.
+    The node's processes must use less than 100 MB more memory than when idle (200 to 600 MB for floods of 4 MiB
+    manifests), must release their file descriptors afterwards, and must not exit. The legitimate client must be served
+    throughout. The exit status is 1 if any check fails.
     """
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))

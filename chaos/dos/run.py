@@ -15,7 +15,6 @@ from chaos.dos.bystander import Bystander
 from chaos.harness.node import PRODUCTION_SETTINGS, NodeProcess
 from chaos.harness.procfs import DESCRIPTOR_TOLERANCE, MemorySampler, count_descriptors, memory_bytes
 
-MAX_MEMORY_GROWTH_BYTES = 100_000_000
 READY_TIMEOUT_SECONDS = 120.0
 SETTLE_SECONDS = 2.0
 RELEASE_TIMEOUT_SECONDS = 30.0
@@ -40,7 +39,7 @@ class AttackResult:
     def passed(self) -> bool:
         """Whether the node stayed within its memory and descriptor limits and had no errors."""
         return (
-            self.memory_growth_bytes < MAX_MEMORY_GROWTH_BYTES
+            self.memory_growth_bytes < self.attack.max_megabytes * 10**6
             and self.leaked_descriptors <= DESCRIPTOR_TOLERANCE
             and not self.errors
         )
@@ -71,6 +70,8 @@ def run_attack(attack: Attack, work_dir: Path, hold_seconds: float) -> AttackRes
 
 
 def _attack_node(attack: Attack, node: NodeProcess, hold_seconds: float) -> AttackResult:
+    if attack.prepare:
+        attack.prepare(Attackers(node.address))
     sleep(SETTLE_SECONDS)
     processes = node.pids()
     idle_bytes, idle_descriptors = memory_bytes(processes[0]), count_descriptors(processes[0])

@@ -32,6 +32,11 @@ class UnexpectedResponse(Exception):
     """A healthy registry would not send this response. It is recorded in `WriteHistory.unexpected_responses`."""
 
 
+def upload_path(response: httpx.Response) -> str:
+    """Return the path of an upload's Location. Unlike the absolute URL, it can be sent to any node."""
+    return httpx.URL(response.headers["location"]).path
+
+
 class RecordingClient:
     """A connection pool to one registry that records uploads and unexpected responses in a `WriteHistory`.
 
@@ -102,7 +107,7 @@ class RecordingClient:
 
     def track_upload(self, repository: str, response: httpx.Response, content: bytes, digest: str) -> PendingUpload:
         """Record the upload session that a 202 response to a POST has created."""
-        upload = PendingUpload(repository, response.headers["location"], digest, content, self.address)
+        upload = PendingUpload(repository, upload_path(response), digest, content, self.address)
         self.history.uploads.append(upload)
         self.history.pushed_blobs.add((self.address, digest))
         return upload
@@ -113,7 +118,7 @@ class RecordingClient:
         if isinstance(body, bytes):
             headers["content-length"] = str(length)
         response = await self.request("PATCH", upload.location, {202}, headers=headers, body=body)
-        upload.location = response.headers["location"]
+        upload.location = upload_path(response)
 
     async def finish_upload(self, upload: PendingUpload, remaining: bytes) -> None:
         """Complete the upload with a PUT that carries the remaining content."""
@@ -132,7 +137,7 @@ class RecordingClient:
         response = await self.request("GET", upload.location, {204, 404})
         if response.status_code == 404:
             return None
-        upload.location = response.headers.get("location", upload.location)
+        upload.location = upload_path(response)
         last = int(response.headers["range"].partition("-")[2])
         return last + 1 if last else 0
 

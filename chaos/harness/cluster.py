@@ -87,14 +87,20 @@ class ProcessCluster:
         await self.wait_ready(*stopped)
 
     async def wait_ready(self, *names: str) -> None:
-        """Wait until the named nodes (by default, all) are ready.
+        """Wait until the named nodes (by default, all) are ready. If all are named, wait for the cluster version too.
 
         Raises:
-            NodeNotReady: a node exited or did not become ready in time (raised in an `ExceptionGroup`).
+            NodeNotReady: a node exited or did not become ready in time (raised in an `ExceptionGroup`), or the cluster
+                version was not raised.
         """
         async with asyncio.TaskGroup() as group:
             for name in names or self.nodes:
                 group.create_task(self.nodes[name].wait_ready(READY_TIMEOUT_SECONDS))
+        deadline, is_complete = monotonic() + READY_TIMEOUT_SECONDS, set(names or self.nodes) == set(self.nodes)
+        while is_complete and not all(node.is_upgraded() for node in self.nodes.values()):
+            if monotonic() > deadline:
+                raise NodeNotReady(f"the cluster version was not raised: {self.log_tails()}")
+            await asyncio.sleep(_POLL_SECONDS)
 
     async def wait_metadata_serving(self, name: str) -> None:
         """Wait, without a timeout, until the metadata server of a node that was just started is serving."""

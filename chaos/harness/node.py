@@ -24,8 +24,11 @@ from chaos.harness import procfs
 from chaos.harness.client import NO_TLS
 from chaos.harness.policy import replace_policy_request
 from chaos.harness.ports import free_addresses
+from consensus.db.files import read_meta
+from consensus.db.reader import open_reader
 from consensus.model.policy import ReplicationPolicy
 from consensus.system.clock import monotonic
+from consensus.version import MAX_CLUSTER_VERSION
 from node.config.schema import Config, NodeConfig
 from node.runtime.launch import API_SOCKET
 from node.supervisor.resources import runtime_directory
@@ -89,6 +92,7 @@ class NodeProcess:
         self._source_root = source_root or _SOURCE_ROOT
         self._environment = dict(environment or {})
         self._log_start = 0
+        self._is_upgraded = False
         self._settings: dict[str, object] = {
             "node.data_dir": str(self.data_dir),
             "node.runtime_dir": str(self.runtime_dir),
@@ -130,13 +134,13 @@ class NodeProcess:
         self.wait_for("node_serving")
 
     async def wait_ready(self, seconds: float = READY_TIMEOUT_SECONDS) -> None:
-        """Wait until /readyz returns 200.
+        """Wait until /readyz returns 200, and until a standalone node has raised its cluster version.
 
         Raises:
             NodeNotReady: the node exited, or was not ready within `seconds`.
         """
         assert self.process is not None
-        deadline = monotonic() + seconds
+        deadline, is_member = monotonic() + seconds, "cluster.members" in self._settings
         async with httpx.AsyncClient(timeout=5.0, trust_env=False, verify=NO_TLS) as client:
             while monotonic() < deadline:
                 if self.process.poll() is not None:
@@ -145,10 +149,21 @@ class NodeProcess:
                     response = await client.get(f"http://{self.admin_address}/readyz")
                 except httpx.TransportError:
                     response = None
-                if response is not None and response.status_code == 200:
+                if response is not None and response.status_code == 200 and (is_member or self.is_upgraded()):
                     return
                 await asyncio.sleep(_POLL_SECONDS)
         raise NodeNotReady(f"the node was not ready within {seconds} s: {self.log_tail()}")
+
+    def is_upgraded(self) -> bool:
+        """Return whether the node, which must be serving, has reached the highest cluster version of this build.
+
+        A new cluster raises its version just after it has started, which adds a log entry and an event. Once that has
+        happened, this method no longer reads the node's disk, which may be faulty.
+        """
+        if not self._is_upgraded:
+            with contextlib.closing(open_reader(self.data_dir / "state")) as connection:
+                self._is_upgraded = read_meta(connection).cluster_version >= MAX_CLUSTER_VERSION
+        return self._is_upgraded
 
     def kill(self) -> None:
         """Send SIGKILL to every process of the node and wait until all have exited. A stopped node is left alone."""

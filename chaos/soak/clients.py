@@ -10,6 +10,7 @@ import hashlib
 from collections import deque
 from collections.abc import Awaitable, Callable
 from time import monotonic
+from urllib.parse import urlsplit
 
 import aiohttp
 
@@ -76,14 +77,14 @@ class SoakClient:
         await self._request("PUT", f"{location}?digest={digest_of(content)}", 201, content)
 
     async def _request(self, method: str, target: str, expected: int, body: bytes = b"") -> str:
-        """Send a request and record any error. Return the response's Location header, or "" if there is none."""
+        """Send a request and record any error. Return the path of the response's Location, or "" if there is none."""
         headers = {"content-type": IMAGE_MANIFEST} if "/manifests/" in target and body else {}
         try:
             async with self._session.request(method, target, data=body, headers=headers) as response:
                 response_body = await response.read()
                 if response.status != expected:
                     self.errors.append(f"{method} {target}: {response.status} {response_body[:200]!r}")
-                return response.headers.get("location", "")
+                return urlsplit(response.headers.get("location", "")).path
         except (aiohttp.ClientError, TimeoutError) as error:
             self.errors.append(f"{method} {target}: {error!r}")
             return ""

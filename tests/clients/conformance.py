@@ -56,7 +56,14 @@ def run_conformance(registry: str, results: Path) -> ConformanceResult:
         "OCI_LOG": "error",
     }
     process = subprocess.run(
-        [PROGRAM], cwd=results, env=environment, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False
+        [PROGRAM],
+        cwd=results,
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT_SECONDS,
+        check=False,
+        start_new_session=True,
     )
     output = process.stdout + process.stderr
     if not junit.exists():

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.harness.servers import meridian
+from bench.harness.servers import RunningServer, meridian
 from consensus.system import entropy
 from tests.clients.bouncing import ProxyStats, region_switching_proxy
 from tests.clients.containerd import ctr as ctr
@@ -29,10 +29,16 @@ REGISTRIES = ["given"] if "MERIDIAN_TEST_REGISTRY" in os.environ else ["node", "
 
 
 @pytest.fixture(scope="session")
-def single_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The host:port of a standalone node."""
+def single_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningServer]:
+    """A standalone node."""
     with meridian(tmp_path_factory.mktemp("node")) as server:
-        yield server.address
+        yield server
+
+
+@pytest.fixture(scope="session")
+def single_node(single_server: RunningServer) -> str:
+    """The host:port of the standalone node."""
+    return single_server.address
 
 
 @pytest.fixture(scope="session")
@@ -64,6 +70,17 @@ def registry(request: pytest.FixtureRequest) -> Iterator[str]:
         earlier_failures = len(stats.failures)
         yield stats.address
         assert not stats.failures[earlier_failures:]
+
+
+@pytest.fixture
+def access_logs(request: pytest.FixtureRequest, registry: str) -> list[Path]:
+    """The log file of each node of the registry under test."""
+    kind = request.node.callspec.params["registry"]
+    if kind == "given":
+        pytest.skip("the logs of the registry in MERIDIAN_TEST_REGISTRY are not available")
+    if kind == "node":
+        return [request.getfixturevalue("single_server").directory / "log"]
+    return [node.log_file for node in request.getfixturevalue("regions").nodes]
 
 
 @pytest.fixture(scope="session")

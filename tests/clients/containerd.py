@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from chaos.harness.node import KILL_ON_PARENT_EXIT
 from consensus.system import clock
 from tests.clients.workspace import Workspace, find_program
 
@@ -38,8 +39,10 @@ def ctr(workspace: Workspace) -> Iterator[Ctr]:
         config = Path(directory, "config.toml")
         config.write_text(CONFIG.format(directory=directory))
         with Path(directory, "log").open("wb") as log:
-            command = [find_program("containerd"), "--config", str(config)]
-            daemon = subprocess.Popen(command, env=workspace.environment, stdout=log, stderr=log)
+            command = [*KILL_ON_PARENT_EXIT, find_program("containerd"), "--config", str(config)]
+            daemon = subprocess.Popen(
+                command, env=workspace.environment, stdout=log, stderr=log, start_new_session=True
+            )
 
         def call(*arguments: str | Path) -> str:
             result = workspace.run_unchecked("ctr", "--address", f"{directory}/c.sock", "--namespace=test", *arguments)

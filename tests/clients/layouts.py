@@ -95,9 +95,9 @@ class Layout:
         (self.directory / "blobs" / digest_of(content).replace(":", "/")).write_bytes(content)
         return descriptor_of(content, media_type)
 
-    def add_image(self, architecture: str = "amd64", *, seed: str = "image") -> Json:
-        """Add a Linux image with several layers for this architecture."""
-        layers = layers_for(architecture, seed)
+    def add_image(self, architecture: str = "amd64", *, seed: str = "image", layers: Sequence[Layer] = ()) -> Json:
+        """Add a Linux image for this architecture. By default, it has the layers that `layers_for` builds."""
+        layers = layers or layers_for(architecture, seed)
         config = {
             "architecture": architecture,
             "os": "linux",

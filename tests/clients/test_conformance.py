@@ -14,3 +14,4 @@ def test_oci_conformance_suite_passes(registry: str, tmp_path: Path) -> None:
         pytest.skip("the OCI conformance program is not installed")
     result = run_conformance(registry, tmp_path)
     assert result.passed, "\n".join([*result.failed, result.output])
+    assert result.skipped == 0, result.output

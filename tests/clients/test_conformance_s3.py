@@ -24,3 +24,4 @@ def test_oci_conformance_suite_passes_with_s3_storage(tmp_path: Path) -> None:
     ):
         result = run_conformance(node.address, tmp_path / "results")
     assert result.passed, "\n".join([*result.failed, result.output])
+    assert result.skipped == 0, result.output

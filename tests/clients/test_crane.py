@@ -3,14 +3,18 @@
 import io
 import json
 import tarfile
+from functools import partial
 from pathlib import Path
 
+import httpx
 import pytest
 
-from chaos.harness.images import IMAGE_INDEX
+from chaos.harness.client import NO_TLS
+from chaos.harness.images import IMAGE_INDEX, build_index
 from tests.clients.inspection import RegistryInspector
 from tests.clients.layouts import Layout, children_of, only_digest
 from tests.clients.workspace import Workspace
+from tests.support.oci_client import retry_on_503
 
 
 @pytest.fixture
@@ -59,6 +63,19 @@ def test_ls_lists_all_tags(workspace: Workspace, target: str, index_digest: str)
     for name in names:
         workspace.run("crane", "tag", f"{target}:v1", name)
     assert workspace.run("crane", "ls", target).splitlines() == [*names, "v1"]
+
+
+def test_ls_lists_more_than_a_thousand_tags(
+    workspace: Workspace, inspector: RegistryInspector, images: Layout, repository: str, target: str, index_digest: str
+) -> None:
+    names = [f"r{n:04}" for n in range(1001)]
+    with httpx.Client(headers={"Content-Type": IMAGE_INDEX}, trust_env=False, timeout=60, verify=NO_TLS) as client:
+        url = f"http://{workspace.registry}/v2/{repository}/manifests/{index_digest}"
+        for first in range(0, len(names), 100):
+            tags = {"tag": names[first : first + 100]}
+            retry_on_503(partial(client.put, url, params=tags, content=images.content(index_digest))).raise_for_status()
+    assert workspace.run("crane", "ls", target).splitlines() == [*names, "v1"]
+    assert inspector.tags(repository) == [*names, "v1"], "a client that ignores Link must get the whole list too"
 
 
 def test_copy_to_another_repository_mounts_blobs(
@@ -110,3 +127,30 @@ def test_delete_by_tag_and_by_digest(
     workspace.run("crane", "delete", f"{target}@{index_digest}")
     assert inspector.tags(repository) == []
     assert workspace.run_unchecked("crane", "manifest", f"{target}:v1").returncode != 0
+
+
+def test_manifests_that_a_tag_reaches_cannot_be_deleted(workspace: Workspace, target: str, tmp_path: Path) -> None:
+    layout = Layout(tmp_path / "nested")
+    inner, direct = layout.add_index(seed="multi"), layout.add_image(seed="single")
+    outer = layout.tag("release", layout.add_blob(build_index([inner, direct]), IMAGE_INDEX))
+    nested = children_of(layout.content(inner["digest"]))[0]
+    workspace.run("crane", "push", "--insecure", layout.directory, f"{target}:release-7")
+
+    for digest in (direct["digest"], inner["digest"], nested):
+        refusal = workspace.run_unchecked("crane", "delete", f"{target}@{digest}")
+        assert refusal.returncode == 1
+        assert "release-7" in refusal.stderr.partition("DENIED")[2], refusal.stderr
+    workspace.run("crane", "pull", "--format=oci", f"{target}:release-7", "back")
+    assert Layout(workspace.directory / "back").tree(outer) == layout.tree(outer)
+
+    workspace.run("crane", "delete", f"{target}:release-7")
+    workspace.run("crane", "delete", f"{target}@{nested}")
+
+
+def test_catalog_omits_an_emptied_repository(
+    workspace: Workspace, images: Layout, repository: str, target: str, index_digest: str
+) -> None:
+    for digest in (index_digest, *children_of(images.content(index_digest))):
+        assert repository in workspace.run("crane", "catalog", workspace.registry).splitlines()
+        workspace.run("crane", "delete", f"{target}@{digest}")
+    assert repository not in workspace.run("crane", "catalog", workspace.registry).splitlines()

@@ -1,11 +1,14 @@
 """Runs skopeo against a single node and against three regions."""
 
+import json
+import socket
 from pathlib import Path
 
 import pytest
 
+from chaos.harness.images import IMAGE_MANIFEST
 from tests.clients.inspection import RegistryInspector
-from tests.clients.layouts import DOCKER_LIST, DOCKER_MANIFEST, Layout, only_digest
+from tests.clients.layouts import DOCKER_LIST, DOCKER_MANIFEST, Layout, encode_json, only_digest
 from tests.clients.workspace import Workspace
 
 NO_TLS_VERIFY = ("--src-tls-verify=false", "--dest-tls-verify=false")
@@ -109,3 +112,24 @@ def test_sync_copies_whole_repository(
     name = f"mirror/{repository.rsplit('/', 1)[-1]}"
     assert inspector.tree(name, "one") == images.tree(images.tags["single"]["digest"])
     assert inspector.tree(name, "two") == images.tree(images.tags["multi"]["digest"])
+
+
+def test_layer_with_urls_is_neither_required_nor_fetched(
+    workspace: Workspace, inspector: RegistryInspector, repository: str, target: str, tmp_path: Path
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        layout = Layout(tmp_path / "image")
+        manifest = json.loads(layout.content(layout.add_image(seed="single")["digest"]))
+        external = manifest["layers"][2]
+        external["urls"] = [f"http://127.0.0.1:{listener.getsockname()[1]}/layer"]
+        digest = layout.tag("v1", layout.add_blob(encode_json(manifest), IMAGE_MANIFEST))
+
+        copy(workspace, f"oci:{layout.directory}:v1", f"{target}:v1")
+        assert inspector.digest(repository, "v1") == digest
+        assert inspector.request("GET", f"{repository}/blobs/{external['digest']}").status_code == 404
+        copy(workspace, f"{target}:v1", f"oci:{tmp_path}/back:v1")
+        assert only_digest(tmp_path / "back") == digest
+
+        listener.setblocking(False)
+        with pytest.raises(BlockingIOError):  # A connection would be waiting, even if its client had closed it.
+            listener.accept()

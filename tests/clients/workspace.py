@@ -7,7 +7,8 @@ import os
 import shutil
 import subprocess
 import sys
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
@@ -50,6 +51,7 @@ class Workspace:
 
     directory: Path
     registry: str  # host:port
+    variables: Mapping[str, str] = field(default_factory=dict)  # Additional environment variables.
 
     def __post_init__(self) -> None:
         containers = self.directory / ".config/containers"
@@ -81,6 +83,7 @@ class Workspace:
             "CONTAINERS_REGISTRIES_CONF": str(containers / "registries.conf"),
             "CONTAINERD_SNAPSHOTTER": "native",
             "XDG_DATA_HOME": str(self.directory / ".local/share"),
+            **self.variables,
         }
 
     def run(self, *command: str | Path, stdin: str | None = None) -> str:
@@ -101,4 +104,5 @@ class Workspace:
             text=True,
             timeout=TIMEOUT_SECONDS,
             check=False,
+            start_new_session=True,  # Linux shares the CPU among sessions, so a busy test run cannot starve the client.
         )

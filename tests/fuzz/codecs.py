@@ -5,6 +5,7 @@ Each `fuzz_*` function accepts any bytes, and raises an exception only if the de
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -13,9 +14,24 @@ from functools import partial
 import msgspec
 
 from consensus.db.snapshot import SnapshotMeta
-from consensus.errors import DECODE_ERRORS, InvalidCommand, InvalidManifest, InvalidMessage, SnapshotDamaged
+from consensus.errors import (
+    DECODE_ERRORS,
+    InvalidCommand,
+    InvalidManifest,
+    InvalidMessage,
+    InvalidName,
+    SnapshotDamaged,
+)
 from consensus.leases import messages
-from consensus.model.manifest import DOCKER_LIST, DOCKER_MANIFEST, OCI_ARTIFACT, OCI_INDEX, OCI_MANIFEST, parse_manifest
+from consensus.model.manifest import (
+    DOCKER_LIST,
+    DOCKER_MANIFEST,
+    OCI_ARTIFACT,
+    OCI_INDEX,
+    OCI_MANIFEST,
+    is_opaque,
+    parse_manifest,
+)
 from consensus.model.names import RepositoryName, Tag
 from consensus.model.policy import (
     MIN_BYTES_PER_SECOND,
@@ -71,7 +87,7 @@ PEER_REQUEST_TYPES = (
     StoreCopiesRequest,
     PolicyDraft,
 )  # The JSON request bodies that members send to each other.
-MEDIA_TYPES = (OCI_MANIFEST, OCI_INDEX, OCI_ARTIFACT, DOCKER_MANIFEST, DOCKER_LIST, "application/vnd.example.plain")
+MEDIA_TYPES = (OCI_MANIFEST, OCI_INDEX, OCI_ARTIFACT, DOCKER_MANIFEST, DOCKER_LIST, "application/vnd.example.plain", "")
 APP = RepositoryName("team/app")
 
 
@@ -83,10 +99,15 @@ def fuzz_manifest(data: bytes) -> None:
     selector, content = data[:1], data[1:]
     try:
         facts = parse_manifest(content, MEDIA_TYPES[sum(selector) % len(MEDIA_TYPES)]).facts
-    except InvalidManifest:
+    except (InvalidManifest, InvalidName):
         return
     put = PutManifest(APP, numbered_digest(0), len(content), None, facts, (Tag("v1"),), None, sparse=False)
-    assert codec.decode_command(codec.encode_command(put)) == put
+    *parts, last = (codec.decode_command(codec.encode_command(command)) for command in codec.split_manifest(put))
+    staged = b"".join(part.content for part in parts if isinstance(part, StageContent))
+    assert (codec.decode_staged_put(staged) if staged else last) == put
+    if not is_opaque(facts.media_type):
+        with suppress(RecursionError):  # Python's own parser confirms that the content is JSON.
+            json.loads(content, parse_int=str)
 
 
 def manifest_seeds() -> Iterator[bytes]:
@@ -102,6 +123,8 @@ def manifest_seeds() -> Iterator[bytes]:
         {"blobs": [{"mediaType": "a/b", "digest": str(numbered_digest(1)), "size": 1}]} | optional_fields
     )
     yield b"\5" + b"plain"
+    yield b"\6" + image(layers=[{"digest": "md5:00", "size": 1, "urls": ["u"]}], annotations={"k": "\ud800"})
+    yield b"\0" + image(deep=None).replace(b"null", b"[" * 1100 + b"]" * 1100)
 
 
 # Log entries

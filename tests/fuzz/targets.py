@@ -16,6 +16,7 @@ from tests.fuzz.codecs import (
     peer_message_seeds,
 )
 from tests.fuzz.http_requests import HttpFuzzer, http_seeds
+from tests.fuzz.proxies import forwarded_seeds, fuzz_forwarded, fuzz_proxy_header, proxy_header_seeds
 
 CORPUS_DIR = Path(__file__).parent / "corpus"
 FuzzFunction = Callable[[bytes], None]
@@ -48,4 +49,6 @@ TARGETS = {
     "manifest": FuzzTarget(lambda: nullcontext(fuzz_manifest), manifest_seeds, MANIFEST_DICTIONARY),
     "log": FuzzTarget(lambda: nullcontext(fuzz_log_entry), log_entry_seeds),
     "peers": FuzzTarget(lambda: nullcontext(fuzz_peer_message), peer_message_seeds),
+    "forwarded": FuzzTarget(lambda: nullcontext(fuzz_forwarded), forwarded_seeds, "for= proto= host= :: ::ffff: 10."),
+    "proxy-protocol": FuzzTarget(lambda: nullcontext(fuzz_proxy_header), proxy_header_seeds, "TCP4 TCP6 UNKNOWN"),
 }

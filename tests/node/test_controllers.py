@@ -14,8 +14,10 @@ import pytest
 from consensus.errors import LogUnavailable
 from consensus.state.commands import ResourceWrite, SaveCursor, TrimEvents, WriteResources
 from consensus.state.events import controller_cursor
+from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
 from node import controllers
 from node.controllers import Controller, ControllerContext, run_controllers
+from node.features.cluster import upgrade
 from node.metadata.rpc import MetadataClient, MetadataStatus
 from tests.support.management import ManagedNode, document, managed_node
 from tests.support.toy_kinds import HOOK, NEXT_VERSION, TOY, Hook, raise_to_next_version
@@ -256,3 +258,9 @@ async def test_controller_reads_resources_with_their_secrets(api: ManagedNode) -
     await api.apply(document("Hook", "a", {"url": "x", "token": "secret"}), document("Hook", "b", {"url": "y"}))
     assert await context_of(api, FakeMetadata()).resources(HOOK) == {"a": Hook("x", "secret"), "b": Hook("y")}
     assert api.services.state.read(lambda txn: HOOK.get(txn, "a")) == Hook("x")
+
+
+async def test_new_cluster_raises_its_version_at_once(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(upgrade, "FIRST_INTERVAL_SECONDS", 3600)
+    async with managed_node(data_dir, cluster_version=INITIAL_CLUSTER_VERSION) as api, running(api, upgrade.CONTROLLER):
+        await until(lambda: api.services.state.read(lambda txn: txn.cluster_version) == MAX_CLUSTER_VERSION)

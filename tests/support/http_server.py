@@ -16,8 +16,10 @@ from typing import Any, TypeVar
 import msgspec
 import uvloop
 
-from node.config.schema import LimitsConfig
-from node.http.request import SEND_FILE, Receive, Scope, Send
+from node.config.schema import HttpConfig, LimitsConfig
+from node.http.forwarded import TrustedProxies
+from node.http.request import SEND_FILE, Receive, Request, Scope, Send
+from node.http.response import json_response, send_response
 from node.http.server import HttpServer
 
 T = TypeVar("T")
@@ -109,6 +111,11 @@ class EchoApp:
             {"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"%d" % len(response_body))]}
         )
         await send({"type": "http.response.body", "body": b"" if scope["method"] == "HEAD" else response_body})
+
+    async def do_client(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Respond with the client's address and the base URL that it requested."""
+        request = Request(scope, receive, send)
+        await send_response(request, json_response([request.actor.address, request.base_url]))
 
     async def do_early(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Respond with 401 without reading the request body."""
@@ -269,8 +276,8 @@ class ServerUnderTest:
     tls: ssl.SSLContext | None
 
     @asynccontextmanager
-    async def client(self) -> AsyncIterator[RawHttpClient]:
-        client = RawHttpClient(*await asyncio.open_connection(*self.address, ssl=self.tls))
+    async def client(self, source: str = "127.0.0.1") -> AsyncIterator[RawHttpClient]:
+        client = RawHttpClient(*await asyncio.open_connection(*self.address, ssl=self.tls, local_addr=(source, 0)))
         try:
             yield client
         finally:
@@ -307,12 +314,16 @@ class ServerUnderTest:
 
 @asynccontextmanager
 async def running_http_server(
-    limits: LimitsConfig | None = None, *, tls: ssl.SSLContext | None = None, client_tls: ssl.SSLContext | None = None
+    limits: LimitsConfig | None = None,
+    *,
+    tls: ssl.SSLContext | None = None,
+    client_tls: ssl.SSLContext | None = None,
+    http: HttpConfig | None = None,
 ) -> AsyncIterator[ServerUnderTest]:
     """Run an HTTP server on a free port, and close it and its connections on exit."""
     application = EchoApp()
     listener = socket.create_server(("127.0.0.1", 0), backlog=1024)
-    server = HttpServer(application, limits or LimitsConfig(), tls=tls)
+    server = HttpServer(application, limits or LimitsConfig(), tls=tls, proxies=TrustedProxies(http or HttpConfig()))
     await server.start(listener)
     assert server.address
     try:

@@ -11,7 +11,9 @@ from typing import Any
 
 import httpx
 
+from consensus.db import files
 from consensus.proposer import Proposer
+from consensus.version import MAX_CLUSTER_VERSION
 from node.access import AccessPolicy
 from node.api.admin import Health
 from node.api.management.app import ManagementApp, with_management
@@ -25,7 +27,8 @@ from node.metadata.rpc import MetadataClient
 from node.resources.keys import KeyFiles, Keyring
 from node.resources.kinds import ResourceKind
 from node.resources.service import ResourceService
-from tests.support.gateway.node import InProcessNode, gateway_spec, in_process_node
+from tests.support.consensus.state_node import create_state
+from tests.support.gateway.node import CLUSTER_ID, InProcessNode, gateway_spec, in_process_node
 
 BASE_URL = f"http://localhost{PREFIX}"
 
@@ -83,16 +86,21 @@ async def managed_node(
     *,
     kinds: Sequence[ResourceKind[Any]] = (),
     policy: AccessPolicy | None = None,
+    cluster_version: int = MAX_CLUSTER_VERSION,
     **sections: dict[str, Any],
 ) -> AsyncIterator[ManagedNode]:
     """Run the node `eu-1` in the region `eu`, without controllers, for the duration of the block.
 
     `kinds` are added to the resource kinds of the product. `policy` applies to the management API only. `sections`
-    overrides keys of the default configuration.
+    overrides keys of the default configuration. The node starts at `cluster_version`, and without any event.
     """
     sections["node"] = {"name": "eu-1", "region": "eu", "data_dir": str(directory), **sections.get("node", {})}
+    if files.current(directory / "state") is None:
+        create_state(directory / "state", CLUSTER_ID, cluster_version)
     async with AsyncExitStack() as stack:
-        node = await stack.enter_async_context(in_process_node(directory, policy=None, deadline_seconds=10, **sections))
+        node = await stack.enter_async_context(
+            in_process_node(directory, policy=None, deadline_seconds=10, cluster_version=cluster_version, **sections)
+        )
         config, read = node.config, StandaloneConsistency(node.state_reader).read
         proposer: Proposer = node.registry._proposer
         local = LocalMember("eu-1", "eu", state=directory / "state", blobs=node.blobs, replicator=None)

@@ -38,6 +38,7 @@ def running_node(
     try:
         if start:
             node.start_and_wait()
+            eventually(node.is_upgraded)
         yield node
     finally:
         node.kill()
@@ -52,7 +53,7 @@ def running_cluster(
     relayed: Sequence[str] = ("peer_api",),
     isolated: bool = False,
 ) -> Iterator[ProcessCluster]:
-    """Yield a cluster with the named members once all of them are ready. Kill them on exit.
+    """Yield a cluster with the named members once all are ready and at the highest version. Kill them on exit.
 
     `settings` holds extra settings by member. By default only blobs pass through the relay, so that `throttle` does not
     delay Raft.
@@ -65,6 +66,7 @@ def running_cluster(
             node.configure((settings or {}).get(name, {}))
             node.start()
         wait_until_ready(*cluster.nodes.values())
+        eventually(lambda: all(node.is_upgraded() for node in cluster.nodes.values()))
         yield cluster
 
 
@@ -80,6 +82,15 @@ def _is_ready(member: NodeProcess) -> bool:
         response = member.admin("/readyz")
         return response.status_code == 200 and bool(response.json()["replicator"] == "ok")
     return False
+
+
+def exit_reason(node: NodeProcess) -> str:
+    """Wait until the node exits after a failed start, and return the reason from its last log line."""
+    eventually(lambda: not node.is_running)
+    assert node.stop() == 1
+    last = json.loads(node.log_file.read_bytes().splitlines()[-1])
+    assert last["event"] == "node_start_failed"
+    return str(last["reason"])
 
 
 def replication_status(node: NodeProcess) -> dict[str, Any]:

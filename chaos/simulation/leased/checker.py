@@ -110,7 +110,7 @@ def affected_keys(command: Command) -> list[ReadKey]:
         return [ReadKey("tag", repository, command.tag.value), ReadKey("tags", repository)]
     if isinstance(command, DeleteManifest):
         repository = command.repository.value
-        return [ReadKey("manifest", repository, str(command.digest)), ReadKey("tags", repository)]
+        return [ReadKey("manifest", repository, str(command.digest)), ReadKey("tags", repository), ReadKey("catalog")]
     return []
 
 

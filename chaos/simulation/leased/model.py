@@ -38,6 +38,7 @@ class ReferenceModel:
         self.applied = 0
         self._changes: dict[ReadKey, tuple[list[int], list[Value]]] = {}
         self._subjects: dict[tuple[str, str], str] = {}
+        self._manifests: dict[str, set[str]] = {}  # The digests in each repository.
 
     def apply(self, index: int, command: Command, result: CommandResult) -> None:
         """Apply the command at `index`, given its result. Ignore an index that another member already reported."""
@@ -75,6 +76,7 @@ class ReferenceModel:
 
     def _put(self, index: int, command: PutManifest) -> None:
         repository, digest = command.repository.value, str(command.digest)
+        self._manifests.setdefault(repository, set()).add(digest)
         self._set(index, CATALOG, _with(self.value_at(CATALOG, index), repository))
         if self.value_at(ReadKey("tags", repository), index) is None:
             self._set(index, ReadKey("tags", repository), ())
@@ -92,6 +94,9 @@ class ReferenceModel:
             if self.value_at(ReadKey("tag", repository, name), index) == digest:
                 self._set(index, ReadKey("tag", repository, name), None)
         self._set(index, ReadKey("manifest", repository, digest), False)
+        self._manifests[repository].discard(digest)
+        if not self._manifests[repository]:
+            self._set(index, CATALOG, _without(self.value_at(CATALOG, index), repository))
         subject = self._subjects.pop((repository, digest), None)
         if subject is not None:
             referrers = ReadKey("referrers", repository, subject)

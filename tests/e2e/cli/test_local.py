@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,8 @@ import pytest
 
 from chaos.harness.ports import free_base_port
 from chaos.harness.procfs import descendants, is_alive
+from consensus.state.view import StateReader
+from consensus.version import MAX_CLUSTER_VERSION
 from node.local.cluster import LocalCluster, LocalClusterError, RegionDirectory, stop
 from node.local.up import foreground_pid
 from node.runtime.identity import NodeIdentity
@@ -284,6 +287,17 @@ def test_failed_start_prints_the_end_of_the_log(machine: Machine) -> None:
     assert machine.eu.supervisor_pid() is None
 
 
+def test_up_reports_failed_regions_while_another_waits_for_a_quorum(three_regions: Machine) -> None:
+    for region in three_regions.cluster.regions[1:]:
+        (region.directory.path / "data").mkdir(parents=True)
+        (region.directory.path / "data" / "identity").write_text("corrupt")
+    error = three_regions.local("up", code=1)
+    assert error.startswith(("meridian: region us: ", "meridian: region ap: "))
+    assert "identity" in error
+    assert len(error.splitlines()) == 1
+    assert three_regions.eu.supervisor_pid() is None
+
+
 def test_start_names_port_used_by_another_program(machine: Machine, occupy_port: Callable[[int], None]) -> None:
     occupy_port(machine.base_port + 101)
     address = f"127.0.0.1:{machine.base_port + 101}"
@@ -318,6 +332,9 @@ def test_large_log_is_rotated_at_start(machine: Machine) -> None:
 def test_three_regions_restart_one_at_a_time_after_a_crash(three_regions: Machine) -> None:
     terminal = three_regions.up()
     lines = read_until(terminal, "ready")
+    for region in three_regions.cluster.regions:
+        with closing(StateReader(region.directory.path / "data" / "state")) as reader:
+            assert reader.read(lambda txn: txn.cluster_version) == MAX_CLUSTER_VERSION
     for line, name in zip(lines, ("eu", "us", "ap"), strict=False):
         assert line.startswith(f"region {name}: starting, pid ")
     assert sorted(path.name for path in three_regions.cluster.data.iterdir() if path.is_dir()) == ["ap", "eu", "us"]

@@ -15,9 +15,13 @@ from typing import Any
 import httpx
 import pytest
 
+from chaos.harness.node import NodeProcess
 from consensus.leases import LEASE_SECONDS, drift_margin
 from consensus.leases.slow_members import MIN_SUSPENSION_SECONDS
 from node.cluster.client import REQUEST_TIMEOUT_SECONDS
+from node.config.schema import RegistryConfig
+from node.metadata.lease_reads import READ_TIMEOUT_SECONDS
+from node.metadata.service import CAUGHT_UP_TTL_SECONDS
 from tests.support.cli import meridian
 from tests.support.regions import AP, EU, MEMBERS, US, IsolatedRegions, isolated_regions
 from tests.support.waiting import eventually
@@ -90,6 +94,27 @@ def serves_under_lease(regions: IsolatedRegions, region: int, content: bytes) ->
     return response.content == content and read_mode(response) == "lease"
 
 
+def health(regions: IsolatedRegions, region: int) -> tuple[int, int]:
+    """Return the statuses of `/healthz` and of `/healthz?scope=local`."""
+    cluster, local = (regions.clients[region].get(path) for path in ("/healthz", "/healthz?scope=local"))
+    assert local.elapsed.total_seconds() < READ_TIMEOUT_SECONDS / 2, "the probe waited for a leader"
+    return cluster.status_code, local.status_code
+
+
+def fails_only_the_cluster_check(regions: IsolatedRegions, region: int) -> bool:
+    cluster, local = health(regions, region)
+    assert local == 200
+    return cluster == 503
+
+
+def limit_staleness(node: NodeProcess, seconds: float) -> None:
+    """Change `registry.max_staleness_seconds`, and wait until both gateways have been replaced."""
+    stopped = len(node.events("gateway_stopped"))
+    node.configure({"registry.max_staleness_seconds": seconds})
+    node.signal(signal.SIGHUP)
+    node.wait_for("gateway_stopped", stopped + 2)
+
+
 def test_every_region_serves_reads_under_its_lease(regions: IsolatedRegions) -> None:
     regions.push(EU, b"one")
     for region in (EU, US, AP):
@@ -109,6 +134,7 @@ def test_partitioned_region_serves_lease_reads_and_then_stale_reads(regions: Iso
     local = follower(regions)
     regions.push(EU, b"frozen")
     eventually(lambda: serves_under_lease(regions, local, b"frozen"))
+    eventually(lambda: health(regions, local) == (200, 200))
     others = [pid for region in {EU, US, AP} - {local} for pid in regions.nodes[region].pids()]
     with frozen(*others):
         started_at = time.monotonic()
@@ -116,6 +142,7 @@ def test_partitioned_region_serves_lease_reads_and_then_stale_reads(regions: Iso
         assert (response.content, read_mode(response)) == (b"frozen", "lease")
         assert "read-index-ms" not in response.headers["meridian-explained"], "the read waited for another member"
         eventually(lambda: metrics(regions, local)["meridian_partitioned"])
+        assert health(regions, local)[1] == 200
         eventually(lambda: read_mode(get(regions, local, **EXPLAIN)) != "lease")
         min_age = time.monotonic() - started_at
         response = get(regions, local, **EXPLAIN)
@@ -132,6 +159,11 @@ def test_partitioned_region_serves_lease_reads_and_then_stale_reads(regions: Iso
             response = rejected()
             assert response.status_code == 503, response.text  # A write that had waited for a quorum would get a 504.
             assert int(response.headers["retry-after"]) > 0
+        eventually(lambda: fails_only_the_cluster_check(regions, local), 2 * CAUGHT_UP_TTL_SECONDS)
+        limit_staleness(regions.nodes[local], 0)
+        assert (get(regions, local).status_code, *health(regions, local)) == (503, 503, 503)
+    eventually(lambda: health(regions, local) == (200, 200))
+    limit_staleness(regions.nodes[local], RegistryConfig().max_staleness_seconds)
     eventually(lambda: read_mode(get(regions, local, **EXPLAIN)) == "lease")
 
 

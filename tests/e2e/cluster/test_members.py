@@ -9,6 +9,7 @@ import httpx
 import msgspec
 import pytest
 
+from chaos.harness.client import upload_path
 from chaos.harness.cluster import ProcessCluster
 from chaos.harness.node import NodeProcess
 from chaos.harness.ports import free_ports
@@ -46,9 +47,9 @@ def test_member_serves_blobs_and_uploads_of_another_member(pair: ProcessCluster)
         for _ in range(3):
             assert at_us.get(f"/v2/team/app/blobs/{digest}").content == content
         eventually(lambda: 'meridian_fetches_total{outcome="stored"}' in us.admin("/metrics").text)
-        location = at_eu.post("/v2/team/app/blobs/uploads/").headers["location"]
+        location = upload_path(at_eu.post("/v2/team/app/blobs/uploads/"))
         for client in (at_us, at_eu, at_us):
-            location = client.patch(location, content=b"part").headers["location"]
+            location = upload_path(client.patch(location, content=b"part"))
         assert at_us.get(location).headers["range"] == "0-11"
         eu.kill()
         lost = at_us.get(location)
@@ -58,7 +59,7 @@ def test_member_serves_blobs_and_uploads_of_another_member(pair: ProcessCluster)
 def test_forwarded_upload_resumes_after_its_member_restarts(pair: ProcessCluster) -> None:
     eu, us = pair["eu"], pair["us"]
     with eu.client() as at_eu, us.client() as at_us:
-        location = at_eu.post("/v2/team/app/blobs/uploads/").headers["location"]
+        location = upload_path(at_eu.post("/v2/team/app/blobs/uploads/"))
         assert at_us.patch(location, content=b"part").status_code == 202
         assert eu.stop() == 0
         assert at_us.get(location).status_code == 404

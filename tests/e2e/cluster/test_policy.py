@@ -12,6 +12,7 @@ from typing import Any
 import httpx
 import pytest
 
+from chaos.harness.client import upload_path
 from chaos.harness.cluster import ProcessCluster
 from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
@@ -100,7 +101,7 @@ def test_residency_rule_holds_while_metadata_server_is_frozen(cluster: ProcessCl
     eu, ap = cluster["eu"], cluster["ap"]
     with eu.client() as at_eu, ap.client() as at_ap:
         uploads = [retry_on_503(lambda: client.post("/v2/hr/payroll/blobs/uploads/")) for client in (at_eu, at_ap)]  # noqa: B023
-        locations = [upload.headers["location"] for upload in uploads]
+        locations = [upload_path(upload) for upload in uploads]
         for location in locations:
             assert at_ap.patch(location, content=b"before").status_code == 202
         metadata = ap.child_pid("metadata")
@@ -186,7 +187,7 @@ def test_residency_rule_keeps_blobs_out_of_a_region(cluster: ProcessCluster) -> 
         for digest in secret:
             assert pull_status(at_ap, digest, "hr/payroll") == 403
         assert at_ap.get("/v2/hr/payroll/manifests/v1").status_code == 200
-        location = at_eu.post("/v2/hr/payroll/blobs/uploads/").headers["location"]
+        location = upload_path(at_eu.post("/v2/hr/payroll/blobs/uploads/"))
         assert at_ap.patch(location, content=b"through ap").status_code == 403
         waiting = meridian(
             "replication", "wait", "hr/payroll:v1", "--regions", "ap", "--timeout", "3", cwd=eu.directory

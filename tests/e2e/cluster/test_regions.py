@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from chaos.harness.client import upload_path
 from chaos.harness.cluster import can_isolate
 from chaos.harness.images import build_index, descriptor, digest_of
 from tests.support.nodes import wait_until_ready
@@ -60,11 +61,11 @@ def test_upload_requests_can_go_to_different_regions(
     for number in range(6):
         content = bytes([number]) * 250_000
         clients = itertools.cycle([*regions.clients[number % 3 :], *regions.clients[: number % 3]])
-        location = next(clients).post("/v2/team/blobs/blobs/uploads/").raise_for_status().headers["location"]
+        location = upload_path(next(clients).post("/v2/team/blobs/blobs/uploads/").raise_for_status())
         for start in range(0, len(content), 100_000):
             patched = next(clients).patch(location, content=content[start : start + 100_000])
             assert patched.status_code == 202, patched.text
-            location = patched.headers["location"]
+            location = upload_path(patched)
         digest = digest_of(content)
         put = next(clients).put(location, params={"digest": digest})
         assert put.status_code == 201, put.text
@@ -76,7 +77,7 @@ def test_blob_deletion_is_immediately_visible_in_other_regions(regions: Isolated
     for number in range(20):
         content = f"blob {number}".encode()
         digest, at, elsewhere = digest_of(content), number % 3, (number + 1 + number % 2) % 3
-        location = regions.clients[at].post("/v2/gone/blobs/uploads/").headers["location"]
+        location = upload_path(regions.clients[at].post("/v2/gone/blobs/uploads/"))
         assert regions.clients[at].put(location, params={"digest": digest}, content=content).status_code == 201
         path = f"/v2/gone/blobs/{digest}"
         assert regions.clients[elsewhere].head(path).status_code == 200
@@ -102,6 +103,20 @@ def test_listings_and_referrers_are_never_stale(regions: IsolatedRegions) -> Non
         for region in (EU, US, AP):
             found = regions.clients[region].get(f"/v2/lists/referrers/{subject}").json()["manifests"]
             assert digest_of(index) in {each["digest"] for each in found}
+
+
+def test_emptied_repository_leaves_the_catalog_until_a_push_or_a_rollback(regions: IsolatedRegions) -> None:
+    def listed() -> set[bool]:
+        catalogs = [regions.clients[region].get("/v2/_catalog").json() for region in (EU, US, AP)]
+        return {"emptied" in catalog["repositories"] for catalog in catalogs}
+
+    for region in (EU, US, AP):
+        digest = regions.push(region, b"only manifest", repository="emptied")
+        assert listed() == {True}
+        regions.clients[(region + 1) % 3].delete(f"/v2/emptied/manifests/{digest}").raise_for_status()
+        assert listed() == {False}
+    regions.clients[US].post("/api/v1/rollbacks", json={"repositories": "emptied", "tags": "v1"}).raise_for_status()
+    assert listed() == {True}
 
 
 def test_concurrent_conditional_puts_have_one_winner(regions: IsolatedRegions) -> None:
@@ -209,7 +224,7 @@ def test_stopping_leader_transfers_leadership(regions: IsolatedRegions) -> None:
 def test_region_without_quorum_marks_reads_stale_and_recovers(regions: IsolatedRegions) -> None:
     regions.push(EU, b"before", repository="one")
     blob = b"layer"
-    location = regions.clients[EU].post("/v2/one/blobs/uploads/").headers["location"]
+    location = upload_path(regions.clients[EU].post("/v2/one/blobs/uploads/"))
     digest = digest_of(blob)
     assert regions.clients[EU].put(location, params={"digest": digest}, content=blob).status_code == 201
     for region in (US, AP):

@@ -176,7 +176,6 @@ def assert_this_build_refuses_to_start(node: NodeProcess) -> None:
 def test_rolling_upgrade_under_load(tmp_path: Path, next_build: Path) -> None:
     with running_cluster(tmp_path, *MEMBERS, gateways=1, relayed=()) as cluster:
         eu, us, ap = nodes = list(cluster.nodes.values())
-        wait_for_version(MAX_CLUSTER_VERSION, *nodes)
         with RegistryLoad([node.address for node in nodes]) as load:
             load.wait_for_progress()
             install(next_build, eu, load)

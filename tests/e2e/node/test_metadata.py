@@ -18,7 +18,7 @@ from consensus.state.view import StateReader
 from node.config.schema import Config, NodeConfig
 from node.metadata.rpc import MetadataClient
 from node.runtime.identity import NodeIdentity
-from node.runtime.launch import ProcessSpec
+from node.runtime.launch import READY, STARTED, ProcessSpec
 from tests.support.cli import clean_environment
 
 METADATA_PROGRAM = """
@@ -85,7 +85,7 @@ def test_acknowledged_writes_survive_a_restart(tmp_path: Path, number: signal.Si
     last = 0
     for _ in range(2):
         with metadata_server(tmp_path) as (process, ready):
-            assert os.read(ready, 1) == b"1"
+            assert os.read(ready, 1) + os.read(ready, 1) == STARTED + READY
             identity, applied = asyncio.run(register(tmp_path))
             assert applied >= identity > last
             last = identity
@@ -101,7 +101,7 @@ def test_acknowledged_writes_survive_a_restart(tmp_path: Path, number: signal.Si
 def test_state_of_another_cluster_is_rejected(tmp_path: Path) -> None:
     identity = NodeIdentity.load_or_create(tmp_path)
     with metadata_server(tmp_path) as (process, ready):
-        assert os.read(ready, 1) == b"1"
+        assert os.read(ready, 1) + os.read(ready, 1) == STARTED + READY
     path = tmp_path / "identity"
     path.write_text(path.read_text().replace(identity.cluster_id, "f" * 32))
     with metadata_server(tmp_path) as (process, ready):

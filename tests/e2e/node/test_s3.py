@@ -15,7 +15,8 @@ from chaos.harness.images import digest_of
 from consensus.system import entropy
 from node.config.schema import S3Config
 from tests.support.content import MIB
-from tests.support.nodes import running_node
+from tests.support.gateway.byte_ranges import check_parts, range_header, range_sets
+from tests.support.nodes import exit_reason, running_node
 from tests.support.oci_client import push_blob, push_image
 from tests.support.storage.buckets import PART_BYTES, node_settings, settings
 from tests.support.storage.faulty_s3 import faulty_s3_proxy
@@ -157,6 +158,31 @@ def test_pulls_are_redirected_to_the_bucket_when_enabled(tmp_path: Path, s3_conf
         assert pull(client, digest_of(b"absent")).status_code == 404
 
 
+def test_several_ranges_and_ollama_are_served_without_a_redirect(tmp_path: Path, s3_config: S3Config) -> None:
+    content = os.urandom(3 * MIB)
+    with faulty_s3_proxy(s3_config.endpoint) as proxy:
+        config = msgspec.structs.replace(s3_config, endpoint=proxy.endpoint, redirects=True)
+        with running_node(tmp_path, gateways=1, settings=node_settings(config)) as node, node.client() as client:
+            digest = push_blob(client, content)
+            assert pull(client, digest).status_code == 307
+
+            def bucket_requests(ranges: list[range]) -> list[str]:
+                proxy.ranges.clear()
+                check_parts(pull(client, digest, **range_header(ranges)), content, ranges)
+                return proxy.ranges
+
+            distant = [range(2 * MIB, 2 * MIB + 100), range(100), range(MIB, MIB + 1)]
+            assert bucket_requests(distant) == [range_header([part])["range"] for part in distant]
+            assert len(bucket_requests([range(start, start + 10) for start in range(0, MIB, 1024)])) == 2
+            for ranges in range_sets(len(content)):
+                assert len(bucket_requests(ranges)) <= 8
+            ollama = pull(client, digest, **{"user-agent": "ollama/0.5.7 (amd64 linux) Go/go1.23.4"})
+            assert (ollama.status_code, ollama.content) == (200, content)
+            assert ollama.headers["location"] == f"/v2/team/app/blobs/{digest}"
+            elsewhere = pull(client, digest, host="registry.example", **{"user-agent": "ollama/0.5.7"})
+            assert elsewhere.status_code == 307
+
+
 def test_missing_bucket_is_reported_at_start(tmp_path: Path, s3_config: S3Config) -> None:
     with running_node(
         tmp_path,
@@ -165,5 +191,4 @@ def test_missing_bucket_is_reported_at_start(tmp_path: Path, s3_config: S3Config
         start=False,
     ) as node:
         node.start()
-        assert "the bucket does not exist: create it" in node.wait_for("gateway_start_failed")["reason"]
-        node.stop()
+        assert "the bucket does not exist: create it" in exit_reason(node)

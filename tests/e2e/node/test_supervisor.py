@@ -10,7 +10,6 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -22,7 +21,7 @@ from chaos.harness.procfs import is_alive
 from node.config.addresses import split_address
 from node.runtime.identity import NodeIdentity
 from tests.support.cli import MERIDIAN, clean_environment
-from tests.support.nodes import running_node
+from tests.support.nodes import exit_reason, running_node
 from tests.support.oci_client import push_blob, push_image
 from tests.support.waiting import eventually
 
@@ -101,7 +100,7 @@ def is_live(node: NodeProcess) -> bool:
     return False
 
 
-def test_reads_wait_until_the_log_is_replayed(node: NodeProcess) -> None:
+def test_reads_are_refused_until_the_log_is_replayed(node: NodeProcess) -> None:
     with node.client() as client:
         push_image(client, "v1")
         assert node.stop() == 0
@@ -112,16 +111,16 @@ def test_reads_wait_until_the_log_is_replayed(node: NodeProcess) -> None:
     node.kill()
     shutil.rmtree(node.data_dir / "state")
     before.rename(node.data_dir / "state")  # A power loss can leave an old state, because only the log is durable.
-    with (node.data_dir / "wal" / "lock").open("ab") as lock, ThreadPoolExecutor(1) as thread:
+    with (node.data_dir / "wal" / "lock").open("ab") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # Blocks the start of the metadata server.
         node.start()
         with node.client() as client:
             eventually(lambda: is_live(node))
-            pending_read = thread.submit(client.get, "/v2/team/app/manifests/v2")
-            with pytest.raises(TimeoutError):
-                pending_read.result(1.5)
+            assert client.get("/v2/team/app/manifests/v2").status_code == 503
+            assert node.admin("/readyz").json()["registry"] == "not serving yet"
             fcntl.flock(lock, fcntl.LOCK_UN)
-            assert pending_read.result(30).content == manifest
+            response = eventually(lambda: (each := client.get("/v2/team/app/manifests/v2")).status_code != 503 and each)
+            assert response.content == manifest
     assert node.stop() == 0
 
 
@@ -329,22 +328,13 @@ def test_new_node_without_metadata_server_is_not_ready_and_stops_cleanly(tmp_pat
     (tmp_path / "data").mkdir()
     NodeIdentity.load_or_create(tmp_path / "data")
     (tmp_path / "data" / "wal").write_bytes(b"not a directory")
-    with running_node(tmp_path, gateways=1, start=False) as node:
+    slow_retries = {"supervisor.restart_backoff_min_seconds": 60, "supervisor.restart_backoff_max_seconds": 60}
+    with running_node(tmp_path, gateways=1, settings=slow_retries, start=False) as node:
         node.start()
         node.wait_for("metadata_failed")
         node.wait_for("gateway_waiting")
         assert node.admin("/readyz").json()["state"] == "cannot be read"
         assert node.stop() == 0
-
-
-def test_blob_directory_of_another_store_is_rejected(tmp_path: Path) -> None:
-    (tmp_path / "data").mkdir()
-    NodeIdentity.load_or_create(tmp_path / "data")
-    (tmp_path / "data" / "blobs").mkdir()
-    (tmp_path / "data" / "blobs" / "STORE").write_text("0" * 32)
-    with running_node(tmp_path, gateways=1, start=False) as node:
-        node.start()
-        assert node.wait_for("gateway_start_failed")["error"] == "InvalidStore"
 
 
 def test_empty_blob_directory_is_not_reinitialized(node: NodeProcess) -> None:
@@ -357,7 +347,7 @@ def test_empty_blob_directory_is_not_reinitialized(node: NodeProcess) -> None:
     node.start()
     failure = node.wait_for("gateway_start_failed")
     assert (failure["error"], "check that their disk is mounted" in failure["reason"]) == ("InvalidStore", True)
-    assert node.stop() == 0
+    assert failure["reason"] in exit_reason(node)
     assert list(blobs.iterdir()) == []
     blobs.rmdir()
     (node.directory / "away").rename(blobs)

@@ -22,7 +22,7 @@ from node.config.loader import (
     load_with_origins,
     section_types,
 )
-from node.config.schema import Config
+from node.config.schema import Config, HttpConfig
 
 
 @pytest.fixture
@@ -69,6 +69,17 @@ def test_variables_are_converted_to_the_type_of_their_key() -> None:
     assert config.s3.path_style is True
 
 
+def test_http_settings_can_be_set_by_variables() -> None:
+    variables = {
+        "MERIDIAN_HTTP_EXTERNAL_URL": "https://[2001:db8::1]:8443/",
+        "MERIDIAN_HTTP_TRUSTED_PROXIES": "10.0.0.0/8, 2001:db8::1",
+        "MERIDIAN_HTTP_CORS_ORIGINS": "*",
+    }
+    assert load(None, variables).http == HttpConfig(
+        external_url="https://[2001:db8::1]:8443/", trusted_proxies=("10.0.0.0/8", "2001:db8::1"), cors_origins=("*",)
+    )
+
+
 def test_unrelated_environment_variables_are_ignored() -> None:
     others = {
         "MERIDIAN_DATA": "/x",
@@ -109,6 +120,15 @@ def test_unrelated_environment_variables_are_ignored() -> None:
         ('[storage]\ncache_max_bytes = 1\n[s3]\nbucket = "b"', "[storage] cache_max_bytes: expected 0 with s3.bucket"),
         ('[listen]\naddress = "0.0.0.0:5000"', 'is reachable from other machines and auth.mode is "none"'),
         ('[listen]\nadmin = "0.0.0.0:5100"', "admin: 0.0.0.0:5100 is reachable from other machines"),
+        ('[http]\nexternal_url = "example.com"', "[http] external_url: expected an http or https URL"),
+        ('[http]\nexternal_url = "https://example.com/v2"', "[http] external_url: expected an http or https URL"),
+        ('[http]\ntrusted_proxies = "10.0.0.1"', "trusted_proxies: expected a list of at most 256 IP addresses"),
+        ('[http]\ntrusted_proxies = ["lb.example.com"]', "[http] trusted_proxies: expected an IP address or network"),
+        ('[http]\ntrusted_proxies = ["10.0.0.1/8"]', "10.0.0.1/8 has host bits set"),
+        ("[http]\nproxy_protocol = true", "trusted_proxies: expected a value because http.proxy_protocol is true"),
+        ('[http]\nforwarded_headers = "both"', "[http] forwarded_headers: expected one of forwarded, x-forwarded"),
+        ('[http]\ncors_origins = ["https://example.com/"]', "cors_origins: expected a list of at most 256 origins"),
+        ('[http]\ncors_origins = ["null"]', "cors_origins: expected a list of at most 256 origins"),
         ('[telemetry]\notlp_endpoint = "collector"', "[telemetry] otlp_endpoint: expected a string matching"),
     ],
 )

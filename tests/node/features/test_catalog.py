@@ -59,6 +59,16 @@ async def test_counts_follow_pushes_and_deletions(api: ManagedNode) -> None:
     assert await counts() == (1, 1)
 
 
+async def test_repository_is_listed_only_while_it_has_a_manifest(api: ManagedNode) -> None:
+    await api.node.push_blob("team/blobs", b"layer")
+    digests = [await api.node.push_image(f"team/{name}", "v1") for name in "abc"]
+    await api.node.client.delete("/v2/team/a/manifests/v1")
+    await api.node.client.delete(f"/v2/team/b/manifests/{digests[1]}")
+    pages = await api.pages("/repositories", limit=1)
+    assert [[each["name"] for each in page] for page in pages] == [["team/a"], ["team/c"]]
+    assert await api.items("/repositories/team/b/manifests") == []
+
+
 async def test_size_of_an_image_includes_its_blobs_and_children(api: ManagedNode) -> None:
     layers = [b"a" * 1000, b"b" * 30_000]
     for blob in (*layers, b"{}", layers[0]):

@@ -50,13 +50,14 @@ def test_path_is_percent_encoded_when_raw_path_is_absent() -> None:
         (b"x=%00", ["\0"]),
         (b"", []),
         (b"&&&", []),
+        (b"%ff=x&y=%ff&x=1", ["1"]),
     ],
 )
 def test_query_parameters_are_decoded(query: bytes, found: list[str]) -> None:
     assert request(query).parameters("x") == found
 
 
-@pytest.mark.parametrize("query", [b"x=%ff", b"%ff=x", b"x=\xff", b"x=%ed%a0%80", b"&" * 128, b"x=1&x=2"])
+@pytest.mark.parametrize("query", [b"x=%ff", b"x=\xff", b"x=%ed%a0%80", b"&" * 128, b"x=1&x=2"])
 def test_malformed_query_is_rejected(query: bytes) -> None:
     with pytest.raises(MalformedRequest):
         request(query).parameter("x")
@@ -107,15 +108,20 @@ async def test_disconnect_raises_client_closed_request() -> None:
 @pytest.mark.parametrize(
     ("query", "page"),
     [
-        (b"", PageRequest(10, None)),
         (b"n=3&last=x", PageRequest(3, "x")),
         (b"n=0", PageRequest(0, None)),
         (b"n=" + b"0" * 30 + b"7", PageRequest(7, None)),
-        (b"n=11&last=", PageRequest(10, None)),
+        (b"n=1000000&last=", PageRequest(1_000_000, None)),
     ],
 )
-def test_pagination_parameters_are_parsed_and_capped(query: bytes, page: PageRequest) -> None:
-    assert parse_page(request(query), 10) == page
+def test_pagination_parameters_are_parsed(query: bytes, page: PageRequest) -> None:
+    assert parse_page(request(query)) == page
+    assert page.is_limited
+
+
+@pytest.mark.parametrize("query", [b"", b"n=", b"last=x"])
+def test_page_without_a_number_is_unlimited(query: bytes) -> None:
+    assert not parse_page(request(query)).is_limited
 
 
 def test_next_page_link_is_percent_encoded() -> None:

@@ -62,7 +62,7 @@ AMBIGUOUS_REQUESTS = {
     "no path": b"GET  HTTP/1.1\r\nHost: here\r\n\r\n",
     "unsupported coding": b"POST / HTTP/1.1\r\nHost: here\r\nTransfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n",
     "chunked in HTTP/1.0": b"POST / HTTP/1.0\r\nHost: here\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
-    "asterisk": b"OPTIONS * HTTP/1.1\r\nHost: here\r\n\r\n",
+    "asterisk": b"GET * HTTP/1.1\r\nHost: here\r\n\r\n",
     "fragment": b"DELETE /a#b HTTP/1.1\r\nHost: here\r\n\r\n",
     "space in path": b"GET /a b HTTP/1.1\r\nHost: here\r\n\r\n",
     "raw bytes in path": b"GET /\xff\xfe HTTP/1.1\r\nHost: here\r\n\r\n",

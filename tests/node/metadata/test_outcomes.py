@@ -13,6 +13,7 @@ from consensus.state.commands import (
     DeleteManifest,
     DeleteTag,
     MountBlob,
+    MountBlobIfUnchanged,
     PutManifest,
     RecordBlobs,
     RegisterProposer,
@@ -36,6 +37,12 @@ RECORD = RecordBlobs(APP, StoreId("a" * 32), ())
         (PUT, ResultReason.BLOB_UNKNOWN, errors.ManifestIncomplete),
         (PUT, ResultReason.SIZE_MISMATCH, errors.SizeConflict),
         (PUT, ResultReason.STAGE_INCOMPLETE, errors.OutcomeUnknown),
+        (PUT, ResultReason.MANIFEST_IN_USE, errors.MediaTypeConflict),
+        (PUT, ResultReason.TOO_MANY_REFERENCES, errors.TooManyReferences),
+        (DeleteManifest(APP, ONE), ResultReason.MANIFEST_IN_USE, errors.ManifestInUse),
+        (DeleteManifest(APP, ONE), ResultReason.TOO_MANY_REFERENCES, errors.TooManyReferences),
+        (MountBlobIfUnchanged(APP, ONE, None, 0), ResultReason.BLOB_UNKNOWN, errors.BlobUnknown),
+        (MountBlobIfUnchanged(APP, ONE, None, 0), ResultReason.RESOURCE_CHANGED, errors.BlobUnknown),
         (RECORD, ResultReason.SIZE_MISMATCH, errors.SizeConflict),
         (MountBlob(APP, ONE, None), ResultReason.BLOB_UNKNOWN, errors.BlobUnknown),
         (DeleteTag(APP, Tag("v1"), None), ResultReason.TAG_MOVED, errors.TagConflict),
@@ -52,7 +59,8 @@ RECORD = RecordBlobs(APP, StoreId("a" * 32), ())
 def test_rejected_command_maps_to_its_registry_error(
     command: Command, reason: ResultReason, expected: type[errors.RegistryError]
 ) -> None:
-    error = error_for_result(command, CommandResult(ResultStatus.REJECTED, 7, reason=reason, digests=(TWO,)))
+    result = CommandResult(ResultStatus.REJECTED, 7, reason=reason, digests=(TWO,), tags=(Tag("needs-it"),))
+    error = error_for_result(command, result)
     assert type(error) is expected
     match error:
         case errors.TagConflict():
@@ -61,6 +69,8 @@ def test_rejected_command_maps_to_its_registry_error(
             assert error.missing == (TWO,)
         case errors.BlobInUse():
             assert error.manifests == (TWO,)
+        case errors.ManifestInUse() | errors.MediaTypeConflict():
+            assert "needs-it" in str(error)
 
 
 def test_conflict_on_a_missing_tag_has_no_current_digest() -> None:

@@ -13,6 +13,7 @@ import pytest
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, digest_of
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import ReplicationPolicy, ReplicationRule, ResidencyRule
+from node.registry.durability import gate, replica
 from node.registry.durability.replica import CopyHolder
 from replication.fetch.sources import BlobRequest
 from replication.peers.messages import RemoteUpload
@@ -94,6 +95,40 @@ async def test_index_with_too_many_blobs_is_rejected(
 
 
 @on_uvloop
+async def test_large_image_is_copied_with_few_requests_at_a_time(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A member shares its time among the requests, so all of them would time out if there were dozens."""
+    monkeypatch.setattr(gate, "MAX_DIGESTS", 1)
+    async with three_regions(cluster, durable(pull_only=("ap",))) as (eu, us, ap):
+        layers, active, counts = [b"%d" % number for number in range(6)], list[object](), list[int]()
+        await push_blobs((eu, us, ap), EMPTY, *layers)
+        store_copies = us.services.copy_holder.store_copies
+
+        async def counted(*arguments: Any) -> Any:
+            active.append(arguments)
+            counts.append(len(active))
+            try:
+                return await store_copies(*arguments)
+            finally:
+                active.pop()
+
+        monkeypatch.setattr(us.services.copy_holder, "store_copies", counted)
+        await push_manifest(eu, image(*layers))
+        assert all(blob_locations(eu, layer) == {eu.store_id, us.store_id} for layer in layers)
+        assert max(counts) <= gate.MAX_MEMBER_REQUESTS
+
+
+@on_uvloop
+async def test_blobs_of_waiting_pushes_are_limited(cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gate, "MAX_WAITING_BLOBS", 4)
+    async with three_regions(cluster, durable()) as (eu, us, ap):
+        await push_blobs((eu, us, ap), EMPTY, b"one", b"two")
+        assert (await put_manifest(eu, image(b"one", b"two"))).status_code == 429
+        await push_manifest(eu, image(b"one"))
+
+
+@on_uvloop
 async def test_copy_request_returns_once_all_blobs_are_stored(cluster: InProcessCluster) -> None:
     async with two_regions(cluster) as (eu, us):
         digest = Digest.parse(await eu.push(b"fetched for a push elsewhere"))
@@ -104,6 +139,29 @@ async def test_copy_request_returns_once_all_blobs_are_stored(cluster: InProcess
         answer = await copy_task
         assert (answer.stored, answer.reason, answer.store_id) == ((str(digest),), "", us.store_id)
         assert us.blobs.contains(digest)
+
+
+@on_uvloop
+async def test_fetching_starts_before_all_blobs_have_been_checked(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With a slow store, every request for many blobs would otherwise time out without fetching any."""
+    monkeypatch.setattr(replica, "FETCH_BATCH_SIZE", 1)
+    monkeypatch.setattr(replica, "MAX_CONCURRENT_CONFIRMS", 1)
+    async with two_regions(cluster) as (eu, us):
+        digests = [Digest.parse(await eu.push(content)) for content in (b"one", b"two")]
+        for content in (b"one", b"two"):
+            await us.record_blob(content, eu.store_id)
+        confirm, had_first = us.blobs.confirm, list[bool]()
+
+        def recording_confirm(digest: Digest, size_bytes: int) -> bool:
+            if digest == digests[1]:
+                had_first.append(us.blobs.contains(digests[0]))
+            return confirm(digest, size_bytes)
+
+        monkeypatch.setattr(us.blobs, "confirm", recording_confirm)
+        answer = await us.services.copy_holder.store_copies(RepositoryName(REPOSITORY), dict.fromkeys(digests, 3), 600)
+        assert (answer.stored, {*had_first}) == (tuple(map(str, digests)), {True})
 
 
 @on_uvloop

@@ -10,6 +10,7 @@ import httpx
 import msgspec
 import pytest
 
+from chaos.harness.client import upload_path
 from chaos.harness.images import digest_of
 from chaos.harness.policy import replace_policy_request
 from consensus.model.names import Digest
@@ -103,8 +104,8 @@ async def test_denied_region_rejects_pulls_pushes_and_proxied_uploads(cluster: I
         digest = await eu.push(b"elsewhere")
         await us.record_blob(b"elsewhere", eu.store_id)
         here = await us.push(b"it was here before")
-        at_eu = (await eu.client.post(f"/v2/{REPOSITORY}/blobs/uploads/")).headers["location"]
-        at_us = (await us.client.post(f"/v2/{REPOSITORY}/blobs/uploads/")).headers["location"]
+        at_eu = upload_path(await eu.client.post(f"/v2/{REPOSITORY}/blobs/uploads/"))
+        at_us = upload_path(await us.client.post(f"/v2/{REPOSITORY}/blobs/uploads/"))
         await set_policy([us], DENY_US)
         for blob in (digest, here):
             for method in ("GET", "HEAD"):
@@ -150,7 +151,7 @@ async def test_source_enforces_residency_rule_unknown_to_requester(cluster: InPr
 @on_uvloop
 async def test_upload_is_not_proxied_to_denied_region_with_stale_policy(cluster: InProcessCluster) -> None:
     async with two_regions(cluster) as (eu, us):
-        location = (await us.client.post(f"/v2/{REPOSITORY}/blobs/uploads/")).headers["location"]
+        location = upload_path(await us.client.post(f"/v2/{REPOSITORY}/blobs/uploads/"))
         await set_policy([eu], DENY_US)
         for method in ("PATCH", "PUT"):
             answer = await eu.client.request(method, location, params={"digest": digest_of(b"x")}, content=b"x")
@@ -182,7 +183,7 @@ async def test_new_residency_rule_rejects_push_in_progress(cluster: InProcessClu
             content = f"pushed by {method} while the rule was added".encode()
             digest, url = digest_of(content), f"/v2/{REPOSITORY}/blobs/uploads/"
             if method == "PUT":
-                url = (await us.client.post(url)).headers["location"]
+                url = upload_path(await us.client.post(url))
 
             async def body(content: bytes = content) -> AsyncIterator[bytes]:
                 yield content[:10]
@@ -205,7 +206,7 @@ async def test_partitioned_node_proxies_uploads_only_within_its_region(
     """Any node of the upload's region accepts the data. Another region does not, because a new rule may deny it."""
     cluster.regions["us"] = region
     async with two_regions(cluster) as (eu, us):
-        location = (await eu.client.post(f"/v2/{REPOSITORY}/blobs/uploads/")).headers["location"]
+        location = upload_path(await eu.client.post(f"/v2/{REPOSITORY}/blobs/uploads/"))
         monkeypatch.setattr(us.registry.residency, "_consistency", Unconfirmed())
         assert (await us.client.patch(location, content=b"more")).status_code == status
 
@@ -266,7 +267,8 @@ async def test_apply_returns_deleted_rules_in_full_and_records_only_real_changes
     async with two_regions(cluster) as (eu, _), management_client(eu) as client:
 
         async def version_and_events() -> tuple[int, list[str]]:
-            events = (await client.get("/api/v1/events")).json()["items"]
+            upgrade, *events = (await client.get("/api/v1/events")).json()["items"]
+            assert upgrade["type"] == "cluster.upgraded"
             return (await client.get(f"{REPLICATION_PATH}/policy")).json()["version"], [each["type"] for each in events]
 
         first = (await client.post("/api/v1/apply", json=request)).json()["changes"][0]["after"]["version"]

@@ -129,6 +129,18 @@ async def test_monolithic_upload_is_mirrored(cluster: InProcessCluster) -> None:
         assert bytes_sent(eu, "peer_blob") <= 5 * MIB
 
 
+@pytest.mark.parametrize("copies", [1, 2])
+@on_uvloop
+async def test_upload_with_equal_requests_is_copied_as_its_digest_shows(cluster: InProcessCluster, copies: int) -> None:
+    async with durable_regions(cluster) as (eu, us):
+        chunk, location = noise(3 * MIB, f"sent twice, meant {copies}"), await start_upload(eu)
+        for _ in range(2):
+            assert (await eu.client.patch(location, content=chunk)).status_code == 202
+            await until(lambda: mirrored_bytes(us) >= MIB)
+        await finish_upload(eu, location, chunk * copies)
+        assert await us.wait_for_blob(digest_of(chunk * copies))
+
+
 @on_uvloop
 async def test_mirror_of_cancelled_upload_is_removed(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch

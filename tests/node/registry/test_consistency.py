@@ -13,8 +13,9 @@ from chaos.harness.images import IMAGE_MANIFEST, build_index, build_manifest, de
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.proposer import Proposer
 from consensus.replica import Replica
-from consensus.state.commands import BlobDescriptor, DeleteBlob, RecordBlobs
+from consensus.state.commands import BlobDescriptor, DeleteBlob, RaiseClusterVersion, RecordBlobs
 from consensus.state.view import ReadTxn, StateReader
+from consensus.version import MAX_CLUSTER_VERSION
 from node.errors import BlobUnknown, ManifestUnknown, StateUnconfirmed, TagConflict
 from node.registry.conditions import ANYTHING, Condition
 from node.registry.service import Registry
@@ -81,17 +82,17 @@ async def test_read_sees_delete_on_another_member(tmp_path: Path, read: Read) ->
 
 async def test_catalog_and_referrers_see_writes_on_another_member(tmp_path: Path) -> None:
     async with standalone_replica(tmp_path) as (replica, views):
-        lagging = LaggingConsistency(views, lambda: record_layer(replica))
+        other_member = make_registry(replica, views)
+        lagging = LaggingConsistency(views, lambda: other_member.push_manifest(APP, manifest_push(b"one")))
         assert await make_registry(replica, views, lagging).repositories(None, 10) == ["team/app"]
         subject = Digest("sha256", "5" * 64)
         content = build_index([], subject=index_descriptor(subject))
-        other_member = make_registry(replica, views)
         lagging = LaggingConsistency(
             views,
             lambda: other_member.push_manifest(APP, replace(manifest_push(content), media_type=OCI_INDEX, tags=())),
         )
         registry = make_registry(replica, views, lagging)
-        assert len(await registry.referrers(APP, subject, None, lambda listing: listing(None, 10))) == 1
+        assert len(await registry.referrers(APP, subject, None, None, 10)) == 1
 
 
 OCI_INDEX = "application/vnd.oci.image.index.v1+json"
@@ -134,6 +135,7 @@ async def test_unconfirmed_state_finds_blobs_but_never_reports_them_missing(tmp_
 @pytest.mark.parametrize("source", [APP, None])
 async def test_blob_pushed_on_another_member_can_be_mounted(tmp_path: Path, source: RepositoryName | None) -> None:
     async with standalone_replica(tmp_path) as (replica, views):
+        await Proposer(replica, "upgrade").propose(RaiseClusterVersion(MAX_CLUSTER_VERSION))
         if source is None:
             await record_layer(replica)
         lagging = LaggingConsistency(views, lambda: record_layer(replica))

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from consensus.model.names import RepositoryName
 from consensus.system.entropy import new_uuid
 from node.errors import UploadUnknown
-from node.registry.upload_ids import UploadIds, owner_node
+from node.registry.upload_ids import UploadIds, owner_node, split_offset, with_offset
 
 APP = RepositoryName("team/app")
 UPLOAD_IDS = UploadIds("1" * 32, b"s" * 32)
@@ -51,6 +51,21 @@ def test_changing_any_character_invalidates_signed_id() -> None:
 def test_arbitrary_text_is_rejected(text: str) -> None:
     with pytest.raises(UploadUnknown):
         UPLOAD_IDS.verify(text, APP)
+
+
+@given(st.integers(0, 10**18 - 1))
+def test_offset_in_url_does_not_change_upload_or_owner(offset: int) -> None:
+    upload_id = "12345678-1234-1234-1234-123456789012"  # It ends like an offset.
+    signed_id = UPLOAD_IDS.sign(upload_id, APP)
+    segment = with_offset(signed_id, offset)
+    assert split_offset(segment) == (signed_id, offset)
+    assert (UPLOAD_IDS.verify(segment, APP), owner_node(segment)) == (upload_id, "1" * 32)
+
+
+@pytest.mark.parametrize("suffix", ["-", "--1", "-1-1", "-x", "-\u0661", "-1\n", "-" + "9" * 19])
+def test_malformed_offset_is_rejected(suffix: str) -> None:
+    with pytest.raises(UploadUnknown):
+        UPLOAD_IDS.verify(UPLOAD_IDS.sign(new_uuid(), APP) + suffix, APP)
 
 
 def test_short_secret_is_rejected() -> None:

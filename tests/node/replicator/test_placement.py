@@ -12,7 +12,7 @@ from typing import TypeVar
 
 import pytest
 
-from consensus.model.manifest import OCI_MANIFEST
+from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST
 from consensus.model.names import Digest, StoreId
 from consensus.model.policy import MIN_BYTES_PER_SECOND, BandwidthLimit, ReplicationPolicy, ReplicationRule
 from consensus.state.view import ReadTxn
@@ -23,6 +23,7 @@ from node.replicator.prefetch import Prefetcher
 from node.storage.base import LISTING_MAX_AGE_SECONDS
 from node.storage.filesystem import FilesystemStore
 from replication.fetch.ratelimit import PASSTHROUGH_CONSUMER, UNLIMITED, BandwidthLimiter
+from replication.placement import scan
 from replication.placement.backlog import Backlog
 from tests.support.consensus.manifests import apply_image, apply_manifest
 from tests.support.consensus.state_node import StateNode
@@ -123,6 +124,28 @@ async def test_urgent_blobs_displace_others_which_are_fetched_later(us: RegionNo
     planned = await us.fetch_planned(*old, b"urgent", b"layer")
     assert {*planned[:2]} == {typed_digest(b"urgent"), typed_digest(b"layer")}
     assert {*planned[2:]} == {typed_digest(content) for content in old}
+    assert us.controller.report.complete
+
+
+async def test_image_that_exceeds_the_backlog_is_fetched_completely(us: RegionNode) -> None:
+    await us.plan()
+    us.controller._backlog = Backlog(capacity=4)
+    contents = [b"%d" % at for at in range(10, 30)]
+    blobs = [{"digest": str(typed_digest(content)), "size": 2} for content in contents]
+    apply_manifest(us.node, OCI_MANIFEST, {"config": blobs[0], "layers": blobs[1:]}, "v1")
+    assert sorted(await us.fetch_planned(*contents)) == sorted(map(typed_digest, contents))
+    assert us.controller.report.complete
+
+
+async def test_index_with_too_many_blobs_is_planned_one_child_at_a_time(
+    us: RegionNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scan, "MAX_BLOBS", 3)
+    contents = [b"%d" % at for at in range(6)]
+    children = [{"digest": str(apply_image(us.node, content)), "size": 2} for content in contents]
+    assert await us.fetch_planned() == []
+    apply_manifest(us.node, OCI_INDEX, {"manifests": children}, "v1")
+    assert {*await us.fetch_planned(*contents, b"layer")} == {*map(typed_digest, (*contents, b"layer"))}
     assert us.controller.report.complete
 
 

@@ -23,6 +23,7 @@ from tests.support.consensus.manifests import apply_image
 from tests.support.consensus.state_node import StateNode
 from tests.support.content import typed_digest
 from tests.support.gateway.policy import replace_policy
+from tests.support.storage.file_stores import add_blob
 
 T = TypeVar("T")
 PREFETCH_POLICY = ReplicationPolicy(prefetch=("team/*",))
@@ -87,6 +88,22 @@ async def test_saved_model_prefetches_image_until_it_is_pulled(
     assert (stats.tags, stats.pushes, stats.pulled, stats.wait_seconds) == ("v#", 1, 1, 0)
     restarted.record_reads([("team/app", typed_digest(b"two"))])
     assert await planned_digests(restarted, node) == set()
+
+
+async def test_large_image_is_prefetched_in_several_steps(
+    node: StateNode, store: FilesystemStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(prefetch, "MAX_BLOBS_PER_STEP", 1)
+    prefetcher = Prefetcher("us", tmp_path / "pull-model", store)
+    await planned_digests(prefetcher, node)
+    apply_image(node, b"one", "v1")
+    await planned_digests(prefetcher, node)
+    prefetcher.record_reads([("team/app", typed_digest(b"one"))])
+    apply_image(node, b"two", "v2")
+    missing = {typed_digest(content): content for content in (b"two", b"layer")}
+    while missing:
+        (planned,) = await planned_digests(prefetcher, node)
+        add_blob(store, missing.pop(planned))
 
 
 async def test_region_that_became_pull_only_prefetches_nothing(

@@ -140,8 +140,9 @@ async def test_secret_is_bound_to_its_resource(api: ManagedNode) -> None:
 
 
 async def test_dry_run_creates_no_key(api: ManagedNode, data_dir: Path) -> None:
+    applied = api.services.state.applied()
     assert await change(api, hook(token=SECRET), dry_run=True) == ("created", ["token"])
-    assert (api.services.state.applied(), files_below(data_dir / "keys")) == (0, b"")
+    assert (api.services.state.applied(), files_below(data_dir / "keys")) == (applied, b"")
 
 
 async def test_key_cannot_be_listed_or_pruned(api: ManagedNode) -> None:

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from consensus.model.names import Digest
 from node.storage.upload_state import UploadState
 from node.storage.uploads import FilesystemUploads
-from replication.stores import UploadNotFound
+from replication.stores import ReceivedBody, UploadNotFound
 from tests.support.content import MIB, noise, typed_digest
 from tests.support.seeds import examples
 from tests.support.storage.file_stores import FileStores
@@ -123,7 +123,8 @@ async def test_damaged_part_digests_are_recomputed(files: FileStores, incarnatio
     upload_id = await upload_first_half(files.uploads())
     state = files.upload_directory(upload_id) / "state"
     saved = state.read_bytes()
-    assert len(saved) == 1024 + 8 * 16
+    assert saved[1024 + 8 * 16 :] == bytes(8)  # The part digests are followed by an empty list of requests.
+    saved = saved[:-8]
     state.write_bytes({"none": saved, "changed": saved[:-1] + b"!", "truncated": saved[:-16]}[damage])
     upload = await files.uploads(incarnation=incarnation).resume(upload_id)
     await upload.write(CONTENT[upload.offset :])
@@ -150,6 +151,21 @@ async def test_upload_without_its_data_file_is_removed(files: FileStores, incarn
     with pytest.raises(UploadNotFound):
         await files.uploads(incarnation=incarnation).resume(upload_id)
     assert not files.upload_directory(upload_id).exists()
+
+
+async def test_bodies_are_cut_to_the_stored_bytes_or_replaced_if_damaged(files: FileStores) -> None:
+    uploads = files.uploads()
+    upload = await uploads.resume(await upload_first_half(uploads))
+    upload.bodies[:] = [ReceivedBody(start, stop, True) for start, stop in ((0, 5), (5, HALF + 1), (HALF, HALF + 9))]
+    await upload.suspend()
+    upload = await uploads.resume(upload.upload_id)
+    assert upload.bodies == [ReceivedBody(0, 5, True), ReceivedBody(5, HALF, False)]
+    await upload.suspend()
+    state = files.upload_directory(upload.upload_id) / "state"
+    state.write_bytes(state.read_bytes()[:-20])  # The list has shrunk by 17 bytes, but the file has not.
+    upload = await uploads.resume(upload.upload_id)
+    assert upload.bodies == [ReceivedBody(0, HALF, True)]
+    await upload.abort()
 
 
 async def test_upload_without_a_hash_state_is_rehashed(files: FileStores) -> None:

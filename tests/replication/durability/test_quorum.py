@@ -187,3 +187,14 @@ def test_quorum_is_complete_iff_enough_responsive_regions_store_each_blob(
         assert quorum.is_complete(now) == all(
             sum(digest in each for each in responsive) >= copies for digest in (BASE, LAYER)
         )
+
+
+def test_member_that_responds_to_one_request_after_another_is_not_late() -> None:
+    quorum = WriteQuorum(2, {BASE: {"eu"}, LAYER: {"eu"}}, response_seconds=5)
+    for candidate in (EU, US, AP):
+        quorum.add_candidate(candidate)
+    assert set(quorum.next(0)) == {"eu", "us"}
+    quorum.on_response("eu", [BASE, LAYER], [BASE, LAYER], 0, progressed=True, reason="")
+    quorum.on_response("us", [BASE], [BASE], 4, progressed=True, reason="")
+    assert quorum.next(8) == {}
+    assert quorum.next(9) == {"ap": [LAYER]}

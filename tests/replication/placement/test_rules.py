@@ -3,12 +3,11 @@
 from dataclasses import replace
 from itertools import permutations
 
-import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST, types_of
+from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST
 from consensus.model.policy import DurabilityRule, ManifestSelectors, ReplicationPolicy, ReplicationRule, ResidencyRule
 from replication.placement.rules import (
     denied_regions,
@@ -21,20 +20,10 @@ from replication.placement.rules import (
 from tests.support.consensus.policies import REGIONS, REPOSITORIES, policies
 from tests.support.seeds import examples
 
-CHART = msgspec.json.encode(
-    {
-        "schemaVersion": 2,
-        "config": {
-            "mediaType": "application/vnd.cncf.helm.config.v1+json",
-            "digest": f"sha256:{'0' * 64}",
-            "size": 2,
-        },
-        "layers": [],
-    }
-)
+CHART = (OCI_MANIFEST, "application/vnd.cncf.helm.config.v1+json")
 SELECTORS = st.builds(
     ManifestSelectors,
-    types=st.builds(types_of, st.sampled_from([OCI_MANIFEST, OCI_INDEX]), st.sampled_from([b"{}", CHART])),
+    types=st.sampled_from([(OCI_MANIFEST,), (OCI_INDEX,), CHART]),
     tags=st.lists(st.sampled_from(["v1", "latest", "main"]), max_size=2, unique=True).map(tuple),
 )
 SELECTOR_LISTS = st.lists(SELECTORS, min_size=1, max_size=3)
@@ -163,8 +152,8 @@ def test_strictest_durability_rule_wins() -> None:
 def test_type_and_tag_may_match_different_related_manifests() -> None:
     policy = ReplicationPolicy(rules=(rule("eu", types=("application/vnd.cncf.helm.*",), tags=("v*",)),))
     chart, index = (
-        ManifestSelectors(types_of(OCI_MANIFEST, CHART), ()),
-        ManifestSelectors(types_of(OCI_INDEX, b"{}"), ("v1",)),
+        ManifestSelectors(CHART, ()),
+        ManifestSelectors((OCI_INDEX,), ("v1",)),
     )
     assert not place(policy, "team/app", [chart]).requirements
     assert not place(policy, "team/app", [index]).requirements

@@ -15,18 +15,20 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from consensus.log.port import Entry
-from consensus.model.manifest import OCI_INDEX, ManifestFacts
-from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST, ManifestFacts
+from consensus.model.names import Digest, RepositoryName, StoreId, Tag
 from consensus.model.policy import ReplicationPolicy, ReplicationRule, ResidencyRule
-from consensus.state.commands import MountBlob, PutManifest
+from consensus.state.codec import split_manifest
+from consensus.state.commands import BlobDescriptor, MountBlob, PutManifest, RecordBlobs
 from consensus.state.machine import StateMachine
 from consensus.state.view import ReadTxn, StateReader
 from replication.placement import scan as scan_module
 from replication.placement.scan import PolicyScan, ScanCursor, is_allowed, placement_of
+from tests.support.consensus.manifests import APP, apply_image
 from tests.support.consensus.policies import policies
 from tests.support.consensus.state_node import StateNode, put, record
 from tests.support.consensus.strategies import BLOBS, logs
-from tests.support.content import typed_digest
+from tests.support.content import numbered_digest, typed_digest
 from tests.support.gateway.policy import replace_policy
 from tests.support.seeds import examples
 
@@ -182,6 +184,17 @@ def test_placement_does_not_load_parent_indexes_into_memory(node: StateNode, sel
     assert {*result.requirements} == {"us"}
 
 
+@pytest.mark.parametrize(("pattern", "regions"), [("application/x", {"us"}), ("application/y", set())])
+def test_rule_matches_artifact_type_of_manifest_without_subject(
+    node: StateNode, pattern: str, regions: set[str]
+) -> None:
+    policy = ReplicationPolicy(
+        rules=(ReplicationRule(name="x", repositories=("**",), types=(pattern,), regions=("us",)),)
+    )
+    digest = apply_image(node, b"the config has the type application/x")
+    assert {*node.views.read(lambda txn: placement_of(txn, policy, APP, digest)).requirements} == regions
+
+
 def test_blob_is_allowed_if_any_of_its_repositories_allows_it(node: StateNode) -> None:
     node.apply(record())
     blob = BLOBS[0].digest
@@ -216,3 +229,13 @@ def test_residency_check_tries_few_repositories_first(node: StateNode, monkeypat
     monkeypatch.setattr(scan_module, "MAX_REPOSITORIES", 0)
     assert allowed("s")
     assert not allowed("r")
+
+
+def test_all_blobs_of_a_large_image_are_planned(node: StateNode) -> None:
+    scanner, blobs = Scanner(node), tuple(map(numbered_digest, range(12_000)))
+    for start in range(0, len(blobs), 3000):
+        node.apply(RecordBlobs(R, StoreId("a" * 32), tuple(BlobDescriptor(each, 1) for each in blobs[start:][:3000])))
+    facts = ManifestFacts(OCI_MANIFEST, None, None, blobs, (), ())
+    for command in split_manifest(PutManifest(R, typed_digest(b"x"), 1, b"x", facts, (Tag("v1"),))):
+        node.apply(command)
+    assert scanner.advance() == {*blobs}

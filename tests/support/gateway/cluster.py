@@ -24,9 +24,10 @@ from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.parts import PartHasher
 from consensus.proposer import Proposer
 from consensus.replica import Replica
-from consensus.state.commands import BlobDescriptor, RecordBlobs
+from consensus.state.commands import BlobDescriptor, RaiseClusterVersion, RecordBlobs
 from consensus.state.machine import StateMachine
 from consensus.state.view import StateReader
+from consensus.version import MAX_CLUSTER_VERSION
 from node.api.admin import Health
 from node.api.oci.app import create_app
 from node.config.schema import Config
@@ -175,6 +176,7 @@ class InProcessCluster:
     sections: dict[str, Any] = field(default_factory=dict)
     # The region of each member. A member that is not listed is in a region named after itself.
     regions: dict[str, str] = field(default_factory=dict)
+    cluster_version: int = MAX_CLUSTER_VERSION
 
     def add(self, name: str) -> MemberEndpoint:
         listener = socket.create_server(("127.0.0.1", 0), backlog=256)
@@ -241,6 +243,7 @@ class InProcessCluster:
             stack.callback(state_reader.close)
             replica = await stack.enter_async_context(Replica.open(log, state))
             proposer, metadata_service = Proposer(replica, name), MetadataService(replica)
+            await proposer.propose(RaiseClusterVersion(self.cluster_version))
             metadata_server = await stack.enter_async_context(AsyncExitStack())
             await metadata_server.enter_async_context(serve_metadata(metadata_service, spec.metadata_socket))
             await metadata_server.enter_async_context(metadata_service.track_caught_up(lambda: None))

@@ -17,13 +17,16 @@ import httpx
 import msgspec
 
 from chaos.harness import images
+from chaos.harness.client import upload_path
 from chaos.harness.images import IMAGE_MANIFEST, build_index, build_manifest, descriptor_of, digest_of
 from consensus.log.standalone import StandaloneLog
 from consensus.model.names import StoreId
 from consensus.proposer import DEFAULT_DEADLINE_SECONDS, Proposer
 from consensus.replica import Replica
+from consensus.state.commands import RaiseClusterVersion
 from consensus.state.machine import StateMachine
 from consensus.state.view import StateReader
+from consensus.version import MAX_CLUSTER_VERSION
 from node.access import AccessPolicy
 from node.api.oci.app import OciApp, create_app
 from node.config.schema import Config, NodeConfig, StorageConfig
@@ -106,10 +109,10 @@ class InProcessNode:
         return digest_of(content)
 
     async def start_upload(self, repository: str) -> str:
-        """Start an upload and return its location."""
+        """Start an upload and return the path of its URL."""
         response = await self.client.post(f"/v2/{repository}/blobs/uploads/")
         assert response.status_code == 202
-        return response.headers["location"]
+        return upload_path(response)
 
     def open_upload_count(self) -> int:
         """Return the number of uploads that exist on disk."""
@@ -122,6 +125,7 @@ async def in_process_node(
     *,
     policy: AccessPolicy | None = None,
     deadline_seconds: float = DEFAULT_DEADLINE_SECONDS,
+    cluster_version: int = MAX_CLUSTER_VERSION,
     **sections: dict[str, Any],
 ) -> AsyncIterator[InProcessNode]:
     """Run a node for the duration of the block. `sections` overrides keys of the default configuration.
@@ -140,6 +144,7 @@ async def in_process_node(
     try:
         async with Replica.open(log, state) as replica:
             proposer = Proposer(replica, "test", deadline_seconds=deadline_seconds)
+            await Proposer(replica, "upgrade").propose(RaiseClusterVersion(cluster_version))
             registry = Registry(
                 views=state_reader,
                 proposer=proposer,

@@ -26,7 +26,8 @@ class FaultyS3Proxy:
     requests whose path contains `drop_path` are dropped too. While `denies_deletes` is set, batch deletes fail.
     Response dates are `ahead_seconds` in the future.
 
-    `sent_bytes` counts the bytes of request bodies, and `dropped_requests` counts the dropped requests.
+    `sent_bytes` counts the bytes of request bodies, and `dropped_requests` counts the dropped requests. `ranges` has
+    the Range header of each request that has one.
     """
 
     def __init__(self, server: str) -> None:
@@ -38,6 +39,7 @@ class FaultyS3Proxy:
         self.drop_path = ""
         self.sent_bytes = 0
         self.dropped_requests = 0
+        self.ranges: list[str] = []
         self._server = server
 
     async def forward(self, request: web.Request) -> web.StreamResponse:
@@ -48,6 +50,7 @@ class FaultyS3Proxy:
             return web.Response()
         content = await request.read()
         self.sent_bytes += len(content)
+        self.ranges += request.headers.getall("Range", ())
         if self.busy_requests:
             self.busy_requests -= 1
             return web.Response(status=503, body=SLOW_DOWN_BODY, content_type="application/xml")

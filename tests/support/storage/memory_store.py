@@ -14,7 +14,16 @@ from consensus.model.names import Digest, StoreId
 from consensus.model.parts import PartHasher
 from consensus.state.commands import BlobDescriptor
 from consensus.system import clock, entropy
-from replication.stores import NO_OWNER, BlobNotFound, DigestMismatch, StoreFull, UploadBusy, UploadNotFound, owner_of
+from replication.stores import (
+    NO_OWNER,
+    BlobNotFound,
+    DigestMismatch,
+    ReceivedBody,
+    StoreFull,
+    UploadBusy,
+    UploadNotFound,
+    owner_of,
+)
 
 
 class MemoryReader:
@@ -106,6 +115,8 @@ class _Session:
     committed: BlobDescriptor | None = None
     locked: bool = True
     touched: float = field(default_factory=clock.monotonic)
+    contended_at: float = float("-inf")
+    bodies: list[ReceivedBody] = field(default_factory=list)
 
     def release(self) -> None:
         self.locked = False
@@ -129,6 +140,28 @@ class MemoryUpload:
     def offset(self) -> int:
         """The number of bytes received so far."""
         return self._session.committed.size_bytes if self._session.committed else len(self._session.content)
+
+    @property
+    def bodies(self) -> list[ReceivedBody]:
+        """The requests so far."""
+        return self._session.bodies
+
+    @property
+    def is_committed(self) -> bool:
+        """Whether the upload has been committed."""
+        return self._session.committed is not None
+
+    def is_contended(self) -> bool:
+        """Return whether another request has just failed to lock the upload."""
+        return clock.monotonic() - self._session.contended_at < 1
+
+    async def read(self, offset: int, length: int) -> bytes:
+        """Read `length` of the received bytes, or fewer at their end."""
+        return bytes(self._session.content[offset : offset + length])
+
+    async def has_digest(self, digest: Digest) -> bool:
+        """Return whether the bytes received so far have the digest."""
+        return _fact(digest.algorithm, bytes(self._session.content)).digest == digest
 
     async def write(self, chunk: bytes) -> None:
         """Append `chunk` to the upload.
@@ -207,11 +240,14 @@ class MemoryUploads:
         if session is None:
             raise UploadNotFound(upload_id[:64])
         if session.locked:
+            session.contended_at = clock.monotonic()
             raise UploadBusy(upload_id)
         if session.committed and not self.store.contains(session.committed.digest):
             self.remove(session)
             raise UploadNotFound(upload_id)
         session.locked = True
+        if session.content and not session.bodies:
+            session.bodies.append(ReceivedBody(0, len(session.content), acknowledged=True))
         return MemoryUpload(self, session)
 
     async def remove_expired(self, idle_seconds: float, owner: str = "") -> int:

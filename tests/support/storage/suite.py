@@ -17,8 +17,19 @@ from hypothesis import strategies as st
 
 from consensus.model.names import Digest, StoreId
 from consensus.system.entropy import new_uuid
-from replication.stores import BlobNotFound, BlobStore, DigestMismatch, Upload, UploadBusy, UploadNotFound, UploadStore
+from replication.stores import (
+    MAX_RECEIVED_BODIES,
+    BlobNotFound,
+    BlobStore,
+    DigestMismatch,
+    ReceivedBody,
+    Upload,
+    UploadBusy,
+    UploadNotFound,
+    UploadStore,
+)
 from tests.support.content import MIB, noise, typed_digest
+from tests.support.waiting import until
 
 STORE_ID = StoreId("0123456789abcdef0123456789abcdef")
 DEADLINE_SECONDS = 30.0
@@ -155,6 +166,55 @@ class StoreSuite:
             await upload.write(b"no longer held")
         await again.abort()
 
+    async def test_holder_of_the_lock_notices_a_failed_resume(self, stores: Stores) -> None:
+        upload = await stores.uploads.begin()
+        await upload.write(b"content")
+        await upload.suspend()
+        upload = await stores.uploads.resume(upload.upload_id)
+        assert not upload.is_contended()  # Creating the upload's files does not count.
+
+        async def is_noticed() -> bool:
+            with pytest.raises(UploadBusy):
+                await stores.other_uploads.resume(upload.upload_id)
+            return upload.is_contended()
+
+        await until(is_noticed)
+        await until(lambda: not upload.is_contended())
+        await upload.abort()
+
+    async def test_received_bytes_can_be_read_and_checked_before_commit(self, stores: Stores) -> None:
+        content = noise(2 * MIB + 3)
+        upload = await stores.uploads.begin()
+        assert await upload.read(0, 10) == b""
+        await upload.write(content[: 2 * MIB])
+        await upload.write(content[2 * MIB : -1])  # These bytes may still be buffered.
+        assert await upload.read(5, 3 * MIB) == content[5:-1]
+        assert await upload.read(3 * MIB, 1) == b""
+        assert await upload.has_digest(typed_digest(content[:-1]))
+        assert not await upload.has_digest(typed_digest(content, "sha512"))
+        await upload.suspend()
+        upload = await stores.other_uploads.resume(upload.upload_id)
+        await upload.write(content[-1:])
+        assert await upload.has_digest(typed_digest(content, "sha512"))
+        assert (await upload.read(1, 2), upload.is_committed) == (content[1:3], False)
+        await upload.commit(typed_digest(content))
+        assert await pull(stores.blobs, typed_digest(content)) == content
+
+    async def test_list_of_bodies_is_saved_with_the_upload(self, stores: Stores) -> None:
+        upload = await stores.uploads.begin()
+        assert upload.bodies == []
+        await upload.write(noise(2 * MIB))
+        await upload.suspend()
+        upload = await stores.other_uploads.resume(upload.upload_id)
+        assert upload.bodies == [ReceivedBody(0, 2 * MIB, acknowledged=True)]
+        longest = [ReceivedBody(start, 2 * MIB, start % 3 == 0) for start in range(MAX_RECEIVED_BODIES)]
+        for bodies in (longest, longest[1:2], longest[:1]):
+            upload.bodies[:] = bodies
+            await upload.suspend()
+            upload = await stores.uploads.resume(upload.upload_id)
+            assert upload.bodies == bodies
+        await upload.abort()
+
     async def test_unknown_and_malformed_upload_ids_are_not_found(self, stores: Stores) -> None:
         upload = await stores.uploads.begin()
         await upload.suspend()
@@ -181,7 +241,7 @@ class StoreSuite:
         assert (await upload.commit(digest)).size_bytes == 7
         for gateway in (stores.other_uploads, stores.uploads):
             again = await gateway.resume(upload.upload_id)
-            assert again.offset == 7
+            assert (again.offset, again.is_committed) == (7, True)
             with pytest.raises(UploadNotFound):
                 await again.write(b"more")
             assert (await again.commit(digest)).size_bytes == 7

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, Self
 
 import httpx
 
-from chaos.harness.client import NO_TLS
+from chaos.harness.client import NO_TLS, upload_path
 from chaos.harness.images import CONFIG, IMAGE_MANIFEST, PLAIN_LAYER, build_manifest, descriptor_of, digest_of
 from tests.support.waiting import eventually
 
@@ -67,8 +67,8 @@ class RetryingClient:
         self._http.close()
 
     def _upload(self, blob: bytes) -> httpx.Response:
-        location = self._request("POST", f"{REPOSITORY}/blobs/uploads/").headers["location"]
-        location = self._request("PATCH", location, content=blob).headers["location"]
+        location = upload_path(self._request("POST", f"{REPOSITORY}/blobs/uploads/"))
+        location = upload_path(self._request("PATCH", location, content=blob))
         return self._request("PUT", str(httpx.URL(location).copy_merge_params({"digest": digest_of(blob)})))
 
     def _retry(self, transfer: Callable[[], httpx.Response]) -> httpx.Response:

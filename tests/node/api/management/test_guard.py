@@ -73,7 +73,7 @@ def test_foreign_origin_is_refused(origin: str) -> None:
 
 @pytest.mark.parametrize("header", ["forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip"])
 def test_request_through_a_proxy_is_refused(header: str) -> None:
-    with pytest.raises(NotLocal, match="proxy"):
+    with pytest.raises(NotLocal, match="does not serve proxies"):
         check(("host", "localhost"), (header, "127.0.0.1"))
 
 
@@ -95,8 +95,9 @@ async def test_refused_request_learns_and_changes_nothing(
 
 
 async def test_socket_serves_any_host_and_is_recorded_as_the_actor(api: ManagedNode) -> None:
+    start = len(await api.items("/events"))
     async with api_client(api.socket_app, "") as client:
         assert (await client.post("/apply", json=HOLD, headers={"host": "meridian"})).status_code == 200
     await api.apply(document("UpgradePolicy", "default"))
     actors = [(event["actor"], event["address"]) for event in await api.items("/events")]
-    assert actors == [("system:socket", ""), ("anonymous", "127.0.0.1")]
+    assert actors[start:] == [("system:socket", ""), ("anonymous", "127.0.0.1")]

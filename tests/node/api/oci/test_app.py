@@ -43,7 +43,7 @@ async def test_open_registry_accepts_any_password(node: InProcessNode) -> None:
 
 
 @pytest.mark.parametrize(
-    "path", ["/", "/v1/_ping", "/v2/x", "/v2/x/y", "/v2/x/_catalog", "/v2/tags/list", "/v2/_catalog/", "/metrics"]
+    "path", ["/v1/_ping", "/v2/x", "/v2/x/y", "/v2/x/_catalog", "/v2/tags/list", "/v2/_catalog/x", "/metrics"]
 )
 async def test_unknown_path_returns_404(node: InProcessNode, path: str) -> None:
     response = await node.client.get(path)
@@ -64,7 +64,9 @@ async def test_unknown_path_returns_404(node: InProcessNode, path: str) -> None:
     ],
 )
 async def test_unsupported_method_returns_405_with_allow_header(node: InProcessNode, path: str, allowed: str) -> None:
-    for method in ("OPTIONS", "TRACE", "BREW"):
+    options = await node.client.options(path)
+    assert (options.status_code, options.headers["allow"]) == (200, f"{allowed}, OPTIONS")
+    for method in ("TRACE", "BREW"):
         response = await node.client.request(method, path)
         assert (response.status_code, error_code(response), response.headers["allow"]) == (405, "UNSUPPORTED", allowed)
 

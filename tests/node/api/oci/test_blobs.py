@@ -10,7 +10,7 @@ import pytest
 
 from chaos.harness.images import digest_of
 from consensus.model.names import Digest
-from node.api.oci.blobs import CHUNK_BYTES
+from node.api.oci.blob_streams import CHUNK_BYTES
 from tests.support.gateway.node import InProcessNode, error_code, image, in_process_node
 
 UNKNOWN = "sha256:" + "0" * 64
@@ -28,6 +28,7 @@ async def test_pushed_blob_is_returned_unchanged(node: InProcessNode, content: b
     assert response.headers["docker-content-digest"] == digest
     assert response.headers["etag"] == f'"{digest}"'
     assert response.headers["accept-ranges"] == "bytes"
+    assert response.headers["location"] == f"/v2/team/app/blobs/{digest}"  # Ollama downloads from this URL.
     assert "immutable" in response.headers["cache-control"]
     head = await node.client.head(f"/v2/team/app/blobs/{digest}")
     assert (head.status_code, head.content) == (200, b"")
@@ -54,7 +55,7 @@ async def test_invalid_digest_returns_400(node: InProcessNode, digest: str) -> N
 @pytest.mark.parametrize(
     ("header", "first", "stop"),
     [("bytes=0-0", 0, 1), ("bytes=5-9", 5, 10), ("bytes=1000-", 1000, 1024), ("bytes=-24", 1000, 1024)]
-    + [("bytes=1000-5000", 1000, 1024), ("bytes=-5000", 0, 1024)],
+    + [("bytes=1000-5000", 1000, 1024), ("bytes=-5000", 0, 1024), ("bytes=2000-3000,5-9", 5, 10)],
 )
 async def test_range_request_returns_partial_content(node: InProcessNode, header: str, first: int, stop: int) -> None:
     digest = await node.push_blob("a", CONTENT)
@@ -67,8 +68,22 @@ async def test_range_request_returns_partial_content(node: InProcessNode, header
 
 @pytest.mark.parametrize(
     "header",
-    ["bytes=1-2,4-5", "bytes=" + "0-," * 9000 + "0-", "lines=1-2", "bytes=x", "bytes=\u0663-\u0664"],
-    ids=["two ranges", "thousands of ranges", "unknown unit", "not a number", "non-ASCII digits"],
+    [
+        "bytes=0-,1-",
+        "bytes=" + "0-," * 9000 + "0-",
+        "bytes=" + "0-0," * 100,
+        "lines=1-2",
+        "bytes=x",
+        "bytes=\u0663-\u0664",
+    ],
+    ids=[
+        "more than the blob",
+        "thousands of ranges",
+        "repeated range",
+        "unknown unit",
+        "not a number",
+        "non-ASCII digits",
+    ],
 )
 async def test_unsupported_range_is_ignored(node: InProcessNode, header: str) -> None:
     digest = await node.push_blob("a", CONTENT)
@@ -76,7 +91,7 @@ async def test_unsupported_range_is_ignored(node: InProcessNode, header: str) ->
     assert (response.status_code, response.content) == (200, CONTENT)
 
 
-@pytest.mark.parametrize("header", ["bytes=1024-", "bytes=5-4", "bytes=-0"])
+@pytest.mark.parametrize("header", ["bytes=1024-", "bytes=5-4", "bytes=-0", "bytes=1024-1030,2000-"])
 async def test_unsatisfiable_range_returns_416(node: InProcessNode, header: str) -> None:
     digest = await node.push_blob("a", CONTENT)
     response = await node.client.get(f"/v2/a/blobs/{digest}", headers={"range": header})
@@ -93,8 +108,9 @@ async def test_head_ignores_range_header(node: InProcessNode) -> None:
 async def test_range_applies_only_if_if_range_matches(node: InProcessNode) -> None:
     digest = await node.push_blob("a", CONTENT)
     for condition, status in [(f'"{digest}"', 206), (f'"{UNKNOWN}"', 200), ("Tue, 15 Nov 1994 12:45:26 GMT", 200)]:
-        headers = {"range": "bytes=0-9", "if-range": condition}
-        assert (await node.client.get(f"/v2/a/blobs/{digest}", headers=headers)).status_code == status
+        for ranges in ("bytes=0-9", "bytes=0-9,20-29"):
+            headers = {"range": ranges, "if-range": condition}
+            assert (await node.client.get(f"/v2/a/blobs/{digest}", headers=headers)).status_code == status
 
 
 async def test_matching_if_none_match_returns_304(node: InProcessNode) -> None:

@@ -59,8 +59,10 @@ async def test_knowing_digest_does_not_grant_access_to_blob(node: InProcessNode)
     """A client must upload the content itself, even if the store already has it."""
     blob = await node.push_blob("a", SECRET)
     location = await node.start_upload("b")
-    for method, path in (("PUT", f"{location}?digest={blob}"), ("POST", f"/v2/b/blobs/uploads/?digest={blob}")):
-        rejected = await node.client.request(method, path, content=b"")
+    started = await node.client.post(f"/v2/b/blobs/uploads/?digest={blob}")
+    assert started.status_code == 202
+    for path in (location, started.headers["location"]):
+        rejected = await node.client.put(f"{path}?digest={blob}", content=b"")
         assert (rejected.status_code, error_code(rejected)) == (400, "DIGEST_INVALID")
     assert (await node.client.get(f"/v2/b/blobs/{blob}")).status_code == 404
 
@@ -69,7 +71,7 @@ async def test_denied_repository_is_indistinguishable_from_missing_one(data_dir:
     async with in_process_node(data_dir) as node:
         await node.push_image("secret/there", "v1")
         for name in ("a", "secret/too", "z"):
-            await node.push_blob(name, b"")
+            await node.push_image(name, "v1")
     async with in_process_node(data_dir, policy=DenySecretPolicy()) as node:
         for method, path in (
             ("GET", "tags/list"),

@@ -139,11 +139,11 @@ def test_error_maps_to_status_code_headers_and_detail(
 
 
 def test_out_of_order_error_reports_where_to_resume() -> None:
-    progress = UploadProgress(APP, "token", "uuid", 10)
+    progress = UploadProgress(APP, "token", "uuid", 10, 10)
     status, headers, _ = respond(registry_errors.UploadOutOfOrder(progress))
     assert status == 416
     assert headers == {
-        "location": "/v2/team/app/blobs/uploads/token",
+        "location": "/v2/team/app/blobs/uploads/token-10",
         "range": "0-9",
         "docker-upload-uuid": "uuid",
     }

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
+from unittest.mock import patch
 
 import httpx
 import pytest
@@ -16,6 +17,7 @@ import pytest
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import ReplicationPolicy, ResidencyRule
+from consensus.system import entropy
 from node.access import Action, Principal
 from node.http.request import Receive, Scope, Send
 from node.http.server import HttpServer
@@ -91,6 +93,7 @@ async def test_manifest_pulls_bypass_application(served: FastPathServer) -> None
         for method in ("GET", "HEAD"):
             sent = ("accept", IMAGE_MANIFEST), ("accept", IMAGE_INDEX), ("traceparent", TRACE)
             assert await served.compare_with_app(path, *sent, method=method) == 200
+            assert await served.compare_with_app(path, ("accept", IMAGE_INDEX), method=method) == 200
     assert served.app_requests == 0
 
 
@@ -98,8 +101,10 @@ async def test_manifest_pulls_bypass_application(served: FastPathServer) -> None
 async def test_blob_and_range_responses_match_application(served: FastPathServer, size_bytes: int) -> None:
     path = f"/v2/a/blobs/{await served.node.push_blob('a', noise(size_bytes, 1))}"
     assert await served.compare_with_app(path) == 200
-    for ranges in ("bytes=1-3", "bytes=-70000", "bytes=100-", "bytes=9999999-", "bytes=0-1,3-4", "lines=1-2"):
+    for ranges in ("bytes=1-3", "bytes=-70000", "bytes=100-", "bytes=9999999-", "bytes=0-1,", "lines=1-2"):
         await served.compare_with_app(path, ("range", ranges))
+    with patch.object(entropy, "token_bytes", bytes):  # The boundary of a multipart response is random.
+        assert await served.compare_with_app(path, ("range", "bytes=0-1,3-4")) == (206 if size_bytes else 200)
     assert await served.compare_with_app(path, ("range", "bytes=1-3"), ("if-range", '"other"')) == 200
     assert await served.compare_with_app(path.replace("/a/", "/b/")) == 404
 
@@ -107,7 +112,6 @@ async def test_blob_and_range_responses_match_application(served: FastPathServer
 async def test_unusual_requests_fall_back_to_application(served: FastPathServer) -> None:
     assert await served.compare_with_app(TAG, ("if-none-match", "*")) == 304
     assert await served.compare_with_app(TAG, ("if-match", '"other"')) == 412
-    assert await served.compare_with_app(TAG, ("accept", IMAGE_INDEX)) == 404
     assert await served.compare_with_app(TAG, ("meridian-consistency", "any")) == 400
     assert await served.compare_with_app(TAG, method="POST") == 405
     assert await served.compare_with_app("/v2/a/blobs/v1") == 400

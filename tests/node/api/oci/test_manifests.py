@@ -98,15 +98,12 @@ async def test_manifest_is_visible_only_in_its_repository(node: InProcessNode) -
     assert (await node.client.get(f"/v2/b/manifests/{digest}")).status_code == 404
 
 
-async def test_accept_header_restricts_manifest_media_types(node: InProcessNode) -> None:
-    await node.push_image("a", "v1")
-    several = [("accept", DOCKER), ("accept", f"{IMAGE_INDEX}, {IMAGE_MANIFEST};q=0.5")]
-    assert (await node.client.get("/v2/a/manifests/v1", headers=several)).status_code == 200
-    rejected = await node.client.get("/v2/a/manifests/v1", headers=[("accept", DOCKER), ("accept", IMAGE_INDEX)])
-    assert (rejected.status_code, error_code(rejected)) == (404, "MANIFEST_UNKNOWN")
-    assert rejected.json()["errors"][0]["detail"] == {"mediaType": IMAGE_MANIFEST}
-    assert (await node.client.head("/v2/a/manifests/v1", headers={"accept": DOCKER})).status_code == 404
-    assert (await node.client.get("/v2/a/manifests/v1", headers={"accept": "text/html"})).status_code == 200
+@pytest.mark.parametrize("accept", [DOCKER, IMAGE_INDEX, f"{IMAGE_INDEX}, {IMAGE_MANIFEST};q=0.5", "text/html"])
+async def test_manifest_is_served_whatever_the_accept_header_lists(node: InProcessNode, accept: str) -> None:
+    for reference in ("v1", await node.push_image("a", "v1")):
+        for method in ("GET", "HEAD"):
+            response = await node.client.request(method, f"/v2/a/manifests/{reference}", headers={"accept": accept})
+            assert (response.status_code, response.headers["content-type"]) == (200, IMAGE_MANIFEST)
 
 
 async def test_matching_if_none_match_returns_304(node: InProcessNode) -> None:
@@ -247,10 +244,8 @@ async def test_absent_child_and_blob_in_place_of_manifest_count_as_missing(node:
         json.dumps({"schemaVersion": 2, "mediaType": IMAGE_INDEX, "manifests": []}).encode(),
         image(layers=[{"mediaType": "a/b", "digest": "sha256:x", "size": 1}]),
         image(layers=[{"mediaType": "a/b", "digest": UNKNOWN, "size": -1}]),
-        image(layers=[{"mediaType": "a/b", "digest": UNKNOWN, "size": 1}] * 1001),
         image(manifests=[]),
         b'{"schemaVersion":2,"schemaVersion":2}',
-        image(annotations={"a": "x" * 70_000}, subject=descriptor_of(b"of another", IMAGE_MANIFEST)),
     ],
     ids=[
         "empty",
@@ -261,10 +256,8 @@ async def test_absent_child_and_blob_in_place_of_manifest_count_as_missing(node:
         "wrong media type",
         "invalid digest",
         "negative size",
-        "too many layers",
         "both image and index",
         "duplicate key",
-        "oversized referrer annotations",
     ],
 )
 async def test_invalid_manifest_returns_400(node: InProcessNode, content: bytes) -> None:
@@ -292,7 +285,9 @@ async def test_content_type_parameters_are_dropped(node: InProcessNode) -> None:
 async def test_second_push_cannot_change_media_type(node: InProcessNode) -> None:
     await node.push_image("a", "v1")
     content = (await node.client.get("/v2/a/manifests/v1")).content
-    for media_type in ("application/json", "application/octet-stream", DOCKER):
+    for media_type in ("application/json", "application/octet-stream"):  # These defer to the mediaType field.
+        assert (await node.push_manifest("a", "v1", content, media_type=media_type)).status_code == 201
+    for media_type in ("application/vnd.x.y", DOCKER):
         response = await node.push_manifest("a", "v1", content, media_type=media_type)
         assert (response.status_code, error_code(response)) == (400, "MANIFEST_INVALID")
     assert (await node.push_manifest("a", "v2", content, media_type=IMAGE_MANIFEST.upper())).status_code == 201

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
+import tracemalloc
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, descriptor_of, digest_of
+from consensus.model.names import RepositoryName
+from node.api.oci import pagination
+from node.http.request import Message
+from node.registry.manifest_push import ManifestPush
 from tests.support.gateway.node import InProcessNode, error_code, image, in_process_node, index
+from tests.support.waiting import until
 
 SUBJECT = b"subject manifest"
 PATH = f"/v2/a/referrers/{digest_of(SUBJECT)}"
@@ -107,12 +114,65 @@ async def test_page_is_limited_to_4_mib(node: InProcessNode) -> None:
     assert 4 * 1024 * 1024 - 45_000 < len((await node.client.get(PATH)).content) <= 4 * 1024 * 1024
 
 
-async def test_page_size_limit_applies_across_read_batches(data_dir: Path) -> None:
-    async with in_process_node(data_dir, limits={"page_size": 60}) as node:
-        attached = {await attach(node, number, SBOM) for number in range(61)}
-        found = await pages(node, PATH)
-        assert [len(page) for page in found] == [60, 1]
-        assert {entry["digest"] for page in found for entry in page} == attached
+async def test_list_is_not_cut_at_the_batch_size(data_dir: Path) -> None:
+    async with in_process_node(data_dir, limits={"page_size": 3}) as node:
+        attached = []
+        for number in range(8):
+            attached.append(await attach(node, number, SBOM))
+            for limit in ("", *range(1, 9)):
+                found = [[entry["digest"] for entry in page] for page in await pages(node, f"{PATH}?n={limit}")]
+                step = int(limit or len(attached))
+                assert found == [sorted(attached)[start : start + step] for start in range(0, len(attached), step)]
+
+
+async def test_more_than_a_thousand_referrers_are_one_page(node: InProcessNode) -> None:
+    contents = [index(subject=descriptor_of(SUBJECT, IMAGE_MANIFEST), number=number) for number in range(1001)]
+    for start in range(0, len(contents), 100):
+        pushes = (ManifestPush(content, IMAGE_INDEX, None, ()) for content in contents[start : start + 100])
+        await asyncio.gather(*(node.registry.push_manifest(RepositoryName("a"), push) for push in pushes))
+    (page,) = await pages(node, PATH)
+    assert [entry["digest"] for entry in page] == sorted(map(digest_of, contents))
+
+
+async def test_many_annotations_are_listed_in_little_memory(node: InProcessNode) -> None:
+    annotations = {f"{number:x}": "" for number in range(60_000)} | {'"é': "\n"}
+    await attach(node, 1, SBOM, annotations=annotations)
+    tracemalloc.start()
+    try:
+        response = await node.client.get(PATH)
+        assert tracemalloc.get_traced_memory()[1] < 6_000_000  # Decoding all of them at once takes 10 MB.
+    finally:
+        tracemalloc.stop()
+    assert response.json()["manifests"][0]["annotations"] == annotations
+
+
+async def test_unread_long_pages_are_limited(node: InProcessNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pagination, "MAX_CLIENT_UNSENT_BYTES", 200_000)
+    monkeypatch.setattr(pagination, "MAX_UNSENT_BYTES", 400_000)
+    await attach(node, 1, SBOM, annotations={"a": "x" * 200_000})
+    await attach(node, 2, SIGNATURE)
+    disconnected, tasks = asyncio.Event(), []
+
+    async def status_without_reading(address: str, query: bytes = b"") -> int:
+        messages = []
+
+        async def send(message: Message) -> None:
+            messages.append(message)
+            if message.get("more_body"):
+                await disconnected.wait()
+                raise ConnectionResetError
+
+        scope = {"type": "http", "method": "GET", "path": PATH, "query_string": query, "headers": []}
+        tasks.append(asyncio.create_task(node.app({**scope, "client": (address, 1)}, asyncio.Future, send)))
+        await until(lambda: messages)
+        return int(messages[0]["status"])
+
+    statuses = [await status_without_reading(f"10.0.0.{host}") for host in (1, 1, 2, 3)]
+    assert statuses == [200, 429, 200, 503]
+    assert await status_without_reading("10.0.0.1", f"artifactType={SIGNATURE}".encode()) == 200
+    disconnected.set()
+    await asyncio.gather(*tasks)
+    assert await status_without_reading("10.0.0.1") == 200
 
 
 async def test_page_size_zero_returns_empty_index(node: InProcessNode) -> None:

@@ -1,21 +1,32 @@
-"""Tests of the OCI API over real sockets, with large bodies, disconnecting clients and slow clients."""
+"""Tests of the OCI API over real sockets, with large bodies, several ranges, disconnecting clients and slow clients."""
 
 from __future__ import annotations
 
 import hashlib
 import logging
+import os
+import socket
+import ssl
 from collections.abc import AsyncIterator
+from contextlib import suppress
+from pathlib import Path
+from unittest.mock import patch
 
 import httpx
 import pytest
 
 from chaos.harness.client import NO_TLS
 from chaos.harness.images import digest_of
-from tests.support.content import MIB
+from node.api.oci.ranges import MAX_RANGES
+from node.http.server import HttpServer
+from tests.support.certificates import make_certificate
+from tests.support.content import MIB, noise
+from tests.support.gateway.byte_ranges import check_parts, range_header, range_sets
 from tests.support.gateway.node import InProcessNode, error_code, raw_connection, serving
 from tests.support.waiting import until
 
 LARGE_BYTES = 48 * MIB
+CONTENT = noise(3 * MIB, "ranges")
 
 
 async def wait_for_records(node: InProcessNode, count: int) -> None:
@@ -144,3 +155,56 @@ async def test_expect_continue_is_granted_only_to_valid_requests(node: InProcess
                     writer.write(b"abc")
                     await reader.readuntil(b"\r\n")
                     assert (await reader.readuntil(b"\r\n")).split()[1] == b"202"
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+async def test_each_range_is_one_part(node: InProcessNode, tmp_path: Path, scheme: str) -> None:
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    make_certificate(tmp_path / "certificate", tmp_path / "key")
+    tls.load_cert_chain(tmp_path / "certificate", tmp_path / "key")
+    server = HttpServer(
+        node.app, node.config.limits, fast_path=node.app.fast_path, tls=tls if scheme == "https" else None
+    )
+    listener, digest = socket.create_server(("127.0.0.1", 0)), await node.push_blob("a", CONTENT)
+    url = f"{scheme}://127.0.0.1:{listener.getsockname()[1]}/v2/a/blobs/{digest}"
+    most = [range(start, start + 100) for start in range(0, len(CONTENT), len(CONTENT) // MAX_RANGES)]
+    await server.start(listener)
+    try:
+        async with httpx.AsyncClient(verify=False, trust_env=False, timeout=60) as client:
+            with patch.object(os, "sendfile", wraps=os.sendfile) as sendfile:
+                for ranges in (*range_sets(len(CONTENT)), most):
+                    check_parts(await client.get(url, headers=range_header(ranges)), CONTENT, ranges)
+    finally:
+        await server.drain(5)
+    assert sendfile.called == (scheme == "http")
+
+
+async def test_open_suffix_and_unsatisfiable_ranges_can_be_mixed(node: InProcessNode) -> None:
+    content = b"\r\n--\r\n6789"
+    digest = await node.push_blob("a", content)
+    response = await node.client.get(f"/v2/a/blobs/{digest}", headers={"range": "bytes=-2, 10-, 0-3, 9-, -0, 7-99"})
+    check_parts(response, content, [range(8, 10), range(4), range(9, 10), range(7, 10)])
+    assert (response.headers["docker-content-digest"], response.headers["etag"]) == (digest, f'"{digest}"')
+    assert node.recorder.finished[-1].bytes_out == len(response.content)
+
+
+def open_files() -> list[str]:
+    names = []
+    for link in Path("/proc/self/fd").iterdir():
+        with suppress(FileNotFoundError):
+            names.append(link.readlink().name)
+    return names
+
+
+async def test_disconnect_midway_closes_the_file(node: InProcessNode, caplog: pytest.LogCaptureFixture) -> None:
+    digest = await node.push_blob("a", bytes(24 * MIB))
+    header = range_header([range(start, start + 50_000) for start in range(0, 24 * MIB, 65536)])["range"]
+    async with serving(node) as port:
+        async with raw_connection(port) as (reader, writer):
+            writer.write(f"GET /v2/a/blobs/{digest} HTTP/1.1\r\nHost: here\r\nRange: {header}\r\n\r\n".encode())
+            assert (await reader.readuntil(b"Content-Range: bytes 65536-")).startswith(b"HTTP/1.1 206 ")
+            assert digest.removeprefix("sha256:") in open_files()
+        await until(lambda: len(node.recorder.finished) == 2)
+    assert node.recorder.finished[-1].status == 499
+    assert digest.removeprefix("sha256:") not in open_files()
+    assert [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING] == []

@@ -76,22 +76,23 @@ async def test_last_parameter_selects_following_tags(node: InProcessNode, query:
     assert (await node.client.get(f"/v2/a/tags/list?{query}")).json()["tags"] == expected
 
 
-async def test_page_size_is_capped_by_configured_limit(data_dir: Path) -> None:
+async def test_list_is_not_cut_at_the_batch_size(data_dir: Path) -> None:
     async with in_process_node(data_dir, limits={"page_size": 2}) as node:
         await push_tags(node)
         for path in (
             "/v2/a/tags/list",
-            "/v2/a/tags/list?n=5",
+            "/v2/a/tags/list?n=",
             f"/v2/a/tags/list?n={2**63 - 1}",
             f"/v2/a/tags/list?n={10**400}",
         ):
-            assert await pages(node, path, "tags") == [TAGS[:2], TAGS[2:4], TAGS[4:]]
+            assert await pages(node, path, "tags") == [TAGS]
+        assert await pages(node, "/v2/a/tags/list?n=5", "tags") == [TAGS[:5], TAGS[5:]]
 
 
 @pytest.mark.parametrize("path", ["/v2/a/tags/list", "/v2/_catalog", "/v2/a/referrers/sha256:" + "0" * 64])
 @pytest.mark.parametrize(
     "query",
-    ["n=", "n=-1", "n=x", "n=1_0", "n=%2B1", "n=+1", "n=%201", "n=1.0", "n=%EF%BC%91", "n=1&n=2"]
+    ["n=-1", "n=x", "n=1_0", "n=%2B1", "n=+1", "n=%201", "n=1.0", "n=%EF%BC%91", "n=1&n=2"]
     + ["last=" + "x" * 513, "last=%ff", "n=%ed%a0%80", "n=%c3%28"],
 )
 async def test_malformed_pagination_parameters_return_400(node: InProcessNode, path: str, query: str) -> None:
@@ -130,8 +131,23 @@ async def test_catalog_lists_repositories_in_pages(node: InProcessNode) -> None:
     assert (await node.client.get("/v2/_catalog")).json() == {"repositories": []}
     names = ["a", "a/b", "b-c", "z"]
     for name in reversed(names):
-        await node.push_blob(name, b"{}")
+        await node.push_image(name, "v1")
     assert (await node.client.get("/v2/_catalog")).json() == {"repositories": names}
     assert await pages(node, "/v2/_catalog?n=3", "repositories") == [names[:3], names[3:]]
     assert (await node.client.get("/v2/_catalog?last=a/b&n=1")).json() == {"repositories": ["b-c"]}
     assert (await node.client.get("/v2/_catalog?n=0")).json() == {"repositories": []}
+
+
+async def test_catalog_has_only_repositories_with_manifests(node: InProcessNode) -> None:
+    async def catalog() -> object:
+        return (await node.client.get("/v2/_catalog")).json()["repositories"]
+
+    await node.push_blob("a", b"{}")
+    assert await catalog() == []
+    first, second = await node.push_image("a", "v1"), await node.push_image("a", "*", "untagged")
+    await node.client.delete(f"/v2/a/manifests/{first}")
+    assert await catalog() == ["a"]
+    await node.client.delete(f"/v2/a/manifests/{second}")
+    assert await catalog() == []
+    await node.push_image("a", "v1")
+    assert await catalog() == ["a"]

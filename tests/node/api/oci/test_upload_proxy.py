@@ -10,16 +10,19 @@ import httpx
 import msgspec
 import pytest
 
+from chaos.harness.client import upload_path
 from chaos.harness.images import digest_of
 from consensus.system.entropy import new_uuid
 from node.api.oci import upload_proxy
 from node.http.request import Receive, Scope, Send
+from node.registry import upload_retries, uploads
 from node.telemetry.records import RequestRecord
 from replication.peers.client import WARM_CONNECTIONS
-from tests.support.content import MIB
+from tests.support.content import MIB, noise
 from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster, peak_memory, two_regions
 from tests.support.gateway.fake_peer import NODE_ID, fake_peer
 from tests.support.gateway.node import error_code
+from tests.support.gateway.uploads import unfinished_request
 from tests.support.http_server import RawHttpClient, on_uvloop
 from tests.support.waiting import until
 
@@ -32,9 +35,8 @@ async def in_chunks(*chunks: bytes) -> AsyncIterator[bytes]:
 
 
 async def start_upload(node: ClusterNode) -> str:
-    location = (await node.client.post(UPLOADS)).raise_for_status().headers["location"]
-    assert location.startswith(UPLOADS)
-    return str(location)
+    """Start an upload and return the path of its URL, which can be sent to any node."""
+    return upload_path((await node.client.post(UPLOADS)).raise_for_status())
 
 
 def proxied_requests(owner: ClusterNode) -> list[RequestRecord]:
@@ -51,16 +53,17 @@ async def test_chunked_upload_completes_through_another_node(cluster: InProcessC
         location = await start_upload(eu)
         response = await us.client.patch(location, content=in_chunks(content[:5], content[5:half]))
         assert (response.status_code, response.headers["range"]) == (202, f"0-{half - 1}")
-        location = response.headers["location"]
+        assert response.headers["location"] == f"http://127.0.0.1:{us.port}{location}-{half}"
+        location = upload_path(response)
         response = await eu.client.get(location)
         assert response.headers["range"] == f"0-{half - 1}"
         response = await us.client.get(location)
         assert (response.status_code, response.headers["range"]) == (204, f"0-{half - 1}")
         headers = {"content-range": f"{half}-{len(content) - 2}"}
-        response = await us.client.patch(response.headers["location"], content=content[half:-1], headers=headers)
+        response = await us.client.patch(upload_path(response), content=content[half:-1], headers=headers)
         assert response.status_code == 202, response.text
         digest = digest_of(content)
-        response = await us.client.put(response.headers["location"], params={"digest": digest}, content=content[-1:])
+        response = await us.client.put(upload_path(response), params={"digest": digest}, content=content[-1:])
         assert response.status_code == 201, response.text
         assert response.headers["location"] == f"/v2/{REPOSITORY}/blobs/{digest}"
         assert response.headers["docker-content-digest"] == digest
@@ -87,7 +90,7 @@ async def test_owner_errors_are_relayed_unchanged(cluster: InProcessCluster) -> 
         headers = {"content-range": "5-9"}
         response = await us.client.patch(location, content=b"later", headers=headers)
         assert (response.status_code, error_code(response)) == (416, "BLOB_UPLOAD_INVALID")
-        assert response.headers["location"] == location
+        assert response.headers["location"] == f"http://127.0.0.1:{us.port}{location}"
         assert response.headers["range"] == "0-0"
         response = await us.client.put(location, params={"digest": digest_of(b"other")}, content=b"this")
         assert (response.status_code, error_code(response)) == (400, "DIGEST_INVALID")
@@ -177,6 +180,31 @@ async def test_disconnect_keeps_at_most_the_bytes_sent(cluster: InProcessCluster
         assert response.status_code == 204
         received = int(response.headers["range"].partition("-")[2]) + 1
         assert received <= MIB
+
+
+@on_uvloop
+@pytest.mark.parametrize("method", ["PATCH", "PUT"])
+async def test_retry_replaces_stalled_request_in_any_region(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    monkeypatch.setattr(upload_retries, "STALL_SECONDS", 0.05)
+    monkeypatch.setattr(uploads, "LOCK_WAIT_SECONDS", 60.0)
+    content = noise(3 * MIB)
+    params, placed = {"digest": digest_of(content)}, {"content-range": f"0-{len(content) - 1}"}
+    async with two_regions(cluster) as (eu, us):
+        for first, second, headers in ((eu, eu, {}), (eu, us, placed), (us, eu, placed), (us, us, {})):
+            location = await start_upload(eu)
+            url = first.client.base_url.join(location).copy_merge_params(params)
+            with await asyncio.to_thread(unfinished_request, method, url, content, headers):
+                await until(lambda: any(file.stat().st_size for file in eu.directory.glob("uploads/*/data")))
+                response = await second.client.request(
+                    method, location, params=params, content=content, headers=headers
+                )
+                if method == "PATCH":
+                    assert (response.status_code, response.headers.get("range")) == (202, placed["content-range"])
+                    response = await second.client.put(upload_path(response), params=params)
+                assert response.status_code == 201, response.text
+        assert (await eu.client.get(response.headers["location"])).content == content
 
 
 @on_uvloop

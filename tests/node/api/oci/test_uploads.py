@@ -11,8 +11,10 @@ import pytest
 from chaos.harness.images import digest_of
 from consensus.model.names import RepositoryName
 from node.access import Action, Principal
+from node.registry import uploads
 from tests.support.gateway.node import InProcessNode, error_code, in_process_node
 
+BASE = "http://registry"
 UNKNOWN = "sha256:" + "0" * 64
 ONE, TWO, THREE = b"a" * 1000, b"b" * 1000, b"c" * 500
 WHOLE = ONE + TWO + THREE
@@ -57,7 +59,7 @@ async def test_post_then_put_stores_blob(node: InProcessNode) -> None:
     assert (started.status_code, started.content) == (202, b"")
     assert started.headers["range"] == "0-0"
     location, upload_id = started.headers["location"], started.headers["docker-upload-uuid"]
-    assert location.startswith(f"/v2/a/blobs/uploads/{upload_id}.")
+    assert location.startswith(f"{BASE}/v2/a/blobs/uploads/{upload_id}.")
     digest = digest_of(WHOLE)
     response = await node.client.put(f"{location}?digest={digest}", content=WHOLE)
     assert (response.status_code, response.headers["location"]) == (201, f"/v2/a/blobs/{digest}")
@@ -70,7 +72,7 @@ async def test_chunked_upload_stores_blob(node: InProcessNode, last_in_put: bool
     location, digest = await node.start_upload("a"), digest_of(WHOLE)
     first = await node.client.patch(location, content=ONE, headers={"content-range": "0-999"})
     assert (first.status_code, first.headers["range"], first.content) == (202, "0-999", b"")
-    assert first.headers["location"] == location
+    assert first.headers["location"] == f"{BASE}{location}-1000"
     assert await patch(node, location, TWO, "1000-1999") == (202, "0-1999")
     last, headers = (THREE, {"content-range": "2000-2499"}) if last_in_put else (b"", {})
     if not last_in_put:
@@ -98,18 +100,19 @@ async def test_digest_algorithm_parameter_is_optional_and_validated(node: InProc
     assert response.status_code == 201
     undeclared = await node.start_upload("a")  # An undeclared algorithm only costs a second pass over the data.
     assert (await node.client.put(f"{undeclared}?digest={digest}", content=WHOLE)).status_code == 201
-    for algorithm in ("md5", "SHA256", ""):
+    assert (await node.client.post("/v2/a/blobs/uploads/?digest-algorithm=")).status_code == 202
+    for algorithm in ("md5", "SHA256"):
         response = await node.client.post(f"/v2/a/blobs/uploads/?digest-algorithm={algorithm}")
         assert (response.status_code, error_code(response)) == (400, "DIGEST_INVALID")
 
 
 async def test_upload_status_reports_received_range(node: InProcessNode) -> None:
     location = await node.start_upload("a")
-    for content, expected in ((b"", "0-0"), (b"x", "0-0"), (ONE, "0-1000")):
+    for content, expected, suffix in ((b"", "0-0", ""), (b"x", "0-0", "-1"), (ONE, "0-1000", "-1001")):
         await patch(node, location, content)
         status = await node.client.get(location)
         assert (status.status_code, status.headers["range"], status.content) == (204, expected, b"")
-        assert status.headers["location"] == location
+        assert status.headers["location"] == f"{BASE}{location}{suffix}"
         assert status.headers["docker-upload-uuid"] in location
         head = await node.client.head(location)
         assert (head.status_code, head.headers["range"]) == (204, expected)
@@ -137,12 +140,50 @@ async def test_out_of_order_chunk_returns_416(node: InProcessNode, span: str) ->
         response = await node.client.request(method, target, content=TWO, headers={"content-range": span})
         assert (response.status_code, error_code(response)) == (416, "BLOB_UPLOAD_INVALID")
         assert response.headers["range"] == f"0-{max(offset - 1, 0)}"
-        assert response.headers["location"] == location
+        assert response.headers["location"] == BASE + location + ("-1000" if offset else "")
         assert response.json()["errors"][0]["detail"] == {"offset": offset}
     assert (await node.client.get(location)).status_code == 204
 
 
-@pytest.mark.parametrize("span", ["bytes 0-999/*", "0", "999-0", "x-y", "0-999\u0660", "+0-999"])
+async def test_chunk_to_url_beyond_the_received_bytes_returns_416(node: InProcessNode) -> None:
+    location = await node.start_upload("a")
+    await patch(node, location, ONE)
+    assert await patch(node, f"{location}-1001", TWO) == (416, "0-999")
+
+
+async def test_resent_patch_is_acknowledged_like_the_first_attempt(node: InProcessNode) -> None:
+    first_url = location = await node.start_upload("a")
+    for content, size_bytes in ((ONE, 1000), (TWO, 2000)):
+        for _ in range(2):
+            response = await node.client.patch(location, content=content)
+            assert (response.status_code, response.headers["range"]) == (202, f"0-{size_bytes - 1}")
+            assert response.headers["location"] == f"{BASE}{first_url}-{size_bytes}"
+        location = response.headers["location"]
+    assert (await node.client.patch(first_url)).headers["location"] == location  # An empty request repeats nothing.
+    assert (await node.client.put(f"{location}?digest={digest_of(WHOLE)}", content=THREE)).status_code == 201
+    assert await stored(node, digest_of(WHOLE)) == WHOLE
+
+
+@pytest.mark.parametrize("form", ["bytes {}-{}/*", "bytes {}-{}/2500", "bytes={}-{}", "Bytes {} - {}", "{}-{}/2500"])
+async def test_content_range_may_have_unit_and_total(node: InProcessNode, form: str) -> None:
+    location = await node.start_upload("a")
+    assert await patch(node, location, ONE, form.format(0, 999)) == (202, "0-999")
+    assert await patch(node, location, ONE, form.format(0, 999)) == (416, "0-999")
+    url, headers = f"{location}?digest={digest_of(WHOLE)}", {"content-range": form.format(1000, 2499)}
+    assert (await node.client.put(url, content=TWO + THREE, headers=headers)).status_code == 201
+
+
+@pytest.mark.parametrize("span", ["0--1", "0-0", "bytes */0"])
+async def test_empty_chunk_may_have_content_range(node: InProcessNode, span: str) -> None:
+    location = await node.start_upload("a")
+    assert await patch(node, location, b"", span) == (202, "0-0")
+    response = await node.client.put(f"{location}?digest={digest_of(b'')}", headers={"content-range": span})
+    assert response.status_code == 201
+
+
+@pytest.mark.parametrize(
+    "span", ["items 0-999/*", "0-499,500-999", "-999", "0", "999-0", "x-y", "0-999\u0660", "+0-999"]
+)
 async def test_malformed_content_range_returns_400(node: InProcessNode, span: str) -> None:
     location = await node.start_upload("a")
     for method in ("PATCH", "PUT"):
@@ -183,12 +224,18 @@ async def test_invalid_digest_returns_400_and_keeps_upload(node: InProcessNode, 
     for method, target in [
         ("PUT", f"{location}?digest={digest}"),
         ("PUT", f"{location}"),
-        ("POST", f"/v2/a/blobs/uploads/?digest={digest}"),
-        ("POST", f"/v2/a/blobs/uploads/?mount={digest or 'x'}&from=b"),
+        ("POST", f"/v2/a/blobs/uploads/?digest={digest or 'x'}"),
     ]:
         response = await node.client.request(method, target, content=b"")
         assert (response.status_code, error_code(response)) == (400, "DIGEST_INVALID")
     assert (await node.client.get(location)).status_code == 204
+
+
+async def test_post_with_digest_but_no_content_starts_upload(node: InProcessNode) -> None:
+    for digest, status in ((digest_of(b""), 201), ("", 202), (digest_of(ONE), 202)):
+        response = await node.client.post(f"/v2/a/blobs/uploads/?digest={digest}")
+        assert response.status_code == status
+    assert (await node.client.put(f"{response.headers['location']}?digest={digest}", content=ONE)).status_code == 201
 
 
 async def test_conflicting_digest_parameters_return_400(node: InProcessNode) -> None:
@@ -211,7 +258,12 @@ async def test_upload_id_is_bound_to_repository_and_unforgeable(node: InProcessN
     assert (await node.client.get(location)).headers["range"] == "0-0"
 
 
-async def test_concurrent_write_to_upload_returns_409(node: InProcessNode) -> None:
+@pytest.mark.parametrize(("wait_seconds", "max_waiters"), [(0.05, 1), (600.0, 0)])
+async def test_concurrent_write_to_upload_returns_409(
+    node: InProcessNode, monkeypatch: pytest.MonkeyPatch, wait_seconds: float, max_waiters: int
+) -> None:
+    monkeypatch.setattr(uploads, "LOCK_WAIT_SECONDS", wait_seconds)
+    monkeypatch.setattr(uploads, "MAX_LOCK_WAITERS", max_waiters)
     location = await node.start_upload("a")
     holder = await node.uploads.resume(node.upload_ids.verify(location.rpartition("/")[2], RepositoryName("a")))
     response = await node.client.patch(location, content=ONE)
@@ -376,6 +428,7 @@ async def test_denied_mount_source_is_indistinguishable_from_missing_one(data_di
         assert hidden.headers.keys() == absent.headers.keys()
 
 
-async def test_invalid_mount_source_returns_400(node: InProcessNode) -> None:
-    response = await node.client.post(f"/v2/a/blobs/uploads/?mount={UNKNOWN}&from=NO")
-    assert (response.status_code, error_code(response)) == (400, "NAME_INVALID")
+async def test_mount_with_invalid_parameter_starts_upload(node: InProcessNode) -> None:
+    digest = await node.push_blob("b", WHOLE)
+    for query in (f"mount={digest}&from=NO", "mount=nonsense&from=b"):
+        assert (await node.client.post(f"/v2/a/blobs/uploads/?{query}")).status_code == 202

@@ -11,9 +11,19 @@ import pytest
 
 from chaos.harness.images import IMAGE_INDEX, digest_of
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.state.commands import Command, CommandResult, ExpireManifests, MoveTags, TagMove, TrimEvents
+from consensus.state.commands import (
+    Command,
+    CommandResult,
+    DeleteManifest,
+    ExpireManifests,
+    MoveTags,
+    RaiseClusterVersion,
+    TagMove,
+    TrimEvents,
+)
 from consensus.system import clock
 from node.features.history import rollback
+from node.metadata.outcomes import propose
 from node.telemetry.logs import timestamp
 from tests.support.gateway.node import index
 from tests.support.management import Json, ManagedNode, managed_node, problems
@@ -83,13 +93,16 @@ async def test_deleted_untagged_manifest_is_restored_under_a_new_tag(api: Manage
     assert await tags(api) == {"team/app:v1": digest}
 
 
-async def test_rollback_restores_the_deleted_child_of_a_tag_that_has_not_moved(api: ManagedNode) -> None:
-    child = await api.node.push_image("team/app", "*")
-    await api.node.push_manifest("team/app", "v1", index(child), media_type=IMAGE_INDEX)
-    await delete(api, child)
-    (change,) = (await api.post("/rollbacks", **V1, to=digest_of(index(child))))["changes"]
-    assert (change["current"], change["restored_manifests"]) == (change["target"], 1)
-    assert (await api.node.client.get(f"/v2/team/app/manifests/{child}")).status_code == 200
+async def test_rollback_restores_the_deleted_child_of_a_tag_that_has_not_moved(tmp_path: Path) -> None:
+    """Release 0.2 allowed that deletion, so an upgraded cluster can have such tags."""
+    async with managed_node(tmp_path, cluster_version=2) as api:
+        child = await api.node.push_image("team/app", "*")
+        await api.node.push_manifest("team/app", "v1", index(child), media_type=IMAGE_INDEX)
+        for command in (DeleteManifest(RepositoryName("team/app"), Digest.parse(child)), RaiseClusterVersion(3)):
+            await propose(api.node.proposer, command)
+        (change,) = (await api.post("/rollbacks", **V1, to=digest_of(index(child))))["changes"]
+        assert (change["current"], change["restored_manifests"]) == (change["target"], 1)
+        assert (await api.node.client.get(f"/v2/team/app/manifests/{child}")).status_code == 200
 
 
 async def test_preview_reports_every_tag_whose_target_cannot_be_restored(api: ManagedNode) -> None:

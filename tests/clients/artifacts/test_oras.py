@@ -1,6 +1,7 @@
 """Runs the ORAS CLI against a single node and against three regions."""
 
 import json
+import os
 
 import pytest
 
@@ -11,6 +12,8 @@ from tests.clients.workspace import Workspace
 from tests.support.content import noise
 
 PLAIN_HTTP = "--plain-http"
+# The artifact with 1,001 files has this many distinct blobs. It is small by default, because each blob is an upload.
+DISTINCT_FILES = int(os.environ.get("MERIDIAN_DISTINCT_FILES", "10"))
 ARTIFACT_TYPE = "application/vnd.example.report"
 
 
@@ -40,6 +43,28 @@ def test_push_and_pull(
     workspace.run("oras", "pull", PLAIN_HTTP, f"{target}:v1", "--output=back")
     assert {name: (workspace.directory / "back" / name).read_bytes() for name in artifact} == artifact
     assert workspace.run("oras", "resolve", PLAIN_HTTP, f"{target}:v1") == inspector.digest(repository, "v1")
+
+
+def test_push_and_pull_of_more_than_a_thousand_files(
+    workspace: Workspace, inspector: RegistryInspector, repository: str, target: str
+) -> None:
+    files = {f"file-{n:04}.txt": b"%d\n" % (n % DISTINCT_FILES) for n in range(1001)}
+    for name, content in files.items():
+        (workspace.directory / name).write_bytes(content)
+    workspace.run("oras", "push", PLAIN_HTTP, f"{target}:v1", *files)
+    assert len(inspector.request("GET", f"{repository}/manifests/v1").json()["layers"]) == len(files)
+    workspace.run("oras", "pull", PLAIN_HTTP, f"{target}:v1", "--output=back")
+    assert {file.name: file.read_bytes() for file in (workspace.directory / "back").iterdir()} == files
+
+
+def test_attach_with_large_annotations(workspace: Workspace, target: str, artifact: dict[str, bytes]) -> None:
+    annotations = {f"org.example.part{n}": noise(30_000, n).hex() for n in range(4)}  # 240 kB in all.
+    (workspace.directory / "annotations.json").write_text(json.dumps({"$manifest": annotations}))
+    options = (f"--artifact-type={ARTIFACT_TYPE}", "--annotation-file=annotations.json")
+    workspace.run("oras", "attach", PLAIN_HTTP, *options, f"{target}:v1", "notes.txt")
+    discover = ("oras", "discover", PLAIN_HTTP, "--distribution-spec=v1.1-referrers-api", "--format=json")
+    (referrer,) = json.loads(workspace.run(*discover, f"{target}:v1"))["referrers"]
+    assert annotations.items() <= referrer["annotations"].items()
 
 
 def test_attach_and_discover(

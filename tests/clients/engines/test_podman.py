@@ -1,12 +1,27 @@
 """Runs podman against a single node and against three regions."""
 
+import json
 from pathlib import Path
 
 import pytest
 
 from tests.clients.inspection import RegistryInspector
-from tests.clients.layouts import Layout, children_of
+from tests.clients.layouts import Layout, children_of, layer
 from tests.clients.workspace import Workspace
+from tests.support.content import noise
+from tests.support.waiting import eventually
+
+# Only the overlay driver supports partial pulls. Without `skip_mount_home`, it would leave a mount behind.
+PARTIAL_PULLS = """
+[storage]
+driver = "overlay"
+graphroot = "{root}/storage"
+runroot = "{root}/run"
+[storage.options]
+pull_options = {{enable_partial_images = "true"}}
+[storage.options.overlay]
+skip_mount_home = "true"
+"""
 
 
 @pytest.fixture
@@ -66,3 +81,44 @@ def test_login_and_logout(workspace: Workspace) -> None:
     login = ("podman", "login", "--tls-verify=false", "--username=someone", "--password-stdin", workspace.registry)
     assert "Login Succeeded" in workspace.run(*login, stdin="secret")
     workspace.run("podman", "logout", workspace.registry)
+
+
+def blob_bytes_served(access_logs: list[Path], repository: str) -> int:
+    """Return the number of bytes that the nodes have sent in responses for the repository's blobs."""
+    lines = (line for log in access_logs for line in log.read_text().split("\n")[:-1] if f'"{repository}"' in line)
+    return sum(record["bytes_out"] for record in map(json.loads, lines) if record.get("route") == "blob")
+
+
+def version_files(version: str) -> dict[str, bytes]:
+    """Return 20 MB of files. Every tenth file depends on the version."""
+    return {f"data/{n:03}": noise(100_000, n if n % 10 else f"{version}/{n}") for n in range(200)}
+
+
+@pytest.fixture(scope="module")
+def chunked_images(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """An OCI layout with the images `old` and `new`. Each has its `version_files` in one zstd:chunked layer."""
+    directory = tmp_path_factory.mktemp("chunked")
+    layout, skopeo = Layout(directory / "gzip"), Workspace(directory / "home", "127.0.0.1:1")
+    for version in ("old", "new"):
+        layout.tag(version, layout.add_image(layers=[layer(version_files(version))]))
+        source, destination = f"oci:{layout.directory}:{version}", f"oci:{directory}/zstd:{version}"
+        skopeo.run("skopeo", "copy", "--dest-compress-format=zstd:chunked", source, destination)
+    return directory / "zstd"
+
+
+def test_partial_pull_downloads_only_the_changed_files(
+    workspace: Workspace, chunked_images: Path, access_logs: list[Path], repository: str, target: str
+) -> None:
+    for version in ("old", "new"):
+        options = ("--dest-tls-verify=false", "--preserve-digests")
+        workspace.run("skopeo", "copy", *options, f"oci:{chunked_images}:{version}", f"docker://{target}/{version}")
+
+    storage = Path(workspace.environment["CONTAINERS_STORAGE_CONF"])
+    storage.write_text(PARTIAL_PULLS.format(root=workspace.directory / "overlay"))
+    workspace.run("podman", "pull", "--quiet", f"{target}/old")
+    image = workspace.run("podman", "pull", "--quiet", f"{target}/new")
+    directory = Path(workspace.run("podman", "image", "inspect", "--format={{.GraphDriver.Data.UpperDir}}", image))
+    assert all((directory / name).read_bytes() == content for name, content in version_files("new").items())
+
+    eventually(lambda: blob_bytes_served(access_logs, f"{repository}/new") >= 2_000_000)
+    assert blob_bytes_served(access_logs, f"{repository}/new") < 3_000_000

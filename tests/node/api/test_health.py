@@ -1,0 +1,97 @@
+"""Tests for `/healthz` on the registry address."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import Any, cast
+from unittest.mock import Mock
+
+import httpx
+import pytest
+
+from node.api.admin import OK
+from node.api.health import READ_WAIT_SECONDS, HealthProbe
+from node.api.oci.app import create_app
+from node.config.schema import Config
+from node.errors import StateUnconfirmed
+from node.metadata.lease_reads import read_options
+from node.metadata.rpc import MetadataStatus
+from tests.support.virtual_time import on_virtual_time
+
+
+@dataclass
+class FakeNode:
+    """The gateway's health and its reads. `caught_up` is None if the metadata server does not respond."""
+
+    registry: str = OK
+    caught_up: bool | None = True
+    read_error: Exception | None = None
+    read_seconds: float = 0.0
+    reads: int = 0
+
+    async def metadata_status(self) -> MetadataStatus | None:
+        return None if self.caught_up is None else MetadataStatus(1, 1, 1, 1, 1, "eu", self.caught_up)
+
+    async def read(self, query: object) -> None:
+        options = read_options.get()
+        assert options
+        assert not options.never_stale
+        self.reads += 1
+        await asyncio.sleep(self.read_seconds)
+        if self.read_error:
+            raise self.read_error
+
+
+@asynccontextmanager
+async def client_of(node: FakeNode) -> AsyncIterator[httpx.AsyncClient]:
+    app = create_app(Mock(), config=Config(), health=HealthProbe(cast(Any, node), cast(Any, node)))
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://registry") as client:
+        yield client
+
+
+@pytest.mark.parametrize(
+    ("node", "cluster", "local"),
+    [
+        (FakeNode(), 200, 200),
+        (FakeNode(caught_up=False), 503, 200),
+        (FakeNode(caught_up=None), 503, 200),
+        (FakeNode(read_error=StateUnconfirmed("secret")), 503, 503),
+        (FakeNode(read_error=sqlite3.OperationalError("secret")), 503, 503),
+        (FakeNode(registry="draining"), 503, 503),
+    ],
+)
+@on_virtual_time
+async def test_only_the_default_scope_needs_a_quorum(node: FakeNode, cluster: int, local: int) -> None:
+    async with client_of(node) as client:
+        for query, status in (("", cluster), ("?scope=cluster", cluster), ("?scope=local", local)):
+            response = await client.get(f"/healthz{query}", headers={"meridian-consistency": "linearizable"})
+            assert (response.status_code, response.headers["cache-control"]) == (status, "no-store")
+            assert response.json().keys() == ({"status"} if status == 200 else {"status", "reason"})
+            assert "secret" not in response.text
+            assert (await client.head(f"/healthz{query}")).status_code == status
+        assert (await client.get("/healthz?scope=region")).status_code == 400
+
+
+@on_virtual_time
+async def test_probes_share_a_slow_read_and_do_not_wait_for_it() -> None:
+    node, loop = FakeNode(), asyncio.get_running_loop()
+    async with client_of(node) as client:
+
+        async def statuses() -> set[int]:
+            started_at = loop.time()
+            responses = await asyncio.gather(*(client.get("/healthz?scope=local") for _ in range(10)))
+            assert loop.time() - started_at <= READ_WAIT_SECONDS + 0.01 < 1
+            return {response.status_code for response in responses}
+
+        assert await statuses() == {200}
+        node.reads, node.read_seconds, node.read_error = 0, 8.0, StateUnconfirmed("no leader")
+        assert (await statuses(), await statuses(), node.reads) == ({200}, {200}, 1)
+        await asyncio.sleep(8)
+        assert await statuses() == {503}
+        node.read_seconds, node.read_error = 0.0, None
+        await asyncio.sleep(8)
+        assert await statuses() == {200}

@@ -44,6 +44,7 @@ nav:
   - How-to guides:
       - Run a node: how-to/run-a-node.md
       - Set up a cluster: how-to/set-up-a-cluster.md
+      - Push and pull: how-to/push-and-pull.md
       - Upgrade a cluster: how-to/upgrade.md
       - Manage resources: how-to/manage-resources.md
       - Follow events: how-to/follow-events.md
@@ -68,6 +69,7 @@ nav:
       - Replication policy: reference/replication-policy.md
       - Events: reference/events.md
       - HTTP API: reference/http-api.md
+      - Differences from Distribution: reference/differences-from-distribution.md
       - Management API: reference/management-api.md
       - Metrics: reference/metrics.md
       - Logs: reference/logs.md
@@ -118,3 +120,7 @@ nav:
           - decisions/0029-test-tiers-layout-and-vocabulary.md
           - decisions/0030-cluster-versions.md
           - decisions/0031-resources-events-and-controllers.md
+          - decisions/0032-tags-stay-pullable.md
+          - decisions/0033-repeated-upload-requests.md
+          - decisions/0034-accept-what-is-unambiguous.md
+          - decisions/0035-trusted-proxies.md

@@ -8,7 +8,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
@@ -71,13 +71,11 @@ def follower(regions: IsolatedRegions) -> int:
 
 @contextmanager
 def frozen(*processes: int) -> Iterator[None]:
-    for pid in processes:
-        os.kill(pid, signal.SIGSTOP)
-    try:
-        yield
-    finally:
+    with ExitStack() as stack:
         for pid in processes:
-            os.kill(pid, signal.SIGCONT)
+            os.kill(pid, signal.SIGSTOP)
+            stack.callback(os.kill, pid, signal.SIGCONT)
+        yield
 
 
 def get(regions: IsolatedRegions, region: int, **headers: str) -> httpx.Response:
@@ -108,11 +106,12 @@ def fails_only_the_cluster_check(regions: IsolatedRegions, region: int) -> bool:
 
 
 def limit_staleness(node: NodeProcess, seconds: float) -> None:
-    """Change `registry.max_staleness_seconds`, and wait until both gateways have been replaced."""
-    stopped = len(node.events("gateway_stopped"))
+    """Change `registry.max_staleness_seconds`, and wait until the processes that the reload replaces have exited."""
+    reloads, old_gateways = len(node.events("node_reloaded")), {*node.pids_of("gateway")}
     node.configure({"registry.max_staleness_seconds": seconds})
     node.signal(signal.SIGHUP)
-    node.wait_for("gateway_stopped", stopped + 2)
+    node.wait_for("node_reloaded", reloads + 1)
+    eventually(lambda: old_gateways.isdisjoint(node.pids()))
 
 
 def test_every_region_serves_reads_under_its_lease(regions: IsolatedRegions) -> None:

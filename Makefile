@@ -19,8 +19,9 @@ RUNS ?= 150
 # Without cached bytecode, every node that a test starts would compile all modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help up down demo test test-e2e test-chaos test-chaos-smoke coverage conformance soak fuzz check format docs \
-	docs-serve lock clean bench bench-compare bench-wan bench-layers bench-durable bench-s3 bench-pulls bench-leases
+.PHONY: help up down demo test test-e2e test-slow test-chaos test-chaos-smoke coverage conformance soak fuzz check \
+	format docs docs-serve lock clean bench bench-compare bench-wan bench-layers bench-durable bench-s3 bench-pulls \
+	bench-leases
 
 help: ## List the targets.
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 18
@@ -56,16 +57,20 @@ test: $(DEV) ## Run the fast tests, which need only Python (JOBS; ARGS is passed
 test-e2e: $(DEV) ## Run the tests with real processes, clients, S3 and the OCI conformance suite.
 	$(PYTEST) --tier=e2e
 
+test-slow: $(DEV) ## Run the long tests of upgrades and of the management API, which CI does not run.
+	$(PYTEST) --tier=slow
+
 test-chaos: $(DEV) ## Run the fault injection and property tests with a fresh random seed (MERIDIAN_SEED).
 	MERIDIAN_SEED=$${MERIDIAN_SEED:-random} $(PYTEST) --tier=chaos
 
 test-chaos-smoke: $(DEV) ## Run the short, fixed slice of the chaos tests that CI runs.
 	$(PYTEST) --tier=chaos -m smoke
 
-coverage: $(DEV) ## Measure the coverage of the fast and e2e tests, and require 90% in each package.
+coverage: $(DEV) ## Measure the coverage of the fast, e2e and slow tests, and require 90% in each package.
 	rm -f .coverage .coverage.*
 	$(BIN)/coverage run -m pytest -n $(JOBS) --dist loadfile --tier=fast
 	$(BIN)/coverage run -m pytest -n $(JOBS) --dist loadfile --tier=e2e --ignore tests/clients
+	$(BIN)/coverage run -m pytest -n $(JOBS) --dist loadfile --tier=slow
 	$(BIN)/coverage combine --quiet
 	$(BIN)/coverage html --quiet --directory build/coverage
 	for package in consensus replication node; do \

@@ -44,7 +44,7 @@ hypothesis.settings.load_profile("meridian")
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 STRICT = os.environ.get("MERIDIAN_REQUIRE_CLIENTS") == "1"
-TIERS = ("fast", "e2e", "chaos")
+TIERS = ("fast", "e2e", "slow", "chaos")
 TIER_OF_DIRECTORY = {"e2e": "e2e", "clients": "e2e", "chaos": "chaos"}
 
 

@@ -173,6 +173,7 @@ def assert_this_build_refuses_to_start(node: NodeProcess) -> None:
     assert stored_data(node) == before
 
 
+@pytest.mark.slow
 def test_rolling_upgrade_under_load(tmp_path: Path, next_build: Path) -> None:
     with running_cluster(tmp_path, *MEMBERS, gateways=1, relayed=()) as cluster:
         eu, us, ap = nodes = list(cluster.nodes.values())
@@ -251,6 +252,7 @@ def readiness(node: NodeProcess) -> str:
     return ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["log", "snapshot"])
 def test_old_build_that_missed_the_upgrade_stops_applying(tmp_path: Path, next_build: Path, source: str) -> None:
     with (

@@ -90,6 +90,7 @@ def populate(node: NodeProcess) -> dict[str, list[str]]:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)  # A run with a fresh seed has four times as many examples.
 def test_schemathesis_finds_no_server_error_or_undocumented_response(tmp_path: Path) -> None:
     with running_node(tmp_path / "node", gateways=1) as node:

@@ -17,6 +17,8 @@
     │   └── SnapshotUnavailable  none is available, or the transfer broke; received bytes are kept for a retry
     └── LogError
         ├── LogCorrupt       a record in the middle of the log is corrupt; an operator must intervene
+        ├── MembershipRefused    a membership change is invalid or unsafe; nothing was changed
+        ├── MemberHalted     this member must stop serving until an operator intervenes
         ├── LogFull          the disk is full; nothing was appended and reads continue
         ├── LogCompacted     the requested entries have been compacted
         └── LogUnavailable   the log has stopped or failed; a pending append may or may not be in the log
@@ -25,6 +27,8 @@
 Expected results of a client's request (conflict, not found, rejected) are not exceptions. They are returned as a
 `consensus.state.commands.CommandResult`.
 """
+
+from typing import Literal
 
 import msgspec
 
@@ -110,6 +114,21 @@ class LogError(ConsensusError):
 
 class LogCorrupt(LogError):
     """A record fails its checksum although valid records follow it. The message explains how to recover."""
+
+
+class MembershipRefused(LogError):
+    """The leader has refused a membership change. The message gives the reason and is suitable for an operator."""
+
+
+HaltKind = Literal["copied", "rolled_back", "diverged", "state_mismatch", "removed"]
+
+
+class MemberHalted(LogError):
+    """This member can no longer be trusted or no longer belongs to the cluster. It must stop, and keep its data."""
+
+    def __init__(self, kind: HaltKind, reason: str) -> None:
+        super().__init__(reason)
+        self.kind = kind
 
 
 class LogFull(LogError):

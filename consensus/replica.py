@@ -19,8 +19,9 @@ from functools import partial
 from typing import Any, TypeVar
 
 from consensus.db.snapshot import VerifiedSnapshot
-from consensus.errors import InvalidCommand, LogCompacted, LogUnavailable, StateRejected
+from consensus.errors import InvalidCommand, LogCompacted, LogUnavailable, MemberHalted, StateRejected
 from consensus.log.port import Entry, Log, LogStatus
+from consensus.model.members import Membership
 from consensus.snapshots.sync import SnapshotSync
 from consensus.state.codec import command_name, encode
 from consensus.state.commands import (
@@ -59,6 +60,7 @@ class AppliedState:
     durable: int
     holders: frozenset[str]
     holders_mod_index: int
+    membership: Membership | None = None
 
 
 class Replica:
@@ -262,7 +264,8 @@ class Replica:
             self._fail(group.exceptions[0])
 
     def _fail(self, cause: Exception) -> None:
-        _logger.error("replica_failed", exc_info=cause)
+        if not isinstance(cause, MemberHalted):  # The node reports a halt with its reason.
+            _logger.error("replica_failed", exc_info=cause)
         self._stop(f"the replica has stopped permanently: {cause}")
         self._failed.set_result(cause)
 
@@ -290,7 +293,8 @@ class Replica:
 
     def _apply(self, entries: Sequence[Entry]) -> tuple[list[CommandResult], AppliedState]:
         results = self._state.apply(entries)
-        return results, _read_applied_state(self._state, self._applied_state)
+        changes_members = any(entry.is_membership for entry in entries)
+        return results, _read_applied_state(self._state, None if changes_members else self._applied_state)
 
     async def _install_snapshots(self, snapshot_sync: SnapshotSync) -> None:
         while True:
@@ -299,7 +303,7 @@ class Replica:
                 if snapshot.metadata.applied > self.applied:
                     await snapshot_sync.install(snapshot, self._install_state)
 
-    async def _install_state(self, snapshot: VerifiedSnapshot) -> None:
+    async def _install_state(self, snapshot: VerifiedSnapshot) -> Membership | None:
         await self._in_thread(partial(self._state.install, snapshot))
         applied_state = await self._in_thread(partial(_read_applied_state, self._state))
         self._applied_state = replace(applied_state, durable=applied_state.applied)
@@ -310,6 +314,7 @@ class Replica:
                     LogUnavailable("the command was applied through a snapshot; retry the request to get its result")
                 )
         self._notify_index_waiters()
+        return applied_state.membership
 
     def _publish(self, batch: Sequence[Entry], results: Sequence[CommandResult]) -> None:
         if not self._appending:
@@ -374,7 +379,8 @@ def _read_applied_state(state: StateMachine, previous: AppliedState | None = Non
     holders = (
         previous.holders if previous and previous.holders_mod_index == mod_index else frozenset(state.lease_holders())
     )
-    return AppliedState(state.applied, state.generation, 0, holders, mod_index)
+    membership = previous.membership if previous else state.membership()
+    return AppliedState(state.applied, state.generation, 0, holders, mod_index, membership)
 
 
 def _check_log_matches_state(status: LogStatus, applied: int) -> None:
@@ -382,11 +388,12 @@ def _check_log_matches_state(status: LogStatus, applied: int) -> None:
         raise StateRejected(
             f"the state has applied entry {applied}, but the log ends at entry {status.commit}: the log was truncated, "
             "lost or restored from an older copy, and continuing would reuse log indexes. On a standalone node, "
-            "restore the log and the state from the same backup. See docs/how-to/recover-a-node.md."
+            "restore the log and the state from the same backup. On a cluster member, run `meridian cluster rejoin`. "
+            "See docs/how-to/recover-a-node.md."
         )
     if applied + 1 < status.first_index:
         raise LogCompacted(
             f"the state has applied entry {applied}, but the log begins at entry {status.first_index}: the state was "
             f"lost or restored from an older copy. Restore a state at entry {status.first_index - 1} or later from a "
-            "backup. See docs/how-to/recover-a-node.md."
+            "backup or, on a cluster member, run `meridian cluster rejoin`. See docs/how-to/recover-a-node.md."
         )

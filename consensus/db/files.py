@@ -28,6 +28,10 @@ _META = (
     "SELECT schema_version, cluster_id, applied, log_time_ms, catalog_mod_index, lease_holders_mod_index,"
     " cluster_version FROM meta"
 )
+_INSERT_META = (
+    "INSERT INTO meta (one, schema_version, cluster_version, cluster_id, applied, log_time_ms, catalog_mod_index,"
+    " lease_holders_mod_index, compacted_index) VALUES (1, ?, ?, ?, 0, 0, 0, 0, 0)"
+)
 _PRIMARY_CODE_MASK = 0xFF  # Extracts the primary code from an extended SQLite result code.
 _CORRUPTION_CODES = (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT)
 _MIN_SQLITE_VERSION = (3, 37, 0)  # The first version with STRICT tables.
@@ -258,7 +262,7 @@ def _write_empty(path: Path, cluster_id: str) -> None:
         connection.execute("PRAGMA synchronous = OFF")
         connection.executescript(f"BEGIN; {SCHEMA}")
         values = (SCHEMA_VERSION, INITIAL_CLUSTER_VERSION, cluster_id)
-        connection.execute("INSERT INTO meta VALUES (1, ?, ?, ?, 0, 0, 0, 0, 0)", values)
+        connection.execute(_INSERT_META, values)
         connection.execute("COMMIT")
     finally:
         connection.close()
@@ -302,6 +306,6 @@ def _repair_hint(directory: Path) -> str:
     return (
         f"check the disk and stop the node. If the log is complete (it has the segment 00000000000000000001.log), "
         f"move {directory} away so that the state is rebuilt; "
-        "otherwise restore the log and the state from the same backup, but only on a standalone node. "
-        "See docs/how-to/recover-a-node.md"
+        "otherwise restore the log and the state from the same backup on a standalone node, or run "
+        "`meridian cluster rejoin` on a cluster member. See docs/how-to/recover-a-node.md"
     )

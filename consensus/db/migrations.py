@@ -33,6 +33,11 @@ MIGRATIONS: dict[int, tuple[str, ...]] = {
         "DROP TABLE old_deleted_manifests",
         "CREATE INDEX deleted_manifests_by_time ON deleted_manifests (time_ms, content, repository)",
     ),
+    4: (  # The running hash of the log (see `consensus.db.hash`).
+        "ALTER TABLE meta ADD COLUMN log_hash BLOB NOT NULL DEFAULT x''",
+        "CREATE TABLE log_hashes (entry INTEGER PRIMARY KEY, hash BLOB NOT NULL) STRICT",
+        "CREATE INDEX blobs_by_mod_index ON blobs (mod_index)",  # Finds the blobs that may need another copy.
+    ),
 }
 
 

@@ -13,7 +13,7 @@ therefore took over after c, and only has to wait for D plus the drift margins f
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -241,10 +241,10 @@ class Grantor:
             return False
         return stable_index >= roster.mod_index and not self._holds_lease(now, node)
 
-    def successor(self, now: float) -> str | None:
+    def successor(self, now: float, learners: Container[str] = ()) -> str | None:
         """Return the node that should take over leadership because this one lags (rule 8).
 
-        If this node lags so far that all leases will soon expire, the result is the nearest node that keeps up. Return
+        If this node lags so far that all leases will soon expire, the result is the nearest voter that keeps up. Return
         None if this node keeps up, or if no other node does.
         """
         if self._applied >= self._commits.commit_at(now - self._duration / 2):
@@ -252,7 +252,7 @@ class Grantor:
         candidates = [
             (member.round_trip, node)
             for node, member in self._members.items()
-            if self._is_successor_candidate(now, node, member)
+            if node not in learners and self._is_successor_candidate(now, node, member)
         ]
         return min(candidates)[1] if candidates else None
 

@@ -48,7 +48,8 @@ class LeaseHolder:
         self.last_confirmed_at, self.confirmed_index = last_confirmed
         self.leader_contact_at = NEVER  # The last contact with the leader of this term or a later one.
         self.round_trip = 0.0
-        self.draining = False  # The node requests no lease.
+        self.draining = False  # The node requests no lease, because it is about to stop.
+        self.is_eligible = True  # Whether the membership allows this node to hold a lease.
         self.is_releasing = (
             False  # The grantor has not confirmed the release yet, so a request should be sent immediately.
         )
@@ -88,7 +89,7 @@ class LeaseHolder:
         `term` is the log's current term.
         """
         self.on_term(term)
-        if self.has_lease(now) and (self.draining or self._is_lagging(now, applied)):
+        if self.has_lease(now) and (self.draining or not self.is_eligible or self._is_lagging(now, applied)):
             self.release()
         self._nonce += 1
         for nonce in [
@@ -96,7 +97,7 @@ class LeaseHolder:
         ]:
             del self._pending_requests[nonce]
         self._pending_requests[self._nonce] = (now, applied, self.is_releasing)
-        wants_lease = not (self.draining or self.is_releasing)
+        wants_lease = self.is_eligible and not (self.draining or self.is_releasing)
         return LeaseRequest(
             self._node,
             self._incarnation,

@@ -23,7 +23,7 @@ from typing import Protocol
 import grpc
 import grpc.aio
 
-from consensus.errors import InvalidMessage, LogError
+from consensus.errors import InvalidMessage, LogError, MemberHalted
 from consensus.leases import LEASE_SECONDS, NEVER, read_rules
 from consensus.leases.grantor import Grantor, MemberLeaseStatus, Roster
 from consensus.leases.holder import LeaseHolder
@@ -35,9 +35,9 @@ from consensus.leases.streams import LeaseClient, LeaseRequestInbox, LeaseServer
 from consensus.log.port import LeaderProof, Leadership, LogStatus
 from consensus.proposer import Proposer
 from consensus.replica import AppliedState, Replica
-from consensus.state.commands import AddLeaseHolder
+from consensus.state.commands import AddLeaseHolder, RemoveLeaseHolder
 from consensus.system import clock
-from consensus.transport.inbound import Membership
+from consensus.transport.inbound import PeerAuthenticator
 
 _TIMER_RESOLUTION_SECONDS = 0.001  # The resolution of the event loop's clock.
 
@@ -133,7 +133,7 @@ class LeaseService:
 
     def __init__(
         self,
-        membership: Membership,
+        authenticator: PeerAuthenticator,
         incarnation: int,
         *,
         replica: Replica,
@@ -142,8 +142,8 @@ class LeaseService:
         last_confirmed_file: LastConfirmedFile,
         connect: Callable[[str], grpc.aio.Channel],
     ) -> None:
-        self._local_name, self._incarnation = membership.local_name, incarnation
-        self._peers = sorted(membership.peers)
+        self._local_name, self._incarnation = authenticator.local_name, incarnation
+        self._authenticator = authenticator
         self._log = log
         self._replica = replica
         self._status_writer = status_writer
@@ -152,11 +152,11 @@ class LeaseService:
         last_confirmed = last_confirmed_file.read(self._started_at, clock.wall_ms())
         self._holder = LeaseHolder(self._local_name, incarnation, last_confirmed=last_confirmed)
         self._grantor: Grantor | None = None
-        self._client = LeaseClient(connect, self._on_grantor_message, self._request_now)
+        self._client = LeaseClient(connect, self._on_grantor_message, self._request_now, authenticator.member_id)
         self._inbox = LeaseRequestInbox(self._wake_threadsafe)
-        self._server = LeaseServer(membership, self._inbox.put)
+        self._server = LeaseServer(authenticator, self._inbox.put)
         self._proposer = Proposer(replica, f"{self._local_name}/leases")
-        self._pending_roster_adds: set[str] = set()
+        self._pending_roster_changes: set[str] = set()
         # Transfers back off like slow members do, so that leadership does not keep moving between nodes.
         self._transfer_backoff = Penalty()
         self._tasks = asyncio.TaskGroup()
@@ -233,6 +233,7 @@ class LeaseService:
     def report(self) -> LeaseServiceReport:
         """The current lease state of this node."""
         now, grantor = clock.boottime(), self._grantor
+        members = {self._local_name, *self._authenticator.peers}
         lease_status = self._lease_status or self._build_status(now, self._replica.applied_state)
         return LeaseServiceReport(
             now,
@@ -241,7 +242,9 @@ class LeaseService:
             reason=self._reason,
             leader_proof=self._log.leader_proof,
             is_waiting_for_old_leases=grantor is not None and grantor.stable_index(now) is None,
-            member_statuses=tuple(grantor.member_statuses(now)) if grantor else (),
+            member_statuses=tuple(each for each in grantor.member_statuses(now) if each.node in members)
+            if grantor
+            else (),
         )
 
     # Ticks
@@ -255,7 +258,8 @@ class LeaseService:
                 tasks.create_task(self._save_last_confirmed_loop())
                 await self._tick_loop.run()
         except* Exception as group:
-            log.error("leases_failed", exc_info=group.exceptions[0])  # noqa: TRY400
+            if not isinstance(group.exceptions[0], MemberHalted):  # The node reports a halt with its reason.
+                log.error("leases_failed", exc_info=group.exceptions[0])  # noqa: TRY400
             self._failed.set_result(group.exceptions[0])
 
     def _tick(self) -> float:
@@ -267,6 +271,8 @@ class LeaseService:
             self._holder.on_term(status.term)
             self._next_request_at = 0.0
         self._holder.on_applied(state.applied)
+        local_member = state.membership.get(self._local_name) if state.membership else None
+        self._holder.is_eligible = local_member is None or local_member.lease
         self._client.set_leader(None if status.is_leader else status.leader)
         request = self._next_request(now, state, status.term)
         self._write_status(now, state)
@@ -307,7 +313,11 @@ class LeaseService:
         for request in requests:
             self._handle_request(now, self._grantor, request)
         self._publish(now, self._grantor, leader_proof)
-        if (successor := self._grantor.successor(now)) and not self._transfer_backoff.is_suspended(now):
+        members = state.membership.members if state.membership else ()
+        for node in self._roster.names - {each.name for each in members if each.lease} if members else ():
+            self._change_roster(RemoveLeaseHolder(node))
+        learners = [each.name for each in members if not each.voter]
+        if (successor := self._grantor.successor(now, learners)) and not self._transfer_backoff.is_suspended(now):
             self._transfer_backoff.penalize(now)
             self._tasks.create_task(self._transfer_leadership(successor))
 
@@ -317,15 +327,16 @@ class LeaseService:
             self._deliver_to_holder(now, grant)
         elif self._renewals.should_send(now, request, grant):
             self._server.send(request.node, encode(grant))
-        if request.wants_lease and request.node not in self._roster.names | self._pending_roster_adds:
-            self._pending_roster_adds.add(request.node)
-            self._tasks.create_task(self._add_to_roster(request.node))
+        membership = self._replica.applied_state.membership
+        is_eligible = membership is None or any(each.lease and each.name == request.node for each in membership.members)
+        if request.wants_lease and is_eligible and request.node not in self._roster.names:
+            self._change_roster(AddLeaseHolder(request.node))
 
     def _publish(self, now: float, grantor: Grantor, leader_proof: LeaderProof) -> None:
         """Send the stable index to each member for which the term or `others_applied` has advanced."""
         if (stable := grantor.stable_index(now)) is None:
             return
-        for member in (self._local_name, *self._peers):
+        for member in (self._local_name, *self._authenticator.peers):
             others_applied = grantor.others_applied(now, member)
             if (grantor.term, others_applied) <= self._published.get(member, (0, 0)):
                 continue
@@ -344,17 +355,20 @@ class LeaseService:
                 transferred = await self._log.transfer_leadership(successor)
         log.warning("slow_leader_transfer", extra={"successor": successor, "transferred": transferred})
 
-    async def _add_to_roster(self, node: str) -> None:
-        """Propose adding a node to the roster, so that a new grantor waits for it.
+    def _change_roster(self, command: AddLeaseHolder | RemoveLeaseHolder) -> None:
+        """Propose a change to the roster, unless one for that node is pending. A later tick retries a failure."""
+        if command.member not in self._pending_roster_changes:
+            self._pending_roster_changes.add(command.member)
+            self._tasks.create_task(self._propose_roster_change(command))
 
-        Its next request retries a failure.
-        """
+    async def _propose_roster_change(self, command: AddLeaseHolder | RemoveLeaseHolder) -> None:
         try:
-            await self._proposer.propose(AddLeaseHolder(node))
+            await self._proposer.propose(command)
         except LogError as error:
-            log.warning("lease_roster_add_failed", extra={"holder": node, "reason": str(error)})
+            log.warning("lease_roster_change_failed", extra={"holder": command.member, "reason": str(error)})
+            await asyncio.sleep(REQUEST_INTERVAL_SECONDS)
         finally:
-            self._pending_roster_adds.discard(node)
+            self._pending_roster_changes.discard(command.member)
 
     # Incoming events
 

@@ -19,8 +19,8 @@ import grpc.aio
 
 from consensus.errors import ConsensusError, InvalidMessage
 from consensus.leases.messages import LeaseRequest, decode
-from consensus.transport.handshake import StreamRejected
-from consensus.transport.inbound import Membership
+from consensus.transport.handshake import MEMBER_ID_KEY, StreamRejected
+from consensus.transport.inbound import Caller, PeerAuthenticator
 from consensus.transport.log_throttle import ThrottledLogger
 
 
@@ -82,8 +82,13 @@ class LeaseClient:
     """
 
     def __init__(
-        self, connect: Callable[[str], grpc.aio.Channel], on_message: MessageCallback, on_connected: Callable[[], None]
+        self,
+        connect: Callable[[str], grpc.aio.Channel],
+        on_message: MessageCallback,
+        on_connected: Callable[[], None],
+        member_id: str = "",
     ) -> None:
+        self._metadata = ((MEMBER_ID_KEY, member_id),)
         self._connect = connect
         self._on_message = on_message
         self._on_connected = on_connected
@@ -129,7 +134,7 @@ class LeaseClient:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS) as self._timeout:
                 self._message_ready.clear()
-                call = channel.stream_stream(_PATH, None, None)(None)
+                call = channel.stream_stream(_PATH, None, None)(None, metadata=self._metadata)
                 await call.initial_metadata()
                 if connected := not call.done():  # If the call has already failed, reading from it raises the reason.
                     self._on_connected()
@@ -182,8 +187,8 @@ class LeaseServer:
     `on_message` is called from the reader threads of the streams.
     """
 
-    def __init__(self, membership: Membership, on_message: MessageCallback) -> None:
-        self._membership = membership
+    def __init__(self, authenticator: PeerAuthenticator, on_message: MessageCallback) -> None:
+        self._authenticator = authenticator
         self._on_message = on_message
         self._throttled_log = ThrottledLogger(log)
         self._lock = threading.Lock()
@@ -203,16 +208,19 @@ class LeaseServer:
 
     def _serve(self, messages: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
         try:
-            member = self._membership.authenticate(context)
+            caller = self._authenticator.authenticate(context)
         except StreamRejected as error:
             self._log_error("?", error, context)
             context.abort(grpc.StatusCode.PERMISSION_DENIED, str(error))
         replies = _ReplyQueue()
         context.add_callback(replies.end)
-        self._replace_stream(member, replies)
+        self._replace_stream(caller.name, replies)
         context.send_initial_metadata(())
         reader = threading.Thread(
-            target=self._read, args=(member, replies, messages, context), name=f"lease-stream-{member}", daemon=True
+            target=self._read,
+            args=(caller, replies, messages, context),
+            name=f"lease-stream-{caller.name}",
+            daemon=True,
         )
         reader.start()
         try:
@@ -228,7 +236,7 @@ class LeaseServer:
             previous.end()
 
     def _read(
-        self, member: str, replies: _ReplyQueue, messages: Iterator[bytes], context: grpc.ServicerContext
+        self, caller: Caller, replies: _ReplyQueue, messages: Iterator[bytes], context: grpc.ServicerContext
     ) -> None:
         try:
             for message in messages:
@@ -236,9 +244,10 @@ class LeaseServer:
                     raise StreamRejected.bad_frame("the message is too long")
                 if replies.ended:
                     return
-                self._on_message(member, message)
+                self._authenticator.check(caller)
+                self._on_message(caller.name, message)
         except ConsensusError as error:
-            self._log_error(member, error, context)
+            self._log_error(caller.name, error, context)
         except grpc.RpcError:
             pass  # The client has disconnected. If it is still running, it logs the error itself.
         finally:

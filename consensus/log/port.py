@@ -1,7 +1,7 @@
 """The log port: the interface that a log engine provides to the layers above it.
 
-There are two engines: `consensus.log.standalone` (one node, with only a write-ahead log) and `consensus.raft` (three to
-five nodes). Both pass the suite in `tests/support/consensus/log_suite.py`.
+There are two engines: `consensus.log.standalone` (one node, with only a write-ahead log) and `consensus.raft` (a
+cluster). Both pass the suite in `tests/support/consensus/log_suite.py`.
 
 Indexes increase but need not be consecutive. An engine may skip some, as etcd revisions do, so callers must not assume
 that i + 1 follows i.
@@ -13,6 +13,8 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Protocol
 
+from consensus.model.members import Membership
+
 MAX_PAYLOAD_BYTES = 4 * 1024 * 1024
 MAX_BATCH_ENTRIES = 1000
 MAX_BATCH_BYTES = 4 * 1024 * 1024
@@ -23,12 +25,13 @@ class Entry:
     """A committed log entry: its index and the encoded envelope of its command.
 
     A no-op entry (`is_noop`) is written by the engine itself and carries no command. Applying it only advances the
-    applied index.
+    applied index. The payload of a membership entry (`is_membership`) is an encoded `Membership`.
     """
 
     index: int
     payload: bytes
     is_noop: bool = False
+    is_membership: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +45,9 @@ class LogStatus:
         first_index: The lowest index that has not been compacted. It is at most `commit` + 1.
         commit: The highest committed index.
         quorum: False if too many nodes are unreachable for anything to be committed now or soon.
+        joining: What this node is waiting for before it has its role in the cluster, or "" if it has that role.
+        members, voters: The number of members, and of voters among them, in the newest membership in this node's log.
+        tolerated_failures: On the leader, the number of responding voters beyond a majority. Otherwise 0.
     """
 
     term: int
@@ -50,6 +56,10 @@ class LogStatus:
     first_index: int
     commit: int
     quorum: bool = True
+    joining: str = ""
+    members: int = 1
+    voters: int = 1
+    tolerated_failures: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +152,18 @@ class Leadership(Protocol):
         """
 
 
+class MembershipLog(Protocol):
+    """A log extension for changing the members. Every change is delivered to the state as a membership entry."""
+
+    async def change_membership(self, membership: Membership) -> int:
+        """Replace the membership with its next version, and return the index of that entry once it is committed.
+
+        Raises:
+            MembershipRefused: the change is invalid or unsafe. Nothing was changed.
+            LogUnavailable: the change may or may not have been made. Read the membership again before retrying.
+        """
+
+
 class SnapshotTarget(Protocol):
     """A log extension for catching up from a snapshot when the needed entries have been compacted.
 
@@ -171,8 +193,8 @@ class SnapshotTarget(Protocol):
             LogUnavailable: the engine has stopped or failed.
         """
 
-    async def apply_snapshot(self, base: tuple[int, int]) -> None:
-        """Continue the log from a snapshot that has just been installed in the state.
+    async def apply_snapshot(self, base: tuple[int, int], membership: Membership | None = None) -> None:
+        """Continue the log from a snapshot that has just been installed in the state, and that holds `membership`.
 
         The entries up to the snapshot's base are discarded, unless the log already contains all of them.
 

@@ -176,8 +176,8 @@ def corruption_message(path: Path, offset: int, problem: str) -> str:
     return (
         f"{path}, offset {offset}: {problem}. Nothing was changed. The log is corrupt on disk; do not edit or delete "
         f"its files. Check the disk's health and inspect the bytes (xxd -s {offset} -l 256 {path}). Then restore a "
-        "standalone node from a backup. A cluster member cannot safely rejoin from a backup or an empty directory, so "
-        "keep it stopped. See docs/how-to/recover-a-node.md."
+        "standalone node from a backup. On a cluster member, run `meridian cluster rejoin` instead. "
+        "See docs/how-to/recover-a-node.md."
     )
 
 

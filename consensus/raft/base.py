@@ -11,6 +11,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
+import msgspec
+
+from consensus.model.members import MEMBERSHIP_VERSION, Member, Membership, TermStart, histories_conflict
+from consensus.raft.identity import Position, RaftIdentity
 from consensus.raft.pysyncobj_pin import Node, SyncObj, SyncObjConf, Transport, now
 from consensus.raft.storage import RaftStorage
 from consensus.transport.port import Message
@@ -19,6 +23,11 @@ Send = Callable[[str, Message], bool]
 
 FOLLOWER, CANDIDATE, LEADER = range(3)
 NEVER = 10**9
+
+# These messages are addressed to the id that the sender's membership has for the name. The others are addressed to the
+# node with that name that last sent a request.
+_ADDRESSED_BY_MEMBERSHIP = frozenset({"append_entries", "pre_vote", "request_vote", "timeout_now"})
+_UNADDRESSED = frozenset({"hello", "join"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +78,16 @@ class RaftBase(SyncObj):  # type: ignore[misc]
     It creates no threads or sockets. The caller drives it with `tick`, and outgoing messages go to `send`. `applied` is
     the index of the last entry that the state machine has applied, which is therefore committed. `random_fraction`
     returns a number in [0, 1) and randomizes the election timeouts.
+
+    `peers` are the names of the other nodes in the configuration. They are voters only for a node whose `identity` is
+    static, which is the default, and only until the log records a membership.
+
+    Attributes:
+        membership: The newest membership in the log, which is the one in effect.
+        local_member: This node's record in it, or None if this node is not a member.
+        peers: The other members, by name.
+        positions: The highest position that each member is known to have reached, by id.
+        cluster_version: Returns the cluster version of this node's state.
     """
 
     def __init__(
@@ -81,26 +100,41 @@ class RaftBase(SyncObj):  # type: ignore[misc]
         timing: RaftTiming,
         random_fraction: Callable[[], float],
         applied: int = 0,
+        identity: RaftIdentity | None = None,
     ) -> None:
         self.storage = storage
-        self.send = send
+        self.local_name = local_name
+        self.identity = identity or RaftIdentity(Member(local_name, ""), is_static=True)
+        self.configured_peers = tuple(peers)
+        self.membership: Membership | None = None
+        self.local_member: Member | None = None
+        self.peers: dict[str, Member] = {}
+        self.positions: dict[str, Position] = {}
+        self.cluster_version: Callable[[], int] = lambda: 0
+        self._send = send
+        self._requester_ids: dict[str, str] = {}
         self._timing = timing
         self._random_fraction = random_fraction
         self._last_leader_contact = float("-inf")  # When the last message from a leader arrived.
         self.inbox_drained_at = float("inf")  # When the current step started to read incoming messages.
         super().__init__(
-            Node(local_name),
-            [Node(name) for name in peers],
-            _configuration(storage, timing),
-            nodeClass=Node,
-            transportClass=_SendAdapter,
+            Node(local_name), [], _configuration(storage, timing), nodeClass=Node, transportClass=_SendAdapter
         )
         storage.flush()
         self._poller = _NoPoller()
         self._SyncObj__needLoadDumpFile = False
-        if not self.otherNodes:
-            self._SyncObj__raftElectionDeadline = float("-inf")  # A single member can elect itself immediately.
+        self._use_membership()
         self._SyncObj__raftCommitIndex = self._SyncObj__raftLastApplied = max(1, applied, storage.first_index)
+
+    @property
+    def is_voter(self) -> bool:
+        """Whether this node is a voter in the newest membership in its log."""
+        return self.local_member is not None and self.local_member.voter
+
+    @property
+    def may_have_old_peers(self) -> bool:
+        """Whether this node belongs to a cluster in which members may still run a release before 0.4."""
+        return self.identity.is_static and self.membership is None and self.cluster_version() < MEMBERSHIP_VERSION
 
     @property
     def is_leader(self) -> bool:
@@ -126,7 +160,7 @@ class RaftBase(SyncObj):  # type: ignore[misc]
     @property
     def is_quorum_connected(self) -> bool:
         """Whether this member is connected to a majority. A lost connection takes a few heartbeats to detect."""
-        return 2 * (len(self._SyncObj__connectedNodes & self.otherNodes) + 1) > len(self.otherNodes) + 1
+        return self.local_member is not None and self.is_majority(node.id for node in self._SyncObj__connectedNodes)
 
     @property
     def has_recent_leader(self) -> bool:
@@ -137,8 +171,76 @@ class RaftBase(SyncObj):  # type: ignore[misc]
         cutoff = now() - self._timing.election_min
         if not self.is_leader:
             return self._last_leader_contact > cutoff
-        active_peers = sum(timestamp > cutoff for timestamp in self._SyncObj__lastResponseTime.values())
-        return bool(2 * (active_peers + 1) > len(self.otherNodes) + 1)
+        return self.is_majority(node.id for node, time in self._SyncObj__lastResponseTime.items() if time > cutoff)
+
+    def is_majority(self, peers: Iterable[str]) -> bool:
+        """Return whether this member and the named peers include a majority of the voters. Learners do not count."""
+        count = sum(name in self.peers and self.peers[name].voter for name in set(peers))
+        return bool(2 * (count + self.is_voter) > len(self._SyncObj__otherNodes) + self.is_voter)
+
+    def is_from_member(self, peer: str, message: Message) -> bool:
+        """Return whether a message is from the node that the membership has under the sender's name."""
+        return peer in self.peers and self.peers[peer].id in {"", message.get("from")}
+
+    def accepts(self, peer: str, message: Message) -> bool:
+        """Return whether a message is meant for this node, and if so note which node to reply to.
+
+        A node that has lost its disk has a new id, so it ignores everything that is meant for the member it used to be.
+        The sender need not be a known member, because this node's log may lack the entry that added it.
+        """
+        kind = str(message.get("type"))
+        if kind in _UNADDRESSED:
+            return True
+        if "to" not in message:
+            is_accepted = self.identity.is_static and peer in self.peers
+        else:
+            is_accepted = message["to"] == self.identity.member.id
+        if is_accepted and "from" in message:
+            self._requester_ids[peer] = str(message["from"])
+        return is_accepted
+
+    def send(self, peer: str, message: Message) -> bool:
+        """Send a message with the ids of its sender and its recipient. Return False if it was dropped."""
+        if own_id := self.identity.member.id:
+            recipient = self.peers[peer].id if peer in self.peers else ""
+            if message["type"] not in _ADDRESSED_BY_MEMBERSHIP:
+                recipient = self._requester_ids.get(peer, recipient)
+            message = message | {"from": own_id} | ({"to": recipient} if recipient else {})
+        return self._send(peer, message)
+
+    def history(self) -> Message:
+        """Return the message fields from which a peer can tell which leaders wrote this member's log."""
+        if self.membership is None:
+            return {}
+        return {"terms": msgspec.to_builtins(self.membership.terms), "commit_index": self.commit}
+
+    def contradicts(self, message: Message, index: int) -> bool:
+        """Return whether the `history` in a message shows that the sender has a different entry at `index`."""
+        return self.membership is not None and histories_conflict(self.membership.terms, terms_of(message), index)
+
+    def record_position(self, member_id: str, term: int, index: int) -> None:
+        """Remember that a member has reached `term`, and has the committed entries up to `index` on its disk."""
+        if member_id and any(each.id == member_id for each in self.peers.values()):
+            known_term, known_index = self.positions.get(member_id, (0, 0))
+            self.positions[member_id] = max(term, known_term), max(index, known_index)
+
+    def update_membership(self) -> None:
+        """Start using the newest membership in the log. Call this after entries were added or removed."""
+        if self.storage.membership is not self.membership:
+            self._use_membership()
+
+    def _use_membership(self) -> None:
+        self.membership = self.storage.membership
+        static_names = (self.local_name, *self.configured_peers) if self.identity.is_static else ()
+        members = (
+            self.membership.members if self.membership else [Member(each, "", voter=True) for each in static_names]
+        )
+        self.peers = {each.name: each for each in members}
+        named = self.peers.pop(self.local_name, None)
+        self.local_member = named if named and named.id in {"", self.identity.member.id} else None
+        self._SyncObj__otherNodes = {Node(name) for name, each in self.peers.items() if each.voter}
+        if self.is_voter and not self._SyncObj__otherNodes:
+            self._SyncObj__raftElectionDeadline = float("-inf")  # A single voter can elect itself immediately.
 
     def send_library_message(self, peer: str, message: Message) -> bool:
         """Send a message that pysyncobj generated: a vote request, a vote or TimeoutNow."""
@@ -189,6 +291,7 @@ class RaftBase(SyncObj):  # type: ignore[misc]
 
         It then waits for the maximum election timeout, so that another member is likely to win the next election.
         """
+        self.update_membership()  # A full disk discards the entries that were not synced.
         if self.is_leader:
             self._SyncObj__setState(FOLLOWER)
             self._SyncObj__raftLeader = None
@@ -211,6 +314,11 @@ class RaftBase(SyncObj):  # type: ignore[misc]
 
     def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
         return
+
+
+def terms_of(message: Message) -> list[TermStart]:
+    """Return the leaders in the `RaftBase.history` of a message, or an empty list if it has none."""
+    return msgspec.convert(message["terms"], list[TermStart]) if "terms" in message else []
 
 
 def _configuration(storage: RaftStorage, timing: RaftTiming) -> SyncObjConf:

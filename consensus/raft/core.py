@@ -1,9 +1,9 @@
 """The Raft protocol for one member: the three roles combined, and the dispatch of incoming messages.
 
 Meridian subclasses pysyncobj instead of forking it, and replaces most of its protocol. From pysyncobj it uses,
-unchanged, the election timer, term handling, the rule that votes go only to up-to-date logs, the no-op entry of a new
-leader, and leadership transfer. Replication, the commit rule, pre-vote, check-quorum and leadership confirmation are
-Meridian's code. That code avoids the following defects of pysyncobj 0.3.17:
+unchanged, the election timer, term handling, the rule that votes go only to up-to-date logs, and leadership transfer.
+Replication, the commit rule, pre-vote, check-quorum, membership changes and leadership confirmation are Meridian's
+code. That code avoids the following defects of pysyncobj 0.3.17:
 
 - Acknowledged entries can be truncated. In `follower`, only a conflict causes truncation, a committed entry is never
   truncated, and the commit index advances only over entries that match the leader's log.
@@ -17,7 +17,7 @@ Meridian's code. That code avoids the following defects of pysyncobj 0.3.17:
   a majority.
 - Nothing is synced. Here the log is synced before an acknowledgement is sent and before the leader counts its own copy.
   The term and vote are synced before a vote is sent.
-- Membership changes are not serialized. `follower` rejects all entry kinds except REGULAR and NO_OP.
+- Membership changes are not serialized. `admission` allows one at a time.
 - An exception in apply or in a callback is not handled safely. pysyncobj applies no entries and runs no proposal
   callbacks here; `node` completes the proposals.
 - Data is pickled. `pysyncobj_pin` disables pickle.
@@ -31,10 +31,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+from consensus.raft.admission import Admission
 from consensus.raft.base import RaftTiming
 from consensus.raft.election import Election
 from consensus.raft.follower import Follower
-from consensus.raft.leader import Leader
 from consensus.raft.pysyncobj_pin import Node
 from consensus.transport.port import Message
 
@@ -43,21 +43,21 @@ __all__ = ["RaftCore", "RaftTiming"]
 _logger = logging.getLogger(__name__)
 
 
-class RaftCore(Leader, Follower, Election):
+class RaftCore(Admission, Follower, Election):
     """The Raft state machine of one member: Meridian's roles on top of pysyncobj's `SyncObj`.
 
-    `tick`, `flush_acks` and `receive` propagate storage errors. After LogUnavailable the member must stop. After
-    LogFull the caller must call `step_down`.
+    `tick`, `flush_acks` and `receive` propagate storage errors. After LogUnavailable or MemberHalted the member must
+    stop. After LogFull the caller must call `step_down`.
     """
 
     def receive(self, peer: str, message: Message) -> None:
         """Handle a message from an authenticated member. An invalid message is logged and dropped."""
         node = Node(peer)
         handler = _HANDLERS.get(str(message.get("type")))
-        if node not in self.otherNodes or handler is None or not _is_term(message.get("term")):
-            _logger.warning(
-                "raft_message_dropped", extra={"peer": peer, "reason": "unknown sender, unknown type or invalid term"}
-            )
+        if handler is None or not _is_term(message.get("term")):
+            _logger.warning("raft_message_dropped", extra={"peer": peer, "reason": "unknown type or invalid term"})
+            return
+        if not self.accepts(peer, message):
             return
         try:
             handler(self, node, message)
@@ -78,4 +78,6 @@ _HANDLERS: dict[str, Callable[[RaftCore, Node, Message], None]] = {
     "pre_vote_granted": RaftCore.on_pre_vote_granted,
     "timeout_now": RaftCore.on_timeout_now,
     "stale": RaftCore.on_stale,
+    "hello": RaftCore.on_hello,
+    "join": RaftCore.on_join,
 }

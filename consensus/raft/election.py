@@ -1,15 +1,18 @@
 """Leader election: pysyncobj's election plus pre-vote, leader stickiness and split-vote avoidance.
 
 pysyncobj runs the election timer, starts the election, decides whether to grant a vote, and counts the votes. Meridian
-adds three rules:
+adds these rules:
 
 - A member starts an election only if a majority would vote for it (pre-vote, Raft thesis section 9.6).
 - A member does not vote while it is in contact with a leader (section 4.2.3).
 - A member that grants a pre-vote delays its own election, so that the other member goes first.
 
-The last rule matters in small clusters with long round trips. Two members that start elections within half a round trip
-of each other split the vote, and both wait for another full timeout. With one of three members down, that would happen
-in about one election in ten.
+Only voters start elections, and only their votes count. A member does not vote for a candidate whose committed entries
+differ from its own, which can happen only after a disk was rolled back.
+
+The third rule matters in small clusters with long round trips. Two members that start elections within half a round
+trip of each other split the vote, and both wait for another full timeout. With one of three members down, that would
+happen in about one election in ten.
 """
 
 from __future__ import annotations
@@ -40,12 +43,14 @@ class Election(RaftBase):
     def send_library_message(self, peer: str, message: Message) -> bool:
         """Send a message from pysyncobj, flagging vote requests that are part of a leadership transfer."""
         if message["type"] == "request_vote":
-            message["transfer"] = self._transferring
+            message = message | {"transfer": self._transferring} | self.history()
         return super().send_library_message(peer, message)
 
     def on_pre_vote(self, node: Node, message: Message) -> None:
         """Grant a pre-vote if the sender's term and log are up to date and no leader is in contact."""
         candidate_entry_id = (message["last_log_term"], message["last_log_index"])
+        if self._has_other_history(message):
+            return
         if message["term"] < self.term:
             self.send(node.id, {"type": "stale", "term": self.term})
         elif candidate_entry_id >= self._last_entry_id and not self.has_recent_leader:
@@ -56,7 +61,8 @@ class Election(RaftBase):
 
     def on_pre_vote_granted(self, node: Node, message: Message) -> None:
         """Count a granted pre-vote, if it is for the current pre-vote request."""
-        if self._pre_vote_key and (message["term"], message["last_log_index"]) == self._pre_vote_key[:2]:
+        is_current = self._pre_vote_key and (message["term"], message["last_log_index"]) == self._pre_vote_key[:2]
+        if is_current and self.is_from_member(node.id, message):
             self._pre_votes.add(node.id)
 
     def on_request_vote(self, node: Node, message: Message) -> None:
@@ -64,18 +70,22 @@ class Election(RaftBase):
 
         While a leader is in contact, ignore it unless it is for a transfer.
         """
-        if message["transfer"] is True or not self.has_recent_leader:
+        if (message["transfer"] is True or not self.has_recent_leader) and not self._has_other_history(message):
             self._SyncObj__onMessageReceived(node, message)
 
     def on_response_vote(self, node: Node, message: Message) -> None:
         """Pass a vote to pysyncobj, unless it is for another term or the voter has already been counted."""
-        if message["term"] == self.term and node.id not in self._voters:
+        is_voter = self.is_from_member(node.id, message) and self.peers[node.id].voter
+        if is_voter and message["term"] == self.term and node.id not in self._voters:
             self._voters.add(node.id)
             self._SyncObj__onMessageReceived(node, message)
 
     def on_timeout_now(self, node: Node, message: Message) -> None:
         """Pass the leader's TimeoutNow message to pysyncobj, which then starts an election."""
         self._SyncObj__onMessageReceived(node, message)
+
+    def _has_other_history(self, message: Message) -> bool:
+        return self.contradicts(message, min(self.commit, message.get("commit_index", 0)))
 
     def _defer_election(self, node: Node, *, has_newer_log: bool) -> None:
         """Delay this member's election while `node` runs its own.
@@ -107,6 +117,8 @@ class Election(RaftBase):
         pysyncobj calls this method when its election timer has expired, and starts the election only if it returns
         True.
         """
+        if not self.is_voter:
+            return False
         self._transferring = bool(self._SyncObj__transferInProgress)
         if self._transferring or not self.otherNodes:
             return True
@@ -116,5 +128,5 @@ class Election(RaftBase):
             self._pre_votes = set()
             request = {"type": "pre_vote", "term": term, "last_log_index": index, "last_log_term": last_term}
             for node in sorted(self.otherNodes, key=lambda node: str(node.id)):
-                self.send(node.id, dict(request))
-        return 2 * (len(self._pre_votes) + 1) > len(self.otherNodes) + 1
+                self.send(node.id, request | self.history())
+        return self.is_majority(self._pre_votes)

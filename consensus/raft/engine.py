@@ -2,7 +2,7 @@
 
 The Raft thread runs a step whenever a message arrives or a timer is due. It does all writes and syncs, and passes
 commits and results to the event loop. Readers get recent committed entries from memory and older ones from the
-write-ahead log. The entry that each new leader appends is returned as a no-op entry.
+write-ahead log. The entry that each new leader appends is returned as a membership entry or a no-op entry.
 
 This module is Meridian's own code. pysyncobj's threads and public API are not used.
 """
@@ -13,20 +13,22 @@ import asyncio
 import contextlib
 import logging
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Self
 
-from consensus.errors import InvalidCommand, LogError, LogUnavailable
+from consensus.errors import InvalidCommand, LogError, LogUnavailable, MemberHalted
 from consensus.log.port import MAX_PAYLOAD_BYTES, Entry, LeaderProof, LogStatus
 from consensus.log.tail_cache import OVERHEAD_BYTES, TailCache
 from consensus.log.wal import DEFAULT_SEGMENT_BYTES
+from consensus.model.members import Member, Membership
 from consensus.raft.core import RaftCore, RaftTiming
+from consensus.raft.identity import Fingerprint, Position, RaftIdentity
 from consensus.raft.inbox import RaftInbox
 from consensus.raft.node import RaftNode
 from consensus.raft.pysyncobj_pin import now
-from consensus.raft.storage import REGULAR, RaftStorage, decode
+from consensus.raft.storage import RaftStorage, to_entry
 from consensus.system import clock, entropy
 from consensus.transport.port import Transport
 
@@ -40,6 +42,11 @@ _MAX_BATCH_WINDOW_SECONDS = 0.004
 # A longer gap between steps means that the machine was paused, or that this member was starved of disk or CPU.
 _PAUSE_THRESHOLD_SECONDS = 0.5
 _SNAPSHOT_CHECK_SECONDS = 1.0  # The interval between checks of whether this member needs a snapshot.
+_FINGERPRINT_SECONDS = 0.25  # The pause after each renewal of the fingerprint, which happens when the log grows.
+_POSITIONS_SECONDS = 2.0  # The interval between checks of the term and the peers' positions while the log is idle.
+
+MembersCallback = Callable[[Mapping[str, Member], Membership | None], None]
+"""Receives the nodes to which links are needed, and the committed membership. It runs on the Raft thread."""
 
 _logger = logging.getLogger(__name__)
 
@@ -49,14 +56,21 @@ _LeadershipState = tuple[
 
 
 class RaftLog:
-    """The replicated log of one member. It implements `Log`, `Leadership` and `SnapshotTarget`.
+    """The replicated log of one member. It implements all protocols of `consensus.log.port`.
 
     Create it with `open` inside a running event loop, and use it only on that loop. Every heartbeat of a leader starts
-    a round, so the leadership confirmation is renewed without extra messages.
+    a round, so the leadership confirmation is renewed without extra messages. `halted` is set if the log has stopped
+    because an operator must intervene.
     """
 
-    def __init__(self, peers: tuple[str, ...], node: RaftNode, transport: Transport) -> None:
-        self._peers = peers
+    def __init__(
+        self, node: RaftNode, transport: Transport, fingerprint: Fingerprint | None, on_members: MembersCallback
+    ) -> None:
+        self.halted: MemberHalted | None = None
+        self._fingerprint = fingerprint
+        self._fingerprint_task: asyncio.Task[None] | None = None
+        self._on_members = on_members
+        self._published_members: tuple[dict[str, Member], Membership | None] | None = None  # Used on the Raft thread.
         self._node = node
         self._transport = transport
         self._loop = asyncio.get_running_loop()
@@ -71,6 +85,7 @@ class RaftLog:
         self._published_leadership: _LeadershipState = (0, None, None, True)  # Used on the Raft thread.
         self._leader_proof: LeaderProof | None = None
         self._quorum = True
+        self._counts = (0, 0, 0)  # Written on the Raft thread. See `_count_members`.
         self._next_timing_update = 0.0
         self._last_step_at = clock.monotonic()  # Used on the Raft thread.
         self._batch_window_seconds = self._batch_window_end = 0.0
@@ -82,7 +97,7 @@ class RaftLog:
         self._thread = threading.Thread(target=self._run, name="raft", daemon=True)
 
     @classmethod
-    def open(
+    def open(  # noqa: PLR0913
         cls,
         directory: Path,
         *,
@@ -90,20 +105,27 @@ class RaftLog:
         peers: tuple[str, ...],
         transport: Transport,
         applied: int,
+        membership: Membership | None = None,
+        identity: RaftIdentity | None = None,
+        on_members: MembersCallback = lambda links, membership: None,
         segment_bytes: int = DEFAULT_SEGMENT_BYTES,
     ) -> Self:
         """Open or create this member's log in `directory`, and start the transport and the Raft thread.
 
         The call blocks while the log is read and verified. `applied` is the index of the last entry that the state
-        machine has applied.
+        machine has applied, and `membership` is the membership as of that entry. `RaftBase` describes `peers` and
+        `identity`. `on_members` is called before the entries that caused the call are delivered.
 
         Raises:
+            MemberHalted: the directory is a copy.
             StateRejected: the log ends before `applied`.
             LogCorrupt: the log is corrupt.
             LogFull: the disk is full.
             LogUnavailable: another process holds the log's lock, or the disk failed.
         """
-        storage = RaftStorage.open(directory, applied, segment_bytes=segment_bytes)
+        fingerprint = Fingerprint(directory) if identity else None
+        positions = fingerprint.check() if fingerprint else {}
+        storage = RaftStorage.open(directory, applied, membership=membership, segment_bytes=segment_bytes)
         try:
             core = RaftCore(
                 local_name,
@@ -113,25 +135,42 @@ class RaftLog:
                 timing=RaftTiming(),
                 random_fraction=entropy.fraction,
                 applied=applied,
+                identity=identity,
             )
-            return cls._start(peers, core, transport)
+            core.positions = positions
+            if fingerprint:
+                fingerprint.renew(positions)
+            return cls._start(core, transport, fingerprint, on_members)
         except BaseException:
             storage.wal.close()
             raise
 
     @classmethod
-    def _start(cls, peers: tuple[str, ...], core: RaftCore, transport: Transport) -> Self:
+    def _start(
+        cls, core: RaftCore, transport: Transport, fingerprint: Fingerprint | None, on_members: MembersCallback
+    ) -> Self:
         commit_callbacks: list[Callable[[int], None]] = []
         node = RaftNode(
             core,
             lambda commit: commit_callbacks[0](commit),
             first_request_id=int.from_bytes(entropy.token_bytes(6), "big"),
         )
-        log = cls(peers, node, transport)
+        log = cls(node, transport, fingerprint, on_members)
         commit_callbacks.append(log._publish_commit)
+        log._publish_members()
         transport.start(log._inbox.put, log._on_link_change)
         log._thread.start()
+        if fingerprint:
+            log._fingerprint_task = asyncio.create_task(log._renew_fingerprint_loop(), name="fingerprint")
         return log
+
+    def follow_cluster_version(self, cluster_version: Callable[[], int]) -> None:
+        """Provide the cluster version of the state, on which admitting members depends. It is called on any thread."""
+        self._node.core.cluster_version = cluster_version
+
+    async def change_membership(self, membership: Membership) -> int:
+        """Propose the next version of the membership (see `MembershipLog.change_membership`)."""
+        return await self._call_on_raft_thread(lambda done: self._node.propose(membership, done))
 
     async def append(self, payload: bytes) -> int:
         """Propose an entry and return its index once it is committed (see `Log.append`).
@@ -203,9 +242,11 @@ class RaftLog:
             lambda done: done(_capture_error(lambda: self._node.core.storage.set_snapshot_base(base)))
         )
 
-    async def apply_snapshot(self, base: tuple[int, int]) -> None:
+    async def apply_snapshot(self, base: tuple[int, int], membership: Membership | None = None) -> None:
         """Continue the log from a newly installed snapshot (see `SnapshotTarget.apply_snapshot`)."""
-        await self._call_on_raft_thread(lambda done: done(_capture_error(lambda: self._node.apply_snapshot(*base))))
+        await self._call_on_raft_thread(
+            lambda done: done(_capture_error(lambda: self._node.apply_snapshot(*base, membership)))
+        )
 
     async def transfer_leadership(self, peer: str | None = None) -> bool:
         """Start a leadership transfer to `peer` as soon as it has caught up, and return True.
@@ -217,7 +258,7 @@ class RaftLog:
             while not await self._call_on_raft_thread(
                 lambda done: done(int(self._node.core.transfer_leadership(peer)))
             ):
-                if not (self._peers and self._quorum and self.status.is_leader):
+                if not (self._node.core.otherNodes and self._quorum and self.status.is_leader):
                     return False
                 await asyncio.sleep(_STEP_SECONDS)
         except LogUnavailable:
@@ -242,6 +283,7 @@ class RaftLog:
     def status(self) -> LogStatus:
         """The current status of the log."""
         core = self._node.core
+        members, voters, tolerated_failures = self._counts
         return LogStatus(
             term=core.storage.getCurrentTerm(),  # Report the persisted term. Callers rely on it surviving a restart.
             leader=core.leader,
@@ -249,6 +291,10 @@ class RaftLog:
             first_index=min(core.storage.first_index, self._commit + 1),
             commit=self._commit,
             quorum=self._quorum,
+            joining=_joining(core, self._published_members[1] if self._published_members else None),
+            members=members,
+            voters=voters,
+            tolerated_failures=tolerated_failures,
         )
 
     async def close(self) -> None:
@@ -266,9 +312,35 @@ class RaftLog:
         self._on_leadership_change(None, quorum=False)
         self._inbox.close()
         await asyncio.to_thread(self._transport.close)
+        if self._fingerprint_task:
+            self._fingerprint_task.cancel()
+            await self._renew_fingerprint()
         self._node.core.storage.wal.close()
 
     # Methods that run on the event loop
+
+    async def _renew_fingerprint_loop(self) -> None:
+        core = self._node.core
+        renewed_for = core.term, self._commit, dict(core.positions)
+        while True:
+            if (progress := (core.term, self._commit, dict(core.positions))) != renewed_for:
+                renewed_for = progress
+                await self._renew_fingerprint()
+                await asyncio.sleep(_FINGERPRINT_SECONDS)
+                continue
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_POSITIONS_SECONDS):
+                    await self._wait_for_change(self._watchers)
+
+    async def _renew_fingerprint(self) -> None:
+        assert self._fingerprint
+        core = self._node.core
+        ids, known = {member.id for member in core.peers.values()}, dict(core.positions)
+        positions: dict[str, Position] = {key: position for key, position in known.items() if key in ids}
+        try:
+            await asyncio.to_thread(self._fingerprint.renew, positions)
+        except OSError as error:
+            _logger.warning("fingerprint_renewal_failed", extra={"reason": str(error)})
 
     async def _call_on_raft_thread(self, operation: Callable[[Callable[[int | LogError], None]], None]) -> int:
         """Run `operation` on the Raft thread, and return or raise the result that it passes to its callback."""
@@ -324,6 +396,7 @@ class RaftLog:
                 self._step()
         except LogError as error:
             failure = error
+            self.halted = error if isinstance(error, MemberHalted) else None
         except Exception as error:
             # Report the failure here. Otherwise this thread would die unnoticed.
             _logger.exception("raft_failed")
@@ -343,6 +416,7 @@ class RaftLog:
             operation()
         self._update_timing()
         self._node.step(inbox_drained_at)
+        self._publish_members()
         self._publish_leadership()
 
     def _wait_for_work(self) -> None:
@@ -376,10 +450,19 @@ class RaftLog:
     def _publish_commit(self, commit: int, failure: LogError | None = None) -> None:
         """Pass the newly committed entries, or a fatal error, to the event loop."""
         storage = self._node.core.storage
+        if failure is None:
+            self._publish_members()
         entries = storage.recent(self._published_commit + 1, commit + 1)
         self._published_commit = commit
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._on_commit, commit, entries, failure)
+
+    def _publish_members(self) -> None:
+        core = self._node.core
+        members = core.links(), core.storage.committed_membership(core.commit)
+        if members != self._published_members:
+            self._published_members = members
+            self._on_members(*members)
 
     def _publish_leadership(self) -> None:
         core = self._node.core
@@ -397,16 +480,39 @@ class RaftLog:
         return _capture_error(lambda: storage.wal.compact(upto, keep_bytes=keep_bytes))
 
     def _update_timing(self) -> None:
-        """Periodically adapt the Raft timeouts and the batching window to the measured round-trip times."""
+        """Periodically count the members, and adapt the Raft timeouts and the batching window to the round trips."""
         current_time = clock.monotonic()
         if current_time < self._next_timing_update:
             return
         self._next_timing_update = current_time + _TIMING_UPDATE_SECONDS
-        round_trips = [seconds for seconds in map(self._transport.round_trip_seconds, self._peers) if seconds]
+        self._counts = _count_members(self._node.core)
+        voters = [name for name, member in self._node.core.peers.items() if member.voter]
+        round_trips = [seconds for seconds in map(self._transport.round_trip_seconds, voters) if seconds]
         self._node.core.set_timing(RaftTiming.for_round_trip(max(round_trips, default=0.0)))
         self._batch_window_seconds = min(
             _MAX_BATCH_WINDOW_SECONDS, min(round_trips, default=0.0) / _BATCH_WINDOW_DIVISOR
         )
+
+
+def _count_members(core: RaftCore) -> tuple[int, int, int]:
+    """Return the values of `members`, `voters` and `tolerated_failures` in `LogStatus`."""
+    other_voters = [name for name, peer in core.peers.items() if peer.voter]
+    voters = len(other_voters) + core.is_voter
+    responding = 1 + sum(map(core.is_responding, other_voters)) if core.is_leader else 0
+    return len(core.peers) + (core.local_member is not None), voters, max(responding - voters // 2 - 1, 0)
+
+
+def _joining(core: RaftCore, committed: Membership | None) -> str:
+    """Return the value of `LogStatus.joining`."""
+    if core.identity.is_static and committed is None:
+        return ""
+    member = committed.get(core.local_name) if committed else None
+    if member and member.id == core.identity.member.id:
+        return "this learner is catching up before it becomes a voter" if member.promote else ""
+    if not core.is_empty:
+        return "this node is receiving the log as a new member"
+    peers = ", ".join(core.configured_peers) or "any member"
+    return f"this node has no log, and is waiting to join the cluster through {peers}, which needs a quorum"
 
 
 def _decode_committed(raw_entries: tuple[Entry, ...], after: int, commit: int) -> tuple[tuple[Entry, ...], int]:
@@ -419,8 +525,7 @@ def _decode_committed(raw_entries: tuple[Entry, ...], after: int, commit: int) -
         if raw.index > commit:
             break
         after = raw.index
-        command, index, _ = decode(raw.index, raw.payload)
-        batch.append(Entry(index, command[1:], is_noop=command[:1] != REGULAR))
+        batch.append(to_entry(raw))
     return tuple(batch), after
 
 

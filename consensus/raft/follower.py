@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from consensus.errors import LogFull
-from consensus.raft.base import FOLLOWER, RaftBase
+from consensus.errors import LogFull, MemberHalted
+from consensus.model.members import Membership, has_two_leaders_in_a_term
+from consensus.raft.base import FOLLOWER, RaftBase, terms_of
 from consensus.raft.pysyncobj_pin import Node, now
 from consensus.raft.storage import KINDS, NO_OP, RaftEntry
 from consensus.transport.port import Message
@@ -25,15 +26,17 @@ class Follower(RaftBase):
         self._known_commit = 0  # The commit index of the received entries, which may not be synced yet.
         super().__init__(*args, **kwargs)
 
-    def apply_snapshot(self, base: int, term: int) -> None:
-        """Continue from an installed snapshot that ends at entry `base`.
+    def apply_snapshot(self, base: int, term: int, membership: Membership | None = None) -> None:
+        """Continue from an installed snapshot that ends at entry `base` and holds `membership`.
 
         The log is kept if it matches that entry.
         """
         self._acks = []
         # A log that is already compacted beyond `base` covers everything in the snapshot.
         if base >= self.storage.first_index and self.storage.term(base) != term:
-            self.storage.apply_snapshot(base, term)
+            self.storage.apply_snapshot(base, term, membership)
+            self.update_membership()
+            self._SyncObj__setState(FOLLOWER)  # A candidate must not count its votes against the new voters.
         self._known_commit = max(self._known_commit, base)
         self.snapshot_source = None
         self._advance_commit()
@@ -55,7 +58,12 @@ class Follower(RaftBase):
                 self.send(peer, ack)
 
     def on_append_entries(self, node: Node, message: Message) -> None:
-        """Handle an AppendEntries message: new entries, a heartbeat, or notice that a snapshot may be needed."""
+        """Handle an AppendEntries message: new entries, a heartbeat, or notice that a snapshot may be needed.
+
+        Raises:
+            MemberHalted: the leader's log contradicts entries that this member has committed.
+        """
+        self._check_history(node, message)
         if message["term"] < self.term:
             self.send(node.id, {"type": "stale", "term": self.term})
             return
@@ -71,7 +79,10 @@ class Follower(RaftBase):
             self._queue_ack(node, message, self.commit + 1, success=False, reset=True)
             return
         self.snapshot_source = None
-        self._append_entries(node, message, _validate_entries(message["entries"]))
+        try:
+            self._append_entries(node, message, _validate_entries(message["entries"]))
+        finally:
+            self.update_membership()
 
     def on_stale(self, _: Node, message: Message) -> None:
         """Become a follower in the newer term, after a peer has rejected this member's term as stale."""
@@ -79,6 +90,25 @@ class Follower(RaftBase):
             self._SyncObj__setCurrentTerm(message["term"], None)
             self._SyncObj__setState(FOLLOWER)
             self._SyncObj__raftLeader = None
+
+    def _check_history(self, node: Node, message: Message) -> None:
+        # A leader has every committed entry. A deposed one agrees at least on the entries that it has committed.
+        # A snapshot can hold entries of a term that this member has not reached yet.
+        is_current = message["term"] >= max(self.term, self.storage.term(self.commit) or 0)
+        index = self.commit if is_current else min(self.commit, message["commit_index"])
+        if self.contradicts(message, index):
+            raise MemberHalted(
+                "diverged",
+                f"this member has committed entry {index}, which the log of the leader {node.id} contradicts: the disk "
+                "of a voter has been rolled back, and this member may have writes that the cluster has lost",
+            )
+        if is_current and self.membership and has_two_leaders_in_a_term(self.membership.terms, terms_of(message)):
+            # Entries of the two leaders have the same index and term, so log matching would not replace them.
+            raise MemberHalted(
+                "diverged",
+                f"this member and the leader {node.id} have entries from different leaders of the same term: the disk "
+                "of a voter has been rolled back, and this member may have writes that the cluster has lost",
+            )
 
     def _become_follower(self, node: Node, term: int) -> None:
         self._last_leader_contact = now()

@@ -16,7 +16,7 @@ import msgpack
 from consensus.errors import LogCorrupt, LogUnavailable
 from consensus.system import atomic_file
 
-_FILE = "hardstate"
+HARD_STATE_FILE = "hardstate"
 _MAGIC = b"MRDNHS1\n"
 _CHECKSUM_BYTES = 4
 
@@ -52,7 +52,7 @@ class HardState:
             LogCorrupt: the file is corrupt. There is no fallback, because a member that lost its vote could vote twice.
             LogUnavailable: the disk failed.
         """
-        path = directory / _FILE
+        path = directory / HARD_STATE_FILE
         try:
             return cls(directory, _decode(path, path.read_bytes()))
         except FileNotFoundError:
@@ -78,7 +78,7 @@ class HardState:
         content = msgpack.packb([stored.term, stored.voted_for, stored.base], use_bin_type=True)
         checksum = zlib.crc32(content).to_bytes(_CHECKSUM_BYTES, "little")
         try:
-            atomic_file.put(self._directory / _FILE, _MAGIC + checksum + content)
+            atomic_file.put(self._directory / HARD_STATE_FILE, _MAGIC + checksum + content)
         except OSError as error:
             raise LogUnavailable(f"cannot save the Raft term and vote in {self._directory}: {error}") from error
         self.stored = stored
@@ -94,6 +94,6 @@ def _decode(path: Path, content: bytes) -> HardStateData:
             if {type(term), type(base), type(base_term)} == {int} and isinstance(voted_for, str | None):
                 return HardStateData(term, voted_for, (base, base_term))
     raise LogCorrupt(
-        f"{path} is corrupt. It records this member's Raft vote, which cannot be reconstructed safely. The node "
-        "cannot rejoin as a new member yet, so keep it stopped. See docs/how-to/recover-a-node.md."
+        f"{path} is corrupt. It records this member's Raft vote, which cannot be reconstructed safely. Run "
+        "`meridian cluster rejoin` on this node. See docs/how-to/recover-a-node.md."
     )

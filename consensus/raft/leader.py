@@ -1,7 +1,7 @@
 """The leader role: replicating entries, advancing the commit index and confirming leadership.
 
 This code replaces pysyncobj's replication, commit rule and leader tick. pysyncobj still holds the next and match
-indexes, appends the no-op entry of a new leader, and carries out leadership transfers.
+indexes, and carries out leadership transfers. Learners receive the log like voters, but count towards no quorum.
 """
 
 from __future__ import annotations
@@ -10,10 +10,13 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from msgspec.structs import replace
+
 from consensus.log.port import LeaderProof
-from consensus.raft.base import NEVER, RaftBase
+from consensus.model.members import MAX_TERMS, Membership, TermStart
+from consensus.raft.base import LEADER, NEVER, RaftBase
 from consensus.raft.pysyncobj_pin import Node, now
-from consensus.raft.storage import RaftEntry
+from consensus.raft.storage import MEMBERSHIP, NO_OP, RaftEntry
 from consensus.system import clock
 from consensus.transport.port import Message
 
@@ -37,6 +40,7 @@ class Leader(RaftBase):
         # (round, start time) of the latest confirmed round and of the unconfirmed rounds after it.
         self._round_starts: deque[tuple[int, float]] = deque()
         self._acked_round: dict[str, int] = {}
+        self._confirmed_round = 0  # A confirmed round stays confirmed when a voter is added.
         self._message_number = 0  # Numbers the AppendEntries messages, across all followers.
         self._proposals_paused_until = float("-inf")
         self._reset_at: dict[str, int] = {}
@@ -65,7 +69,7 @@ class Leader(RaftBase):
         responders = {peer for peer, acked in self._acked_round.items() if acked >= round}
         if requester is not None:
             responders.add(requester)
-        return 2 * (1 + len(responders)) > 1 + len(self.otherNodes)
+        return self.is_majority(responders)
 
     @property
     def leader_proof(self) -> LeaderProof | None:
@@ -77,17 +81,40 @@ class Leader(RaftBase):
         if not self.has_committed_in_term or not self._round_starts:
             return None
         (round_number, started_at), term_start_index = self._round_starts[0], int(self._SyncObj__noopIDx)
-        return (
-            LeaderProof(self.term, term_start_index, started_at, self.commit)
-            if self.is_round_confirmed(round_number)
-            else None
-        )
+        is_confirmed = round_number <= self._confirmed_round
+        return LeaderProof(self.term, term_start_index, started_at, self.commit) if is_confirmed else None
+
+    def match_index(self, peer: str) -> int:
+        """Return the index up to which a peer has acknowledged this leader's log."""
+        return int(self._SyncObj__raftMatchIndex[Node(peer)])
+
+    def silent_seconds(self, peer: str) -> float:
+        """Return the time since a peer last responded, or since this leader started to replicate to it."""
+        return float(now() - self._SyncObj__lastResponseTime[Node(peer)])
+
+    def is_responding(self, peer: str) -> bool:
+        """Return whether a peer is connected, and has responded to this leader within the election timeout."""
+        is_connected = Node(peer) in self._SyncObj__connectedNodes
+        return is_connected and peer in self._acked_round and self.silent_seconds(peer) < self._timing.election_min
 
     def add(self, command: bytes) -> tuple[int, int]:
         """Append an entry locally and return its (index, term). The entry is not yet synced or sent."""
         index = self.storage.last_index + 1
         self.storage.add(command, index, self.term)
         return index, self.term
+
+    def add_membership(self, membership: Membership) -> tuple[int, int]:
+        """Append a membership entry without any checks, start using it, and return its (index, term)."""
+        terms, previous = self.membership.terms if self.membership else (), self.peers
+        if not terms or terms[-1].term != self.term:
+            start = TermStart(self.storage.last_index + 1, self.term, int(self._random_fraction() * 2**52))
+            terms = (*terms, start)[-MAX_TERMS:]
+        entry_id = self.add(MEMBERSHIP + replace(membership, terms=terms).encode())
+        self.update_membership()
+        for name, member in self.peers.items():
+            if name not in previous or previous[name].id not in {"", member.id}:
+                self._reset_progress(name, entry_id[0])
+        return entry_id
 
     def broadcast(self) -> None:
         """Start a new round: send each follower its missing entries, or a heartbeat if it has them all."""
@@ -118,9 +145,10 @@ class Leader(RaftBase):
         quorum_index = match_indexes[-(len(match_indexes) // 2 + 1)]  # The highest index that a majority has stored.
         if quorum_index > self.commit and self.storage.term(quorum_index) == self.term:
             self._SyncObj__raftCommitIndex = self._SyncObj__leaderCommitIndex = quorum_index
+            for name in self._acked_round.keys() & self.peers.keys():
+                self._record_progress(name)
         cutoff = min(now(), self.inbox_drained_at) - self._timing.check_quorum_timeout
-        active_peers = sum(responded_at > cutoff for responded_at in self._SyncObj__lastResponseTime.values())
-        if 2 * (active_peers + 1) <= len(match_indexes):
+        if not self.is_majority(node.id for node, time in self._SyncObj__lastResponseTime.items() if time > cutoff):
             self.step_down()
         elif now() > self._SyncObj__newAppendEntriesTime:
             self.broadcast()
@@ -143,11 +171,11 @@ class Leader(RaftBase):
     def _is_transfer_candidate(self, node: Node) -> bool:
         is_active = self._SyncObj__lastResponseTime.get(node, float("-inf")) > now() - self._timing.check_quorum_timeout
         lag = self.storage.last_index - self._SyncObj__raftMatchIndex.get(node, 0)
-        return bool(is_active and lag <= _BATCH_ENTRIES)
+        return bool(node in self.otherNodes and is_active and lag <= _BATCH_ENTRIES)
 
     def on_next_node_idx(self, node: Node, message: Message) -> None:
         """Handle an AppendEntries response: an acknowledgement, or a rejection with the index to resend from."""
-        if message["term"] != self.term or not self.is_leader:
+        if message["term"] != self.term or not self.is_leader or not self.is_from_member(node.id, message):
             return
         if not 1 <= message["next_node_idx"] <= self.storage.last_index + 1:
             raise ValueError("the acknowledged index is outside the leader's log")
@@ -158,16 +186,34 @@ class Leader(RaftBase):
         if message["success"]:
             match_indexes[node] = max(match_indexes[node], message["next_node_idx"] - 1)
             next_indexes[node] = max(next_indexes[node], message["next_node_idx"])
+            self._record_progress(node.id)
         elif message["reset"] and message["number"] > self._reset_at.get(node.id, 0):
             self._reset_at[node.id] = self._message_number
             next_indexes[node] = max(message["next_node_idx"], match_indexes[node] + 1)
+
+    def _record_progress(self, peer: str) -> None:
+        self.record_position(self.peers[peer].id, self.term, min(self.match_index(peer), self.commit))
+
+    def _reset_progress(self, peer: str, next_index: int) -> None:
+        node = Node(peer)
+        self._SyncObj__raftNextIndex[node], self._SyncObj__raftMatchIndex[node] = next_index, 0
+        self._SyncObj__lastResponseTime[node] = now()
+        self._acked_round.pop(peer, None)
+        self._reset_at.pop(peer, None)
 
     def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802
         self._acked_round.clear()
         self._round_starts.clear()
         self._reset_at.clear()
         self._proposals_paused_until = float("-inf")  # This member may have transferred leadership just before.
-        super()._SyncObj__onBecomeLeader()
+        self._SyncObj__raftLeader = self.selfNode
+        self._SyncObj__setState(LEADER)
+        self._SyncObj__lastResponseTime.clear()
+        for name in self.peers:
+            self._reset_progress(name, self.storage.last_index + 1)
+        # The first entry repeats the membership, which adds this leader to its `terms`.
+        self._SyncObj__noopIDx, _ = self.add_membership(self.membership) if self.membership else self.add(NO_OP)
+        self._SyncObj__sendAppendEntries()
 
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
         self._SyncObj__newAppendEntriesTime = now() + self._timing.heartbeat
@@ -179,12 +225,22 @@ class Leader(RaftBase):
             self._replicate(node)
 
     def _followers(self) -> list[Node]:
-        return sorted(self._SyncObj__connectedNodes & self.otherNodes, key=lambda node: str(node.id))
+        """Return the connected peers to replicate to. Learners wait until the newest membership is committed.
+
+        A new node would stop asking to join if it received an addition that is later lost. A demoted voter would stop
+        starting elections, but its longer log would make it refuse the votes that the old voters still need from it.
+        """
+        is_committed = self.storage.membership_index <= self.commit
+        nodes = (Node(name) for name, member in sorted(self.peers.items()) if member.voter or is_committed)
+        return [node for node in nodes if node in self._SyncObj__connectedNodes]
 
     def _prune_round_starts(self) -> None:
         """Discard the start times of the rounds before the latest confirmed round."""
         while len(self._round_starts) > 1 and self.is_round_confirmed(self._round_starts[1][0]):
             self._round_starts.popleft()
+            self._confirmed_round = self._round_starts[0][0]
+        if self._round_starts and self._confirmed_round < (oldest := self._round_starts[0][0]):
+            self._confirmed_round = oldest if self.is_round_confirmed(oldest) else self._confirmed_round
 
     def _replicate(self, node: Node, *, quiet: bool = False) -> None:
         """Send a follower as many of its missing entries as fit in the send queue, or a heartbeat."""
@@ -192,6 +248,8 @@ class Leader(RaftBase):
         header = {"type": "append_entries", "term": self.term, "commit_index": self.commit, "round": self.round}
         if quiet:
             header["quiet"] = True
+        if not self._SyncObj__raftMatchIndex[node]:  # The follower must check the history before it accepts anything.
+            header |= self.history()
         # The entries are compacted. A message without `prevLogIdx` signals that the follower may need a snapshot.
         if next_indexes[node] <= self.storage.first_index:
             self._message_number += 1

@@ -18,7 +18,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import chain
 
-from consensus.errors import LogError, LogFull, LogUnavailable
+from consensus.errors import LogError, LogFull, LogUnavailable, MembershipRefused
+from consensus.model.members import Membership
 from consensus.raft.core import RaftCore
 from consensus.raft.pysyncobj_pin import now
 from consensus.raft.storage import REGULAR
@@ -48,7 +49,7 @@ class _PendingRead:
     deadline: float
     round: int = 0
     index: int | None = None  # None until the leader has committed an entry in its term.
-    requester: str | None = None  # The follower that sent the request. It counts as having acknowledged the round.
+    requester: str | None = None  # The follower that sent the request. If it votes, it counts towards the round.
 
 
 class RaftNode:
@@ -96,8 +97,11 @@ class RaftNode:
         """Whether the log has entries that are not yet known to be committed."""
         return self.core.storage.last_index > self.core.commit
 
-    def propose(self, payload: bytes, done: ResultCallback) -> None:
-        """Propose an entry. `done` receives its index once it is committed, or a LogUnavailable error."""
+    def propose(self, payload: bytes | Membership, done: ResultCallback) -> None:
+        """Propose a command or a membership change.
+
+        `done` receives the index of the entry once it is committed, or a LogUnavailable or MembershipRefused error.
+        """
         core = self.core
         if self._pending_count >= MAX_PENDING:
             done(LogUnavailable(f"too many pending proposals (the limit is {MAX_PENDING}); try again later"))
@@ -109,7 +113,10 @@ class RaftNode:
             done(LogUnavailable("no leader is known"))
         else:
             waiter = _PendingRequest(self._track_pending(done), self._new_deadline(), leader=core.leader)
-            message = {"type": "propose", "payload": payload}
+            if isinstance(payload, Membership):
+                message = {"type": "change_membership", "payload": payload.encode()}
+            else:
+                message = {"type": "propose", "payload": payload}
             self._forward_to_leader(waiter, message, self._forwarded_proposals)
 
     def read_index(self, done: ResultCallback) -> None:
@@ -148,11 +155,14 @@ class RaftNode:
         Raises:
             LogUnavailable: the storage has failed permanently.
             LogCorrupt: the log is corrupt.
+            MemberHalted: this member's log has been rolled back, or contradicts the leader's.
         """
         self.core.inbox_drained_at = min(now(), inbox_drained_at)
         try:
             self._process_messages()
             self.core.flush_acks()
+            self.core.send_hellos()
+            self._has_new_entries |= self.core.reconcile()
             if self._has_new_entries or self._read_needs_round:
                 self._has_new_entries = False
                 self.core.broadcast()
@@ -161,12 +171,12 @@ class RaftNode:
             self._on_disk_full(error)
         self._complete_requests()
 
-    def apply_snapshot(self, base: int, term: int) -> None:
+    def apply_snapshot(self, base: int, term: int, membership: Membership | None = None) -> None:
         """Continue from an installed snapshot (see `Follower.apply_snapshot`).
 
         Proposals that wait for an entry covered by the snapshot fail with LogUnavailable, and their callers must retry.
         """
-        self.core.apply_snapshot(base, term)
+        self.core.apply_snapshot(base, term, membership)
         for index in [index for index in self._awaiting_commit if index <= base]:
             for waiter in self._awaiting_commit.pop(index):
                 waiter.done(LogUnavailable("the entry was replaced by a snapshot before its result was known"))
@@ -179,11 +189,19 @@ class RaftNode:
 
     # Proposals
 
-    def _append_proposal(self, payload: bytes, waiter: _PendingRequest) -> int:
-        index, waiter.term = self.core.add(REGULAR + payload)
-        self._awaiting_commit.setdefault(index, []).append(waiter)
+    def _append_proposal(self, payload: bytes | Membership, waiter: _PendingRequest) -> None:
+        try:
+            index, waiter.term = self._append(payload)
+        except (LogUnavailable, MembershipRefused) as error:
+            waiter.done(error)
+        else:
+            self._awaiting_commit.setdefault(index, []).append(waiter)
+
+    def _append(self, payload: bytes | Membership) -> tuple[int, int]:
+        core = self.core
+        entry_id = core.change_membership(payload) if isinstance(payload, Membership) else core.add(REGULAR + payload)
         self._has_new_entries = True
-        return index
+        return entry_id
 
     def _new_deadline(self) -> float:
         deadline = now() + REQUEST_TIMEOUT_SECONDS
@@ -244,7 +262,8 @@ class RaftNode:
                 self.core.receive(peer, message)
                 continue
             try:
-                handler(self, peer, message)
+                if self.core.accepts(peer, message):
+                    handler(self, peer, message)
             except (KeyError, TypeError, ValueError) as error:
                 _logger.warning("raft_message_dropped", extra={"peer": peer, "reason": repr(error)})
 
@@ -253,9 +272,18 @@ class RaftNode:
         reply: Message = {"type": "proposed", "term": self.core.term, "request": request_id, "index": 0}
         if type(payload) is not bytes:
             raise ValueError("the proposal's payload is not a byte string")
-        if self.core.accepts_proposals and self._pending_count < MAX_PENDING:
-            reply["index"], reply["term"] = self.core.add(REGULAR + payload)
-            self._has_new_entries = True
+        if (
+            self.core.accepts_proposals
+            and self._pending_count < MAX_PENDING
+            and self.core.is_from_member(peer, message)
+        ):
+            try:
+                is_change = message["type"] == "change_membership"
+                reply["index"], reply["term"] = self._append(Membership.decode(payload) if is_change else payload)
+            except MembershipRefused as error:
+                reply["refused"] = str(error)
+            except LogUnavailable:
+                pass  # The index 0 makes the proposer try again.
         self.core.send(peer, reply)
 
     def _on_proposed(self, peer: str, message: Message) -> None:
@@ -264,7 +292,9 @@ class RaftNode:
             return
         waiter.term, index = int(message["term"]), int(message["index"])
         del self._forwarded_proposals[message["request"]]
-        if index <= 0:
+        if "refused" in message:
+            waiter.done(MembershipRefused(str(message["refused"])))
+        elif index <= 0:
             waiter.done(LogUnavailable(f"{peer} rejected the proposal: it is no longer the leader, or is busy"))
         elif index > self._commit:
             self._awaiting_commit.setdefault(index, []).append(waiter)
@@ -278,7 +308,7 @@ class RaftNode:
             index = result if isinstance(result, int) else 0
             self.core.send(peer, {"type": "read_at", "term": self.core.term, "request": request_id, "index": index})
 
-        if self.core.is_leader and len(self._reads) < MAX_PENDING:
+        if self.core.is_leader and len(self._reads) < MAX_PENDING and self.core.is_from_member(peer, message):
             self._start_read(done, peer if message["term"] == self.core.term else None)
         else:
             done(LogUnavailable("not the leader"))
@@ -369,6 +399,7 @@ class RaftNode:
 
 _HANDLERS: dict[str, Callable[[RaftNode, str, Message], None]] = {
     "propose": RaftNode._on_propose,
+    "change_membership": RaftNode._on_propose,
     "proposed": RaftNode._on_proposed,
     "read": RaftNode._on_read,
     "read_at": RaftNode._on_read_at,

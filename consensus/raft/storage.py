@@ -1,7 +1,7 @@
 """Raft log storage on the write-ahead log.
 
 It replaces pysyncobj's journal and implements the same interface. Each write-ahead log entry consists of the term (u64,
-little-endian) and the command. A command is its kind (one byte), followed by the payload if the kind is REGULAR.
+little-endian) and the command. A command is its kind (one byte), followed by its payload unless it is a NO_OP.
 
 Entries are durable only after `flush`. The core calls it before it acknowledges entries or counts its own copy towards
 a majority. The newest entries are also cached in memory, and older ones are read from disk.
@@ -17,10 +17,11 @@ from typing import Any, Self, overload
 from consensus.errors import StateRejected
 from consensus.log.port import MAX_PAYLOAD_BYTES, Entry
 from consensus.log.wal import DEFAULT_SEGMENT_BYTES, Wal
+from consensus.model.members import Membership
 from consensus.raft.hardstate import HardState
 
-REGULAR, NO_OP = b"\x00", b"\x01"
-KINDS = (REGULAR, NO_OP)
+REGULAR, NO_OP, MEMBERSHIP = b"\x00", b"\x01", b"\x02"
+KINDS = (REGULAR, NO_OP, MEMBERSHIP)
 MAX_COMMAND_BYTES = 1 + MAX_PAYLOAD_BYTES
 
 _TERM = struct.Struct("<Q")
@@ -37,6 +38,12 @@ def decode(index: int, content: bytes) -> RaftEntry:
     return content[_TERM.size :], index, int(_TERM.unpack_from(content)[0])
 
 
+def to_entry(raw: Entry) -> Entry:
+    """Convert a write-ahead log entry to the entry that the state machine applies."""
+    command, index, _ = decode(raw.index, raw.payload)
+    return Entry(index, command[1:], is_noop=command[:1] == NO_OP, is_membership=command[:1] == MEMBERSHIP)
+
+
 class RaftStorage:
     """A member's Raft entries and hard state. Use it only from the Raft thread.
 
@@ -51,13 +58,23 @@ class RaftStorage:
         self._recent_bytes = 0
         self._unsynced = 0  # How many entries at the end of `_recent` are not synced yet.
         self._term_starts: list[tuple[int, int]] = []  # (index, term) of the first entry of each term.
+        # The memberships that may still be in effect or be reverted to, each with the index of its entry.
+        self._memberships: list[tuple[int, Membership | None]] = [(0, None)]
         self._load_recent()
 
     @classmethod
-    def open(cls, directory: Path, applied: int, *, segment_bytes: int = DEFAULT_SEGMENT_BYTES) -> Self:
+    def open(
+        cls,
+        directory: Path,
+        applied: int,
+        *,
+        membership: Membership | None = None,
+        segment_bytes: int = DEFAULT_SEGMENT_BYTES,
+    ) -> Self:
         """Open the storage in `directory`.
 
-        `applied` is the index of the last entry that the member's state machine has applied.
+        `applied` is the index of the last entry that the member's state machine has applied, and `membership` is the
+        membership as of that entry.
 
         Raises:
             StateRejected: the log ends before `applied`, and no installed snapshot explains the gap.
@@ -73,10 +90,28 @@ class RaftStorage:
                 # The process crashed after installing a snapshot but before resetting the log.
                 _reset_to_snapshot(wal, base, term)
             _check_log_covers_state(directory, wal.last_index, applied)
-            return cls(wal, hard_state)
+            storage = cls(wal, hard_state)
+            storage._load_memberships(applied, membership)
         except BaseException:
             wal.close()
             raise
+        return storage
+
+    @property
+    def membership(self) -> Membership | None:
+        """The newest membership, whether or not it is committed. It is None if none has been recorded."""
+        return self._memberships[-1][1]
+
+    @property
+    def membership_index(self) -> int:
+        """The index of the entry that holds `membership`, or a later index that is committed."""
+        return self._memberships[-1][0]
+
+    def committed_membership(self, commit: int) -> Membership | None:
+        """Return the membership as of the commit index, and discard the older ones."""
+        while len(self._memberships) > 1 and self._memberships[1][0] <= commit:
+            del self._memberships[0]
+        return self._memberships[0][1]
 
     @property
     def first_index(self) -> int:
@@ -123,12 +158,14 @@ class RaftStorage:
         """Append an entry. It is durable after the next `flush`.
 
         Raises:
-            ValueError: the index does not follow the last one, the command is too large, or the term is out of range.
+            ValueError: the index does not follow the last one, the command is invalid, or the term is out of range.
         """
         if index != self.last_index + 1:
             raise ValueError(f"entry {index} cannot follow entry {self.last_index}")
         if len(command) > MAX_COMMAND_BYTES or not 0 <= term <= _MAX_TERM:
             raise ValueError(f"entry size ({len(command)} bytes) or term ({term}) is out of range")
+        if command[:1] == MEMBERSHIP:
+            self._memberships.append((index, Membership.decode(command[1:])))
         self._cache_entry((command, index, term))
         self._unsynced += 1
 
@@ -157,7 +194,7 @@ class RaftStorage:
         if not self._recent:
             self._load_recent()
 
-    def apply_snapshot(self, base: int, term: int) -> None:
+    def apply_snapshot(self, base: int, term: int, membership: Membership | None = None) -> None:
         """Discard all entries and continue after the snapshot's last entry, (`base`, `term`).
 
         The snapshot must already be installed, and recorded with `set_snapshot_base`.
@@ -167,6 +204,7 @@ class RaftStorage:
             LogUnavailable: the log has failed permanently.
         """
         self._recent, self._recent_bytes, self._unsynced, self._term_starts = [], 0, 0, []
+        self._memberships = [(base, membership)]
         _reset_to_snapshot(self.wal, base, term)
         self._load_recent()
 
@@ -252,6 +290,16 @@ class RaftStorage:
             self._unsynced = max(0, self._unsynced - 1)
         while self._term_starts and self._term_starts[-1][0] > after:
             self._term_starts.pop()
+        while len(self._memberships) > 1 and self._memberships[-1][0] > after:
+            self._memberships.pop()
+
+    def _load_memberships(self, applied: int, membership: Membership | None) -> None:
+        self._memberships, start = [(applied, membership)], max(applied + 1, self.first_index)
+        while entries := self.range(start, self.last_index + 1):
+            for command, index, _ in entries:
+                if command[:1] == MEMBERSHIP:
+                    self._memberships.append((index, Membership.decode(command[1:])))
+            start = entries[-1][1] + 1
 
     def _shrink_cache(self) -> None:
         """Halve the cache when it exceeds its limit, so that the list is not shifted for every entry."""
@@ -313,5 +361,5 @@ def _check_log_covers_state(directory: Path, last_index: int, applied: int) -> N
         raise StateRejected(
             f"the state has applied entry {applied}, but the log in {directory} ends at entry {last_index}. The log "
             "was lost or restored from an older copy, so this node may have acknowledged entries that it no longer "
-            "has. It cannot rejoin as a new member yet, so keep it stopped. See docs/how-to/recover-a-node.md."
+            "has. Run `meridian cluster rejoin` on this node. See docs/how-to/recover-a-node.md."
         )

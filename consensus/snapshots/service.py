@@ -7,9 +7,8 @@ In the request, `name` and `offset` describe what the receiver already has. The 
 that follow. If the requested snapshot is no longer stored, they belong to another snapshot and start at offset 0.
 `after` is the receiver's applied index, and only a newer snapshot is sent.
 
-Messages are at most 1 MiB. Headers are msgpack, and chunks are raw bytes. The gRPC server that hosts this service
-authenticates callers. Each stream occupies one of its threads, so the number of streams is limited and each must have a
-deadline.
+Messages are at most 1 MiB. Headers are msgpack, and chunks are raw bytes. Each stream occupies one of the gRPC
+server's threads, so the number of streams is limited and each must have a deadline.
 """
 
 from __future__ import annotations
@@ -28,6 +27,7 @@ from consensus.errors import SnapshotDamaged, SnapshotRejected, SnapshotUnavaila
 from consensus.snapshots.download import PartialSnapshot
 from consensus.snapshots.store import SnapshotReader, SnapshotStore
 from consensus.system import clock
+from consensus.transport.handshake import StreamRejected
 
 SERVICE = "meridian.Snapshots"
 MAX_STREAMS = 4
@@ -47,15 +47,21 @@ class SnapshotService:
     """The gRPC service that serves the snapshots in a `SnapshotStore`. It is thread-safe.
 
     If no stored snapshot is new enough for a receiver, `on_needed` is called in a server thread with the receiver's
-    applied index, so that the node can take a new snapshot.
+    applied index, so that the node can take a new snapshot. `authenticate` raises StreamRejected if the caller is not
+    a member.
     """
 
     def __init__(
-        self, store: SnapshotStore, cluster_id: str, on_needed: Callable[[int], None] = lambda _: None
+        self,
+        store: SnapshotStore,
+        cluster_id: str,
+        on_needed: Callable[[int], None] = lambda _: None,
+        authenticate: Callable[[grpc.ServicerContext], object] = lambda _: None,
     ) -> None:
         self._store = store
         self._cluster_id = cluster_id
         self._on_needed = on_needed
+        self._authenticate = authenticate
         self._streams = threading.BoundedSemaphore(MAX_STREAMS)
 
     def handler(self) -> grpc.GenericRpcHandler[bytes, bytes]:
@@ -64,6 +70,11 @@ class SnapshotService:
         return grpc.method_handlers_generic_handler(SERVICE, methods)
 
     def _read(self, request: bytes, context: grpc.ServicerContext) -> Iterator[bytes]:
+        try:
+            self._authenticate(context)
+        except StreamRejected as error:
+            yield _header("refused", str(error))
+            return
         seconds = context.time_remaining()
         fields = _parse_request(request)
         if fields is None or seconds is None or seconds > MAX_STREAM_SECONDS:

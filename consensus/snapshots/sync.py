@@ -18,6 +18,7 @@ import grpc
 from consensus.db.snapshot import VerifiedSnapshot
 from consensus.errors import SnapshotError, SnapshotUnavailable
 from consensus.log.port import SnapshotTarget
+from consensus.model.members import Membership
 from consensus.snapshots.download import PartialSnapshot
 from consensus.snapshots.service import SnapshotFetcher, SnapshotService
 from consensus.snapshots.store import SnapshotStore, SnapshotWriter
@@ -75,9 +76,9 @@ class SnapshotSync:
         incoming = PartialSnapshot.open(directory / "incoming", free_bytes=free_bytes)
         return cls(log, store, incoming, cluster_id, connect)
 
-    def service(self) -> SnapshotService:
-        """Return the gRPC service from which other nodes fetch snapshots."""
-        return SnapshotService(self._store, self._cluster_id, self._on_needed)
+    def service(self, authenticate: Callable[[grpc.ServicerContext], object] = lambda _: None) -> SnapshotService:
+        """Return the gRPC service from which other nodes fetch snapshots. See `SnapshotService` for `authenticate`."""
+        return SnapshotService(self._store, self._cluster_id, self._on_needed, authenticate)
 
     async def take_on_demand(self, state: StateMachine, in_thread: InThread[object]) -> None:
         """Take a snapshot whenever a peer needs one, until cancelled. Failures are logged, and the peer retries."""
@@ -102,17 +103,16 @@ class SnapshotSync:
                 await asyncio.sleep(_RETRY_SECONDS)
 
     async def install(
-        self, snapshot: VerifiedSnapshot, install_state: Callable[[VerifiedSnapshot], Awaitable[None]]
+        self, snapshot: VerifiedSnapshot, install_state: Callable[[VerifiedSnapshot], Awaitable[Membership | None]]
     ) -> None:
         """Install a snapshot in an order that leaves the log and the state consistent after a crash.
 
-        First the log records that a snapshot is about to be installed. Then `install_state` replaces the state. Finally
-        the log restarts after the snapshot's last entry.
+        First the log records that a snapshot is about to be installed. Then `install_state` replaces the state and
+        returns its membership. Finally the log restarts after the snapshot's last entry.
         """
         base = (snapshot.metadata.applied, snapshot.metadata.term)
         await self._log.expect_snapshot(base)
-        await install_state(snapshot)
-        await self._log.apply_snapshot(base)
+        await self._log.apply_snapshot(base, await install_state(snapshot))
         await asyncio.to_thread(self._incoming.discard)
         _logger.info("snapshot_installed", extra={"applied": base[0]})
 

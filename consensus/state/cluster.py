@@ -1,12 +1,69 @@
-"""The command handlers for the lease roster and the cluster version."""
+"""The handlers for the membership, the lease roster and the cluster version.
+
+The membership is stored as an internal resource, because that table exists in every cluster version.
+"""
 
 from __future__ import annotations
 
+import sqlite3
+from functools import lru_cache
+
 from consensus.db.migrations import migrate
+from consensus.model.members import Member, Membership
 from consensus.state import events
-from consensus.state.commands import AddLeaseHolder, CommandResult, RaiseClusterVersion, RemoveLeaseHolder
+from consensus.state.commands import (
+    MAX_TIME_MS,
+    Actor,
+    AddLeaseHolder,
+    CheckState,
+    CommandResult,
+    RaiseClusterVersion,
+    RemoveLeaseHolder,
+)
 from consensus.state.context import ApplyContext
 from consensus.state.events import EventType
+from consensus.state.view import ReadTxn
+
+MEMBERSHIP_KIND = "Membership"
+
+_SELECT = "SELECT spec FROM resources WHERE kind = ? AND name = 'cluster'"
+_decode = lru_cache(maxsize=4)(Membership.decode)
+
+
+def stored_membership(connection: sqlite3.Connection) -> Membership | None:
+    """Return the membership as of the last applied entry, or None if none has been recorded."""
+    row = connection.execute(_SELECT, (MEMBERSHIP_KIND,)).fetchone()
+    return _decode(row[0]) if row else None
+
+
+def get_membership(txn: ReadTxn) -> Membership | None:
+    """Return the membership, or None on a standalone node and in a cluster that has not recorded it yet."""
+    txn.kind_mod_index(MEMBERSHIP_KIND)
+    rows = txn.rows(_SELECT, MEMBERSHIP_KIND)
+    return _decode(rows[0][0]) if rows else None
+
+
+def apply_membership(ctx: ApplyContext, payload: bytes) -> CommandResult:
+    """Store the membership in a membership entry, and record an event for each member that has changed."""
+    old, new = stored_membership(ctx.connection), Membership.decode(payload)
+    ctx.proposed_ms, ctx.actor, ctx.region = min(new.time_ms, MAX_TIME_MS), Actor(new.actor), ""
+    row = (MEMBERSHIP_KIND, "cluster", payload, ctx.index, "", ctx.proposed_ms, new.actor)
+    ctx.write("INSERT OR REPLACE INTO resources VALUES (?, ?, ?, ?, ?, ?, ?)", *row)
+    ctx.write("INSERT OR REPLACE INTO resource_kinds VALUES (?, ?, ?)", MEMBERSHIP_KIND, ctx.index, ctx.proposed_ms)
+    before, after = ({each.id: each for each in group} for group in (old.members if old else (), new.members))
+    for member in before.values():
+        if member.id not in after:
+            _record(ctx, EventType.MEMBER_REMOVED, member)
+    for member in after.values():
+        if member != before.get(member.id):
+            _record(ctx, EventType.MEMBER_UPDATED if member.id in before else EventType.MEMBER_ADDED, member)
+    return ctx.done(ctx.index)
+
+
+def _record(ctx: ApplyContext, event_type: EventType, member: Member) -> None:
+    flags = ("" if member.lease else ", without a read lease") + (", leaving" if member.leaving else "")
+    detail = f"{member.role} {member.id} in {member.region} at {member.raft_address}{flags}"
+    events.record(ctx, event_type, resource=f"Member/{member.name}", detail=detail)
 
 
 def add_lease_holder(ctx: ApplyContext, command: AddLeaseHolder) -> CommandResult:
@@ -22,6 +79,12 @@ def remove_lease_holder(ctx: ApplyContext, command: RemoveLeaseHolder) -> Comman
     if ctx.write("DELETE FROM lease_holders WHERE name = ?", command.member):
         ctx.lease_holders_mod_index = ctx.index
     return ctx.done(ctx.lease_holders_mod_index)
+
+
+def check_state(ctx: ApplyContext, _: CheckState) -> CommandResult:
+    """Have the state hashed at the current index. No rows change."""
+    ctx.checks_state = True
+    return ctx.done(0)
 
 
 def raise_cluster_version(ctx: ApplyContext, command: RaiseClusterVersion) -> CommandResult:

@@ -343,6 +343,12 @@ class RaiseClusterVersion(Command, frozen=True):
     version: Index
 
 
+class CheckState(Command, frozen=True):
+    """A command that makes every member hash its state at this entry's index (see `consensus.db.check`)."""
+
+    since: ClassVar[int] = 4
+
+
 class Actor(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The user or component on whose behalf a command is proposed, with the client's IP address if there is one."""
 

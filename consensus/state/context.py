@@ -35,6 +35,7 @@ class ApplyContext:
         self.cluster_version = meta.cluster_version
         self.actor = SYSTEM
         self.region = ""
+        self.checks_state = False  # Whether the transaction must end after this entry, so that the state is hashed.
         self.last_event: tuple[int, int, bytes] | None = None  # Its cursor, time and hash, once they have been read.
 
     def row(self, query: str, *values: object) -> Any:

@@ -45,6 +45,9 @@ class EventType(StrEnum):
     RESOURCE_APPLIED = "resource.applied"
     RESOURCE_DELETED = "resource.deleted"
     CLUSTER_UPGRADED = "cluster.upgraded"
+    MEMBER_ADDED = "member.added"
+    MEMBER_UPDATED = "member.updated"
+    MEMBER_REMOVED = "member.removed"
 
 
 class Event(NamedTuple):

@@ -1,8 +1,8 @@
 """The state machine, which applies log entries to SQLite in batches of one transaction each.
 
-The state is a deterministic function of the log. Applying an entry uses no clock, no randomness, no JSON parsing and no
-row order that SQLite is free to choose. However the same entries are split into batches, they produce the same rows,
-which `hash` can confirm.
+The state is a deterministic function of the log. Applying an entry uses no clock, no randomness, no manifest parsing
+and no row order that SQLite is free to choose. However the same entries are split into batches, they produce the same
+rows, which `hash` can confirm.
 
 Every handler validates before it writes, so a result other than DONE means that nothing visible to readers has changed.
 A result that reports a missing record still has a mod index. It is 0 for records that are never deleted (repositories
@@ -24,14 +24,28 @@ from typing import Any
 
 from consensus.db import files
 from consensus.db.backup import STEP_SECONDS, OnlineBackup
+from consensus.db.check import StateChecker
 from consensus.db.checkpointer import Checkpointer
 from consensus.db.commit_counter import CommitCounter
 from consensus.db.files import StateMeta
-from consensus.db.hash import state_hash
+from consensus.db.hash import LOG_HASH_VERSION, LogHash, state_hash
 from consensus.db.snapshot import VerifiedSnapshot
 from consensus.errors import InvalidCommand, SnapshotRejected, VersionUnsupported
 from consensus.log.port import Entry
-from consensus.state import blobs, cluster, commands, gc, history, manifests, resources, sessions, tags, tombstones
+from consensus.model.members import Membership
+from consensus.state import (
+    blobs,
+    cluster,
+    commands,
+    events,
+    gc,
+    history,
+    manifests,
+    resources,
+    sessions,
+    tags,
+    tombstones,
+)
 from consensus.state.codec import command_name, decode
 from consensus.state.commands import Command, CommandResult, Envelope, ResultStatus
 from consensus.state.context import ApplyContext
@@ -61,6 +75,7 @@ HANDLERS: dict[type[Command], Callable[[ApplyContext, Any], CommandResult]] = {
     commands.AddLeaseHolder: cluster.add_lease_holder,
     commands.RemoveLeaseHolder: cluster.remove_lease_holder,
     commands.RaiseClusterVersion: cluster.raise_cluster_version,
+    commands.CheckState: cluster.check_state,
 }
 
 
@@ -72,6 +87,7 @@ class StateMachine:
         self._directory = directory
         self._cluster_id = cluster_id
         self._backup: OnlineBackup | None = None
+        self._checker = StateChecker(directory)
         self._meta: StateMeta
         self._open_generation(path)
 
@@ -120,20 +136,26 @@ class StateMachine:
     def apply(self, entries: Sequence[Entry]) -> list[CommandResult]:
         """Apply entries in one transaction and return their results in order.
 
+        A `CheckState` command ends the transaction, and the entries after it are applied in another one.
+
         Raises:
             ValueError: the indexes do not increase, or are not all greater than `applied`.
             VersionUnsupported: this build cannot apply one of the entries. Only those before it were applied.
-            sqlite3.Error: a disk operation failed. No entry of the batch was applied.
+            sqlite3.Error: a disk operation failed. No entry of the transaction was applied.
         """
-        if not entries:
-            return []
-        self._checkpointer.step()
-        with self._transaction():
-            results, unsupported = self._apply_all(entries)
-            meta = files.read_meta(self._connection)
-        self._meta = meta
-        if unsupported:
-            raise unsupported
+        results: list[CommandResult] = []
+        while len(results) < len(entries):
+            self._checkpointer.step()
+            ctx = ApplyContext(self._connection, self._meta)
+            with self._transaction():
+                applied, unsupported = self._apply_all(ctx, entries[len(results) :])
+                meta = files.read_meta(self._connection)
+            self._meta = meta
+            if unsupported:
+                raise unsupported
+            if ctx.checks_state:
+                self._checker.start(meta.applied)
+            results += applied
         return results
 
     def compact_tombstones(self, upto: int) -> bool:
@@ -155,6 +177,14 @@ class StateMachine:
     def lease_holders_mod_index(self) -> int:
         """Return the log index of the last change to the lease roster, or 0 if no member was ever added."""
         return self._meta.lease_holders_mod_index
+
+    def membership(self) -> Membership | None:
+        """Return the membership as of the last applied entry, or None if none has been recorded."""
+        return cluster.stored_membership(self._connection)
+
+    def last_event_ms(self) -> int:
+        """Return the Unix time in milliseconds of the newest event, or 0 if there has been none."""
+        return events.last_event(ApplyContext(self._connection, self._meta))[1]
 
     def checkpoint(self) -> int:
         """Make everything applied so far durable, and return the index up to which the log may be trimmed.
@@ -224,11 +254,13 @@ class StateMachine:
     def close(self) -> None:
         """Abandon any backup and close the database. Calling this again has no effect."""
         self._abandon_backup()
+        self._checker.stop()
         self._checkpointer.close()
         self._connection.close()
 
     def _open_generation(self, path: Path) -> None:
         self._connection = files.open_writer(path, self._cluster_id)
+        self._checker.reset()
         self._generation = files.generation_number(path)
         self._checkpointer = Checkpointer(self._connection, partial(files.open_writer, path, self._cluster_id))
         self._meta = files.read_meta(self._connection)  # Safe to cache, because there is no other writer.
@@ -250,20 +282,30 @@ class StateMachine:
             self._backup.abandon()
             self._backup = None
 
-    def _apply_all(self, entries: Sequence[Entry]) -> tuple[list[CommandResult], VersionUnsupported | None]:
-        """Apply entries up to the first one that this build does not support, and return the error for that one."""
-        ctx = ApplyContext(self._connection, self._meta)
+    def _apply_all(
+        self, ctx: ApplyContext, entries: Sequence[Entry]
+    ) -> tuple[list[CommandResult], VersionUnsupported | None]:
+        """Apply entries up to a `CheckState`, or up to one that this build does not support, and return its error."""
+        log_hash = LogHash(self._connection)
         results, index, unsupported = [], self._meta.applied, None
         for entry in entries:
             if entry.index <= index:
                 raise ValueError(f"entry {entry.index} is out of order: its index must be greater than {index}")
             try:
-                envelope = None if entry.is_noop else _decode_entry(entry, ctx.cluster_version)
+                envelope = None if entry.is_noop or entry.is_membership else _decode_entry(entry, ctx.cluster_version)
             except VersionUnsupported as error:
                 unsupported = error
                 break
             index = ctx.index = entry.index
-            results.append(_apply_envelope(ctx, envelope) if envelope else CommandResult(ResultStatus.DONE, index))
+            if entry.is_membership:
+                results.append(cluster.apply_membership(ctx, entry.payload))
+            else:
+                results.append(_apply_envelope(ctx, envelope) if envelope else CommandResult(ResultStatus.DONE, index))
+            if ctx.cluster_version >= LOG_HASH_VERSION:
+                log_hash.add(index, entry.payload, is_membership=entry.is_membership)
+            if ctx.checks_state:
+                break
+        log_hash.store()
         self._connection.execute(
             "UPDATE meta SET applied = ?, log_time_ms = ?, catalog_mod_index = ?, lease_holders_mod_index = ?",
             (index, ctx.now_ms, ctx.catalog_mod_index, ctx.lease_holders_mod_index),

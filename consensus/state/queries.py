@@ -77,7 +77,15 @@ IMAGE_BLOBS = (
     " SELECT DISTINCT b.digest, b.size_bytes FROM tree t CROSS JOIN manifest_blobs m ON m.content = t.content"
     " AND m.repository = ?1 CROSS JOIN blobs b ON b.id = m.blob LIMIT ?3"
 )
-# The opposite direction: a manifest, the indexes that contain it, and the subjects of any of them.
+# The blobs of a manifest and of its children, which is all that a pull of an image or an ordinary index needs.
+OWN_BLOBS = (
+    "WITH root AS (SELECT c.id AS content, r.id AS repository FROM repositories r CROSS JOIN contents c"
+    " WHERE r.name = ?1 AND c.digest = ?2), tree AS (SELECT * FROM root UNION ALL SELECT c.id, k.repository FROM root"
+    " CROSS JOIN manifest_children k USING (content, repository) CROSS JOIN contents c ON c.digest = k.child LIMIT ?3)"
+    " SELECT b.digest, b.size_bytes FROM tree CROSS JOIN manifest_blobs m USING (content, repository)"
+    " CROSS JOIN blobs b ON b.id = m.blob LIMIT ?3"
+)
+# The opposite direction of IMAGE_BLOBS: a manifest, the indexes that contain it, and the subjects of any of them.
 RELATED_MANIFESTS = (
     "WITH RECURSIVE related (content) AS (SELECT m.content FROM contents c CROSS JOIN manifests m ON m.content = c.id"
     " AND m.repository = ?1 WHERE c.digest = ?2 UNION SELECT k.content FROM related n CROSS JOIN contents c"

@@ -11,6 +11,11 @@ from pathlib import Path
 from consensus.system import disk
 
 
+def temporary_path(path: Path) -> Path:
+    """Return the file that `put` writes and then renames to `path`. If it exists, `put` keeps its inode."""
+    return path.with_name(f"{path.name}.new")
+
+
 def put(path: Path, content: bytes, *, mode: int = 0o600) -> None:
     """Replace the file at `path` with `content`, atomically and durably.
 
@@ -19,7 +24,7 @@ def put(path: Path, content: bytes, *, mode: int = 0o600) -> None:
     Raises:
         OSError: the write failed. The file then has either the old or the new content.
     """
-    temp_path = path.with_name(f"{path.name}.new")
+    temp_path = temporary_path(path)
     descriptor = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)
     with open(descriptor, "wb") as file:
         file.write(content)

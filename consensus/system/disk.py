@@ -4,10 +4,15 @@
 directory entry have been synced.
 """
 
+import ctypes
 import os
+import struct
 from pathlib import Path
 
 WRITEBACK_CHUNK_BYTES = 4 * 1024 * 1024  # How much of a large file to write between calls to `writeback`.
+
+_AT_FDCWD, _STATX_BTIME = -100, 0x800
+_STATX = struct.Struct("=I76xqI")  # The fields stx_mask and stx_btime of struct statx.
 
 
 def write_all(descriptor: int, content: bytes, offset: int) -> None:
@@ -64,3 +69,16 @@ def writeback(descriptor: int) -> None:
         OSError: the flush failed.
     """
     os.fdatasync(descriptor)
+
+
+def file_identity(path: Path) -> tuple[int, int]:
+    """Return a file's inode number and creation time in nanoseconds, which a rename keeps and a copy does not.
+
+    The time is 0 if the system does not report it (see statx(2)). Raises OSError on failure.
+    """
+    inode, result = path.stat().st_ino, ctypes.create_string_buffer(256)
+    statx = getattr(ctypes.CDLL(None), "statx", None)
+    if statx is None or statx(_AT_FDCWD, bytes(path), 0, _STATX_BTIME, result) != 0:
+        return inode, 0
+    mask, seconds, nanoseconds = _STATX.unpack_from(result)
+    return inode, seconds * 10**9 + nanoseconds if mask & _STATX_BTIME else 0

@@ -5,7 +5,7 @@ one peer, and `raft-heartbeat` monitors all outbound streams. Each inbound strea
 open, and gRPC adds a few more.
 
 Other services between members share the listener. They are passed as `handlers`, and identify their callers with
-`inbound.Membership`.
+`GrpcTransport.authenticator`.
 """
 
 from __future__ import annotations
@@ -14,15 +14,18 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent import futures
 from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
 from typing import Any, cast
 
 import grpc
 import grpc.aio
 
+from consensus.model.members import MAX_MEMBERS
 from consensus.system import clock
 from consensus.transport.frames import encode
 from consensus.transport.handshake import dns_name
-from consensus.transport.inbound import MAX_STREAMS_PER_PEER, InboundStreams, Membership
+from consensus.transport.inbound import MAX_STREAMS_PER_PEER, InboundStreams, PeerAuthenticator
 from consensus.transport.outbound import LinkConfig, OutboundLink
 from consensus.transport.port import MAX_FRAME_BYTES, LinkCallback, Message, ReceiveCallback
 
@@ -51,9 +54,10 @@ class DeferredHandlers(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # Not
 
 HEARTBEAT_SECONDS = 0.5
 MAX_OTHER_SERVICE_CALLS = 64  # Concurrent calls.
-MAX_CONNECTIONS = 256
+MAX_CONNECTIONS = 8 * MAX_MEMBERS
 CLOSE_TIMEOUT_SECONDS = 1.5
 
+_NO_ADDRESS = "127.0.0.1:0"  # No connection to port 0 can succeed.
 _MAX_LINK_RECEIVE_BYTES = 1024  # An outbound link receives only heartbeat replies.
 _MAX_SERVICE_RECEIVE_BYTES = 4 * 1024 * 1024
 
@@ -100,8 +104,11 @@ class TlsCredentials:
 class GrpcTransport:
     """The gRPC implementation of `consensus.transport.port.Transport`.
 
-    The members are `local_name` and the keys of `peers`, which maps each name to host:port. `incarnation` must be
-    greater than that of every earlier process of this member, even across reboots, because peers reject a lower one.
+    `peers` maps the name of each peer to its host:port, until `set_peers` is called. `incarnation` must be greater than
+    that of every earlier process of this member, even across reboots, because peers reject a lower one. `on_removed` is
+    called on any thread if a peer reports that `member_id` has been removed from the cluster.
+
+    Assign to `credentials` to use another certificate or CA for all new connections.
 
     The constructor binds `address` (port 0 selects a free port), but calls are served only after `start`.
 
@@ -109,7 +116,7 @@ class GrpcTransport:
         OSError: the address cannot be bound with the given certificate.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         local_name: str,
         address: str,
@@ -120,42 +127,38 @@ class GrpcTransport:
         incarnation: int,
         heartbeat_seconds: float = HEARTBEAT_SECONDS,
         handlers: Sequence[grpc.GenericRpcHandler[Any, Any]] = (),
+        member_id: str = "",
+        on_removed: Callable[[str], None] = lambda _: None,
     ) -> None:
+        self.credentials = credentials
+        self.authenticator = PeerAuthenticator(local_name, frozenset(peers), cluster_id, member_id)
+        self._link_config = partial(
+            LinkConfig,
+            cluster_id=cluster_id,
+            incarnation=incarnation,
+            heartbeat_seconds=heartbeat_seconds,
+            member_id=member_id,
+            generations=count(1),
+            on_removed=on_removed,
+        )
         self._heartbeat = heartbeat_seconds
         self._on_link_change: LinkCallback | None = None
         self._closed = threading.Event()
         self._lock = threading.Lock()
         self._started = False
-        self._inbound = InboundStreams(Membership(local_name, frozenset(peers), cluster_id))
+        self._inbound = InboundStreams(self.authenticator)
         self._executor = _DaemonThreadExecutor(f"raft-call-{local_name}")
-        self._links = {
-            peer: OutboundLink(
-                LinkConfig(
-                    peer,
-                    _channel_factory(peer_address, dns_name(peer, cluster_id), credentials),
-                    cluster_id,
-                    incarnation,
-                    heartbeat_seconds,
-                ),
-                self._report_link_change,
-            )
-            for peer, peer_address in peers.items()
-        }
+        self._addresses: dict[str, str] = {}
+        self._links: dict[str, OutboundLink] = {}  # Replaced instead of modified, because other threads read it.
+        self.set_peers(peers)
         self._server = grpc.server(
             cast(futures.ThreadPoolExecutor, self._executor),
             handlers=[self._inbound.handler(), *handlers],
             options=_SERVER_OPTIONS,
-            maximum_concurrent_rpcs=len(peers) * MAX_STREAMS_PER_PEER + MAX_OTHER_SERVICE_CALLS,
+            maximum_concurrent_rpcs=MAX_MEMBERS * MAX_STREAMS_PER_PEER + MAX_OTHER_SERVICE_CALLS,
         )
-        self._channel_args = {
-            peer: (
-                peer_address,
-                *_channel_settings(dns_name(peer, cluster_id), credentials, _MAX_SERVICE_RECEIVE_BYTES),
-            )
-            for peer, peer_address in peers.items()
-        }
         self._heartbeat_thread = threading.Thread(target=self._heartbeat_loop, name="raft-heartbeat", daemon=True)
-        self.address = f"{address.rpartition(':')[0]}:{_listen(self._server, address, credentials)}"
+        self.address = f"{address.rpartition(':')[0]}:{_listen(self._server, address, lambda: self.credentials)}"
 
     def start(self, receive: ReceiveCallback, on_link_change: LinkCallback) -> None:
         """Start serving and connecting to the peers (see `Transport.start`). Call this only once."""
@@ -170,28 +173,46 @@ class GrpcTransport:
                 link.start()
             self._heartbeat_thread.start()
 
+    def set_peers(self, peers: Mapping[str, str]) -> None:
+        """Open and close links, so that there is one to the host:port of each of `peers`. This does not block."""
+        with self._lock:
+            if self._closed.is_set():
+                return
+            links = {peer: link for peer, link in self._links.items() if peers.get(peer) == self._addresses[peer]}
+            for peer in self._links.keys() - links.keys():
+                self._links[peer].close()
+                self._report_link_change(peer, up=False)
+            self._addresses |= peers  # A call that is being set up may still need the address of a former peer.
+            for peer in peers.keys() - links.keys():
+                open_channel = partial(self._open_channel, peer, _MAX_LINK_RECEIVE_BYTES)
+                links[peer] = OutboundLink(self._link_config(peer, open_channel), self._report_link_change)
+                if self._started:
+                    links[peer].start()
+            self._links = links
+
     def send(self, peer: str, message: Message) -> bool:
         """Queue a message for `peer`.
 
         Return False if the link is down or its queue is full (see `Transport.send`).
         """
-        return self._links[peer].send(encode(message))
+        link = self._links.get(peer)
+        return link is not None and link.send(encode(message))
 
     def channel(self, peer: str) -> grpc.Channel:
         """Open a separate channel to the other services of `peer` (its `handlers`). The caller must close it.
 
-        Raises:
-            KeyError: `peer` is not a known peer.
+        If the address of `peer` is not known yet, calls on the channel fail.
         """
-        return grpc.secure_channel(*self._channel_args[peer])
+        return self._open_channel(peer, _MAX_SERVICE_RECEIVE_BYTES)
 
     def async_channel(self, peer: str) -> grpc.aio.Channel:
         """Open a channel like `channel`, but for use on the running event loop."""
-        return grpc.aio.secure_channel(*self._channel_args[peer])
+        return grpc.aio.secure_channel(*self._channel_arguments(peer, _MAX_SERVICE_RECEIVE_BYTES))
 
     def round_trip_seconds(self, peer: str) -> float | None:
         """Return the smoothed round-trip time to `peer`, or None before the first measurement."""
-        return self._links[peer].round_trip_seconds
+        link = self._links.get(peer)
+        return link.round_trip_seconds if link else None
 
     def close(self) -> None:
         """Stop the server and all links, and wait up to CLOSE_TIMEOUT_SECONDS for their threads. Idempotent."""
@@ -214,6 +235,17 @@ class GrpcTransport:
         stopped.wait(deadline - clock.monotonic())
         self._executor.join(deadline)
 
+    def _open_channel(self, peer: str, max_receive_bytes: int) -> grpc.Channel:
+        return grpc.secure_channel(*self._channel_arguments(peer, max_receive_bytes))
+
+    def _channel_arguments(
+        self, peer: str, max_receive_bytes: int
+    ) -> tuple[str, grpc.ChannelCredentials, list[tuple[str, Any]]]:
+        credentials, name = self.credentials, dns_name(peer, self.authenticator.cluster_id)
+        tls = grpc.ssl_channel_credentials(credentials.ca, credentials.key, credentials.certificate)
+        options = [("grpc.max_receive_message_length", max_receive_bytes), ("grpc.ssl_target_name_override", name)]
+        return self._addresses.get(peer, _NO_ADDRESS), tls, [*_CHANNEL_OPTIONS, *options]
+
     def _report_link_change(self, peer: str, up: bool) -> None:
         if self._on_link_change is not None:
             self._on_link_change(peer, up)
@@ -225,9 +257,22 @@ class GrpcTransport:
                 link.tick(now)
 
 
-def _listen(server: grpc.Server, address: str, credentials: TlsCredentials) -> int:
-    key_pairs = [(credentials.key, credentials.certificate)]
-    tls = grpc.ssl_server_credentials(key_pairs, credentials.ca, require_client_auth=True)
+def _listen(server: grpc.Server, address: str, credentials: Callable[[], TlsCredentials]) -> int:
+    served = credentials()
+
+    def configuration(current: TlsCredentials) -> grpc.ServerCertificateConfiguration:
+        return grpc.ssl_server_certificate_configuration([(current.key, current.certificate)], current.ca)
+
+    def changed_configuration() -> Any:
+        # gRPC calls this before each handshake, and None keeps its TLS context. Replacing the context every time
+        # crashes the process when many connections arrive at once.
+        nonlocal served
+        previous, served = served, credentials()
+        return None if served == previous else configuration(served)
+
+    tls = grpc.dynamic_ssl_server_credentials(
+        configuration(served), changed_configuration, require_client_authentication=True
+    )
     try:
         port = server.add_secure_port(address, tls)
     except RuntimeError as error:
@@ -235,19 +280,6 @@ def _listen(server: grpc.Server, address: str, credentials: TlsCredentials) -> i
     if not port:
         raise OSError(f"cannot listen on {address} with the given certificate")
     return int(port)
-
-
-def _channel_settings(
-    name: str, credentials: TlsCredentials, max_receive_bytes: int
-) -> tuple[grpc.ChannelCredentials, list[tuple[str, Any]]]:
-    tls = grpc.ssl_channel_credentials(credentials.ca, credentials.key, credentials.certificate)
-    receive_limit = ("grpc.max_receive_message_length", max_receive_bytes)
-    return tls, [*_CHANNEL_OPTIONS, receive_limit, ("grpc.ssl_target_name_override", name)]
-
-
-def _channel_factory(address: str, name: str, credentials: TlsCredentials) -> Callable[[], grpc.Channel]:
-    tls, options = _channel_settings(name, credentials, _MAX_LINK_RECEIVE_BYTES)
-    return lambda: grpc.secure_channel(address, tls, options)
 
 
 class _DaemonThreadExecutor(futures.Executor):

@@ -4,7 +4,8 @@ A member's certificate contains one DNS name of the form `<member>.<cluster id>.
 identity. Other certificate fields and anything that the peer sends are not used for it.
 
 The handshake is sent as gRPC metadata when a stream is opened. It contains the protocol version, the cluster id, the
-incarnation of the peer's process, and the generation of the stream within that process.
+incarnation of the peer's process, and the generation of the stream within that process. From release 0.4 on, Raft and
+lease streams also carry the member id, which distinguishes a member from an earlier one with the same name.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from consensus.errors import ConsensusError
 
 PROTOCOL = 2  # Release 0.1 used protocol 1. Members of all later releases must be able to connect to each other.
 SUFFIX = ".meridian"
+MEMBER_ID_KEY = "meridian-member-id"
 
 _KEYS = ("meridian-protocol", "meridian-cluster", "meridian-incarnation", "meridian-generation")
 _NUMBER = re.compile(r"[0-9]{1,19}", re.ASCII)
@@ -30,6 +32,8 @@ class RejectReason(StrEnum):
     NO_IDENTITY = "no_identity"
     OTHER_CLUSTER = "other_cluster"
     NOT_A_MEMBER = "not_a_member"
+    REMOVED = "removed"
+    REVOKED = "revoked"
     OWN_CERTIFICATE = "own_certificate"
     BAD_HANDSHAKE = "bad_handshake"
     OTHER_PROTOCOL = "other_protocol"

@@ -1,7 +1,8 @@
 """The server side of the transport: the streams that peers open to this member.
 
 Each peer has one active stream. A newer stream replaces the older one, and no further messages from the older one are
-delivered.
+delivered. Any node with a valid certificate may open a stream, because it may be asking to join, or may be a member
+that this node has not learned of yet.
 
 Any protocol violation ends the stream with a gRPC status and one log line, and has no other effect. Connections that
 fail in TLS (no certificate, or another CA) never reach this module, because gRPC closes them.
@@ -13,18 +14,28 @@ import logging
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from typing import Any
 
 import grpc
+from cryptography import x509
 
+from consensus.model.members import MAX_MEMBERS, Membership
 from consensus.system import clock
 from consensus.transport.frames import decode, heartbeat_frame, is_heartbeat
-from consensus.transport.handshake import Handshake, RejectReason, StreamRejected, member_from_certificate
+from consensus.transport.handshake import (
+    MEMBER_ID_KEY,
+    Handshake,
+    RejectReason,
+    StreamRejected,
+    member_from_certificate,
+)
 from consensus.transport.log_throttle import ThrottledLogger
-from consensus.transport.outbound import SERVICE, STREAM
+from consensus.transport.outbound import REMOVED_STATUS, SERVICE, STREAM
 from consensus.transport.port import Message, ReceiveCallback
 
 MAX_STREAMS_PER_PEER = 8  # Concurrent streams. All but the newest are closing.
 
+_MAX_PEERS = 4 * MAX_MEMBERS
 _MAX_ORDER_KEY = (2**64, 0)  # Newer than any real stream.
 
 _STATUS = {
@@ -33,6 +44,7 @@ _STATUS = {
     RejectReason.OUTDATED: grpc.StatusCode.ALREADY_EXISTS,
     RejectReason.TOO_MANY_STREAMS: grpc.StatusCode.RESOURCE_EXHAUSTED,
     RejectReason.BAD_FRAME: grpc.StatusCode.INVALID_ARGUMENT,
+    RejectReason.REMOVED: REMOVED_STATUS,
     RejectReason.CLOSED: grpc.StatusCode.UNAVAILABLE,
 }
 
@@ -40,28 +52,68 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Membership:
-    """The members that may call this one: the other members of its cluster."""
+class Caller:
+    """A node that has called this one. `not_before` is the Unix time at which its certificate became valid."""
+
+    name: str
+    member_id: str
+    not_before: float
+
+
+@dataclass(slots=True)
+class PeerAuthenticator:
+    """The check of the nodes that call this one. Every service on the port uses it.
+
+    `peers` are the names of the other members, and `membership` is the committed membership, from which removals and
+    revocations are taken. Any thread may replace either.
+    """
 
     local_name: str
     peers: frozenset[str]
     cluster_id: str
+    member_id: str = ""
+    membership: Membership | None = None
 
-    def authenticate(self, context: grpc.ServicerContext) -> str:
-        """Return the name of the calling peer, taken from its certificate.
-
-        Every service on the port uses this.
+    def authenticate(self, context: grpc.ServicerContext) -> Caller:
+        """Return the calling member.
 
         Raises:
             StreamRejected: the certificate does not belong to another member of this cluster.
         """
-        names: object = context.auth_context().get("x509_subject_alternative_name", ())
-        member = member_from_certificate(names if isinstance(names, list | tuple) else (), self.cluster_id)
-        if member == self.local_name:
-            raise StreamRejected(RejectReason.OWN_CERTIFICATE, "the caller presented this member's own certificate")
-        if member not in self.peers:
+        caller = self.identify(context)
+        if caller.name not in self.peers:
             raise StreamRejected(RejectReason.NOT_A_MEMBER, "the certificate does not belong to a cluster member")
-        return member
+        return caller
+
+    def identify(self, context: grpc.ServicerContext) -> Caller:
+        """Return the calling node, which need not be a member. Its name is taken from its certificate.
+
+        Raises:
+            StreamRejected: the certificate is not valid for another node of this cluster, or the caller was removed.
+        """
+        auth: dict[str, Any] = dict(context.auth_context())
+        name = member_from_certificate(auth.get("x509_subject_alternative_name", ()), self.cluster_id)
+        member_id = next((str(value) for key, value in context.invocation_metadata() if key == MEMBER_ID_KEY), "")
+        certificate = x509.load_pem_x509_certificate(auth["x509_pem_cert"][0])
+        caller = Caller(name, member_id[:64], certificate.not_valid_before_utc.timestamp())
+        self.check(caller)
+        if name == self.local_name:
+            raise StreamRejected(RejectReason.OWN_CERTIFICATE, "the caller presented this member's own certificate")
+        return caller
+
+    def check(self, caller: Caller) -> None:
+        """Check that a caller is still allowed. A long-lived stream must call this repeatedly.
+
+        Raises:
+            StreamRejected: the caller has been removed, or its certificate has been revoked.
+        """
+        membership = self.membership
+        if membership is not None and membership.is_removed(caller.member_id):
+            raise StreamRejected(RejectReason.REMOVED, f"member {caller.name} has been removed from the cluster")
+        if membership is not None and membership.is_revoked(caller.name, caller.not_before):
+            raise StreamRejected(
+                RejectReason.REVOKED, f"this certificate was revoked when {caller.name} was removed from the cluster"
+            )
 
 
 class PeerStream:
@@ -73,6 +125,11 @@ class PeerStream:
         self._newest = (-1, -1)
         self._owner: grpc.ServicerContext | None = None
         self._stream_count = 0
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the peer has no open stream."""
+        return not self._stream_count
 
     def attach(self, handshake: Handshake, context: grpc.ServicerContext) -> None:
         """Make this stream the peer's active stream, and cancel the previous one.
@@ -125,9 +182,11 @@ class PeerStream:
 class InboundStreams:
     """The gRPC service that accepts the Raft streams of all peers."""
 
-    def __init__(self, membership: Membership) -> None:
-        self._membership = membership
-        self._peer_streams = {peer: PeerStream() for peer in membership.peers}
+    def __init__(self, authenticator: PeerAuthenticator) -> None:
+        self._authenticator = authenticator
+        self._lock = threading.Lock()
+        # The key includes the member id, so that a second node with a member's name cannot displace that member.
+        self._peer_streams: dict[tuple[str, str], PeerStream] = {}
         self._receive: ReceiveCallback | None = None
         self._throttled_log = ThrottledLogger(log)
 
@@ -146,15 +205,18 @@ class InboundStreams:
         Wait up to `timeout_seconds` for calls to `receive` that are still running.
         """
         deadline = clock.monotonic() + timeout_seconds
-        self._receive = None
-        for peer_stream in self._peer_streams.values():
+        with self._lock:
+            self._receive = None
+            peer_streams = list(self._peer_streams.values())
+        for peer_stream in peer_streams:
             peer_stream.close(deadline - clock.monotonic())
 
     def _serve(self, requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
         peer = "?"
         try:
-            peer = self._membership.authenticate(context)
-            yield from self._handle_stream(self._peer_streams[peer], peer, requests, context)
+            caller = self._authenticator.identify(context)
+            peer = caller.name
+            yield from self._handle_stream(caller, requests, context)
         except StreamRejected as error:
             self._throttled_log.warning(
                 "raft_stream_refused",
@@ -166,20 +228,29 @@ class InboundStreams:
             )
             context.abort(_STATUS.get(error.reason, grpc.StatusCode.PERMISSION_DENIED), str(error))
 
+    def _attach(self, caller: Caller, context: grpc.ServicerContext) -> tuple[PeerStream, ReceiveCallback]:
+        handshake = Handshake.parse(context.invocation_metadata(), self._authenticator.cluster_id)
+        with self._lock:
+            if self._receive is None:
+                raise StreamRejected(RejectReason.CLOSED, "this member is shutting down")
+            if len(self._peer_streams) >= _MAX_PEERS:
+                self._peer_streams = {key: each for key, each in self._peer_streams.items() if not each.is_idle}
+            peer_stream = self._peer_streams.setdefault((caller.name, caller.member_id), PeerStream())
+            peer_stream.attach(handshake, context)
+            return peer_stream, self._receive
+
     def _handle_stream(
-        self, peer_stream: PeerStream, peer: str, requests: Iterator[bytes], context: grpc.ServicerContext
+        self, caller: Caller, requests: Iterator[bytes], context: grpc.ServicerContext
     ) -> Iterator[bytes]:
-        receive = self._receive
-        if receive is None:
-            raise StreamRejected(RejectReason.CLOSED, "this member is shutting down")
-        peer_stream.attach(Handshake.parse(context.invocation_metadata(), self._membership.cluster_id), context)
+        peer_stream, receive = self._attach(caller, context)
         try:
             yield heartbeat_frame(0)
             for frame in requests:
                 if is_heartbeat(frame):
+                    self._authenticator.check(caller)
                     yield frame
                     continue
-                if not peer_stream.deliver(context, decode(frame), receive, peer):
+                if not peer_stream.deliver(context, decode(frame), receive, caller.name):
                     return
         finally:
             peer_stream.detach(context)

@@ -15,17 +15,19 @@ import logging
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import count
 
 import grpc
 
 from consensus.system import clock
 from consensus.transport.frames import heartbeat_frame, is_heartbeat
-from consensus.transport.handshake import Handshake, StreamRejected
+from consensus.transport.handshake import MEMBER_ID_KEY, Handshake, StreamRejected
 from consensus.transport.log_throttle import ThrottledLogger
 
 SERVICE = "meridian.Raft"
 STREAM = "Stream"
+REMOVED_STATUS = grpc.StatusCode.FAILED_PRECONDITION  # The peer has committed the removal of this member.
 QUEUE_BYTES = 32 * 1024 * 1024
 QUEUE_MESSAGES = 8192
 MIN_BACKOFF_SECONDS = 0.05
@@ -45,13 +47,20 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class LinkConfig:
-    """The settings of the link to one peer. `open_channel` returns a channel that connects on first use."""
+    """The settings of the link to one peer. `open_channel` returns a channel that connects on first use.
+
+    `generations` numbers the streams, and must be shared by successive links to one peer. `on_removed` is called with a
+    message if the peer reports that this member has been removed.
+    """
 
     peer: str
     open_channel: Callable[[], grpc.Channel]
     cluster_id: str
     incarnation: int
     heartbeat_seconds: float
+    member_id: str = ""
+    generations: Iterator[int] = field(default_factory=lambda: count(1))
+    on_removed: Callable[[str], None] = lambda _: None
 
 
 class _Attempt:
@@ -226,7 +235,7 @@ class OutboundLink:
 
     def _new_attempt(self) -> _Attempt:
         with self._lock:
-            self._generation += 1
+            self._generation = next(self._config.generations)
             self._attempt = attempt = _Attempt(clock.monotonic())
             if self._closed.is_set():
                 attempt.end()
@@ -237,7 +246,7 @@ class OutboundLink:
         channel = self._config.open_channel()
         try:
             stream = channel.stream_stream(f"/{SERVICE}/{STREAM}", None, None)
-            call = stream(attempt.frames(), metadata=handshake.metadata)
+            call = stream(attempt.frames(), metadata=(*handshake.metadata, (MEMBER_ID_KEY, self._config.member_id)))
             attempt.set_cancel(call.cancel)
             for frame in call:
                 if attempt.up:
@@ -280,6 +289,8 @@ class OutboundLink:
     def _log_rpc_error(self, error: grpc.RpcError, attempt: _Attempt) -> None:
         code = error.code().name if isinstance(error, grpc.Call) else "UNKNOWN"
         detail = (error.details() or "")[:500] if isinstance(error, grpc.Call) else ""
+        if code == REMOVED_STATUS.name:
+            self._config.on_removed(f"{self._config.peer} reports that {detail}")
         if attempt.timed_out:
             code, detail = "TIMEOUT", "the peer did not reply in time"
         if not self._closed.is_set():

@@ -43,11 +43,11 @@ class Transport(Protocol):
     def send(self, peer: str, message: Message) -> bool:
         """Queue a message for `peer`.
 
-        Return False, dropping the message, if the link is down or its queue is full. The queue is bounded in bytes and
-        in messages. The sender must respect MAX_LENGTH and MAX_ELEMENTS, or the receiver rejects the stream.
+        Return False, dropping the message, if there is no link, it is down or its queue is full. The queue is bounded
+        in bytes and in messages. The sender must respect MAX_LENGTH and MAX_ELEMENTS, or the receiver rejects the
+        stream.
 
         Raises:
-            KeyError: `peer` is not a known peer.
             ValueError, TypeError: the message cannot be encoded within MAX_FRAME_BYTES. A retry will not help.
         """
 

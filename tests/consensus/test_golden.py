@@ -26,7 +26,7 @@ from consensus.state.machine import StateMachine
 from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION, RELEASE
 from tests.support.consensus.state_node import open_state
 from tests.support.content import typed_digest
-from tests.support.upgrade.golden import ROOT, GoldenData, describe_result
+from tests.support.upgrade.golden import MEMBERSHIP, ROOT, GoldenData, describe_result
 
 VERSIONS = range(INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION + 1)
 
@@ -100,7 +100,9 @@ def test_schema_file_and_migrations_create_the_released_schema(golden: GoldenDat
 def test_every_command_and_field_appears_in_a_golden_log() -> None:
     """A field is encoded only if it differs from its default, so the logs must set each one to protect its name."""
     encoded = defaultdict[object, set[str]](set)
-    for each in (each for version in VERSIONS for each in GoldenData(version).log() if each.command):
+    for each in (
+        each for version in VERSIONS for each in GoldenData(version).log() if each.command not in ("", MEMBERSHIP)
+    ):
         command = msgpack.unpackb(each.payload)["command"]
         encoded[command.pop("type")].update(command)
     assert encoded == {each.__struct_config__.tag: set(each.__struct_fields__) for each in Command.__subclasses__()}

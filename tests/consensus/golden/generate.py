@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from chaos.harness.images import CONFIG, LAYER, build_index, build_manifest, descriptor, descriptor_of
 from consensus.log.port import Entry
 from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST, parse_manifest
+from consensus.model.members import Member, Membership, TermStart
 from consensus.model.names import RepositoryName, StoreId, Tag
 from consensus.model.parts import PART_DIGEST_BYTES, part_count
 from consensus.state import commands as c
@@ -29,7 +30,7 @@ from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
 from tests.support.consensus.commands import staged_put
 from tests.support.consensus.state_node import snapshot_of
 from tests.support.content import MIB, typed_digest
-from tests.support.upgrade.golden import CLUSTER_ID, GoldenData, GoldenEntry, describe_result
+from tests.support.upgrade.golden import CLUSTER_ID, MEMBERSHIP, GoldenData, GoldenEntry, describe_result
 
 START_MS = 1_800_000_000_000
 APP, BASE, NESTED = (RepositoryName(f"v{MAX_CLUSTER_VERSION}/{name}") for name in ("app", "base", "nested"))
@@ -63,6 +64,10 @@ class LogWriter:
     def append(self, envelope: c.Envelope[c.Command]) -> c.CommandResult:
         return self._append(Entry(len(self.log) + 1, encode(envelope)), command_name(envelope.command))
 
+    def change_members(self, membership: Membership) -> None:
+        payload = replace(membership, time_ms=self.now_ms, actor="golden").encode()
+        self._append(Entry(len(self.log) + 1, payload, is_membership=True), MEMBERSHIP)
+
     def repeat_last_entry(self) -> None:
         self._append(Entry(len(self.log) + 1, self.log[-1].payload), self.log[-1].command)
 
@@ -93,6 +98,8 @@ def write_commands(log: LogWriter) -> None:
     for member in ("eu-1", "us-1"):
         log.propose(c.AddLeaseHolder(member))
     log.propose(c.RemoveLeaseHolder("us-1"))
+    _write_members(log)
+    log.propose(c.CheckState())
     _write_images(log)
     _write_nested_indexes(log)
     _write_mounts(log)
@@ -101,6 +108,15 @@ def write_commands(log: LogWriter) -> None:
     log.propose(c.SaveCursor("golden", 5))
     log.propose(c.TrimEvents(upto=2, policy_version=0))
     log.append(c.Envelope(10**6, 1, 0, log.now_ms, c.AddLeaseHolder("unknown-session")))
+
+
+def _write_members(log: LogWriter) -> None:
+    voter = Member("eu-1", "1" * 16, "eu", "192.0.2.1:5200", "192.0.2.1:5300", voter=True)
+    learner = Member("us-1", "2" * 16, "us", "192.0.2.2:5200", "192.0.2.2:5300", promote=True)
+    first = Membership("c" * 32, 1, (voter, learner), terms=(TermStart(len(log.log) + 1, 1, 7),))
+    second = first.with_member(replace(learner, lease=False, leaving=True, moved=True))
+    for membership in (first, second, second.without("us-1", replaced=True, revoke_ms=log.now_ms)):
+        log.change_members(membership)
 
 
 def _write_images(log: LogWriter) -> None:

@@ -17,7 +17,7 @@ from consensus.leases import streams
 from consensus.leases.streams import MAX_MESSAGE_BYTES, MAX_QUEUED_MESSAGES, SERVICE, STREAM, LeaseClient, LeaseServer
 from consensus.transport.grpc import GrpcTransport, TlsCredentials
 from consensus.transport.handshake import dns_name
-from consensus.transport.inbound import Membership
+from consensus.transport.inbound import PeerAuthenticator
 from node.pki.ca import CertificateAuthority
 from tests.support.raft.relay import TcpRelay
 from tests.support.raft.transports import AUTHORITY, CLUSTER_ID, TransportMember, credentials_of
@@ -41,7 +41,7 @@ class Leader:
         self.received: list[tuple[str, bytes]] = []
         self.replying = True
         others = frozenset(NAMES) - {name}
-        self.server = LeaseServer(Membership(name, others, CLUSTER_ID), self.receive)
+        self.server = LeaseServer(PeerAuthenticator(name, others, CLUSTER_ID), self.receive)
         self.member = TransportMember(name, dict.fromkeys(others, "127.0.0.1:1"), handlers=[self.server.handler()])
         self.relay = stack.enter_context(TcpRelay(self.member.transport.address))
         stack.callback(self.member.transport.close)

@@ -142,7 +142,7 @@ def test_backlog_is_sent_in_batches_until_the_queue_is_full(cluster: SimulatedCl
             return capacity[0] >= 0
         return True
 
-    core.send = send
+    core.send = send  # type: ignore[method-assign]
     start = core.storage.last_index + 1
     for _ in range(40):
         core.add(REGULAR + bytes(300_000))

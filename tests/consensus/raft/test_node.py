@@ -203,7 +203,7 @@ def test_non_leader_rejects_forwarded_requests(cluster: SimulatedCluster) -> Non
 
 
 def test_requests_fail_immediately_if_the_leader_is_unreachable(cluster: SimulatedCluster) -> None:
-    cluster.members["b"].core.send = lambda *_: False
+    cluster.members["b"].core.send = lambda *_: False  # type: ignore[method-assign]
     for results in (cluster.propose("b", b"x"), cluster.read_index("b")):
         assert "the leader a is unreachable" in str(results[0])
 

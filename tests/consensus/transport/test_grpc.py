@@ -10,7 +10,7 @@ import pytest
 from consensus.system import clock
 from consensus.transport import outbound
 from consensus.transport.grpc import GrpcTransport
-from consensus.transport.inbound import Membership
+from consensus.transport.inbound import PeerAuthenticator
 from consensus.transport.port import MAX_FRAME_BYTES
 from tests.support.raft.transports import (
     CLUSTER_ID,
@@ -67,8 +67,7 @@ def test_largest_message_arrives_and_invalid_sends_raise() -> None:
         assert transport.send("b", {"n": bytes(max_payload)})
         recorder.wait(lambda: bool(recorder.messages))
         assert recorder.values_from("a") == [bytes(max_payload)]
-        with pytest.raises(KeyError):
-            transport.send("c", {})
+        assert not transport.send("c", {})  # There is no link to that node.
         with pytest.raises(TypeError):
             transport.send("b", {"n": object()})
 
@@ -312,10 +311,10 @@ def test_closing_an_unstarted_transport_frees_its_address() -> None:
 
 
 def test_other_services_share_the_port_and_authenticate_callers() -> None:
-    membership = Membership("a", frozenset({"b"}), CLUSTER_ID)
+    membership = PeerAuthenticator("a", frozenset({"b"}), CLUSTER_ID)
 
     def identify(request: bytes, context: grpc.ServicerContext) -> bytes:
-        return request + membership.authenticate(context).encode()
+        return request + membership.authenticate(context).name.encode()
 
     handler = grpc.method_handlers_generic_handler("Other", {"Who": grpc.unary_unary_rpc_method_handler(identify)})
     member = TransportMember("a", {"b": "127.0.0.1:1"}, handlers=[handler])

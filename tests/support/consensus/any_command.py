@@ -115,6 +115,7 @@ _FIELDS: dict[type[Command], tuple[st.SearchStrategy[Any], ...]] = {
     commands.TrimEvents: (COUNTS, COUNTS),
     commands.SaveCursor: (LABELS, COUNTS),
     commands.RaiseClusterVersion: (COUNTS,),
+    commands.CheckState: (),
 }
 COMMAND_STRATEGIES: dict[type[Command], st.SearchStrategy[Command]] = {
     commands.StageContent: STAGES,

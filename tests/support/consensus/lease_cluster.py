@@ -14,15 +14,17 @@ from pathlib import Path
 from consensus.leases.last_confirmed import LastConfirmedFile
 from consensus.leases.service import LeaseService
 from consensus.leases.shared_status import SHARED_STATUS_BYTES, LeaseStatus, LeaseStatusReader, LeaseStatusWriter
+from consensus.model.members import Member
 from consensus.proposer import Proposer
 from consensus.raft.engine import RaftLog
+from consensus.raft.identity import RaftIdentity, load_identity
 from consensus.replica import Replica
 from consensus.snapshots.sync import SnapshotSync
 from consensus.state.commands import CommandResult
 from consensus.state.machine import StateMachine
 from consensus.system import clock
 from consensus.transport.grpc import DeferredHandlers, GrpcTransport
-from consensus.transport.inbound import Membership
+from consensus.transport.inbound import PeerAuthenticator
 from tests.support.consensus.commands import record
 from tests.support.raft.engines import start_election
 from tests.support.raft.relay import TcpRelay
@@ -73,9 +75,10 @@ class SlowElectionTransport(GrpcTransport):
 
 
 class LeaseCluster:
-    """The nodes of a test cluster, indexed by name."""
+    """The nodes of a test cluster, indexed by name. They are static unless `bootstrap` names one of them."""
 
-    def __init__(self, directory: Path, relays: dict[str, TcpRelay]) -> None:
+    def __init__(self, directory: Path, relays: dict[str, TcpRelay], bootstrap: str = "") -> None:
+        self.bootstrap = bootstrap
         self.directory = directory
         self.relays = relays
         self.running: dict[str, LeaseNode] = {}
@@ -124,15 +127,24 @@ class LeaseCluster:
         self.relays[name].target = transport.address
         directory = self.directory / name
         state = StateMachine.open(directory / "state", CLUSTER_ID)
+        identity = None
+        if self.bootstrap:
+            identity = RaftIdentity(Member(name, load_identity(directory / "wal").id), bootstrap=self.bootstrap)
         log = RaftLog.open(
-            directory / "wal", local_name=name, peers=tuple(peers), transport=transport, applied=state.applied
+            directory / "wal",
+            local_name=name,
+            peers=tuple(peers),
+            transport=transport,
+            applied=state.applied,
+            membership=state.membership(),
+            identity=identity,
         )
         snapshot_sync = SnapshotSync.open(log, directory / "snapshots", CLUSTER_ID, transport.channel)
         handlers.add(snapshot_sync.service().handler())
         try:
             async with Replica.open(log, state, snapshot_sync=snapshot_sync) as replica:
                 leases = LeaseService(
-                    Membership(name, frozenset(peers), CLUSTER_ID),
+                    PeerAuthenticator(name, frozenset(peers), CLUSTER_ID),
                     incarnation,
                     replica=replica,
                     log=log,
@@ -150,15 +162,17 @@ class LeaseCluster:
 
 
 @asynccontextmanager
-async def nodes(directory: Path) -> AsyncIterator[LeaseCluster]:
+async def nodes(directory: Path, bootstrap: str = "") -> AsyncIterator[LeaseCluster]:
     """Start all nodes and yield the cluster. No node holds a lease yet."""
     async with AsyncExitStack() as stack:
-        cluster = LeaseCluster(directory, {name: stack.enter_context(TcpRelay()) for name in NAMES})
+        cluster = LeaseCluster(directory, {name: stack.enter_context(TcpRelay()) for name in NAMES}, bootstrap)
         try:
             for name in NAMES:
                 await cluster.start(name)
             logs = [node.log for node in cluster.running.values()]
-            await until(lambda: all(log._transport.round_trip_seconds(peer) for log in logs for peer in log._peers))
+            await until(
+                lambda: all(log._transport.round_trip_seconds(peer) for log in logs for peer in log._node.core.peers)
+            )
             start_election(logs[0])  # All links are up.
             yield cluster
         finally:

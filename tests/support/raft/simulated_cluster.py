@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
 from random import Random
 
-from consensus.errors import LogError
+from consensus.errors import LogError, MemberHalted
+from consensus.model.members import MEMBERSHIP_VERSION, Member, Membership
 from consensus.raft.core import RaftCore, RaftTiming
+from consensus.raft.identity import RaftIdentity, load_identity
 from consensus.raft.node import RaftNode
 from consensus.raft.pysyncobj_pin import use_clock
 from consensus.raft.storage import REGULAR, RaftStorage
@@ -22,9 +25,15 @@ BOOTTIME_OFFSET_SECONDS = 5000.0  # How far the boot-time clock, which leases us
 
 
 class SimulatedCluster:
-    """Raft nodes by name, the messages in flight in the order sent, and the links that are cut."""
+    """Raft nodes by name, the messages in flight in the order sent, and the links that are cut.
 
-    def __init__(self, directory: Path, names: str, seed: int = 1) -> None:
+    If `bootstrap` names a node, the nodes have member ids and that node creates the cluster. Otherwise they are static.
+    A member that halts is stopped, and its error is kept in `halted`.
+    """
+
+    def __init__(self, directory: Path, names: str, seed: int = 1, bootstrap: str = "") -> None:
+        self.bootstrap = bootstrap
+        self.halted: dict[str, MemberHalted] = {}
         self.directory = directory
         self.names = list(names)
         self.now = 1000.0
@@ -38,6 +47,9 @@ class SimulatedCluster:
 
     def start(self, name: str, applied: int = 0) -> RaftNode:
         """Start the member, or restart it from the files in its directory."""
+        identity = None
+        if self.bootstrap:
+            identity = RaftIdentity(Member(name, load_identity(self._data_dir(name)).id), bootstrap=self.bootstrap)
         storage = RaftStorage.open(self._data_dir(name), applied, segment_bytes=4096)
         others = [peer for peer in self.names if peer != name]
         core = RaftCore(
@@ -49,7 +61,9 @@ class SimulatedCluster:
             random_fraction=self.rng.random,
             applied=applied,
             boottime=lambda: self.now + BOOTTIME_OFFSET_SECONDS,
+            identity=identity,
         )
+        core.cluster_version = lambda: MEMBERSHIP_VERSION if self.bootstrap else 0
         self.commits[name] = []
         member = RaftNode(core, self.commits[name].append, first_request_id=next(self._first_request_ids))
         self.members[name] = member
@@ -67,6 +81,25 @@ class SimulatedCluster:
         self.in_flight = [envelope for envelope in self.in_flight if name not in envelope[:2]]
         for other in self.members.values():
             other.on_link_change(name, False)
+
+    def restore(self, name: str, copy: Path | None) -> RaftNode:
+        """Restart a member from a copy of its directory, or with an empty one."""
+        if name in self.members:
+            self.stop(name)
+        shutil.rmtree(self._data_dir(name))
+        if copy:
+            shutil.copytree(copy, self._data_dir(name))
+        return self.start(name)
+
+    def wait_for_roles(self) -> RaftNode:
+        """Run until all running nodes have committed a membership that gives them their roles. Return the leader."""
+
+        def has_role(core: RaftCore) -> bool:
+            is_committed = core.storage.membership_index <= core.commit
+            return is_committed and core.local_member is not None and not core.local_member.promote
+
+        assert self.run(30, lambda: all(has_role(member.core) for member in self.members.values()))
+        return self.elect()
 
     def isolate(self, name: str) -> None:
         for other in self.names:
@@ -86,8 +119,12 @@ class SimulatedCluster:
 
     def step(self) -> None:
         self.deliver()
-        for member in list(self.members.values()):
-            member.step()
+        for name, member in list(self.members.items()):
+            try:
+                member.step()
+            except MemberHalted as error:
+                self.halted[name] = error
+                self.stop(name)
         self.now += STEP_SECONDS
 
     def deliver(self) -> None:
@@ -115,7 +152,7 @@ class SimulatedCluster:
         leaders = [member for member in self.members.values() if member.core.is_leader]
         return max(leaders, key=lambda member: member.core.term, default=None)
 
-    def propose(self, name: str, payload: bytes) -> list[int | LogError]:
+    def propose(self, name: str, payload: bytes | Membership) -> list[int | LogError]:
         """Propose an entry and return a list to which the result is appended when it arrives."""
         results: list[int | LogError] = []
         self.members[name].propose(payload, results.append)
@@ -141,6 +178,8 @@ class SimulatedCluster:
 
     def _sender(self, name: str) -> Callable[[str, Message], bool]:
         def send(peer: str, message: Message) -> bool:
+            if self.bootstrap and message["type"] != "hello" and peer not in self.members[name].core.links():
+                return False  # The transport would have no link. A hello would be sent once it has one.
             if self.filter(name, peer, message):
                 self.in_flight.append((name, peer, message))
             return True
@@ -149,9 +188,11 @@ class SimulatedCluster:
 
 
 @contextmanager
-def simulated_cluster(directory: Path, names: str = "abc", seed: int = 1) -> Iterator[SimulatedCluster]:
+def simulated_cluster(
+    directory: Path, names: str = "abc", seed: int = 1, bootstrap: str = ""
+) -> Iterator[SimulatedCluster]:
     """Start a simulated cluster and yield it before any leader has been elected."""
-    cluster = SimulatedCluster(directory, names, seed)
+    cluster = SimulatedCluster(directory, names, seed, bootstrap)
     use_clock(lambda: cluster.now)
     try:
         for name in cluster.names:

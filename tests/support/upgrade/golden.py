@@ -22,10 +22,11 @@ from consensus.state.commands import CommandResult
 
 ROOT = Path(__file__).resolve().parents[2] / "consensus" / "golden"
 CLUSTER_ID = "cluster"
+MEMBERSHIP = "membership"
 
 
 class GoldenEntry(msgspec.Struct, frozen=True):
-    """A log entry and its result. `command` is the name of the command, or empty for a no-op entry."""
+    """A log entry and its result. `command` is the name of the command, MEMBERSHIP, or empty for a no-op entry."""
 
     index: int
     command: str
@@ -34,7 +35,7 @@ class GoldenEntry(msgspec.Struct, frozen=True):
 
     @property
     def entry(self) -> Entry:
-        return Entry(self.index, self.payload, is_noop=not self.command)
+        return Entry(self.index, self.payload, is_noop=not self.command, is_membership=self.command == MEMBERSHIP)
 
 
 class GoldenData:

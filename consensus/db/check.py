@@ -1,0 +1,102 @@
+"""Background hashing of the state at one exact log index, so that members can compare their states under load.
+
+The result is a small file in the state directory, which the node's other processes read. It is not synced, and it is
+removed whenever the state is opened or replaced.
+"""
+
+from __future__ import annotations
+
+import logging
+import sqlite3
+import threading
+from contextlib import closing, suppress
+from pathlib import Path
+
+import msgspec
+
+from consensus.db.hash import state_hash
+from consensus.db.reader import open_reader
+from consensus.errors import DECODE_ERRORS, StateRejected
+from consensus.system import clock, entropy
+
+CHECK_FILE = "check"
+
+_STEPS_PER_PAUSE = 10_000  # SQLite instructions, which amount to a few milliseconds of hashing.
+_PAUSE_SECONDS = 0.001
+
+log = logging.getLogger(__name__)
+
+
+class StateCheck(msgspec.Struct, frozen=True):
+    """The state hash at a log index, and the Unix time at which hashing began. `hash` is empty until it has ended."""
+
+    index: int = 0
+    hash: str = ""
+    time_ms: int = 0
+
+
+def read_check(directory: Path) -> StateCheck:
+    """Return the latest check of the state in `directory`. Its index is 0 if there is none."""
+    try:
+        return msgspec.json.decode((directory / CHECK_FILE).read_bytes(), type=StateCheck)
+    except (OSError, *DECODE_ERRORS):
+        return StateCheck()
+
+
+class StateChecker:
+    """Runs one check at a time for the writer of a state. Use it only from the writer's thread. It never raises."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._stopping = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def start(self, index: int) -> None:
+        """Start hashing the state, which must be committed at `index`. An unfinished check is abandoned."""
+        self.reset()
+        try:
+            connection = open_reader(self._directory)
+            connection.execute("BEGIN")
+            connection.execute("SELECT applied FROM meta").fetchall()  # The first read fixes what the transaction sees.
+        except (StateRejected, sqlite3.Error, OSError) as error:
+            log.warning("state_check_failed", extra={"reason": str(error)})
+            return
+        check = StateCheck(index, "", clock.wall_ms())
+        self._store(check)
+        self._thread = threading.Thread(target=self._run, args=(connection, check), name="state-check", daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Abandon an unfinished check. This waits for a few milliseconds at most."""
+        if self._thread:
+            self._stopping.set()
+            self._thread.join()
+            self._stopping.clear()
+
+    def reset(self) -> None:
+        """Abandon an unfinished check, and forget the latest result."""
+        self.stop()
+        self._store(None)
+
+    def _run(self, connection: sqlite3.Connection, check: StateCheck) -> None:
+        # The pauses leave the GIL to the threads that serve clients. A true result interrupts the query.
+        connection.set_progress_handler(lambda: self._stopping.wait(_PAUSE_SECONDS), _STEPS_PER_PAUSE)
+        try:
+            with closing(connection):
+                self._store(msgspec.structs.replace(check, hash=state_hash(connection)))
+        except sqlite3.Error as error:
+            if not self._stopping.is_set():
+                log.warning("state_check_failed", extra={"reason": str(error)})
+            # A corrupt file counts as a state that no other member has. Any other error may be temporary.
+            is_corrupt = getattr(error, "sqlite_errorname", "").startswith("SQLITE_CORRUPT")
+            corrupt = msgspec.structs.replace(check, hash=f"corrupt-{entropy.token_bytes(8).hex()}")
+            self._store(corrupt if is_corrupt else None)
+
+    def _store(self, check: StateCheck | None) -> None:
+        path = self._directory / CHECK_FILE
+        with suppress(OSError):  # The member then takes no part in the check.
+            if check is None:
+                path.unlink()
+            else:
+                path.with_suffix(".new").write_bytes(msgspec.json.encode(check))
+                path.with_suffix(".new").replace(path)

@@ -1,0 +1,192 @@
+"""The membership of a cluster, as it is recorded in the log.
+
+Each membership entry holds the whole value. `version` counts the changes, so that a change which was derived from an
+outdated value is refused.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Sequence
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+from msgspec.structs import replace
+
+from consensus.errors import DECODE_ERRORS, InvalidCommand
+
+MAX_MEMBERS = 64
+MAX_VOTERS = 7
+DEFAULT_VOTERS = 3  # A node that joins with the role "auto" becomes a voter while the cluster has fewer than this.
+MAX_REMOVED = 200
+MAX_TERMS = 64
+MEMBERSHIP_VERSION = 4  # The first cluster version in which all members understand membership entries.
+
+JoinRole = Literal["auto", "voter", "learner"]
+MemberName = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9.-]{0,62}\Z")]
+_Text = Annotated[str, Meta(pattern=r"^[ -~]{0,300}\Z")]
+_Count = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+
+
+class Member(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One member of a cluster.
+
+    Attributes:
+        id: A random id that is created with the member's log and is never reused. A node that has lost its disk keeps
+            its name but has a new id, so it is a different member.
+        raft_address, peer_address: The `host:port` at which other members reach its Raft and peer API listeners.
+        voter: Whether it counts towards quorums. A member that does not is a learner.
+        promote: Whether the leader makes this learner a voter once it has caught up.
+        lease: Whether it may hold a read lease. Writes never wait for a member that may not.
+        leaving: Whether its removal has been requested, and its blobs are being copied to other members.
+        moved: Whether its addresses have changed since its name first joined, which outdates `cluster.members`.
+    """
+
+    name: MemberName
+    id: _Text
+    region: _Text = ""
+    raft_address: _Text = ""
+    peer_address: _Text = ""
+    voter: bool = False
+    promote: bool = False
+    lease: bool = True
+    leaving: bool = False
+    moved: bool = False
+
+    @property
+    def role(self) -> Literal["voter", "learner"]:
+        """The name of the member's role."""
+        return "voter" if self.voter else "learner"
+
+
+class RemovedMember(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A former member. If it is `replaced`, the next node that joins under its name takes over its role."""
+
+    member: Member
+    replaced: bool = False
+
+
+class TermStart(msgspec.Struct, frozen=True, array_like=True):
+    """The first entry that a leader wrote.
+
+    `nonce` is random. A voter whose disk was rolled back can vote twice in a term, so two leaders can then have the
+    same term. The nonce distinguishes their entries.
+    """
+
+    index: _Count
+    term: _Count
+    nonce: _Count
+
+
+class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The members of a cluster, and the record of its former members and leaders.
+
+    Attributes:
+        cluster_id: The id of this history. Nodes with the same certificates that start anew get a different one.
+        members: The members, sorted by name.
+        removed: The last MAX_REMOVED former members, oldest first.
+        revoked: For each name, the Unix time in seconds before which a certificate must not have become valid.
+        terms: The last MAX_TERMS leaders, oldest first. The leader maintains this field.
+        time_ms, actor: The time and the origin of the last change, for its events.
+    """
+
+    cluster_id: _Text
+    version: _Count
+    members: tuple[Member, ...]
+    removed: tuple[RemovedMember, ...] = ()
+    revoked: dict[MemberName, _Count] = {}  # noqa: RUF012
+    terms: tuple[TermStart, ...] = ()
+    time_ms: _Count = 0
+    actor: _Text = "system"
+
+    @property
+    def voters(self) -> tuple[Member, ...]:
+        """The members that vote."""
+        return tuple(member for member in self.members if member.voter)
+
+    def get(self, name: str) -> Member | None:
+        """Return the member with this name, or None."""
+        return next((member for member in self.members if member.name == name), None)
+
+    def last_removed(self, name: str) -> RemovedMember | None:
+        """Return the most recently removed member with this name, or None."""
+        return next((each for each in reversed(self.removed) if each.member.name == name), None)
+
+    def is_removed(self, member_id: str) -> bool:
+        """Return whether the member with this id has been removed."""
+        return any(each.member.id == member_id for each in self.removed)
+
+    def is_revoked(self, name: str, not_before: float) -> bool:
+        """Return whether a certificate for `name` that became valid at Unix time `not_before` is revoked."""
+        return not_before < self.revoked.get(name, 0)
+
+    def with_member(self, member: Member) -> Membership:
+        """Return the next version, in which `member` is added, or takes the place of the member with its name."""
+        members = [*(each for each in self.members if each.name != member.name), member]
+        return replace(self, version=self.version + 1, members=tuple(sorted(members, key=lambda each: each.name)))
+
+    def without(self, name: str, *, replaced: bool = False, revoke_ms: int = 0) -> Membership:
+        """Return the next version, in which a member is removed.
+
+        If `revoke_ms` is the current Unix time in milliseconds, all certificates that exist for its name are revoked.
+        """
+        removed = [RemovedMember(each, replaced) for each in self.members if each.name == name]
+        revoked = {name: max(revoke_ms // 1000, self.revoked.get(name, 0)) + 1} if revoke_ms else {}
+        return replace(
+            self,
+            version=self.version + 1,
+            members=tuple(each for each in self.members if each.name != name),
+            removed=(*self.removed, *removed)[-MAX_REMOVED:],
+            revoked=self.revoked | revoked,
+        )
+
+    def encode(self) -> bytes:
+        """Encode the membership as JSON, which is the payload of its log entry."""
+        return msgspec.json.encode(self)
+
+    @classmethod
+    def decode(cls, payload: bytes) -> Membership:
+        """Decode the result of `encode`. Unknown fields are ignored.
+
+        Raises:
+            InvalidCommand: the payload is not a membership.
+        """
+        try:
+            return msgspec.json.decode(payload, type=cls)
+        except DECODE_ERRORS as error:
+            raise InvalidCommand(f"invalid membership: {str(error)[:300]}") from error
+
+
+def change_refusal(old: Sequence[Member], new: Membership) -> str:
+    """Return the reason why the members `old` cannot become `new` in one step, or "" if they can.
+
+    Any majority of the old voters overlaps any majority of the new ones if the two differ in at most one voter
+    (Ongaro's thesis, section 4.1).
+    """
+    old_voters, new_voters = ({(each.name, each.id) for each in group if each.voter} for group in (old, new.members))
+    addresses = [address for each in new.members for address in (each.raft_address, each.peer_address) if address]
+    if len(old_voters ^ new_voters) > 1:
+        return "only one voter can be added or removed at a time"
+    if new_voters - {(each.name, each.id) for each in old}:
+        return "a new member must join as a learner"
+    if len({each.name for each in new.members}) < len(new.members) or len(set(addresses)) < len(addresses):
+        return "two members would have the same name or address"
+    if len(new.members) > MAX_MEMBERS or sum(each.voter or each.promote for each in new.members) > MAX_VOTERS:
+        return f"a cluster can have at most {MAX_MEMBERS} members, of which at most {MAX_VOTERS} are voters"
+    return ""
+
+
+def histories_conflict(first: Sequence[TermStart], second: Sequence[TermStart], index: int) -> bool:
+    """Return whether two logs are known to have entries from different leaders at `index`."""
+    leaders = []
+    for terms in (first, second):
+        position = bisect_right(terms, index, key=lambda start: start.index)
+        leaders.append(terms[position - 1] if position else None)
+    return None not in leaders and leaders[0] != leaders[1]
+
+
+def has_two_leaders_in_a_term(first: Sequence[TermStart], second: Sequence[TermStart]) -> bool:
+    """Return whether two logs have entries from different leaders that had the same term."""
+    starts = {start.term: start for start in second}
+    return bool(starts) and any(starts.get(start.term, start) != start for start in first)

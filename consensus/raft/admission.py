@@ -1,0 +1,189 @@
+"""Membership changes (Ongaro's thesis, chapter 4): the leader's checks, and the changes that need no operator.
+
+A member uses the newest membership in its log, whether or not that is committed. The leader accepts a change only if:
+
+- it has committed an entry in its own term, and the previous change is committed;
+- the change adds or removes at most one voter, and a new voter is a learner that has caught up;
+- the leader stays a voter, and a majority of the new voters is responding.
+
+The leader makes these changes by itself:
+
+- It adds an empty node that asks to join, as a learner. If an unresponsive member has the same name, it first removes
+  that member, whose role the new one takes over.
+- It promotes a learner that is meant to be a voter.
+- It records the configured members of a cluster that was created before release 0.4.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from typing import Any
+
+from msgspec.structs import replace
+
+from consensus.errors import LogUnavailable, MembershipRefused
+from consensus.model.members import DEFAULT_VOTERS, Member, Membership, change_refusal
+from consensus.raft.discovery import JOINING_HELLO_SECONDS, Discovery, Hello
+from consensus.raft.leader import Leader
+from consensus.raft.pysyncobj_pin import now
+from consensus.raft.storage import MEMBERSHIP
+from consensus.system import clock
+from consensus.transport.log_throttle import ThrottledLogger
+
+REPLACE_AFTER_SECONDS = 4.0  # How long a member must be unresponsive before an empty node with its name replaces it.
+# How long a name stays unused after its removal is committed. Leases are granted by name, so this must be longer than
+# a read lease with its drift margins.
+NAME_REUSE_SECONDS = 3.6
+MAX_PROMOTION_LAG = 1000  # Entries.
+
+_MAX_HELLO_AGE_SECONDS = 6 * JOINING_HELLO_SECONDS
+
+_logger = logging.getLogger(__name__)
+
+
+class Admission(Leader, Discovery):
+    """The part of a member that changes the membership."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        self._committed_since = (-1, 0.0)  # The committed version, and when this member first saw it as the leader.
+        self._throttled_log = ThrottledLogger(_logger)
+        super().__init__(*args, **kwargs)
+
+    @property
+    def can_change_membership(self) -> bool:
+        """Whether this member is a leader that has committed both an entry in its term and the previous change."""
+        return self.accepts_proposals and self.has_committed_in_term and self.storage.membership_index <= self.commit
+
+    def change_membership(self, new: Membership) -> tuple[int, int]:
+        """Append the next version of the membership, and return the (index, term) of its entry.
+
+        Raises:
+            LogUnavailable: no change is possible at the moment, or `new` was derived from an outdated version.
+            MembershipRefused: the change is invalid or unsafe.
+        """
+        if self.membership is None:
+            raise MembershipRefused("the members are not recorded in the log yet: finish upgrading all members first")
+        if not self.can_change_membership or new.version != self.membership.version + 1:
+            raise LogUnavailable("another membership change or an election is in progress; try again")
+        if reason := self._refusal(self.membership, new):
+            raise MembershipRefused(reason)
+        return self.add_membership(new)
+
+    def reconcile(self) -> bool:
+        """Make the next change that needs no operator, if there is one. Return whether an entry was appended."""
+        if self.is_empty:
+            return self._bootstrap()
+        if not self.can_change_membership:
+            return False
+        if self.membership is None:
+            return self._record_static_members()
+        if self._committed_since[0] != self.membership.version:
+            self._committed_since = self.membership.version, now()
+        for name, change in self._wanted_changes(self.membership):
+            if reason := change if isinstance(change, str) else self._refusal(self.membership, change):
+                self._throttled_log.warning("membership_change_waiting", name, member=name, reason=reason)
+            elif isinstance(change, Membership):
+                self.add_membership(replace(change, time_ms=clock.wall_ms(), actor="system:membership"))
+                return True
+        return False
+
+    def _refusal(self, old: Membership, new: Membership) -> str:
+        if reason := change_refusal(old.members, new):
+            return reason
+        voters = [each.name for each in new.voters]
+        if self.local_name not in voters:
+            return f"{self.local_name} is the leader: move the leadership to another voter first"
+        for name in voters:
+            if name in self.peers and not self.peers[name].voter and not self._has_caught_up(name):
+                return f"{name} is not responding, or has not caught up with the log"
+        silent = [name for name in voters if name != self.local_name and not self.is_responding(name)]
+        if 2 * len(silent) >= len(voters):
+            return (
+                f"the cluster would lose its quorum: it would have {len(voters)} voters, and {', '.join(silent)} "
+                f"{'is' if len(silent) == 1 else 'are'} not responding"
+            )
+        return ""
+
+    def _has_caught_up(self, name: str) -> bool:
+        needed = max(self.storage.membership_index, self.commit - MAX_PROMOTION_LAG)
+        return self.is_responding(name) and self.match_index(name) >= needed
+
+    def _wanted_changes(self, membership: Membership) -> Iterator[tuple[str, Membership | str]]:
+        """Yield the name of each node that needs a change, with that change or the reason why it must wait."""
+        for member in membership.members:
+            if member.promote and self._has_caught_up(member.name):
+                yield member.name, membership.with_member(replace(member, voter=True, promote=False))
+        for hello in self._empty_nodes():
+            name, member_id = hello.member.name, hello.member.id
+            existing = membership.get(name)
+            if membership.is_removed(member_id) or (existing and existing.id == member_id):
+                continue
+            if hello.max_cluster_version < self.cluster_version():
+                yield name, f"its release does not support cluster version {self.cluster_version()}"
+            elif existing is None:
+                if not membership.last_removed(name) or now() - self._committed_since[1] >= NAME_REUSE_SECONDS:
+                    yield name, membership.with_member(_new_member(membership, hello))
+            elif name == self.local_name or self.is_responding(name):
+                yield name, "another node with this name is a running member"
+            elif self.silent_seconds(name) >= REPLACE_AFTER_SECONDS:
+                yield name, membership.without(name, replaced=True)
+
+    def _empty_nodes(self) -> list[Hello]:
+        return [hello for hello in self.recent_hellos(_MAX_HELLO_AGE_SECONDS) if hello.is_empty]
+
+    def _bootstrap(self) -> bool:
+        """Create the cluster if this node is meant to, and every other configured node is empty and agrees.
+
+        A replacement of this node never gets here, because its peers are either unreachable or not empty.
+        """
+        if self.identity.bootstrap != self.local_name or not all(each.is_empty for each in self.recent_hellos()):
+            return False
+        agreeing = {each.member.name: each for each in self._empty_nodes() if each.bootstrap == self.local_name}
+        if not agreeing.keys() >= set(self.configured_peers):
+            return False
+        first = replace(self.identity.member, voter=True)
+        membership = Membership(self._random_id() + self._random_id(), 1, (first,), time_ms=clock.wall_ms())
+        for name in self.configured_peers:
+            membership = membership.with_member(_new_member(membership, agreeing[name]))
+        self.storage.add(MEMBERSHIP + membership.encode(), self.storage.last_index + 1, self.term)
+        self.storage.flush()
+        self.update_membership()
+        _logger.info("cluster_created", extra={"cluster_id": membership.cluster_id})
+        return True
+
+    def _record_static_members(self) -> bool:
+        """Record the configured members, once all of them have described themselves. The voters stay the same.
+
+        An empty node has lost the votes of the member with its name. That member gets an id that no node has, so that
+        the empty node replaces it later.
+        """
+        if self.may_have_old_peers:
+            return False
+        members = {self.local_name: self.identity.member}
+        for hello in sorted(self.recent_hellos(), key=lambda hello: not hello.is_empty):
+            if hello.member.name in self.peers:
+                member = replace(hello.member, id=self._random_id()) if hello.is_empty else hello.member
+                members[member.name] = member
+        if len(members) <= len(self.peers):
+            return False
+        voters = tuple(replace(member, voter=True) for _, member in sorted(members.items()))
+        self.add_membership(Membership(self._random_id() + self._random_id(), 1, voters, time_ms=clock.wall_ms()))
+        return True
+
+    def _random_id(self) -> str:
+        return "".join(f"{int(self._random_fraction() * 2**32):08x}" for _ in range(2))
+
+
+def _new_member(membership: Membership, hello: Hello) -> Member:
+    """Return the learner that an empty node becomes."""
+    described, previous = hello.member, membership.last_removed(hello.member.name)
+    addresses = described.raft_address, described.peer_address
+    voters = sum(each.voter or each.promote for each in membership.members)
+    promote, lease = hello.role == "voter" or (hello.role == "auto" and voters < DEFAULT_VOTERS), True
+    if previous and previous.replaced:
+        promote, lease = previous.member.voter or previous.member.promote, previous.member.lease
+    moved = previous is not None and (
+        previous.member.moved or addresses != (previous.member.raft_address, previous.member.peer_address)
+    )
+    return Member(described.name, described.id, described.region, *addresses, promote=promote, lease=lease, moved=moved)

@@ -12,6 +12,7 @@ checker verifies invariants. The same seed on the same commit reproduces a run e
     applier          applies a member's committed entries to its state
     replica          the state behind the log: the real state machine in some seeds, a counter in the others
     client           clients that read and propose, and retry proposals with the same request id
+    snapshots        transfers a snapshot to a member that needs compacted entries
     storage_monitor  tracks which log entries a member may find on its disk after a crash
     scenario_steps   the operations that scenarios are built from
     scenarios        scripted fault sequences that random faults would rarely produce, each aimed at a safety guard
@@ -23,5 +24,6 @@ checker verifies invariants. The same seed on the same commit reproduces a run e
     command          the `meridian chaos simulate` command
 
     mutations        disables one safety guard or one fsync of the production code
-    leased           read leases: in every fourth seed, clients use a registry and members exchange snapshots
+    leased           read leases: in every fourth seed, clients use a registry
+    membership       learners, membership changes and wiped disks, in five seeds out of eight
 """

@@ -9,7 +9,7 @@ from chaos.simulation.replica import SimulatedReplica
 from consensus.errors import InvalidCommand
 from consensus.log.port import Entry
 from consensus.raft.core import RaftCore
-from consensus.raft.storage import NO_OP, RaftEntry, RaftStorage
+from consensus.raft.storage import MEMBERSHIP, NO_OP, RaftEntry, RaftStorage
 from consensus.state.codec import decode
 from consensus.state.commands import Command, CommandResult
 
@@ -56,9 +56,12 @@ class Applier:
         last_index = min(core.commit, applied + self.batch_size) if self.batch_seconds else core.commit
         self._next_batch_at = self._world.now + self.batch_seconds
         pending = read_range(core.storage, applied + 1, last_index)
-        entries = [Entry(index, command[1:], is_noop=command[:1] == NO_OP) for command, index, _ in pending]
+        entries = [
+            Entry(index, command[1:], is_noop=command[:1] == NO_OP, is_membership=command[:1] == MEMBERSHIP)
+            for command, index, _ in pending
+        ]
         for entry, result in zip(entries, self._replica.apply(entries, last_index), strict=False):
-            if entry.is_noop:
+            if entry.is_noop or entry.is_membership:
                 continue
             try:
                 envelope = decode(entry.payload)

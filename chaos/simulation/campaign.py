@@ -17,6 +17,7 @@ from pathlib import Path
 
 from chaos.simulation.leased.rules import RULES, disable_rule
 from chaos.simulation.mutations.guards import GUARDS, disable_guard
+from chaos.simulation.mutations.membership import MEMBERSHIP_GUARDS, disable_membership_guard
 from chaos.simulation.mutations.skip_fsync import PROJECT_ROOT, log_fsyncs, skip_fsync
 from chaos.simulation.plan import draw
 from chaos.simulation.seeds import map_and_report, map_seeds
@@ -42,16 +43,24 @@ class MutationResult:
 
 
 def run(
-    seed: int, *, members: int | None = None, leases: bool | None = None, removed: str | None = None
+    seed: int,
+    *,
+    members: int | None = None,
+    leases: bool | None = None,
+    membership: bool | None = None,
+    removed: str | None = None,
 ) -> SimulationOutcome:
     """Run one seed, optionally with the guard, fsync or lease rule `removed` disabled.
 
     Unless `leases` is given, a lease rule is tested in a run with leases, and any other mutation in a run without them.
+    The same holds for `membership` and the guards of membership changes.
     """
     if leases is None and removed is not None:
         leases = removed in RULES
+    if membership is None and removed is not None:
+        membership = removed in MEMBERSHIP_GUARDS
     with _apply_mutation(removed):
-        return simulate(draw(seed, members, leases=leases))
+        return simulate(draw(seed, members, leases=leases, membership=membership))
 
 
 def run_seeds(first_seed: int, count: int, jobs: int, **options: object) -> Iterator[SimulationOutcome]:
@@ -63,7 +72,7 @@ def run_mutations(
     first_seed: int, max_seeds: int, only: str, report: Callable[[str], None], *, jobs: int
 ) -> list[MutationResult]:
     """Test the mutation of every guard, fsync and lease rule whose name contains `only`."""
-    names = [name for name in (*GUARDS, *map(str, log_fsyncs()), *RULES) if only in name]
+    names = [name for name in (*GUARDS, *MEMBERSHIP_GUARDS, *map(str, log_fsyncs()), *RULES) if only in name]
     return map_and_report(
         partial(_run_mutation, first_seed, max_seeds), names, lambda result: report(result.markdown_row), jobs
     )
@@ -83,6 +92,8 @@ def _apply_mutation(removed: str | None) -> AbstractContextManager[None]:
         return nullcontext()
     if removed in GUARDS:
         return disable_guard(removed)
+    if removed in MEMBERSHIP_GUARDS:
+        return disable_membership_guard(removed)
     if removed in RULES:
         return disable_rule(removed)
     return skip_fsync(next(sync for sync in log_fsyncs() if str(sync) == removed))

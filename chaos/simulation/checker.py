@@ -8,19 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from chaos.simulation.membership.checker import InvariantViolation, MembershipChecker, NodeId
 from chaos.simulation.storage_monitor import EntryId
 from consensus.raft.storage import RaftEntry
 from consensus.state.commands import CommandResult, ResultStatus
 from consensus.transport.port import Message
 
-
-class InvariantViolation(Exception):
-    """An invariant was violated."""
-
-    def __init__(self, invariant: str, detail: str) -> None:
-        super().__init__(f"{invariant}: {detail}")
-        self.invariant = invariant
-        self.detail = detail
+__all__ = ["InvariantViolation", "RaftChecker"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,18 +37,24 @@ class RaftChecker:
     """The checker of the Raft invariants. It raises `InvariantViolation` at the observation that violates one."""
 
     def __init__(self, names: str) -> None:
-        self._names = names
+        self.members = MembershipChecker(names)
         self.committed: dict[int, _Committed] = {}
         self.highest_committed = 0  # The highest index that any member has committed.
         self.acknowledged: dict[bytes, int] = {}
         self.highest_acknowledged = 0  # The highest index that was acknowledged to a client.
         self.leaders: dict[int, str] = {}
         self._entries: dict[tuple[int, int], tuple[int | None, bytes]] = {}
-        self._votes: dict[tuple[str, int], str] = {}
+        self._votes: dict[int, dict[NodeId, str]] = {}  # The candidate that each node voted for, by term.
         self._terms: dict[str, int] = {}
         self._acks: dict[str, _Acknowledgement] = {}
         self._applied: dict[tuple[int, int], int] = {}
         self._last_sent: dict[tuple[str, str], tuple[int, int]] = {}  # (leader, follower) -> (term, highest index sent)
+
+    def on_wipe(self, member: str) -> None:
+        """Record that a node has lost its disk. The next node with its name has made no promises."""
+        self.members.ids[member] = "wiped"
+        self._terms.pop(member, None)
+        self._acks.pop(member, None)
 
     def on_send(self, member: str, receiver: str, message: Message, claimed_entries: dict[int, int]) -> None:
         """Record a message that a member sent.
@@ -104,15 +104,21 @@ class RaftChecker:
             )
         self._terms[member] = term
 
-    def on_leader(self, member: str, term: int, log: dict[int, int | None]) -> None:
-        """Check a newly elected leader. `log` maps each committed index that it should have to its entry's term."""
+    def on_leader(self, member: str, term: int, log: dict[int, int | None], last: EntryId) -> None:
+        """Check a newly elected leader, whose log ends with `last`.
+
+        `log` maps each committed index that it should have to its entry's term.
+        """
         leader = self.leaders.setdefault(term, member)
         if leader != member:
             raise InvariantViolation(
                 "at most one leader per term", f"{leader} and {member} are both leader in term {term}"
             )
-        voters = {member, *(name for name in self._names if self._votes.get((name, term)) == member)}
-        if 2 * len(voters) <= len(self._names):
+        node, membership = self.members.node(member), self.members.membership_at(last)
+        if node not in self.members.voters(membership):
+            raise InvariantViolation("leaders are voters", f"{member} became leader in term {term}")
+        voters = {node, *(voter for voter, candidate in self._votes.get(term, {}).items() if candidate == member)}
+        if not self.members.is_majority(voters, membership):
             detail = f"{member} became leader in term {term} with only the votes of {sorted(voters)}"
             raise InvariantViolation("leaders are elected by a majority", detail)
         for index, entry_term in log.items():
@@ -133,6 +139,7 @@ class RaftChecker:
             known = self._entries.get((index, term))
             if known is None:
                 self._entries[index, term] = (prev_term, command)
+                self.members.on_new_entry((command, index, term), prev_term)
             elif known[1] != command or (None not in {known[0], prev_term} and known[0] != prev_term):
                 detail = f"entry {index} of term {term} on {member} differs from the one that was observed earlier"
                 raise InvariantViolation("logs match", detail)
@@ -185,16 +192,24 @@ class RaftChecker:
         ack = self._acks.get(member)
         return ack.index if ack else 0
 
-    def on_commit(self, member: str, term: int, entries: list[RaftEntry], holders: str) -> None:
-        """Check entries that a member committed in `term`. `holders` lists the members that store the last one."""
-        if entries and entries[-1][1] > self.highest_committed and 2 * len(holders) <= len(self._names):
-            detail = f"{member} committed entry {entries[-1][1]}, which is stored only on {holders}"
+    def on_commit(self, member: str, term: int, entries: list[RaftEntry], holders: set[NodeId], last: EntryId) -> None:
+        """Check entries that a member committed in `term`.
+
+        `holders` are the nodes that store the last of them, and the member's log ends with `last`.
+        """
+        membership = self.members.membership_at(last)
+        # A follower may lack the membership under which its leader committed the entries.
+        knows_voters = membership is None or self.leaders.get(term) == member
+        is_new = entries and entries[-1][1] > self.highest_committed
+        if is_new and knows_voters and not self.members.is_majority(holders, membership):
+            detail = f"{member} committed entry {entries[-1][1]}, which is stored only on {sorted(holders)}"
             raise InvariantViolation("committed entries are stored on a majority", detail)
         for command, index, entry_term in entries:
             known = self.committed.get(index)
             if known is None:
                 self.committed[index] = _Committed(command, entry_term, term)
                 self.highest_committed = max(self.highest_committed, index)
+                self.members.on_commit(index, entry_term)
             elif (known.command, known.term) != (command, entry_term):
                 raise InvariantViolation(
                     "at most one committed entry per index",
@@ -256,12 +271,13 @@ class RaftChecker:
         self._last_sent[leader, receiver] = term, entries[-1][1]
 
     def _record_vote(self, member: str, term: int, candidate: str) -> None:
-        voted_for = self._votes.setdefault((member, term), candidate)
+        voted_for = self._votes.setdefault(term, {}).setdefault(self.members.node(member), candidate)
         if voted_for != candidate:
             detail = f"{member} voted for both {voted_for} and {candidate} in term {term}"
             raise InvariantViolation("at most one vote per term", detail)
 
     def _record_ack(self, member: str, ack: _Acknowledgement) -> None:
+        self.members.on_ack(member, ack.index)
         known = self._acks.get(member)
         if known is None or ack.index >= known.index:
             self._acks[member] = ack

@@ -11,6 +11,7 @@ import click
 from chaos.simulation.campaign import TABLE_HEADER, CampaignProgress, run_mutations, run_seeds
 from chaos.simulation.leased.rules import RULES
 from chaos.simulation.mutations.guards import GUARDS
+from chaos.simulation.mutations.membership import MEMBERSHIP_GUARDS
 from chaos.simulation.plan import draw
 from chaos.simulation.world import SimulationOutcome, simulate
 
@@ -27,6 +28,7 @@ _COUNTERS = (
     "snapshot_installs",
     "seconds",
 )
+_TOTALS = ("membership_changes", "wipes", "lost_quorums")
 _ALL_EVENTS = 1_000_000
 
 
@@ -41,9 +43,15 @@ _ALL_EVENTS = 1_000_000
     help="Simulate read leases in every seed, or in none. By default, every fourth seed uses them.",
 )
 @click.option(
+    "--membership/--no-membership",
+    default=None,
+    help="Change the membership and wipe disks in every seed, or in none. By default, five seeds in eight do, "
+    "unless --leases or --no-leases is given.",
+)
+@click.option(
     "--without",
     "removed",
-    type=click.Choice([*GUARDS, *RULES]),
+    type=click.Choice([*GUARDS, *MEMBERSHIP_GUARDS, *RULES]),
     metavar="NAME",
     help="Disable this safety guard or lease rule. An unknown name prints the valid names.",
 )
@@ -64,40 +72,41 @@ def simulate_command(base: int, seeds: int, jobs: int, **options: object) -> Non
     """
     members = int(str(options["members"])) if options["members"] else None
     leases = options["leases"] if isinstance(options["leases"], bool) else None
+    membership = options["membership"] if isinstance(options["membership"], bool) else None
     if options["trace"]:
-        _print_outcome(simulate(draw(base, members, leases=leases), trace_events=_ALL_EVENTS))
+        _print_outcome(simulate(draw(base, members, leases=leases, membership=membership), trace_events=_ALL_EVENTS))
     elif options["proving"]:
         click.echo(TABLE_HEADER)
         results = run_mutations(base, seeds, str(options["only"]), click.echo, jobs=jobs)
         sys.exit(any(result.outcome.invariant is None for result in results))
     else:
         progress = CampaignProgress(options["state"] if isinstance(options["state"], Path) else None, base)
-        sys.exit(
-            not _run_campaign(base, seeds, jobs, progress, members=members, leases=leases, removed=options["removed"])
-        )
+        choices = {"members": members, "leases": leases, "membership": membership, "removed": options["removed"]}
+        sys.exit(not _run_campaign(base, seeds, jobs, progress, **choices))
 
 
 def _run_campaign(first_seed: int, seeds: int, jobs: int, progress: CampaignProgress, **options: object) -> bool:
     started_at, done = monotonic(), progress.done
     skipped = done
-    sums = dict.fromkeys(_COUNTERS, 0.0)
+    sums = dict.fromkeys((*_COUNTERS, *_TOTALS), 0.0)
     for outcome in run_seeds(first_seed + done, seeds - done, jobs, **options):
         if outcome.invariant is not None:
             _print_outcome(outcome)
             progress.save(done)
             return False
         done += 1
-        for name in _COUNTERS:
+        for name in sums:
             sums[name] += getattr(outcome, name)
         if sys.stderr.isatty():
             click.echo(f"\r{done} of {seeds} seeds, {_speed(done - skipped, started_at)}", err=True, nl=False)
         if done % 50 == 0 or done == seeds:
             progress.save(done)
     seeds_run = max(1, done - skipped)
-    means = ", ".join(f"{total / seeds_run:.0f} {name}" for name, total in sums.items())
+    means = ", ".join(f"{sums[name] / seeds_run:.0f} {name}" for name in _COUNTERS)
+    totals = ", ".join(f"{sums[name]:.0f} {name}" for name in _TOTALS)
     click.echo(
         f"\r{done} seeds from {first_seed} on without an invariant violation, {_speed(done - skipped, started_at)}; "
-        f"mean per seed: {means}"
+        f"mean per seed: {means}; in total: {totals}"
     )
     return True
 

@@ -7,7 +7,7 @@ each step, its log, commit index and leadership are reported to the checker.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import nullcontext
 from dataclasses import dataclass
 from random import Random
@@ -15,16 +15,21 @@ from typing import Protocol
 
 from chaos.simulation.applier import Applier
 from chaos.simulation.checker import InvariantViolation, RaftChecker
+from chaos.simulation.membership.checker import NodeId
 from chaos.simulation.observer import LogObserver
 from chaos.simulation.plan import SimulationPlan
 from chaos.simulation.replica import SimulatedReplica
 from chaos.simulation.storage_monitor import EntryId, MonitoredStorage
 from chaos.simulation.trace import SimulationTrace
 from chaos.simulation.volume import SimulatedCrash, SimulatedVolume
-from consensus.errors import LogError, LogUnavailable
+from consensus.errors import LogError, LogUnavailable, MemberHalted
+from consensus.model.members import MEMBERSHIP_VERSION, Member
 from consensus.raft.core import RaftCore
+from consensus.raft.hardstate import HardState
+from consensus.raft.identity import RaftIdentity, load_identity
 from consensus.raft.node import RaftNode
 from consensus.state.commands import Command, CommandResult
+from consensus.system.directories import make_directory
 from consensus.transport.port import Message
 
 _REQUEST_IDS_PER_INCARNATION = 1_000_000  # The size of the request id range that each incarnation gets.
@@ -51,8 +56,11 @@ class MachineWorld(Protocol):
     def crash(self, name: str, *, power_lost: bool) -> None:
         """Handle a crash of a member's process, and schedule its restart."""
 
-    def members_with_entry(self, index: int, term: int) -> str:
-        """Return the names of the members that store this entry, one letter each."""
+    def members_with_entry(self, index: int, term: int) -> set[NodeId]:
+        """Return the nodes that store this entry, or that stored it when they were wiped."""
+
+    def set_peers(self, name: str, peers: Container[str]) -> None:
+        """Give a member links to exactly these peers."""
 
     def leader_entry_term(self, leader: str, term: int, index: int) -> int | None:
         """Return the term of the entry that `leader` has at `index`, or None if it is not the leader in `term`."""
@@ -107,11 +115,14 @@ class Machine:
         self.applier = Applier(name, world, replica)
         self.observer = LogObserver(name, world)
         self.hooks: MachineHooks | None = None
+        self.install_snapshot: Callable[[RaftNode], None] = lambda _: None  # Runs after each step.
         self.steps = 0
         self._world = world
         self._idle_interval = plan.idle_intervals[plan.names.index(name)]
         self.clock_rate, self._boot_time = plan.clock_rates[plan.names.index(name)], -131.0 * plan.names.index(name)
         self._rng = Random(f"machine/{plan.seed}/{name}")
+        self._upgrade_at = world.now + plan.upgrade_seconds
+        self._links: set[str] | None = None
         self.incarnation = 0
         self._calls: deque[Callable[[RaftNode], None]] = deque()
         self._ready_results: list[tuple[RequestCallback, int | LogError]] = []
@@ -130,6 +141,22 @@ class Machine:
 
     # Process lifecycle
 
+    def create_static_log(self) -> None:
+        """Make the empty disk look like that of a member from before release 0.4."""
+        directory = self.volume.root / "log"
+        make_directory(directory)
+        HardState.open(directory).save_vote(0, None)
+        self._world.checker.members.static_ids[self.name] = load_identity(directory).id
+
+    def wipe(self) -> None:
+        """Erase the disk of a stopped machine."""
+        self.volume.wipe()
+        self.replica.wipe()
+        self._maybe_on_disk = set()
+        self.observer = LogObserver(self.name, self._world)
+        self._world.checker.on_wipe(self.name)
+        self._world.trace.add(self._world.now, "wiped", self.name)
+
     def start(self) -> None:
         """Start a new process from the contents of the disk.
 
@@ -142,13 +169,14 @@ class Machine:
                 self.arm_crash(self.pending_crashes.popleft())
             self.replica.open()
             directory, applied = self.volume.root / "log", self.replica.applied
-            storage = MonitoredStorage.open(directory, applied, segment_bytes=plan.segment_bytes)
+            identity, membership = self._load_identity(), self.replica.membership()
+            storage = MonitoredStorage.open(directory, applied, membership=membership, segment_bytes=plan.segment_bytes)
             try:
                 self._maybe_on_disk = self._world.checker.check_recovered_entries(
                     self.name, storage.entry_ids, self._maybe_on_disk
                 )
                 storage.maybe_on_disk = self._maybe_on_disk
-                self._start_member(storage)
+                self._start_member(storage, identity)
             except BaseException:
                 storage.wal.close()
                 raise
@@ -164,18 +192,34 @@ class Machine:
             raise InvariantViolation("members can restart", f"{self.name}: {error!r}") from error
         self._world.trace.add(self._world.now, "starts", self.name, self.replica.applied, self.observer.commit)
 
-    def _start_member(self, storage: MonitoredStorage) -> None:
+    def _load_identity(self) -> RaftIdentity | None:
+        plan = self._world.plan
+        if not plan.changes_members:
+            return None
+        try:
+            stored = load_identity(self.volume.root / "log")
+        except OSError as error:
+            raise LogUnavailable(str(error)) from error
+        role, bootstrap = plan.roles[plan.names.index(self.name)], "" if plan.static_names else plan.names[0]
+        return RaftIdentity(Member(self.name, stored.id), stored.is_static, role, bootstrap)
+
+    def _start_member(self, storage: MonitoredStorage, identity: RaftIdentity | None) -> None:
         plan, applied = self._world.plan, self.replica.applied
+        is_upgraded = identity is not None and identity.is_static
         core = RaftCore(
             self.name,
-            self.peers,
+            [name for name in self.peers if name in plan.static_names] if is_upgraded else self.peers,
             storage,
             self._send,
             timing=plan.timing,
             random_fraction=self._rng.random,
             applied=applied,
             boottime=self.boottime,
+            identity=identity,
         )
+        if identity:
+            core.cluster_version = lambda: MEMBERSHIP_VERSION - (self._world.now < self._upgrade_at)
+            self._world.checker.members.on_start(self.name, identity.member.id)
         first, last = storage.first_index, storage.last_index
         acked_index = self._world.checker.acked_index(self.name)
         self._world.checker.check_restart(self.name, first, last, {acked_index: storage.term(acked_index)})
@@ -305,6 +349,7 @@ class Machine:
         messages, self._inbox = self._inbox, []
         if self.hooks:
             self.hooks.before_step(member)
+        previous_entry = self.observer.last_entry
         self._step_member(member)
         self._is_transfer = {}
         for sender, message in messages:
@@ -316,11 +361,18 @@ class Machine:
         self.observer.observe_commit()
         self.applier.apply(member.core)
         self._check_leadership(member.core)
+        if self._world.plan.changes_members:
+            self._check_membership(member.core)
+            self._check_change(member.core, previous_entry)
+            if (links := set(member.core.links())) != self._links:
+                self._links = links
+                self._world.set_peers(self.name, links)
         ready_results, self._ready_results = self._ready_results, []
         for callback, result in ready_results:
             callback(result)
         if self.hooks:
             self.hooks.after_step(member)
+        self.install_snapshot(member)
 
     def boottime(self) -> float:
         """Return the time, in seconds, on the clock that this machine uses for leases."""
@@ -334,6 +386,8 @@ class Machine:
                 member.step()
             except (InvariantViolation, LogUnavailable):
                 raise
+            except MemberHalted as error:
+                raise InvariantViolation("members halt only after a rollback", f"{self.name}: {error}") from error
             except Exception as error:
                 raise InvariantViolation("members fail only on disk errors", f"{self.name}: {error!r}") from error
 
@@ -387,10 +441,31 @@ class Machine:
             checker = self._world.checker
             first = core.storage.first_index
             expected = {index: core.storage.term(index) for index in checker.committed if index >= first}
-            checker.on_leader(self.name, core.term, expected)
+            checker.on_leader(self.name, core.term, expected, self.observer.last_entry)
         cutoff = self._world.now - self._world.plan.timing.check_quorum_timeout
-        others = self.peers
-        active_peers = sum(max(self._last_ack_at.get(name, 0.0), self._leadership[1]) > cutoff for name in others)
-        if 2 * (active_peers + 1) <= len(others) + 1:
+        if not self._has_majority_since(cutoff, self._leadership[1]):
             detail = f"{self.name} is still leader in term {core.term} without recent replies from a majority"
             raise InvariantViolation("leaders are in contact with a majority", detail)
+
+    def _check_membership(self, core: RaftCore) -> None:
+        entries = self.observer.last_entry, (core.commit, core.storage.term(core.commit) or 0)
+        expected = tuple(map(self._world.checker.members.membership_at, entries))
+        if (core.membership, core.storage.committed_membership(core.commit)) != expected:
+            detail = f"the newest or the committed membership of {self.name} is not the one in its log"
+            raise InvariantViolation("members use the membership in their log", detail)
+
+    def _check_change(self, core: RaftCore, previous_entry: EntryId) -> None:
+        """Check a membership change that this member has appended after `previous_entry`, if there is one."""
+        old, new = map(self._world.checker.members.membership_at, (previous_entry, self.observer.last_entry))
+        is_author = self._leadership[0] == core.term == self.observer.last_entry[1]
+        cutoff = self._world.now - self._world.plan.timing.election_min
+        if old and new and new.version > old.version and is_author and not self._has_majority_since(cutoff):
+            detail = f"{self.name} appended version {new.version} without recent replies from a majority of its voters"
+            raise InvariantViolation("changes keep the quorum", detail)
+
+    def _has_majority_since(self, cutoff: float, default: float = 0.0) -> bool:
+        """Return whether a majority has replied after `cutoff`. Each peer counts as having replied at `default`."""
+        members = self._world.checker.members
+        voters = [name for name, _ in members.voters(members.membership_at(self.observer.last_entry))]
+        active = sum(name == self.name or max(self._last_ack_at.get(name, 0.0), default) > cutoff for name in voters)
+        return 2 * active > len(voters)

@@ -241,6 +241,8 @@ class Nemesis:
         world.network.faults_stopped = True
         if world.lease_world:
             world.lease_world.clear_faults()
+        if self._plan.changes_members:  # The remaining voters may not tolerate a partition.
+            return
         commit_index = world.checker.highest_committed
         self._world.schedule(
             _ELECTION_TIMEOUTS * self._plan.timing.election_max, "nemesis", lambda: self._expect_leader(commit_index)

@@ -10,7 +10,7 @@ An unreliable network ignores the contract. It drops, duplicates and reorders me
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from random import Random
 
 from chaos.simulation.plan import MessageFaults, SimulationPlan
@@ -20,7 +20,7 @@ _HISTORY_SIZE = 200  # The number of messages per link that are kept for replay.
 _LOSS_PROBABILITY, _REPLAY_PROBABILITY, _DELAY_PROBABILITY = 0.02, 0.02, 0.05
 _DEFAULT_FAULTS = MessageFaults(_LOSS_PROBABILITY, 0.0, 0.0)
 
-_FREQUENT_TYPES = {"append_entries", "next_node_idx", "propose", "proposed", "read", "read_at"}
+_FREQUENT_TYPES = {"append_entries", "next_node_idx", "propose", "proposed", "read", "read_at", "hello", "join"}
 
 # Runs a callback after a delay in seconds. The string key orders events that are due at the same time.
 Scheduler = Callable[[float, str, Callable[[], None]], None]
@@ -42,12 +42,14 @@ class _Link:
         "name",
         "rare_history",
         "rng",
+        "wanted",
     )
 
     def __init__(self, seed: int, name: str) -> None:
         self.name = name
         self.rng = Random(f"link/{seed}/{name}")
         self.connected = False
+        self.wanted = True  # Whether the sender asks its transport for this link.
         self.epoch = 0  # Messages that were sent in an earlier epoch are never delivered.
         self.cuts = 0
         self.buffering = False  # Whether messages sent during a cut are buffered instead of dropped.
@@ -119,6 +121,25 @@ class SimulatedNetwork:
         for sender, receiver in self._links_of(name):
             self.disconnect(sender, receiver, deliver_in_flight=self._plan.unreliable_network)
 
+    def set_peers(self, sender: str, receivers: Container[str]) -> None:
+        """Open and close a member's links, so that it has one to each of `receivers`."""
+        for pair, link in self.links.items():
+            if pair[0] == sender and link.wanted != (pair[1] in receivers):
+                link.wanted = not link.wanted
+                if link.wanted:
+                    self._connect(pair)
+                else:
+                    self.disconnect(*pair, deliver_in_flight=True)
+
+    def discard_messages_to(self, name: str) -> None:
+        """Never deliver or replay the messages that have been sent to a node so far."""
+        for (_, receiver), link in self.links.items():
+            if receiver == name:
+                link.epoch += 1
+                link.buffered.clear()
+                link.history.clear()
+                link.rare_history.clear()
+
     def cut(self, sender: str, receiver: str, *, buffer: bool) -> None:
         """Block one direction of a link until `heal` has been called once for each cut."""
         link = self.links[sender, receiver]
@@ -170,7 +191,8 @@ class SimulatedNetwork:
         delay = link.rng.uniform(0.02, 0.6)
 
         def connect() -> None:
-            if not link.connected and self._alive.issuperset(pair) and (not link.cuts or self._plan.unreliable_network):
+            is_possible = self._alive.issuperset(pair) and (not link.cuts or self._plan.unreliable_network)
+            if link.wanted and is_possible and not link.connected:
                 link.connected = True
                 self._on_link_change(*pair, True)
 

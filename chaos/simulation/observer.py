@@ -6,7 +6,8 @@ from typing import Protocol
 
 from chaos.simulation.applier import read_range
 from chaos.simulation.checker import InvariantViolation, RaftChecker
-from chaos.simulation.storage_monitor import MonitoredStorage
+from chaos.simulation.membership.checker import NodeId
+from chaos.simulation.storage_monitor import EntryId, MonitoredStorage
 from chaos.simulation.trace import SimulationTrace
 from consensus.raft.core import RaftCore
 
@@ -18,8 +19,8 @@ class ObserverWorld(Protocol):
     checker: RaftChecker
     now: float
 
-    def members_with_entry(self, index: int, term: int) -> str:
-        """Return the names of the members that store this entry, one letter each."""
+    def members_with_entry(self, index: int, term: int) -> set[NodeId]:
+        """Return the nodes that store this entry, or that stored it when they were wiped."""
 
 
 class LogObserver:
@@ -55,6 +56,11 @@ class LogObserver:
         storage = self._core.storage
         assert isinstance(storage, MonitoredStorage)
         return storage.first_index + storage.is_snapshot_base(storage.first_index)
+
+    @property
+    def last_entry(self) -> EntryId:
+        """The last entry that was observed in the log."""
+        return self._terms_start + len(self._terms) - 1, self._terms[-1] if self._terms else 0
 
     def has_entry(self, index: int, term: int) -> bool:
         """Return whether the member is known to store this entry. Compacted entries count as stored.
@@ -100,7 +106,8 @@ class LogObserver:
         self.commit = core.commit
         self._world.trace.add(self._world.now, "commits", self._name, self.commit)
         last, term = entries[-1][1:] if entries else (0, 0)
-        self._world.checker.on_commit(self._name, core.term, entries, self._world.members_with_entry(last, term))
+        holders = self._world.members_with_entry(last, term)
+        self._world.checker.on_commit(self._name, core.term, entries, holders, self.last_entry)
 
     def before_snapshot_install(self, base: int, term: int) -> None:
         """Record that a snapshot up to entry `base` is about to replace the log, unless the log has that entry."""

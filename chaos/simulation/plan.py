@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from random import Random
 
+from consensus.model.members import JoinRole
 from consensus.raft.core import RaftTiming
 
 FAULTS = (
@@ -125,15 +126,27 @@ class SimulationPlan:
     lease_faults: tuple[str, ...] = ()  # The enabled faults that are specific to leases.
     lease_scenario: str | None = None  # If set, this lease scenario is repeated instead of injecting random faults.
     lease_loss_probability: float = 0.0  # The probability that a lease message is lost.
+    changes_members: bool = False  # Whether nodes have ids, and an operator changes the membership and wipes disks.
+    roles: tuple[JoinRole, ...] = ()  # For each node, the role that it asks for when it joins.
+    static_names: str = ""  # The nodes that start with a log from before release 0.4. If none, the first bootstraps.
+    upgrade_seconds: float = 0.0  # The time after which those nodes may record their membership.
+    mean_change_interval: float = 1.0  # The mean time between two actions of the operator.
 
 
-def draw(seed: int, members: int | None = None, *, leases: bool | None = None) -> SimulationPlan:
+def draw(
+    seed: int, members: int | None = None, *, leases: bool | None = None, membership: bool | None = None
+) -> SimulationPlan:
     """Return the plan for a seed.
 
-    By default, the seed selects 3 or 5 members, and every fourth seed uses leases.
+    By default, the seed selects 3 or 5 members, and every fourth seed uses leases. Unless `leases` is given, the
+    membership changes in every odd seed and in every eighth seed.
     """
     plan = _draw(seed, members)
-    return _with_leases(plan, members) if leases or (leases is None and seed % 4 == 0) else plan
+    if leases or (leases is None and seed % 4 == 0):
+        plan = _with_leases(plan, members)
+    if membership or (membership is None and leases is None and (seed % 2 or seed % 8 == 0)):
+        plan = _with_membership(plan, members)
+    return plan
 
 
 def _draw(seed: int, members: int | None) -> SimulationPlan:
@@ -210,6 +223,30 @@ def _with_leases(plan: SimulationPlan, members: int | None) -> SimulationPlan:
         read_rate=rng.choice((2.0, 4.0)),
         compaction_interval=rng.choice((2.0, 6.0)),
         active_seconds=25.0,
+    )
+
+
+def _with_membership(plan: SimulationPlan, members: int | None) -> SimulationPlan:
+    """Return the plan adapted for membership changes. Faults are rarer, because a change needs a working leader."""
+    rng = Random(f"membership/{plan.seed}")
+    count = members or rng.choice((3, 4, 4, 5))
+    roles: tuple[JoinRole, ...] = ("auto", "auto", "voter", "learner")
+    return replace(
+        plan,
+        names="abcde"[:count],
+        idle_intervals=(max(plan.idle_intervals),) * count,
+        clock_rates=tuple(rng.choice(plan.clock_rates) for _ in range(count)),
+        scenario=None,
+        lease_scenario=None,
+        mean_fault_interval=plan.mean_fault_interval * rng.choice((1, 2, 4)),
+        proposal_rate=min(plan.proposal_rate, 2.0),
+        segment_bytes=plan.segment_bytes + 1000,  # A membership entry is about this large.
+        active_seconds=15.0,
+        changes_members=True,
+        roles=tuple(rng.choice(roles) for _ in range(count)),
+        static_names="abc" if rng.random() < 0.3 else "",
+        upgrade_seconds=rng.uniform(0.0, 8.0),
+        mean_change_interval=rng.choice((0.2, 0.4, 0.8)),
     )
 
 

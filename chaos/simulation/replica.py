@@ -1,7 +1,7 @@
 """The state behind a member's log. It applies committed entries like `consensus.replica`, but synchronously.
 
-Most seeds only track the applied index. The others run the real state machine. Both kinds of replica revert to their
-last checkpoint after a power loss.
+Most seeds only track the applied index and the membership. The others run the real state machine. Both kinds of
+replica revert to their last checkpoint after a power loss.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import Protocol
 from consensus.db import files
 from consensus.db.snapshot import SnapshotMeta, describe, verify
 from consensus.log.port import Entry
+from consensus.model.members import Membership
 from consensus.state.commands import CommandResult
 from consensus.state.machine import StateMachine
 
@@ -25,8 +26,10 @@ CLUSTER = "simulation"
 class SnapshotData:
     """A snapshot in transit to another member."""
 
+    applied: int
+    term: int
     content: bytes
-    metadata: SnapshotMeta
+    metadata: SnapshotMeta | None = None  # Only a database has metadata.
 
 
 class SimulatedReplica(Protocol):
@@ -50,33 +53,64 @@ class SimulatedReplica(Protocol):
     def hash(self) -> str:
         """Return a hash that is equal on replicas that have applied the same entries."""
 
+    def membership(self) -> Membership | None:
+        """Return the membership as of the applied index."""
+
+    def take_snapshot(self, term: int) -> SnapshotData:
+        """Take a snapshot of the applied state. `term` is the term of the last applied entry."""
+
+    def install(self, snapshot: SnapshotData) -> None:
+        """Replace the applied state durably with a snapshot from another member."""
+
+    def wipe(self) -> None:
+        """Erase the state, which must be closed."""
+
 
 class CounterReplica:
-    """A replica that only tracks the applied index."""
+    """A replica that only tracks the applied index and the membership."""
 
     def __init__(self) -> None:
         self.applied = self.durable = 0
+        self._membership = self._durable_membership = b""
 
     def open(self) -> None:
         """Do nothing, because there is no state to load."""
 
-    def apply(self, _: Sequence[Entry], commit: int) -> list[CommandResult]:
+    def apply(self, entries: Sequence[Entry], commit: int) -> list[CommandResult]:
         """Advance the applied index to `commit`."""
+        self._membership = next((each.payload for each in reversed(entries) if each.is_membership), self._membership)
         self.applied = commit
         return []
 
     def checkpoint(self) -> None:
         """Mark the applied index as durable."""
-        self.durable = self.applied
+        self.durable, self._durable_membership = self.applied, self._membership
 
     def close(self, *, power_lost: bool) -> None:
         """Revert to the last checkpoint if power was lost."""
         if power_lost:
-            self.applied = self.durable
+            self.applied, self._membership = self.durable, self._durable_membership
 
     def hash(self) -> str:
-        """Return an empty string, because there is no state to compare."""
-        return ""
+        """Return the encoded membership, because there is no other state to compare."""
+        return self._membership.decode()
+
+    def membership(self) -> Membership | None:
+        """Return the membership as of the applied index."""
+        return Membership.decode(self._membership) if self._membership else None
+
+    def take_snapshot(self, term: int) -> SnapshotData:
+        """Return the applied index and the membership."""
+        return SnapshotData(self.applied, term, self._membership)
+
+    def install(self, snapshot: SnapshotData) -> None:
+        """Take the applied index and the membership from a snapshot."""
+        self.applied, self._membership = snapshot.applied, snapshot.content
+        self.checkpoint()
+
+    def wipe(self) -> None:
+        """Return to the initial state."""
+        self.install(SnapshotData(0, 0, b""))
 
 
 class DatabaseReplica:
@@ -136,11 +170,12 @@ class DatabaseReplica:
         backup = self.state.start_backup(path)
         while backup.step():
             pass
-        return SnapshotData(path.read_bytes(), describe(path, term))
+        return SnapshotData(self.applied, term, path.read_bytes(), describe(path, term))
 
     def install(self, snapshot: SnapshotData) -> None:
         """Replace the applied state with a snapshot from another member."""
         path = self._directory.with_name(f"{self._directory.name}.incoming")
+        assert snapshot.metadata is not None
         path.write_bytes(snapshot.content)
         self.state.install(verify(path, snapshot.metadata, CLUSTER))
         self.applied = self.state.applied
@@ -160,3 +195,13 @@ class DatabaseReplica:
     def hash(self) -> str:
         """Return a hash of all rows."""
         return self.state.hash()
+
+    def membership(self) -> Membership | None:
+        """Return the membership in the database."""
+        return self.state.membership()
+
+    def wipe(self) -> None:
+        """Delete the database and its durable copy."""
+        shutil.rmtree(self._directory, ignore_errors=True)
+        shutil.rmtree(self._durable_copy, ignore_errors=True)
+        self.applied = self.durable = 0

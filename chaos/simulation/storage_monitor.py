@@ -7,6 +7,7 @@ not find.
 from __future__ import annotations
 
 from consensus.errors import LogFull
+from consensus.model.members import Membership
 from consensus.raft.storage import NO_OP, RaftStorage
 
 EntryId = tuple[int, int]  # (index, term)
@@ -53,9 +54,9 @@ class MonitoredStorage(RaftStorage):
         self.maybe_on_disk.add(base)
         super().set_snapshot_base(base)
 
-    def apply_snapshot(self, base: int, term: int) -> None:
+    def apply_snapshot(self, base: int, term: int, membership: Membership | None = None) -> None:
         """Reset the log to the base entry of a snapshot. A restart must not find any other entry."""
-        super().apply_snapshot(base, term)
+        super().apply_snapshot(base, term, membership)
         self.maybe_on_disk.intersection_update({(base, term)})
 
     def _discard_after(self, after: int) -> None:

@@ -43,7 +43,7 @@ def _format_event(event: Event) -> str:
 
 
 def _format_detail(detail: object) -> str:
-    if isinstance(detail, dict):
+    if isinstance(detail, dict) and "type" in detail:
         return " ".join(_format_fields(detail))
     if isinstance(detail, bytes):
         return repr(detail[:_SHOWN_BYTES])

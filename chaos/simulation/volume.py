@@ -121,6 +121,13 @@ class SimulatedVolume:
             self._synced_entries[path] = self._current_entries(path)
         self._synced_contents = {inode: _read(pin) for inode, pin in self._pinned_fds.items()}
 
+    def wipe(self) -> None:
+        """Replace the disk with an empty one."""
+        self.close()
+        shutil.rmtree(self.root)
+        self.root.mkdir()
+        self._synced_entries = {str(self.root): {}}
+
     def close(self) -> None:
         """Close all pinned file descriptors."""
         for pin in self._pinned_fds.values():

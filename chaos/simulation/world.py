@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import logging
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from heapq import heappop, heappush
@@ -18,10 +18,15 @@ from chaos.simulation.client import LogClient
 from chaos.simulation.leased.client import RegistryClient
 from chaos.simulation.leased.world import LEASE_RECOVERY_SECONDS, LeaseWorld
 from chaos.simulation.machine import Machine
+from chaos.simulation.membership.checker import NodeId
+from chaos.simulation.membership.operator import Operator
+from chaos.simulation.mutations.patches import patched
 from chaos.simulation.nemesis import RECOVERY_TIMEOUTS, Nemesis
 from chaos.simulation.network import SimulatedNetwork
+from chaos.simulation.observer import LogObserver
 from chaos.simulation.plan import SimulationPlan
 from chaos.simulation.replica import CounterReplica, DatabaseReplica, SimulatedReplica
+from chaos.simulation.snapshots import SnapshotInstaller
 from chaos.simulation.trace import SimulationTrace
 from chaos.simulation.volume import SimulatedDisks
 from consensus.raft import leader, storage
@@ -34,6 +39,7 @@ _CLIENTS = 3
 _TMPFS = Path("/dev/shm")  # The files of a run are small and temporary.
 _START_TIME = 1000.0
 _QUIET_SECONDS = 2.5  # The time at the end of a run in which clients send nothing and all members catch up.
+_SETTLE_SECONDS = 60.0  # The time allowed for all nodes to become members, and then for them to catch up.
 _TRACE_EVENTS = 50
 _RECOVERY_RATE = 5.0  # Requests per maximum election timeout during the recovery phase.
 
@@ -58,6 +64,9 @@ class SimulationOutcome:
     lease_reads: int  # Reads that were served under a lease.
     stale_reads: int  # Reads that were served by a partitioned node.
     snapshot_installs: int
+    membership_changes: int
+    wipes: int
+    lost_quorums: int  # 1 if wipes destroyed the quorum, so that only safety was checked.
 
 
 class SimulationWorld:
@@ -81,6 +90,13 @@ class SimulationWorld:
                 DatabaseReplica(directory / f"{name}.state") if plan.real_state else CounterReplica()
             )
             self.machines[name] = Machine(name, self, volume, replica)
+        self._installers: list[SnapshotInstaller] = []
+        if plan.leases or plan.changes_members:
+            for name, machine in self.machines.items():
+                self._installers.append(SnapshotInstaller(machine, self, Random(f"crossing/{plan.seed}/{name}")))
+                machine.install_snapshot = self._installers[-1].fetch_if_needed
+        self._wiped: list[tuple[NodeId, LogObserver]] = []
+        self._lost_quorum = False
         self.lease_world = LeaseWorld(self, directory) if plan.leases else None
         self._clients = [self._create_client(number) for number in range(_CLIENTS)]
         self._rng = Random(f"world/{plan.seed}")
@@ -112,9 +128,10 @@ class SimulationWorld:
             if self.lease_world
             else 0,
             stale_reads=self.lease_world.read_checker.stale_reads if self.lease_world else 0,
-            snapshot_installs=sum(installer.count for installer in self.lease_world.installers.values())
-            if self.lease_world
-            else 0,
+            snapshot_installs=sum(installer.count for installer in self._installers),
+            membership_changes=self.checker.members.changes,
+            wipes=len(self._wiped),
+            lost_quorums=int(self._lost_quorum),
         )
 
     # Interface for the simulated components
@@ -148,9 +165,26 @@ class SimulationWorld:
         max_delay = 0.05 if machine.pending_crashes else self._rng.choice((0.05, 0.5, 3.0))
         self.schedule(max_delay * self._rng.random(), "start", lambda: self._start(name))
 
-    def members_with_entry(self, index: int, term: int) -> str:
-        """Return the names of the members that store this entry, one letter each."""
-        return "".join(name for name, machine in self.machines.items() if machine.observer.has_entry(index, term))
+    def wipe(self, name: str) -> None:
+        """Stop a node and erase its disk. It is restarted under the same name after a random delay."""
+        machine = self.machines[name]
+        self.crash(name, power_lost=True)
+        self._wiped.append((self.checker.members.node(name), machine.observer))
+        self.network.discard_messages_to(name)
+        if self.lease_world:
+            self.lease_world.gateways[name].close()
+            self.lease_world.metadata_servers[name].on_wipe()
+            self.lease_world.read_checker.on_wipe(name)
+        machine.wipe()
+
+    def set_peers(self, name: str, peers: Container[str]) -> None:
+        """Give a member links to exactly these peers."""
+        self.network.set_peers(name, peers)
+
+    def members_with_entry(self, index: int, term: int) -> set[NodeId]:
+        """Return the nodes that store this entry, or that stored it when they were wiped."""
+        current = [(self.checker.members.node(name), machine.observer) for name, machine in self.machines.items()]
+        return {node for node, observer in (*current, *self._wiped) if observer.has_entry(index, term)}
 
     def leader_entry_term(self, leader: str, term: int, index: int) -> int | None:
         """Return the term of the entry that `leader` has at `index`, or None if it is not the leader in `term`."""
@@ -174,6 +208,10 @@ class SimulationWorld:
         return LogClient(number, self, self.plan.seed, real_state=self.plan.real_state)
 
     def _run(self) -> None:
+        if self.plan.changes_members:
+            self.checker.members.static_ids.clear()
+            for name in self.plan.static_names:
+                self.machines[name].create_static_log()
         for name in self.plan.names:
             self._start(name)
         for client in self._clients:
@@ -182,17 +220,55 @@ class SimulationWorld:
         self._compact_logs()
         self._nemesis = Nemesis(self)
         self.schedule(self.plan.active_seconds, "calm", self._start_recovery)
-        recovery_seconds = RECOVERY_TIMEOUTS * self.plan.timing.election_max
-        self._run_until(_START_TIME + self.plan.active_seconds + recovery_seconds)
-        for client in self._clients:
-            client.stopped = True
-        self._run_until(self.now + _QUIET_SECONDS)
+        if not self.plan.changes_members:
+            recovery_seconds = RECOVERY_TIMEOUTS * self.plan.timing.election_max
+            self._run_until(_START_TIME + self.plan.active_seconds + recovery_seconds)
+            self._stop_clients()
+            self._run_until(self.now + _QUIET_SECONDS)
+        elif not self._run_with_operator():
+            self._lost_quorum = True
+            return
         if self.lease_world:
             self._run_until(self.now + LEASE_RECOVERY_SECONDS)
             if self.lease_world.members_without_lease:  # A suspension may have only just ended.
                 self._run_until(self.now + 2.0)
             self.lease_world.check_final_state()
         self._check_final_state()
+
+    def _run_with_operator(self) -> bool:
+        """Run the fault phase, then wait until all nodes are members. Return False if wipes destroyed the quorum."""
+        operator, checker = Operator(self), self.checker
+        self._run_until(_START_TIME + self.plan.active_seconds)
+        operator.stop()
+        commit_index = checker.highest_committed
+
+        def has_recovered() -> bool:
+            return not operator.unsettled_nodes() and checker.highest_committed > commit_index
+
+        def lagging() -> list[str]:
+            return [name for name, each in self.machines.items() if each.replica.applied < checker.highest_committed]
+
+        self._wait_for(lambda: has_recovered() or not operator.has_quorum())
+        if not operator.has_quorum():
+            self._run_until(self.now + 3 * self.plan.timing.election_max)
+            return False
+        if not has_recovered():
+            detail = f"{operator.unsettled_nodes()} are missing at index {checker.highest_committed}"
+            raise InvariantViolation("all nodes become members after faults end", detail)
+        self._stop_clients()
+        self._wait_for(lambda: not lagging() and not self._starting)
+        if lagging():
+            raise InvariantViolation("all members catch up after faults end", f"{lagging()} are behind")
+        return True
+
+    def _wait_for(self, condition: Callable[[], bool]) -> None:
+        deadline = self.now + _SETTLE_SECONDS
+        while not condition() and self.now < deadline:
+            self._run_until(self.now + 0.5)
+
+    def _stop_clients(self) -> None:
+        for client in self._clients:
+            client.stopped = True
 
     def _run_until(self, end: float) -> None:
         queue = self._queue
@@ -244,15 +320,15 @@ class SimulationWorld:
     def _compact_logs(self) -> None:
         """Checkpoint the replicas and compact the logs.
 
-        Logs are compacted up to the index that is durable on every member. With leases, each member may instead compact
-        up to its own durable index, so that others may need its snapshot. One extra entry is kept for the consistency
-        check of the entry after it.
+        Logs are compacted up to the index that is durable on every member. In runs with snapshots, each member may
+        instead compact up to its own durable index, so that others may need its snapshot. One extra entry is kept for
+        the consistency check of the entry after it.
         """
         for machine in self.machines.values():
             if machine.member is not None and self._rng.random() < 0.7:
                 machine.replica.checkpoint()
         compact_index = {machine.name: machine.replica.durable - 1 for machine in self.machines.values()}
-        if not self.lease_world or self._rng.random() < 0.5:
+        if not self._installers or self._rng.random() < 0.5:
             compact_index = dict.fromkeys(compact_index, min(compact_index.values()))
         for machine in self.machines.values():
             machine.enqueue(lambda member, name=machine.name: member.core.storage.wal.compact(compact_index[name]))  # type: ignore[misc]
@@ -350,7 +426,8 @@ def _simulated_environment(world: SimulationWorld) -> Iterator[None]:
     logger.addHandler(handler)
     logger.propagate = False
     try:
-        yield
+        with patched([(clock, "wall_ms", lambda: int(1000 * world.now))]):
+            yield
     finally:
         entropy.token_bytes, clock.monotonic, storage._CACHE_BYTES, leader._BATCH_ENTRIES = originals
         use_clock(clock.monotonic)

@@ -49,6 +49,10 @@ class ReadChecker:
         """Return the lowest index that a stale read on `node` may reflect if it starts now."""
         return self._stale_floors.get(node, 0)
 
+    def on_wipe(self, node: str) -> None:
+        """Record that a new node has taken this name. It has served no reads yet."""
+        self._stale_floors.pop(node, None)
+
     def on_write(self, now: float, command: Command, index: int) -> None:
         """Record that a client received the result of a command that was first applied at `index`."""
         for key in affected_keys(command):

@@ -143,6 +143,10 @@ class SimulatedMetadataServer:
             if self._rng.random() < 0.5:
                 self.memory[:] = bytes(SHARED_STATUS_BYTES)
 
+    def on_wipe(self) -> None:
+        """Forget what was saved on the disk."""
+        self._saved_confirmation = (0, 0)
+
     def receive(self, sender: str, message: bytes) -> None:
         """Receive a message from the lease network."""
         self._inbox.append((sender, decode(message)))
@@ -220,7 +224,8 @@ class SimulatedMetadataServer:
     def _transfer_if_slow(self, grantor: Grantor, transfer_backoff: Penalty, core: RaftCore) -> None:
         """Transfer leadership if this node applies entries too slowly to act as grantor (rule 8)."""
         now = self.machine.boottime()
-        successor = None if transfer_backoff.is_suspended(now) else grantor.successor(now)
+        learners = [name for name, member in core.peers.items() if not member.voter]
+        successor = None if transfer_backoff.is_suspended(now) else grantor.successor(now, learners)
         if successor is not None and core.is_leader and core.transfer_leadership(successor):
             transfer_backoff.penalize(now)
 

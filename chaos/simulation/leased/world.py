@@ -13,7 +13,6 @@ from chaos.simulation.leased.gateway import SimulatedGateway
 from chaos.simulation.leased.metadata import SimulatedMetadataServer
 from chaos.simulation.leased.model import ReferenceModel
 from chaos.simulation.leased.network import LeaseNetwork
-from chaos.simulation.leased.snapshots import SnapshotInstaller
 from chaos.simulation.machine import Machine
 from chaos.simulation.network import SimulatedNetwork
 from chaos.simulation.plan import SimulationPlan
@@ -42,12 +41,9 @@ class HostWorld(Protocol):
 class _LeaseHooks:
     """The `chaos.simulation.machine.MachineHooks` that run the lease components of one member."""
 
-    def __init__(
-        self, server: SimulatedMetadataServer, gateway: SimulatedGateway, installer: SnapshotInstaller
-    ) -> None:
+    def __init__(self, server: SimulatedMetadataServer, gateway: SimulatedGateway) -> None:
         self._server = server
         self._gateway = gateway
-        self._installer = installer
 
     def on_start(self) -> None:
         self._server.on_start()
@@ -57,7 +53,6 @@ class _LeaseHooks:
 
     def after_step(self, member: RaftNode) -> None:
         self._server.after_step(member)
-        self._installer.fetch_if_needed(member)
 
     def on_stop(self, *, power_lost: bool) -> None:
         self._server.on_stop(power_lost=power_lost)
@@ -79,12 +74,9 @@ class LeaseWorld:
         self.push: Callable[[], None] = lambda: None  # Makes a client propose a command.
         self.metadata_servers: dict[str, SimulatedMetadataServer] = {}
         self.gateways: dict[str, SimulatedGateway] = {}
-        self.installers: dict[str, SnapshotInstaller] = {}
-        replicas: dict[str, DatabaseReplica] = {}
         for name, machine in world.machines.items():
             replica = machine.replica
             assert isinstance(replica, DatabaseReplica)
-            replicas[name] = replica
             # The label strings seed the generators. Changing one would change the run of every seed with leases.
             server = SimulatedMetadataServer(
                 machine, replica, world, self.lease_network, Random(f"metadata/{plan.seed}/{name}")
@@ -92,10 +84,9 @@ class LeaseWorld:
             gateway = SimulatedGateway(
                 server, directory / f"{name}.state", world, Random(f"gateway/{plan.seed}/{name}")
             )
-            installer = SnapshotInstaller(machine, replicas, world, Random(f"crossing/{plan.seed}/{name}"))
             server.on_released = self._check_released
-            self.metadata_servers[name], self.gateways[name], self.installers[name] = server, gateway, installer
-            machine.hooks = _LeaseHooks(server, gateway, installer)
+            self.metadata_servers[name], self.gateways[name] = server, gateway
+            machine.hooks = _LeaseHooks(server, gateway)
 
     def clear_faults(self) -> None:
         """Undo all lease faults."""

@@ -193,7 +193,7 @@ def _tick_counting_any_term(self: Leader) -> None:
 
 def _tick_without_check_quorum(self: Leader) -> None:
     if self.is_leader:
-        self._SyncObj__lastResponseTime = dict.fromkeys(self.otherNodes, now())
+        self._SyncObj__lastResponseTime = dict.fromkeys(map(Node, self.peers), now())
     _original_tick(self)
 
 

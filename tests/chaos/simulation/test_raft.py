@@ -35,18 +35,18 @@ FIRST_CAMPAIGN_SEED = 1_000 * (1 + SEED)
 )
 def test_invariants_hold_under_random_faults(first_seed: int, seed_count: int, jobs: int) -> None:
     print(f"first seed: {first_seed}")
-    outcomes = list(run_seeds(first_seed, seed_count, jobs))
+    outcomes = list(run_seeds(first_seed, seed_count, jobs, membership=False))
     failed = [each for each in outcomes if each.invariant is not None]
     assert not failed, (
         f"{failed[0].trace_text}\nseed {failed[0].seed}: {failed[0].invariant}: {failed[0].detail}\n"
-        f"To reproduce: meridian chaos simulate --trace --from {failed[0].seed}"
+        f"To reproduce: meridian chaos simulate --no-membership --trace --from {failed[0].seed}"
     )
     assert sum(each.commits for each in outcomes) > 50 * seed_count
     assert sum(each.crashes for each in outcomes) > 3 * seed_count
     assert sum(each.terms for each in outcomes) > 2 * seed_count
 
 
-@pytest.mark.parametrize("seed", [pytest.param(3, marks=pytest.mark.smoke), 7, 8])  # Seed 8 uses leases.
+@pytest.mark.parametrize("seed", [pytest.param(3, marks=pytest.mark.smoke), 2, 8])  # 3 and 8 change members.
 def test_trace_is_independent_of_hash_seed(seed: int) -> None:
     script = "from chaos.simulation.plan import draw\nfrom chaos.simulation.world import simulate\n"
     script += f"print(simulate(draw({seed}), with_digest=True).digest)"
@@ -89,9 +89,9 @@ def test_disabled_guard_is_detected(guard: str) -> None:
     ],
 )
 def test_scenario_detects_its_target_mutation(scenario: str, removed: str) -> None:
-    seeds = islice((seed for seed in count(1) if draw(seed).scenario == scenario), 20)
+    seeds = islice((seed for seed in count(1) if draw(seed, membership=False).scenario == scenario), 20)
     detecting_seed = next(seed for seed in seeds if run(seed, removed=removed).invariant is not None)
-    assert run(detecting_seed).invariant is None
+    assert run(detecting_seed, membership=False).invariant is None
 
 
 def test_skipped_wal_fsync_is_detected() -> None:
@@ -103,7 +103,7 @@ def test_skipped_wal_fsync_is_detected() -> None:
 def test_guard_is_restored_after_mutated_run() -> None:
     removed = "only conflicting entries are truncated"
     seed = next(seed for seed in range(1, 40) if run(seed, removed=removed).invariant is not None)
-    assert run(seed).invariant is None
+    assert run(seed, membership=False).invariant is None
 
 
 def test_command_resumes_campaign_and_reports_violations(tmp_path: Path) -> None:

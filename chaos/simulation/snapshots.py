@@ -12,7 +12,7 @@ from typing import Protocol
 
 from chaos.simulation.machine import Machine
 from chaos.simulation.network import SimulatedNetwork
-from chaos.simulation.replica import DatabaseReplica, SnapshotData
+from chaos.simulation.replica import SnapshotData
 from chaos.simulation.trace import SimulationTrace
 from consensus.raft.node import RaftNode
 
@@ -34,11 +34,8 @@ class InstallerWorld(Protocol):
 class SnapshotInstaller:
     """The component that installs a snapshot when a member needs entries that have been compacted."""
 
-    def __init__(
-        self, machine: Machine, replicas: dict[str, DatabaseReplica], world: InstallerWorld, rng: Random
-    ) -> None:
+    def __init__(self, machine: Machine, world: InstallerWorld, rng: Random) -> None:
         self._machine = machine
-        self._replicas = replicas
         self._world = world
         self._rng = rng
         self._fetching_incarnation = 0  # The incarnation that is fetching a snapshot, or 0 if none is.
@@ -52,7 +49,7 @@ class SnapshotInstaller:
             self._later(lambda: self._fetch(sender, incarnation))
 
     def _fetch(self, sender: str, incarnation: int) -> None:
-        source, replica = self._world.machines[sender], self._replicas[sender]
+        source, replica = self._world.machines[sender], self._world.machines[sender].replica
         pairs = ((sender, self._machine.name), (self._machine.name, sender))
         if self._fetching_incarnation == incarnation:
             self._fetching_incarnation = 0
@@ -66,18 +63,18 @@ class SnapshotInstaller:
         self._later(lambda: self._machine.enqueue(lambda member: self._install(member, snapshot, incarnation)))
 
     def _install(self, member: RaftNode, snapshot: SnapshotData, incarnation: int) -> None:
-        machine, replica = self._machine, self._replicas[self._machine.name]
+        machine, replica = self._machine, self._machine.replica
         if self._fetching_incarnation != incarnation or machine.incarnation != incarnation:
             return
         self._fetching_incarnation = 0
-        base, term = snapshot.metadata.applied, snapshot.metadata.term
+        base, term = snapshot.applied, snapshot.term
         if base <= replica.applied or machine.volume.full:
             return
         self._world.trace.add(self._world.now, "snapshot", machine.name, replica.applied, base)
         machine.observer.before_snapshot_install(base, term)
         member.core.storage.set_snapshot_base((base, term))
         replica.install(snapshot)
-        member.apply_snapshot(base, term)
+        member.apply_snapshot(base, term, replica.membership())
         machine.observer.after_snapshot_install(base)
         self.count += 1
 

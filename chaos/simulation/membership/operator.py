@@ -1,0 +1,159 @@
+"""The simulated operator, which proposes membership changes and replaces disks.
+
+Many of its proposals are invalid or unsafe, and the leader must refuse those. Nodes are added by the production code,
+because a node with an empty disk asks to join. A removed node keeps running until the operator wipes it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from chaos.simulation.machine import Machine
+from chaos.simulation.scenario_steps import ScenarioWorld, current_leader, request_read_index
+from consensus.model.members import Member, Membership
+from consensus.raft.node import RaftNode
+
+_UNSAFE_WIPE_PROBABILITY = 0.1  # The probability of going ahead with a wipe that destroys the quorum.
+
+
+class OperatorWorld(ScenarioWorld, Protocol):
+    """The parts of the simulated world that the operator uses."""
+
+    def wipe(self, name: str) -> None:
+        """Stop a node and erase its disk. It is restarted under the same name after a random delay."""
+
+
+class Operator:
+    """The operator of one run. It starts as soon as it is created."""
+
+    def __init__(self, world: OperatorWorld) -> None:
+        self._world = world
+        self._members = world.checker.members
+        self._rng = Random(f"operator/{world.plan.seed}")
+        self._stopped = False
+        self._witnesses: set[str] = set()  # The nodes that have had a log ever since the first node was last wiped.
+        self._schedule_action()
+
+    def stop(self) -> None:
+        """Stop making changes."""
+        self._stopped = True
+
+    def has_quorum(self, without: str = "") -> bool:
+        """Return whether a majority of the voters still has its disk, in every membership that may take effect."""
+        machines = [each for each in self._world.machines.values() if each.name != without]
+        nodes = {self._members.node(each.name) for each in machines}
+        committed = self._members.committed
+        newest = [self._members.membership_at(each.observer.last_entry) for each in machines]
+        pending = [each for each in newest if each and (committed is None or each.version > committed.version)]
+        return all(self._members.is_majority(nodes, each) for each in (committed, *pending))
+
+    def unsettled_nodes(self) -> list[str]:
+        """Return the nodes that are not yet members with their final role, and wipe those that were removed."""
+        self._wipe_removed()
+        membership = self._members.committed
+        settled = {(each.name, each.id) for each in membership.members if not each.promote} if membership else set()
+        return [name for name in self._world.machines if self._members.node(name) not in settled]
+
+    def _schedule_action(self) -> None:
+        self._later(self._rng.expovariate(1 / self._world.plan.mean_change_interval), self._act)
+
+    def _later(self, seconds: float, call: Callable[[], None]) -> None:
+        self._world.schedule(seconds, "operator", lambda: None if self._stopped else call())
+
+    def _act(self) -> None:
+        actions = (self._propose, self._wipe_any, self._wipe_removed, self._strand_leader, self._transfer_and_propose)
+        self._rng.choices(actions, (10, 2, 3, 1, 1))[0]()
+        self._schedule_action()
+
+    # Proposals
+
+    def _propose(self) -> None:
+        """Propose one change, or two in quick succession, on the leader or on any other node."""
+        leader = current_leader(self._world)
+        machine = leader if leader and self._rng.random() < 0.7 else self._random_machine()
+        for _ in range(self._rng.choice((1, 1, 2))):
+            machine.enqueue(self._propose_on)
+
+    def _propose_on(self, node: RaftNode) -> None:
+        core = node.core
+        if membership := core.membership if core.is_leader else core.storage.committed_membership(core.commit):
+            node.propose(self._random_change(membership), lambda _: None)
+
+    def _random_change(self, old: Membership) -> Membership:
+        first, second = self._rng.choice(old.members), self._rng.choice(old.members)
+        kind = self._rng.choices(("role", "remove", "two roles", "add voter"), (12, 2, 2, 1))[0]
+        self._world.trace.add(self._world.now, "change", kind, first.name, second.name, old.version)
+        if kind == "remove":
+            return old.without(first.name)
+        if kind == "add voter" and (names := [name for name in self._world.machines if old.get(name) is None]):
+            return old.with_member(Member(*self._members.node(names[0]), voter=True))
+        new = old.with_member(replace(first, voter=not first.voter, promote=False))
+        if kind == "two roles":
+            new = replace(new.with_member(replace(second, voter=not second.voter, promote=False)), version=new.version)
+        return new
+
+    def _transfer_and_propose(self) -> None:
+        """Move the leadership, and propose changes while the new leader is taking over."""
+        if (successor := self._transfer()) is not None:
+            plan = self._world.plan
+            for step in range(3, 7):
+                self._later(step * (plan.delay + plan.jitter / 2), lambda: successor.enqueue(self._propose_on))
+
+    def _strand_leader(self) -> None:
+        """Move the leadership, leave the old leader connected only to the learners, and read from that side."""
+        world, leader, membership = self._world, current_leader(self._world), self._members.committed
+        if leader is None or membership is None or self._transfer() is None:
+            return
+        side = [leader.name, *(each.name for each in membership.members if not each.voter)]
+        pairs = [pair for pair in world.network.links if pair[0] not in side and pair[1] in side]
+        for pair in pairs:
+            world.network.cut(*pair, buffer=True)
+        seconds = world.plan.timing.election_min
+        for pair in pairs:
+            world.schedule(seconds, "operator", lambda pair=pair: world.network.heal(*pair))  # type: ignore[misc]
+        for _ in range(6):
+            reader = world.machines[self._rng.choice(side)]
+            self._later(seconds * self._rng.random(), lambda reader=reader: request_read_index(world, reader))  # type: ignore[misc]
+
+    def _transfer(self) -> Machine | None:
+        """Ask the leader to hand over to another voter, and return that voter."""
+        leader, membership = current_leader(self._world), self._members.committed
+        names = [each.name for each in membership.voters if each.name != leader.name] if leader and membership else []
+        if leader is None or not names:
+            return None
+        name = self._rng.choice(names)
+
+        def transfer(node: RaftNode) -> None:
+            node.move_leader(name)
+
+        leader.enqueue(transfer)
+        return self._world.machines[name]
+
+    # Wipes
+
+    def _wipe_any(self) -> None:
+        name = self._random_machine().name
+        if self.has_quorum(without=name) or self._rng.random() < _UNSAFE_WIPE_PROBABILITY:
+            self._wipe(name)
+
+    def _wipe_removed(self) -> None:
+        for name, member_id in list(self._members.ids.items()):
+            if self._members.committed and self._members.committed.is_removed(member_id):
+                self._wipe(name)
+
+    def _wipe(self, name: str) -> None:
+        """Wipe a node, unless all nodes could then appear empty to the first one, which would create a new cluster."""
+        first, machines = self._world.plan.names[0], self._world.machines
+        with_log = {each.name for each in machines.values() if each.observer.last_entry[0] > 1 and each.name != name}
+        if name == first:
+            self._witnesses = with_log
+        if first in with_log or with_log & self._witnesses:
+            self._witnesses.discard(name)
+            self._world.wipe(name)
+
+    def _random_machine(self) -> Machine:
+        return self._rng.choice(list(self._world.machines.values()))

@@ -1,8 +1,8 @@
 """A certificate authority (CA) for clusters that have no PKI of their own.
 
-The CA is one key in one directory, which should be kept off the nodes. It signs a certificate for each member, and
-members trust only certificates that it has signed. The cluster id is part of the CA's certificate, so members of
-different clusters never accept each other.
+The CA is one key, which either the cluster keeps (see `node.features.enrollment`) or the operator keeps in a directory.
+It signs a certificate for each member, and members trust only certificates that it has signed. The cluster id is part
+of the CA's certificate, so members of different clusters never accept each other.
 
 Output is written atomically: files go into a temporary sibling directory, which is synced and then renamed into place.
 An existing directory is never overwritten.
@@ -17,7 +17,7 @@ import re
 import shutil
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from pathlib import Path, PurePosixPath
 from typing import Self
 
@@ -32,16 +32,18 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from consensus.system import clock, disk, entropy
+from consensus.system import disk, entropy
 from consensus.system.directories import make_directory
 from consensus.transport.handshake import dns_name
+from node.pki.certificates import cluster_id_of, utc_now
 
 CA_VALIDITY_DAYS = 3650
 MEMBER_VALIDITY_DAYS = 730
+RENEWED_VALIDITY_DAYS = 90  # For the certificates that the cluster issues and renews.
 CA_CERTIFICATE, CA_KEY = "ca.crt", "ca.key"
 CERTIFICATE, KEY = "node.crt", "node.key"
 
-_SKEW = timedelta(hours=1)  # Backdate certificates so that a node whose clock is behind accepts them.
+_SKEW = timedelta(minutes=5)  # Backdate certificates so that a node whose clock is behind accepts them.
 _MEMBER = re.compile(r"(?=.{1,63}\Z)[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*", re.ASCII)
 _CLUSTER_ID = re.compile(r"[0-9a-f]{32}", re.ASCII)
 
@@ -78,12 +80,13 @@ class CertificateAuthority:
     key: ec.EllipticCurvePrivateKey = field(repr=False)
 
     @classmethod
-    def create(cls) -> Self:
-        """Create a CA for a new cluster, valid for ten years."""
-        cluster_id = entropy.token_bytes(16).hex()
-        key = ec.generate_private_key(ec.SECP256R1())
-        name = _name("Meridian cluster authority", cluster_id)
-        builder = _builder(name, name, key.public_key(), CA_VALIDITY_DAYS)
+    def create(cls, cluster_id: str = "") -> Self:
+        """Create a CA that is valid for ten years, by default with a new cluster id."""
+        cluster_id = cluster_id or entropy.token_bytes(16).hex()
+        key = generate_key()
+        # During a rotation, two CAs are trusted. TLS libraries look them up by name, so their names must differ.
+        name = _name(f"Meridian cluster authority {entropy.token_bytes(4).hex()}", cluster_id)
+        builder = _builder(name, name, key.public_key(), utc_now() - _SKEW, utc_now() + timedelta(CA_VALIDITY_DAYS))
         certificate = (
             builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .add_extension(_key_usage(authority=True), critical=True)
@@ -100,16 +103,20 @@ class CertificateAuthority:
             CertificateAuthorityError: the files are missing or invalid, or the key does not match the certificate.
         """
         try:
-            certificate = x509.load_pem_x509_certificate((directory / CA_CERTIFICATE).read_bytes())
-            key = load_pem_private_key((directory / CA_KEY).read_bytes(), None)
+            return cls.parse((directory / CA_CERTIFICATE).read_bytes(), (directory / CA_KEY).read_bytes(), directory)
         except OSError as error:
             raise CertificateAuthorityError(
                 f"no CA in {directory}: {error}; create one with `meridian cluster ca`"
             ) from error
+
+    @classmethod
+    def parse(cls, certificate_pem: bytes, key_pem: bytes, directory: Path = Path()) -> Self:
+        """Parse the contents of a CA's `files`. Raises the same errors as `load`, which name `directory`."""
+        try:
+            certificate, key = x509.load_pem_x509_certificate(certificate_pem), load_pem_private_key(key_pem, None)
         except (ValueError, TypeError) as error:
             raise CertificateAuthorityError(f"cannot read the CA in {directory}: {error}") from error
-        organizations = certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)
-        cluster_id = str(organizations[0].value) if organizations else ""
+        cluster_id = cluster_id_of(certificate)
         if not _CLUSTER_ID.fullmatch(cluster_id):
             raise CertificateAuthorityError(
                 f"{directory / CA_CERTIFICATE} is not a cluster CA certificate: "
@@ -124,24 +131,39 @@ class CertificateAuthority:
     @property
     def files(self) -> dict[str, bytes]:
         """The contents of each file, keyed by the file name that `load` expects."""
-        return {CA_CERTIFICATE: _pem(self.certificate), CA_KEY: _pem_key(self.key)}
+        return {CA_CERTIFICATE: _pem(self.certificate), CA_KEY: encode_key(self.key)}
 
     @property
     def expires(self) -> datetime:
         """The expiry time of the CA certificate, after which no member certificate is valid."""
         return self.certificate.not_valid_after_utc
 
-    def issue(self, member: str, days: int = MEMBER_VALIDITY_DAYS) -> IssuedCertificate:
-        """Issue a new certificate and key for `member`, valid for `days` or until the CA expires.
+    def issue(
+        self, member: str, days: int = MEMBER_VALIDITY_DAYS, not_before: datetime | None = None
+    ) -> IssuedCertificate:
+        """Issue a new key and a certificate for it. The arguments and the errors are those of `sign`."""
+        key = generate_key()
+        certificate = self.sign(member, key.public_key(), days, not_before)
+        expires = x509.load_pem_x509_certificate(certificate).not_valid_after_utc
+        return IssuedCertificate(member, expires, _pem(self.certificate), certificate, encode_key(key))
+
+    def sign(
+        self, member: str, public_key: ec.EllipticCurvePublicKey, days: int, not_before: datetime | None = None
+    ) -> bytes:
+        """Return a PEM certificate for `member` that is valid for `days` from now, or until the CA expires.
+
+        `not_before` determines whether the certificate counts as revoked (see `valid_from`).
 
         Raises:
             CertificateAuthorityError: the member name is invalid, or the CA has expired.
         """
-        key = ec.generate_private_key(ec.SECP256R1())
+        if self.expires <= utc_now():
+            raise CertificateAuthorityError(f"the CA certificate expired on {self.expires:%Y-%m-%d}: create a new CA")
         purposes = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]
         name = dns_name(check_member_name(member), self.cluster_id)
         subject = _name(member, self.cluster_id)
-        builder = _builder(subject, self.certificate.subject, key.public_key(), days, latest_expiry=self.expires)
+        end = min(utc_now() + timedelta(days), self.expires)
+        builder = _builder(subject, self.certificate.subject, public_key, not_before or valid_from(), end)
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
         certificate = (
             builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
@@ -151,9 +173,23 @@ class CertificateAuthority:
             .add_extension(issuer, critical=False)
             .sign(self.key, hashes.SHA256())
         )
-        return IssuedCertificate(
-            member, certificate.not_valid_after_utc, _pem(self.certificate), _pem(certificate), _pem_key(key)
-        )
+        return _pem(certificate)
+
+
+def valid_from(revoked: int = 0) -> datetime:
+    """Return the start of a new certificate's validity, given the value of `Membership.revoked` for its name."""
+    now = utc_now()
+    return max(now - _SKEW, datetime.fromtimestamp(revoked, now.tzinfo))
+
+
+def generate_key() -> ec.EllipticCurvePrivateKey:
+    """Generate a P-256 key."""
+    return ec.generate_private_key(ec.SECP256R1())
+
+
+def encode_key(key: ec.EllipticCurvePrivateKey) -> bytes:
+    """Encode a key as unencrypted PEM."""
+    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
 def check_member_name(name: str) -> str:
@@ -232,24 +268,16 @@ def _name(common_name: str, cluster_id: str) -> x509.Name:
 
 
 def _builder(
-    subject: x509.Name,
-    issuer: x509.Name,
-    public_key: ec.EllipticCurvePublicKey,
-    days: int,
-    latest_expiry: datetime | None = None,
+    subject: x509.Name, issuer: x509.Name, public_key: ec.EllipticCurvePublicKey, start: datetime, end: datetime
 ) -> x509.CertificateBuilder:
-    now = datetime.fromtimestamp(clock.wall_ms() // 1000, UTC)
-    end = now + timedelta(days=days)
-    if latest_expiry is not None and latest_expiry <= now:
-        raise CertificateAuthorityError(f"the CA certificate expired on {latest_expiry:%Y-%m-%d}: create a new CA")
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(public_key)
         .serial_number(int.from_bytes(entropy.token_bytes(16)) + 1)
-        .not_valid_before(now - _SKEW)
-        .not_valid_after(min(end, latest_expiry) if latest_expiry else end)
+        .not_valid_before(start)
+        .not_valid_after(end)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)
     )
 
@@ -270,7 +298,3 @@ def _key_usage(*, authority: bool) -> x509.KeyUsage:
 
 def _pem(certificate: x509.Certificate) -> bytes:
     return certificate.public_bytes(Encoding.PEM)
-
-
-def _pem_key(key: ec.EllipticCurvePrivateKey) -> bytes:
-    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())

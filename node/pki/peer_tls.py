@@ -8,52 +8,65 @@ from __future__ import annotations
 
 import logging
 import ssl
-from collections.abc import Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import Any
 
-from node.config.schema import ClusterConfig
+from node.config.schema import Config
+from node.pki.credentials import credential_paths, require_valid
+from node.pki.reloading import Reloading
 
 log = logging.getLogger(__name__)
 
 
-def server_context(cluster: ClusterConfig) -> ssl.SSLContext:
-    """Return a server context that requires a client certificate signed by the cluster's CA.
+def server_context(config: Config) -> Reloading[ssl.SSLContext]:
+    """Return a server context that rejects client certificates which the cluster's CA has not signed.
+
+    A client may also have no certificate, so that it can ask to join. The server must keep such clients apart.
 
     Raises:
         ssl.SSLError, OSError: the certificates or the key could not be loaded.
     """
-    return _configure(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), cluster)
+    return _reloading(config, ssl.PROTOCOL_TLS_SERVER, ssl.CERT_OPTIONAL)
 
 
-def client_context(cluster: ClusterConfig) -> ssl.SSLContext:
+def client_context(config: Config) -> Reloading[ssl.SSLContext]:
     """Return a client context that verifies the server's certificate and host name.
 
     Raises:
         ssl.SSLError, OSError: the certificates or the key could not be loaded.
     """
-    return _configure(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), cluster)
+    return _reloading(config, ssl.PROTOCOL_TLS_CLIENT, ssl.CERT_REQUIRED)
 
 
-def _configure(context: ssl.SSLContext, cluster: ClusterConfig) -> ssl.SSLContext:
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.verify_mode = ssl.CERT_REQUIRED
-    context.set_alpn_protocols(["http/1.1"])
-    context.load_verify_locations(cluster.ca)
-    context.load_cert_chain(cluster.certificate, cluster.key)
-    return context
+def _reloading(config: Config, protocol: int, verify_mode: ssl.VerifyMode) -> Reloading[ssl.SSLContext]:
+    def load() -> ssl.SSLContext:
+        context, paths = ssl.SSLContext(protocol), credential_paths(config)
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context.verify_mode = verify_mode
+        context.set_alpn_protocols(["http/1.1"])
+        context.load_verify_locations(paths.ca)
+        context.load_cert_chain(paths.certificate, paths.key, password="")  # Never prompt for a passphrase.
+        return context
+
+    return Reloading(lambda: credential_paths(config), load, lambda _: require_valid(config))
 
 
 class PeerVerifier:
-    """A check that a peer's certificate names one of the other members of this cluster."""
+    """A check that a peer's certificate names one of the other members of this cluster, and is not revoked.
 
-    def __init__(self, cluster: ClusterConfig, name: str) -> None:
-        self._cluster_id = cluster.id
-        self._peers = frozenset(cluster.addresses) - {name}
+    `is_revoked` takes a member name and the Unix time at which the certificate became valid.
+    """
+
+    def __init__(self, cluster_id: str, peers: Container[str], is_revoked: Callable[[str, float], bool]) -> None:
+        self._cluster_id = cluster_id
+        self._peers = peers
+        self._is_revoked = is_revoked
 
     def __call__(self, certificate: Mapping[str, Any]) -> bool:
         """Return whether to accept a verified certificate, given in `getpeercert` format. Logs rejections."""
         members, clusters = _subject_values(certificate, "commonName"), _subject_values(certificate, "organizationName")
-        if clusters == [self._cluster_id] and len(members) == 1 and members[0] in self._peers:
+        is_member = clusters == [self._cluster_id] and len(members) == 1 and members[0] in self._peers
+        if is_member and not self._is_revoked(members[0], ssl.cert_time_to_seconds(certificate["notBefore"])):
             return True
         log.warning("peer_refused", extra={"members": members, "clusters": clusters})
         return False

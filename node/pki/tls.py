@@ -6,21 +6,20 @@ import ssl
 from pathlib import Path
 
 from node.config.schema import ListenConfig
+from node.pki.reloading import Reloading
+from node.pki.reloading import TlsConfigError as TlsConfigError  # noqa: PLC0414
 
 
-class TlsConfigError(Exception):
-    """The certificate or its key is unusable. The message names the files and the problem."""
-
-
-def load_tls_context(listen: ListenConfig) -> ssl.SSLContext | None:
-    """Read the configured certificate and return a server context, or None if the node serves plain HTTP.
+def load_tls_context(listen: ListenConfig) -> Reloading[ssl.SSLContext] | None:
+    """Return a server context that follows the configured certificate's files, or None if the node serves plain HTTP.
 
     Raises:
         TlsConfigError: the certificate or its key is unusable.
     """
     if not listen.tls_certificate:
         return None
-    return tls_context(Path(listen.tls_certificate), Path(listen.tls_key))
+    paths = Path(listen.tls_certificate), Path(listen.tls_key)
+    return Reloading(lambda: paths, lambda: tls_context(*paths))
 
 
 def tls_context(certificate: Path, key: Path) -> ssl.SSLContext:

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from node.config.schema import ClusterConfig
+from consensus.model.members import Membership
+from node.config.schema import ClusterConfig, Config
 from node.pki.peer_tls import PeerVerifier, client_context, server_context
 from tests.support.member_certificates import CLUSTER_ID, CertificateAuthority
 
@@ -16,7 +17,7 @@ MEMBERS = ("eu=127.0.0.1:1", "us=127.0.0.1:2")
 
 
 def certificate(*names: tuple[str, str]) -> dict[str, Any]:
-    return {"subject": tuple((name,) for name in names)}
+    return {"subject": tuple((name,) for name in names), "notBefore": "Jan  1 00:01:40 1970 GMT"}
 
 
 CN, ON = "commonName", "organizationName"
@@ -39,19 +40,25 @@ CN, ON = "commonName", "organizationName"
     ],
 )
 def test_only_other_members_of_the_cluster_are_accepted(names: list[tuple[str, str]], accepted: bool) -> None:
-    verify = PeerVerifier(ClusterConfig(id=CLUSTER_ID, members=MEMBERS), "eu")
+    verify = PeerVerifier(CLUSTER_ID, {"us"}, lambda *_: False)
     assert verify(certificate(*names)) is accepted
 
 
 def test_peer_without_a_certificate_is_rejected() -> None:
-    assert not PeerVerifier(ClusterConfig(id=CLUSTER_ID, members=MEMBERS), "eu")({})
+    assert not PeerVerifier(CLUSTER_ID, {"us"}, lambda *_: False)({})
 
 
-def test_both_sides_require_certificates_and_tls_1_2(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("revoked", "accepted"), [(100, True), (101, False)])
+def test_certificate_from_before_a_revocation_is_rejected(revoked: int, accepted: bool) -> None:
+    verify = PeerVerifier(CLUSTER_ID, {"us"}, Membership("", 1, (), revoked={"us": revoked}).is_revoked)
+    assert verify(certificate((CN, "us"), (ON, CLUSTER_ID))) is accepted
+
+
+def test_both_sides_verify_certificates_and_require_tls_1_2(tmp_path: Path) -> None:
     files = CertificateAuthority(tmp_path).issue("eu")
-    paths = {"ca": str(files.ca), "certificate": str(files.certificate), "key": str(files.key)}
-    cluster = ClusterConfig(id=CLUSTER_ID, members=MEMBERS, **paths)
-    for context in (server_context(cluster), client_context(cluster)):
-        assert context.verify_mode is ssl.CERT_REQUIRED
-        assert context.minimum_version is ssl.TLSVersion.TLSv1_2
-    assert client_context(cluster).check_hostname
+    paths: dict[str, Any] = {"ca": str(files.ca), "certificate": str(files.certificate), "key": str(files.key)}
+    config = Config(cluster=ClusterConfig(id=CLUSTER_ID, members=MEMBERS, **paths))
+    server, client = server_context(config)(), client_context(config)()
+    assert (server.verify_mode, client.verify_mode) == (ssl.CERT_OPTIONAL, ssl.CERT_REQUIRED)
+    assert server.minimum_version is client.minimum_version is ssl.TLSVersion.TLSv1_2
+    assert client.check_hostname

@@ -27,7 +27,7 @@ def test_tls_context_is_created_only_if_configured(files: tuple[Path, Path]) -> 
     assert load_tls_context(ListenConfig()) is None
     context = load_tls_context(ListenConfig(tls_certificate=str(files[0]), tls_key=str(files[1])))
     assert context
-    assert context.minimum_version == ssl.TLSVersion.TLSv1_2
+    assert context().minimum_version == ssl.TLSVersion.TLSv1_2
 
 
 @pytest.mark.parametrize("missing", [0, 1])

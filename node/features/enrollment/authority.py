@@ -1,0 +1,278 @@
+"""The CA that the cluster keeps in its state, and its rotation.
+
+The key is encrypted with the cluster's secret key, so every member can sign certificates. A rotation has three steps,
+and the leader takes the next one only when every member's files reflect the previous one:
+
+1. The members trust both CAs.
+2. The new CA signs, and each member replaces its certificate.
+3. The members stop trusting the old CA.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from pathlib import Path
+from typing import Annotated, Literal, Self
+
+import msgspec
+from cryptography import x509
+from msgspec import Meta
+from msgspec.structs import replace
+
+from consensus.model.members import MEMBERSHIP_VERSION, Membership
+from consensus.proposer import Proposer
+from consensus.state.cluster import get_membership
+from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
+from consensus.state.resources import get_resource
+from consensus.state.view import ReadTxn
+from consensus.system import clock
+from node.access import Action
+from node.cluster.calls import peer_call
+from node.cluster.client import ClusterClient, UnreachableMember
+from node.config.schema import Config
+from node.controllers import Controller, ControllerContext
+from node.errors import Conflict, InvalidRequest, SecretUnavailable
+from node.management.operation import operation
+from node.management.services import Services
+from node.pki.ca import CA_CERTIFICATE, CA_KEY, CertificateAuthority, CertificateAuthorityError
+from node.pki.certificates import cluster_id_of, fingerprint
+from node.pki.credentials import NEW_CA_FILE, TLS_DIRECTORY, read_certificate
+from node.pki.reloading import TlsConfigError
+from node.resources.keys import KeyFiles, Keyring
+from node.schemas.api import ApiRequest
+from node.schemas.replication import NoArguments, Schema
+
+KIND, NAME = "ClusterAuthority", "default"  # An internal kind, which the API does not expose.
+POLL_SECONDS = 0.5  # Longer than the metadata server needs to load new files.
+NEW_CA_SECONDS = 20.0  # How long a request waits for a new cluster to store its CA.
+REPLACEMENT_SECONDS = 60.0  # How long a rotation waits for the successor of a replaced member.
+
+_PURPOSE = "the key of the cluster's CA"
+
+log = logging.getLogger(__name__)
+
+
+class StoredCa(msgspec.Struct, frozen=True):
+    """A CA's PEM certificate and its encrypted key."""
+
+    pem: str
+    key: str
+
+    @classmethod
+    async def encrypt(cls, authority: CertificateAuthority, keyring: Keyring) -> Self:
+        """Encrypt a CA. Raises SecretUnavailable as `Keyring.encrypt` does."""
+        files = authority.files
+        return cls(files[CA_CERTIFICATE].decode(), await keyring.encrypt(files[CA_KEY].decode(), _PURPOSE))
+
+    async def decrypt(self, keyring: Keyring) -> CertificateAuthority:
+        """Decrypt the CA. Raises SecretUnavailable as `Keyring.decrypt` does."""
+        return CertificateAuthority.parse(self.pem.encode(), (await keyring.decrypt(self.key, _PURPOSE)).encode())
+
+    def decrypt_locally(self, files: KeyFiles) -> CertificateAuthority:
+        """Decrypt the CA without a running node. Raises SecretUnavailable as `KeyFiles.decrypt` does."""
+        return CertificateAuthority.parse(self.pem.encode(), files.decrypt(self.key, _PURPOSE).encode())
+
+    @property
+    def certificate(self) -> x509.Certificate:
+        """The parsed certificate."""
+        return x509.load_pem_x509_certificate(self.pem.encode())
+
+
+class Authority(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The CA that signs, and during a rotation the `next` or the `previous` one. `version` is that of the resource."""
+
+    signer: StoredCa
+    next: StoredCa | None = None
+    previous: StoredCa | None = None
+    version: int = 0
+
+    @property
+    def trusted(self) -> list[StoredCa]:
+        """The CAs that the members must trust, oldest first."""
+        return [each for each in (self.previous, self.signer, self.next) if each]
+
+    @property
+    def trusted_pem(self) -> bytes:
+        """The contents of the members' CA file."""
+        return "".join(each.pem for each in self.trusted).encode()
+
+    @property
+    def is_rotating(self) -> bool:
+        """Whether a rotation is in progress."""
+        return bool(self.next or self.previous)
+
+
+def get_authority(txn: ReadTxn, cluster_id: str) -> Authority | None:
+    """Return the CA, or None if the cluster keeps none. A restored state may have that of another cluster."""
+    if (stored := get_resource(txn, KIND, NAME)) is None:
+        return None
+    authority = replace(msgspec.json.decode(stored.spec, type=Authority), version=stored.version)
+    return authority if cluster_id_of(authority.signer.certificate) == cluster_id else None
+
+
+async def store_authority(proposer: Proposer, authority: Authority) -> None:
+    """Store the CA. If it has a `version`, raise Conflict unless the stored one still has that version."""
+    write = ResourceWrite(KIND, NAME, msgspec.json.encode(replace(authority, version=0)), authority.version or None)
+    if (await proposer.propose(WriteResources((write,)))).status is not ResultStatus.DONE:
+        raise Conflict("the cluster's CA was changed by another request; try again")
+
+
+def new_ca_file(config: Config) -> Path:
+    """Return the file in which the first member of a cluster has the CA until it is stored in the log."""
+    return config.data / TLS_DIRECTORY / NEW_CA_FILE
+
+
+async def require_authority(services: Services) -> Authority:
+    """Return the CA, or raise Conflict if the cluster keeps none."""
+    if (authority := await _find_authority(services)) is None:
+        raise Conflict(
+            "this cluster uses pre-issued certificates and does not keep its CA: "
+            "import the CA with `meridian cluster rotate-ca --import DIR`"
+        )
+    return authority
+
+
+async def _find_authority(services: Services) -> Authority | None:
+    config = services.config
+    if not config.cluster.members:
+        raise Conflict("this node is standalone: stop it and run `meridian cluster create`")
+    try:
+        async with asyncio.timeout(NEW_CA_SECONDS):
+            while new_ca_file(config).exists():  # noqa: ASYNC110
+                await asyncio.sleep(POLL_SECONDS / 10)
+    except TimeoutError as error:
+        raise SecretUnavailable("the new cluster has not stored its CA yet; try again") from error
+    if await services.read(lambda txn: txn.cluster_version) < MEMBERSHIP_VERSION:
+        raise Conflict(f"this needs cluster version {MEMBERSHIP_VERSION}: see `meridian cluster version`")
+    return await services.read(lambda txn: get_authority(txn, config.cluster.id))
+
+
+class MemberTrust(Schema, frozen=True):
+    """The fingerprints of the CAs that a member trusts, and of the one that signed its certificate."""
+
+    member: str
+    region: str
+    trusted: tuple[str, ...] = ()
+    issuer: str = ""
+
+
+@peer_call("certificates")
+async def member_trust(config: Config, request: NoArguments) -> MemberTrust:
+    """Describe the member's certificate files."""
+    reply = MemberTrust(member=config.node.name, region=config.node.region)
+    try:
+        own = read_certificate(config)
+    except TlsConfigError:
+        return reply
+    issuer = fingerprint(own.issuer) if own.issuer else ""
+    return replace(reply, trusted=tuple(map(fingerprint, own.trusted)), issuer=issuer)
+
+
+async def waiting_for(authority: Authority, config: Config, cluster: ClusterClient) -> dict[str, str]:
+    """Return the members whose files do not reflect `authority`, each with the reason."""
+    trusted, waiting = tuple(fingerprint(each.certificate) for each in authority.trusted), {}
+    for reply in await _ask_members(config, cluster):
+        if isinstance(reply, UnreachableMember):
+            waiting[reply.member] = "it is not responding; start it, or remove it from the cluster"
+        elif (reply.trusted, reply.issuer) != (trusted, fingerprint(authority.signer.certificate)):
+            waiting[reply.member] = "it has not updated its certificates yet"
+    return waiting
+
+
+async def _ask_members(config: Config, cluster: ClusterClient) -> list[MemberTrust | UnreachableMember]:
+    return [await member_trust.handler(config, NoArguments()), *await cluster.call_others(member_trust, NoArguments())]
+
+
+class CaStatus(Schema, frozen=True):
+    """The state of the cluster's CA.
+
+    Attributes:
+        fingerprint: The SHA-256 hash of the certificate of the CA that signs.
+        step: The step of a rotation: the members start to trust the new CA, or they replace their certificates.
+        waiting: The members that have not finished this step, each with the reason.
+    """
+
+    fingerprint: str
+    step: Literal["trust", "reissue", "done"]
+    waiting: dict[str, str]
+
+
+class CaImport(ApiRequest, frozen=True):
+    """The PEM certificate and the unencrypted PEM key of the CA that signed the members' certificates."""
+
+    certificate: Annotated[str, Meta(max_length=16_384)]
+    key: Annotated[str, Meta(max_length=16_384)]
+
+
+@operation("GET", "/cluster/ca", Action.INSPECT, Conflict, SecretUnavailable)
+async def get_ca(services: Services, _: ApiRequest) -> CaStatus:
+    """Get the state of the cluster's CA, and the progress of its rotation."""
+    return await _status(services, await require_authority(services))
+
+
+@operation("POST", "/cluster/ca/rotation", Action.MANAGE, Conflict, SecretUnavailable)
+async def rotate_ca(services: Services, _: ApiRequest) -> CaStatus:
+    """Start replacing the cluster's CA and all member certificates, unless a rotation is in progress."""
+    authority = await require_authority(services)
+    if not authority.is_rotating:
+        new = await StoredCa.encrypt(CertificateAuthority.create(services.config.cluster.id), services.keyring)
+        authority = replace(authority, next=new)
+        await store_authority(services.proposer, authority)
+    return await _status(services, authority)
+
+
+@operation("PUT", "/cluster/ca", Action.MANAGE, InvalidRequest, Conflict, SecretUnavailable)
+async def import_ca(services: Services, request: CaImport) -> CaStatus:
+    """Let the cluster keep the CA of its pre-issued certificates, which enables join tokens and renewal."""
+    try:
+        imported = CertificateAuthority.parse(request.certificate.encode(), request.key.encode())
+    except CertificateAuthorityError as error:
+        raise InvalidRequest(str(error)) from error
+    authority = await _find_authority(services)
+    if authority and (authority.is_rotating or authority.signer.certificate != imported.certificate):
+        raise Conflict("the cluster already keeps another CA")
+    if imported.cluster_id != services.config.cluster.id:
+        raise InvalidRequest(f"this is the CA of another cluster, {imported.cluster_id}")
+    for reply in await _ask_members(services.config, services.cluster):
+        if isinstance(reply, UnreachableMember):
+            raise Conflict(f"every member must be running, but {reply.member} is not responding")
+        if reply.issuer != fingerprint(imported.certificate):
+            raise InvalidRequest(f"this CA did not sign the certificate of {reply.member}")
+    authority = Authority(await StoredCa.encrypt(imported, services.keyring))
+    await store_authority(services.proposer, authority)
+    return await _status(services, authority)
+
+
+async def _status(services: Services, authority: Authority) -> CaStatus:
+    return CaStatus(
+        fingerprint=fingerprint(authority.signer.certificate),
+        step="trust" if authority.next else "reissue" if authority.previous else "done",
+        waiting=await waiting_for(authority, services.config, services.cluster),
+    )
+
+
+async def advance_rotation(context: ControllerContext) -> None:
+    """Take the next step of a rotation whenever all members have finished the previous one."""
+    config = context.config
+    while config.cluster.members:
+        authority = await context.read(lambda txn: get_authority(txn, config.cluster.id))
+        is_due = authority and authority.is_rotating and not await waiting_for(authority, config, context.cluster)
+        await asyncio.sleep(POLL_SECONDS)
+        if authority and is_due and not is_replacing_a_member(await context.read(get_membership), clock.wall_ms()):
+            signer, previous = (authority.next, authority.signer) if authority.next else (authority.signer, None)
+            await store_authority(context.proposer, Authority(signer, previous=previous, version=authority.version))
+            log.info("ca_rotation_advanced", extra={"finished": previous is None})
+
+
+def is_replacing_a_member(membership: Membership | None, now_ms: int) -> bool:
+    """Return whether a member has just been removed for a node that is about to join with the same certificate."""
+    if membership is None or now_ms - membership.time_ms > REPLACEMENT_SECONDS * 1000:
+        return False
+    return any(
+        each.replaced and each == membership.last_removed(each.member.name) and not membership.get(each.member.name)
+        for each in membership.removed
+    )
+
+
+CONTROLLER = Controller("ca-rotation", advance_rotation, since=MEMBERSHIP_VERSION)

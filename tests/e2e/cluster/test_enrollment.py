@@ -1,0 +1,300 @@
+"""The runbooks for creating a cluster, adding and replacing members, and managing certificates, on real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shutil
+import socket
+import ssl
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from chaos.harness.images import digest_of
+from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess
+from chaos.harness.ports import free_addresses
+from consensus.model.members import Membership
+from consensus.state.cluster import get_membership
+from consensus.state.view import StateReader
+from node.config.addresses import split_address
+from node.config.loader import load
+from node.config.schema import Config
+from node.features.enrollment.authority import get_authority
+from node.pki.ca import CertificateAuthority
+from node.pki.credentials import certificate_expiry, check_credentials, read_certificate
+from node.pki.peer_tls import client_context
+from node.resources.keys import KeyFiles, Keyring
+from tests.support.cli import fails, meridian, succeeds
+from tests.support.oci_client import push_image, retry_on_503
+from tests.support.runbooks import RUNBOOKS, Runbook, runbook
+from tests.support.waiting import eventually
+
+Machines = Callable[[str], NodeProcess]
+
+EXAMPLE_HOSTS = ("10.0.0.1", "10.1.0.1", "10.2.0.1", "10.3.0.1", "10.1.0.9")
+# Executes `meridian ARGUMENTS` in place of the `serve` that the harness asks for.
+RUN_INSTEAD = 'exec "$1" "$2" "$3" {} "$5" "$6"'
+
+
+@pytest.fixture
+def machine(tmp_path: Path) -> Iterator[Machines]:
+    with ExitStack() as stack:
+
+        def create(name: str) -> NodeProcess:
+            node = NodeProcess(tmp_path / name, {"node.gateways": 1}, prefix=KILL_ON_PARENT_EXIT)
+            stack.callback(node.kill)
+            return node
+
+        yield create
+
+
+def new_address() -> str:
+    raft, peer_api = free_addresses(2)
+    return f"{raft}/{split_address(peer_api)[1]}"
+
+
+def launch(node: NodeProcess, book: Runbook, command: str, token: str = "") -> list[str]:
+    """Start a node with the runbook's `create` or `join` command, and return the command's arguments."""
+    arguments = book.arguments(command, dict.fromkeys(EXAMPLE_HOSTS, new_address()) | {"TOKEN": token})
+    node.prefix = (*KILL_ON_PARENT_EXIT, "sh", "-c", RUN_INSTEAD.format(" ".join(arguments)), "sh")
+    node.start()
+    return arguments
+
+
+def wait_ready(*nodes: NodeProcess) -> None:
+    def is_ready(node: NodeProcess) -> bool:
+        assert node.is_running, node.log_tail()
+        return bool(node.events("node_serving")) and node.admin("/readyz").is_success
+
+    eventually(lambda: all(map(is_ready, nodes)))
+
+
+def config_of(node: NodeProcess) -> Config:
+    return load(node.config_file, {})
+
+
+def roles(node: NodeProcess) -> dict[str, str]:
+    with closing(StateReader(node.data_dir / "state")) as reader:
+        membership = reader.read(get_membership) or Membership("", 0, ())
+    return {each.name: each.role for each in membership.members}
+
+
+def push(node: NodeProcess, tag: str) -> None:
+    with node.client() as client:
+        push_image(client, tag)
+
+
+def assert_pulls(tag: str, *nodes: NodeProcess) -> None:
+    for node in nodes:
+        with node.client() as client:
+            for path in (f"manifests/{tag}", f"blobs/{digest_of(tag.encode() * 100)}"):
+                retry_on_503(lambda: client.get(f"/v2/team/app/{path}")).raise_for_status()  # noqa: B023
+
+
+@contextmanager
+def load_on(source: NodeProcess, target: NodeProcess) -> Iterator[None]:
+    """Push images to one node and pull them from another until the block ends. Every request must succeed."""
+    stop = threading.Event()
+
+    def work() -> None:
+        count = 0
+        while not stop.wait(0.2):
+            push(source, f"load{(count := count + 1)}")
+            assert_pulls(f"load{count}", target)
+
+    with ThreadPoolExecutor(1) as pool:
+        future = pool.submit(work)
+        try:
+            yield
+        finally:
+            stop.set()
+        future.result()
+
+
+def connect(tls: ssl.SSLContext, node: NodeProcess, listener: str = "peer_api") -> ssl.SSLSocket:
+    config = config_of(node)
+    plain = socket.create_connection(split_address(getattr(config.listen, listener)), 30)
+    return tls.wrap_socket(plain, server_hostname=f"{config.node.name}.{config.cluster.id}.meridian")
+
+
+def status_line(connection: ssl.SSLSocket) -> bytes:
+    """Ask the peer API for its identity, and return the status line, or nothing if the connection is closed."""
+    with suppress(ConnectionError, ssl.SSLError):
+        connection.sendall(b"GET /meridian/peer/v1/identity HTTP/1.1\r\nhost: peer\r\n\r\n")
+        response = b""
+        while not response.endswith((b"}", b"certificate")) and (chunk := connection.recv(4096)):
+            response += chunk
+        return response[:12]
+    return b""
+
+
+def served_certificates(node: NodeProcess, client: NodeProcess) -> set[Any]:
+    """Return the serial numbers of the certificates on a node's Raft and peer API ports."""
+    tls, serials = client_context(config_of(client))(), set()
+    tls.set_alpn_protocols(["h2", "http/1.1"])
+    for listener in ("raft", "peer_api"):
+        with connect(tls, node, listener) as connection:
+            serials.add(int(str((connection.getpeercert() or {})["serialNumber"]), 16))
+    return serials
+
+
+def serial_of(node: NodeProcess) -> int:
+    return read_certificate(config_of(node)).chain[0].serial_number
+
+
+@pytest.mark.slow
+def test_standalone_node_grows_into_a_cluster_that_rotates_its_ca_and_replaces_a_member(machine: Machines) -> None:
+    eu, us, ap, sa = map(machine, ("eu", "us", "ap", "sa"))
+    eu.start()
+    wait_ready(eu)
+    push(eu, "standalone")
+    eu.stop()
+    with runbook("set-up-a-cluster.md", "Create a cluster with join tokens") as book:
+        launch(eu, book, "cluster create")
+        wait_ready(eu)
+        first, second = succeeds(eu.directory, *book.arguments("cluster token")).split()
+        used = launch(us, book, "cluster join", first)
+        launch(ap, book, "cluster join", second)
+    wait_ready(us, ap)
+    assert roles(eu) == {"eu-1": "voter", "us-1": "voter", "ap-1": "voter"}
+    assert_pulls("standalone", eu, us, ap)
+    assert "the token has been used by us-1" in fails(sa.directory, 1, *used)
+    eventually(lambda: all(list(each.data_dir.glob("keys/*")) for each in (us, ap)))
+    assert not (eu.data_dir / "tls/new-ca.pem").exists()
+    assert not any(b"PRIVATE KEY" in path.read_bytes() for path in eu.data_dir.glob("wal/*.log"))
+    with connect(ssl.create_default_context(cafile=eu.data_dir / "tls/ca.crt"), eu) as anonymous:
+        assert status_line(anonymous) == b"HTTP/1.1 404"
+
+    _rotate(eu, us, ap)
+    _replace(eu, us, machine("us-new"))
+    with runbook("add-a-member.md") as book:
+        launch(sa, book, "cluster join", succeeds(ap.directory, *book.arguments("cluster token")).strip())
+        wait_ready(sa)
+        assert roles(eu)["sa-1"] == "learner"
+        for command in ("cluster promote", "cluster demote", "cluster update"):
+            assert meridian(*book.arguments(command), cwd=eu.directory).returncode == 0
+    assert_pulls("standalone", sa)
+
+
+@pytest.mark.slow
+def test_new_cluster_takes_back_a_removed_member_and_one_whose_certificate_has_expired(machine: Machines) -> None:
+    eu, us = machine("eu"), machine("us")
+    setup = Runbook((RUNBOOKS / "set-up-a-cluster.md").read_text())
+    launch(eu, setup, "cluster create")
+    wait_ready(eu)
+    launch(us, setup, "cluster join", eu.api("/cluster/tokens", {"role": "learner"}).json()["tokens"][0])
+    wait_ready(us)
+    push(us, "v1")
+    us.kill()
+    (token,) = eu.api("/cluster/replacements", {"member": "us-1"}).json()["tokens"]
+    launch(us, Runbook((RUNBOOKS / "replace-a-member.md").read_text()), "cluster join", token)
+    wait_ready(us)
+    assert list(us.data_dir.glob("previous/*/wal"))
+    assert_pulls("v1", us, eu)
+
+    eventually(lambda: len(list(us.data_dir.glob("keys/*"))) == 2)
+    us.stop()
+    with closing(StateReader(us.data_dir / "state")) as reader:
+        stored = reader.read(lambda txn: get_authority(txn, config_of(us).cluster.id))
+    assert stored
+    unused: Any = None
+    signer = asyncio.run(stored.signer.decrypt(Keyring(KeyFiles(config_of(us)), unused, unused, unused)))
+    expired = signer.issue("us-1", 0, read_certificate(config_of(us)).chain[0].not_valid_before_utc)
+    (us.data_dir / "tls/member.pem").write_bytes(expired.certificate + expired.key)
+    us.start()
+    wait_ready(us)
+    assert check_credentials(config_of(us)) == []
+
+
+def _rotate(eu: NodeProcess, us: NodeProcess, ap: NodeProcess) -> None:
+    old, old_tls = read_certificate(config_of(eu)).issuer, client_context(config_of(us))()
+    ap.stop()
+    eu.api("/cluster/ca/rotation", {}).raise_for_status()
+    eventually(lambda: eu.api("/cluster/ca").json().get("waiting", {}).keys() == {"ap-1"})
+    assert "being rotated" in eu.api("/cluster/tokens", {}).text
+    assert eu.api("/cluster/ca").json()["step"] == "trust"
+    ap.start()  # This repeats the join command.
+    wait_ready(ap)
+    eventually(lambda: eu.api("/cluster/ca").json().get("step") == "done")
+    with runbook("manage-certificates.md", "Rotate the CA") as book, load_on(us, ap):
+        assert "the CA is rotated" in succeeds(us.directory, *book.arguments("cluster rotate-ca"))
+    for node in (eu, us, ap):
+        own = read_certificate(config_of(node))
+        assert own.trusted == [own.issuer] != [old]
+    assert served_certificates(eu, us) == {serial_of(eu)}
+    old_tls.load_verify_locations(eu.data_dir / "tls/ca.crt")
+    with connect(old_tls, eu) as connection:
+        assert status_line(connection) == b""
+
+
+def _replace(eu: NodeProcess, us: NodeProcess, new: NodeProcess) -> None:
+    assert "us-1 is responding" in fails(eu.directory, 1, "cluster", "replace", "us-1")
+    us.kill()
+    old_tls = client_context(config_of(us))()
+    with runbook("replace-a-member.md") as book, connect(old_tls, eu) as connection:
+        assert status_line(connection) == b"HTTP/1.1 200"
+        (token,) = re.findall(r"cluster join (\S+)", succeeds(eu.directory, *book.arguments("cluster replace")))
+        eventually(lambda: status_line(connection) == b"")
+        launch(new, book, "cluster join", token)
+    wait_ready(new)
+    assert (roles(eu)["us-1"], config_of(new).node.region) == ("voter", "us")
+    with connect(old_tls, eu) as connection:
+        assert status_line(connection) == b""
+    assert_pulls("standalone", new)
+
+
+def test_files_from_init_start_a_cluster_that_moves_blobs_and_renews_certificates(
+    machine: Machines, tmp_path: Path
+) -> None:
+    nodes = {name: machine(name) for name in ("eu-1", "us-1", "ap-1")}
+    eu, us, ap = nodes.values()
+    with runbook("set-up-a-cluster.md", "Start a cluster unattended") as book:
+        addresses = {f"{host}:5200": new_address() for host in EXAMPLE_HOSTS[:3]}
+        succeeds(tmp_path, *book.arguments("cluster init", addresses))
+        for name, node in nodes.items():
+            own = config_of(node)
+            shutil.copytree(tmp_path / "cluster/nodes" / name, node.directory, dirs_exist_ok=True)
+            text = node.config_file.read_text()
+            text = text.replace("[node]", f'[node]\ngateways = 1\nruntime_dir = "{node.runtime_dir}"')
+            listen = f'[listen]\naddress = "{own.listen.address}"\nadmin = "{own.listen.admin}"'
+            node.config_file.write_text(text.replace("[listen]", listen))
+            assert book.arguments("serve", {"/etc/meridian": node.directory})[1:] == ["--config", str(node.config_file)]
+            node.start()
+        succeeds(tmp_path, *book.arguments("config check", {"/etc/meridian": eu.directory}))
+    wait_ready(eu, us, ap)
+    push(us, "v1")
+    assert_pulls("v1", eu, ap)
+
+    with runbook("manage-certificates.md", "Renew pre-issued certificates") as book:
+        succeeds(tmp_path, *book.arguments("cluster cert"))
+    shutil.copytree(tmp_path / "renewed/eu-1", eu.directory, dirs_exist_ok=True)
+    eventually(lambda: served_certificates(eu, us) == {serial_of(eu)})
+
+    for name, content in CertificateAuthority.load(tmp_path / "cluster/authority").issue("ap-1", days=1).files.items():
+        (ap.directory / name).write_bytes(content)
+    expiring = certificate_expiry(config_of(ap))
+    eventually(eu.is_upgraded)
+    assert "rotate-ca --import" in eu.api("/cluster/tokens", {}).text
+    with runbook("manage-certificates.md", "Import the CA") as book:
+        succeeds(eu.directory, *book.arguments("cluster rotate-ca", {"./cluster": tmp_path / "cluster"}))
+    ap.wait_for("certificate_renewed")
+    renewed = certificate_expiry(config_of(ap))
+    assert ((renewed - expiring).days, check_credentials(config_of(ap))) == (89, [])
+    eventually(lambda: served_certificates(ap, us) == {serial_of(ap)})
+    metric = re.compile(r"^meridian_certificate_expiry_timestamp_seconds (\S+)", re.MULTILINE)
+    eventually(lambda: float(metric.findall(ap.admin("/metrics").text)[0]) == renewed.timestamp())
+    assert not (us.data_dir / "tls").exists()
+
+
+def test_member_without_a_certificate_reports_how_to_get_one(machine: Machines) -> None:
+    node = machine("eu")
+    node.configure({"cluster.id": "c" * 32, "cluster.members": [f"node-1={new_address()}"]})
+    node.configure({"listen.peer_api": "127.0.0.1:0"})
+    node.start()
+    assert "`meridian cluster join TOKEN`" in node.wait_for("node_start_failed")["reason"]

@@ -9,16 +9,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
-from consensus.model.names import Digest, Reference, RepositoryName, Tag
+from consensus.model.names import Digest, Reference, RepositoryName, StoreId, Tag
 from consensus.model.policy import RESIDENCY_KIND, ReplicationPolicy
 from consensus.proposer import Proposer
-from consensus.state import reachability
+from consensus.state import queries, reachability
 from consensus.state.commands import (
     DeleteBlob,
     DeleteManifest,
@@ -31,6 +31,7 @@ from consensus.state.commands import (
 from consensus.state.gc_queries import grace_seconds, is_marked
 from consensus.state.view import BlobView, ManifestView, ReadTxn, Referrer, StateReader
 from consensus.system import clock
+from node.cluster.stores import is_leaving, member_stores
 from node.config.schema import Config
 from node.errors import (
     BlobNotLocal,
@@ -45,8 +46,9 @@ from node.errors import (
     TagConflict,
     TooManyReferences,
 )
+from node.http.errors import Overloaded
 from node.metadata.consistency import Consistency, StandaloneConsistency
-from node.metadata.lease_reads import read_options
+from node.metadata.lease_reads import LeaseReader, ReadMode, read_options
 from node.metadata.outcomes import propose
 from node.registry.conditions import ANYTHING, UNCONDITIONAL, Condition
 from node.registry.fast_pull import FastPulls
@@ -55,7 +57,7 @@ from node.registry.manifest_push import CopyWaiter, ManifestPush, ManifestPusher
 from node.registry.policy import ResidencyCheck, check_residency, durability_policy
 from node.registry.upload_ids import UploadIds
 from node.registry.uploads import UploadLimits, UploadListener, UploadService
-from replication.fetch.sources import BlobRequest
+from replication.fetch.sources import BlobRequest, HoldersUnreachable, SourcesUnreachable
 from replication.placement.scan import build_blob_request, is_allowed, is_denied, mount_sources
 from replication.stores import BlobNotFound, BlobReader, BlobStore, StoreFailed, StoreUnavailable, UploadStore
 
@@ -65,6 +67,7 @@ LINK_WAIT_SECONDS = 2.0  # How long to wait for a newly uploaded blob to be link
 POLL_SECONDS = 0.02
 MAX_TAGS_PER_DELETE = 1000  # A manifest with more tags than this is not deleted atomically with all of them.
 
+_MAX_CHECKED_BLOBS = 512
 _MAX_SIBLING_LAYERS = 64  # Blobs of the same image that are prefetched when one of them is pulled.
 
 
@@ -85,8 +88,8 @@ class RemoteBlobSource(Protocol):
     def is_prefetch_requested(self, digest: Digest) -> bool:
         """Return whether the blob was recently passed to `prefetch`."""
 
-    def has_copies(self, digest: Digest) -> bool:
-        """Return whether any node is known to have a cached copy, which is one that the metadata does not record."""
+    async def can_fetch(self, digest: Digest, recorded: Collection[StoreId], *, probe: bool) -> bool:
+        """Return whether another store has a recorded or cached copy of the blob and, with `probe`, is reachable."""
 
     def record_pull(self, repository: RepositoryName, digest: Digest) -> None:
         """Record that a client pulled the blob, whether or not it is local. Pulls are used to predict later pulls."""
@@ -132,6 +135,8 @@ class Registry:
         consistency: Consistency | None = None,
         remote: RemoteRegions | None = None,
     ) -> None:
+        # While this returns a reason, the API refuses all clients.
+        self.halt_reason = consistency.halt_reason if isinstance(consistency, LeaseReader) else lambda: ""
         self._views = views
         self._consistency = consistency or StandaloneConsistency(views)
         self._proposer = proposer
@@ -140,7 +145,7 @@ class Registry:
         self._remote = remote
         self._config = config.registry
         self._gc_grace_seconds = config.gc.grace_seconds
-        self._region = config.node.region
+        self._name, self._region = config.node.name, config.node.region
         self._manifest_cache = ManifestCache(config.limits.manifest_cache_bytes)
         self._pushes = ManifestPusher(
             views,
@@ -162,6 +167,7 @@ class Registry:
             limits=limits,
             residency=self.residency,
             listener_for=self._upload_listener,
+            check_accepting=self._check_accepting,
         )
 
     # Manifests
@@ -276,12 +282,26 @@ class Registry:
         """Check that a push can rely on the blob, so that clients that check before pushing upload it again if not.
 
         Raises:
-            BlobUnknown: the blob may be garbage collected before such a push completes, or the local store has lost it
-                and no other store is known to have it.
+            BlobUnknown: the blob may be garbage collected before such a push completes, or neither the local store nor
+                a reachable one has it.
         """
         is_expiring = self._views.read(partial(self._is_expiring, repository, digest))
         if is_expiring or not await self._is_available(digest, size_bytes):
             raise BlobUnknown(repository, digest)
+
+    async def require_pullable(self, repository: RepositoryName, digest: Digest) -> None:
+        """Check the first blobs of an image, for a client that skips the whole push if the manifest exists.
+
+        Raises:
+            ManifestUnknown: a blob is neither in the local store nor in a reachable one.
+        """
+        if self._remote_blobs is None:
+            return
+        values = (repository.value, digest.packed, _MAX_CHECKED_BLOBS)
+        for packed, size_bytes in self._views.read(lambda txn: txn.rows(queries.OWN_BLOBS, *values)):
+            with suppress(StoreUnavailable):
+                if not await self._is_available(Digest.from_bytes(packed), size_bytes):
+                    raise ManifestUnknown(repository, digest)
 
     async def open_blob(
         self, repository: RepositoryName, digest: Digest, size_bytes: int, start: int, stop: int
@@ -310,7 +330,17 @@ class Registry:
 
         local_store = self._blobs.store_id
         request = self._views.read(lambda txn: build_blob_request(txn, digest, size_bytes, local_store))
-        return await self._remote_blobs.open(request, start, stop)
+        try:
+            return await self._remote_blobs.open(request, start, stop)
+        except SourcesUnreachable as error:
+            names = {each.member for each in self._views.read(member_stores) if each.store in request.sources}
+            if not names:
+                raise
+            raise HoldersUnreachable(
+                f"blob {digest} is stored on {', '.join(sorted(names))} and could not be fetched from there. "
+                "If that node is down, retry when it is back. If it is gone, push the image again.",
+                digest,
+            ) from error
 
     def record_pull(self, repository: RepositoryName, digest: Digest) -> None:
         """Record that a client pulled the blob. `open_blob` already does this."""
@@ -456,7 +486,10 @@ class Registry:
         return True
 
     async def _is_available(self, digest: Digest, size_bytes: int) -> bool:
-        """Return whether the blob is stored locally or is known to be stored on another node."""
+        """Return whether the blob is stored locally or on another node that is reachable.
+
+        A partitioned node cannot accept a push that would repair the blob, so there any known copy counts.
+        """
         try:
             if await self._blobs.stat(digest) == size_bytes:
                 return True
@@ -464,8 +497,16 @@ class Registry:
             raise
         except (BlobNotFound, StoreFailed):  # A file that cannot be examined counts as missing.
             pass
-        other_stores = set(self._views.read(lambda txn: txn.blob_locations(digest))) - {self._blobs.store_id}
-        return bool(other_stores) or (self._remote_blobs is not None and self._remote_blobs.has_copies(digest))
+        recorded = self._views.read(lambda txn: txn.blob_locations(digest))
+        if self._remote_blobs is None:
+            return any(store != self._blobs.store_id for store in recorded)
+        traces = options.traces if (options := read_options.get()) else ()
+        is_partitioned = any(trace.mode in (ReadMode.STALE, ReadMode.REFUSED) for trace in traces)
+        return await self._remote_blobs.can_fetch(digest, recorded, probe=not is_partitioned)
+
+    def _check_accepting(self) -> None:
+        if self._remote and self._views.read(lambda txn: is_leaving(txn, self._name)):
+            raise Overloaded(f"member {self._name} is being removed and accepts no uploads. Use another member.")
 
     def _is_expiring(self, repository: RepositoryName, digest: Digest, txn: ReadTxn) -> bool:
         """Return whether the blob may be garbage collected before a push that relies on it completes.

@@ -82,7 +82,7 @@ class UploadListener(Protocol):
 class UploadService:
     """The upload sessions of one node. Besides the errors listed, methods propagate store and log errors."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         sessions: UploadStore,
         blobs: BlobStore,
@@ -93,8 +93,9 @@ class UploadService:
         limits: UploadLimits,
         residency: ResidencyCheck,
         listener_for: Callable[[RepositoryName], UploadListener | None] = lambda repository: None,
+        check_accepting: Callable[[], None] = lambda: None,
     ) -> None:
-        """Create the service. `mount` is `Registry.mount_blob`."""
+        """Create the service. `mount` is `Registry.mount_blob`, and `check_accepting` raises to refuse an upload."""
         self._sessions = sessions
         self._blobs = blobs
         self._proposer = proposer
@@ -103,6 +104,7 @@ class UploadService:
         self._limits = limits
         self._residency = residency
         self._listener_for = listener_for
+        self._check_accepting = check_accepting
         self._lock_waiters = 0
 
     async def begin(self, repository: RepositoryName, algorithm: str, client: str = "") -> UploadProgress:
@@ -189,7 +191,10 @@ class UploadService:
             UploadUnknown: the upload does not exist.
         """
         async with self._locked(repository, signed_id) as upload:
-            return self._progress(repository, upload)
+            progress = self._progress(repository, upload)
+        if progress.offset == 1:  # `Range: 0-0` also stands for an empty upload, so the client stays at its own offset.
+            return replace(progress, next_offset=min(1, split_offset(signed_id)[1]))
+        return progress
 
     def verify_id(self, repository: RepositoryName, signed_id: str) -> str:
         """Verify a signed ID and return the store's ID for the upload, which may have ended.
@@ -222,6 +227,7 @@ class UploadService:
         upload = await self._sessions.begin(algorithm, owner)
         try:
             await self._residency.confirm(repository)
+            self._check_accepting()
         except BaseException:
             await upload.abort()
             raise
@@ -315,6 +321,7 @@ class UploadService:
         if listener := self._listener_for(repository):
             listener.on_committed(self._upload_ids.sign(upload.upload_id, repository), fact)
         await propose(self._proposer, RecordBlobs(repository, self._blobs.store_id, (fact,)))
+        self._check_accepting()  # The removal of this member may not wait for a blob that was recorded after it began.
         with suppress(StoreError):  # The blob is recorded. Upload expiry removes any leftovers.
             await upload.abort()
 

@@ -32,6 +32,7 @@ from replication.peers.messages import PeerRequest, PeerResponse
 from replication.stores import StoreError
 
 POLL_SECONDS = 1.0
+POLLS_PER_INTERVAL = 2  # With more peers than this, each is polled less often, so a node's request rate stays the same.
 NEXT_PAGE_SECONDS = 0.02  # The delay before the next page, when more pages are available.
 MAX_BACKOFF_SECONDS = 8.0  # The longest backoff for a member that is unreachable or sends invalid pages.
 RESPONSE_TIMEOUT_SECONDS = 10.0
@@ -97,15 +98,24 @@ class InventoryGossip:
     async def run(self) -> None:
         """Open the inventory, and then scan the local store and poll the other members until cancelled."""
         config = self._spec.config
-        others = [name for name in config.cluster.peer_api_addresses if name != config.node.name]
         with ThreadPoolExecutor(1, thread_name_prefix="inventory") as worker:
             index = await self._open_with_retry(inventory_file(config, self._spec.incarnation), worker)
             self._index = index
             with closing(index):
                 async with asyncio.TaskGroup() as group:
                     group.create_task(index.scan_loop(config.data / "state"))
-                    for name in others:
-                        group.create_task(index.poll_member(name, self._peers))
+                    await self._poll_members(index, group)
+
+    async def _poll_members(self, index: InventoryIndex, group: asyncio.TaskGroup) -> None:
+        """Keep one polling task running for each other member, until cancelled."""
+        tasks: dict[str, asyncio.Task[None]] = {}
+        while True:
+            members = set(self._peers.directory.members)
+            for name in tasks.keys() - members:
+                tasks.pop(name).cancel()
+            for name in sorted(members - tasks.keys()):
+                tasks[name] = group.create_task(index.poll_member(name, self._peers))
+            await asyncio.sleep(POLL_SECONDS)
 
     async def _open_with_retry(self, file: Path, worker: ThreadPoolExecutor) -> InventoryIndex:
         """Open the inventory database, retrying with backoff. Only the first failure is logged."""
@@ -178,7 +188,8 @@ class InventoryIndex:
             try:
                 more = await self._fetch_page(member, peers)
                 gauge.set(await self._run(count))
-                delay, last_error = NEXT_PAGE_SECONDS if more else POLL_SECONDS, ""
+                interval = POLL_SECONDS * max(1, len(peers.directory.members) / POLLS_PER_INTERVAL)
+                delay, last_error = NEXT_PAGE_SECONDS if more else interval, ""
             except (PeerError, sqlite3.Error) as error:
                 delay = min(2 * max(delay, POLL_SECONDS), MAX_BACKOFF_SECONDS)
                 if not isinstance(error, PeerUnreachable) and str(error) != last_error:

@@ -19,7 +19,8 @@ import uvloop
 
 from consensus.model.names import StoreId
 from consensus.system import clock
-from node.cluster.membership import create_peer_client
+from node.cluster.membership import open_member_view
+from node.cluster.peer_client import create_peer_client
 from node.config.schema import Config
 from node.metadata.rpc import MetadataClient
 from node.replicator.eviction import CacheEvictor
@@ -69,7 +70,7 @@ async def run_replicator(
     config = spec.config
     region, state_dir = config.node.region, config.data / "state"
     async with AsyncExitStack() as stack:
-        peers = create_peer_client(config)
+        peers = create_peer_client(config, open_member_view(config, stack))
         stack.push_async_callback(peers.close)
         locations = stack.enter_context(closing(BlobLocations(state_dir)))
         uploads, downloads = await asyncio.to_thread(_open_staging, spec, blobs, locations)

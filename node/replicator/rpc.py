@@ -36,7 +36,7 @@ from replication.durability.upload_mirror import UploadMirror
 from replication.fetch import sources
 from replication.fetch.fetcher import Fetcher
 from replication.fetch.progress import HEARTBEAT_SECONDS
-from replication.fetch.sources import BlobRequest, ReplicatorUnavailable, TransferError
+from replication.fetch.sources import BlobRequest, Priority, ReplicatorUnavailable, TransferError
 from replication.peers.directory import PeerDirectory
 from replication.peers.messages import RemoteUpload
 from replication.reports import MemberReport, PullStatsReport, ReplicatorReport
@@ -362,6 +362,7 @@ def _encode(blob_request: BlobRequest) -> tuple[object, ...]:
         blob_request.sources,
         blob_request.parts,
         blob_request.pushed_ms,
+        int(blob_request.priority),
     )
 
 
@@ -372,9 +373,11 @@ def _decode(blob: Any) -> BlobRequest:
         InvalidCommand: the request is malformed.
     """
     try:
-        name, size_bytes, sources, parts, pushed_ms = blob
+        name, size_bytes, sources, parts, pushed_ms, priority = blob
         sources = tuple(StoreId(source) for source in sources)
-        blob_request = BlobRequest(Digest.parse(name), int(size_bytes), sources, bytes(parts), int(pushed_ms))
+        blob_request = BlobRequest(
+            Digest.parse(name), int(size_bytes), sources, bytes(parts), int(pushed_ms), Priority(priority)
+        )
         if not valid_part_digests(blob_request.parts, blob_request.size_bytes):
             raise InvalidCommand("invalid blob request: the part digests do not match the blob's size")
     except (InvalidName, TypeError, ValueError) as error:

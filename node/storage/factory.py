@@ -50,7 +50,7 @@ async def open_store(config: Config, identity: NodeIdentity, stack: AsyncExitSta
         directory,
         store_id=identity.store_id,
         min_free_bytes=config.storage.min_free_bytes,
-        recreate_if_deleted=len(config.cluster.members) > 1,
+        recreate_if_deleted=bool(config.cluster.members),
     )
     stack.callback(blobs.close)
     return blobs
@@ -145,7 +145,7 @@ async def _open_bucket(config: Config, identity: NodeIdentity, stack: AsyncExitS
 def _check_blobs_not_missing(config: Config, directory: Path, store_id: StoreId) -> None:
     """Refuse to create an empty store in place of one that used to contain blobs.
 
-    The exception is a store whose files were deleted on a node that has other members, which may have copies. Errors
+    The exception is a store whose files were deleted on a cluster member, because others may have copies. Errors
     from `StateReader` propagate.
 
     Raises:
@@ -161,7 +161,7 @@ def _check_blobs_not_missing(config: Config, directory: Path, store_id: StoreId)
     with contextlib.closing(StateReader(config.data / "state")) as state_reader:
         # Check again: the first gateway of a new node may just have created the store and stored its first blob.
         if state_reader.read(lambda txn: txn.has_store(store_id)) and not FilesystemStore.is_initialized(directory):
-            if len(config.cluster.members) > 1 and FilesystemStore.was_deleted(directory):
+            if bool(config.cluster.members) and FilesystemStore.was_deleted(directory):
                 log.warning("blobs_removed", extra={"directory": str(directory)})
                 return
             raise InvalidStore(

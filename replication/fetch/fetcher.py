@@ -35,6 +35,7 @@ from replication.fetch.sources import (
     BlobLost,
     BlobRequest,
     BlobSource,
+    Priority,
     SourceBlocklist,
     SourcesUnreachable,
     TooManyTransfers,
@@ -185,6 +186,7 @@ class Fetcher:
         self._stats = FetchStats()
         self._transfers: dict[Digest, Transfer] = {}
         self._prefetch_queue: deque[BlobRequest] = deque()
+        self._copy_queue: dict[Digest, BlobRequest] = {}
         self._deferred: deque[tuple[float, BlobRequest]] = deque()  # Each with the time at which it is due to resume.
         self._tasks: dict[Transfer, asyncio.Task[None]] = {}  # Includes suspended transfers that are still stopping.
         self._blocking_tasks: dict[Digest, asyncio.Task[None]] = {}
@@ -264,7 +266,14 @@ class Fetcher:
         return True
 
     def prefetch(self, requests: Sequence[BlobRequest]) -> None:
-        """Queue blobs that will probably be requested soon. Blobs beyond MAX_PREFETCH_QUEUE are dropped."""
+        """Queue blobs that will probably be requested soon. Blobs beyond MAX_PREFETCH_QUEUE are dropped.
+
+        Requests with the priority POLICY are queued separately, and wait until the work source has no more work.
+        """
+        for request in requests:
+            if request.priority is Priority.POLICY and len(self._copy_queue) < MAX_PREFETCH_QUEUE:
+                self._copy_queue[request.digest] = request
+        requests = [request for request in requests if request.priority is not Priority.POLICY]
         known = {*self._transfers, *(request.digest for request in self._prefetch_queue)}
         self._prefetch_queue.extend(
             request
@@ -403,6 +412,8 @@ class Fetcher:
         """
         is_due = bool(self._deferred) and self._deferred[0][0] <= clock.monotonic()
         request = None if is_due else self._work_source.next()
+        if request is None and self._copy_queue and not is_due:
+            request = self._copy_queue.pop(next(iter(self._copy_queue)))
         if request is None and self._deferred and (is_due or has_free_slot):
             _, request = self._deferred.popleft()
         return request

@@ -2,6 +2,7 @@
 
 TransferError
 ├── SourcesUnreachable      no source is reachable, or every source failed during the transfer
+│   └── HoldersUnreachable  the same, with the names of the members for the client
 ├── BlobLost                every source reports that it does not have the blob
 ├── TransferCorrupt         the received bytes do not match the blob's digest
 ├── TransferAborted         the process that was downloading the blob has stopped
@@ -73,6 +74,10 @@ class TransferError(Exception):
 
 class SourcesUnreachable(TransferError):
     """No store that has the blob is reachable. A later retry may succeed."""
+
+
+class HoldersUnreachable(SourcesUnreachable):
+    """A SourcesUnreachable with a message for clients, which names the members that have the blob."""
 
 
 class BlobLost(TransferError):

@@ -10,7 +10,7 @@ import asyncio
 import math
 import socket
 import ssl
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -55,6 +55,7 @@ UNRESPONSIVE_SECONDS = 4.0  # Shorter than the time after which the fetch schedu
 IDLE_SECONDS = 30.0  # Shorter than the server's idle timeout, so that the client closes idle connections first.
 WARM_CONNECTIONS = 4  # Per member.
 WARM_SECONDS = 12.0
+MEMBER_POLL_SECONDS = 0.5
 
 BLOBS_PATH = "/meridian/peer/v1/blobs"
 IDENTITY_PATH = "/meridian/peer/v1/identity"
@@ -92,25 +93,26 @@ def _create_socket(congestion_control: bytes, address: aiohttp.AddrInfoType) -> 
 class PeerClient:
     """A client for the other members of the cluster, addressed by member name.
 
-    `addresses` maps each member to the host:port of its peer API listener. `region` is this node's region, which is
-    sent with blob requests as their destination. `congestion_control` is the kernel's name for a TCP congestion control
-    algorithm, or "" for the system default.
+    `addresses` maps each member to the host:port of its peer API listener, and may change while the client is in use.
+    `region` is this node's region, which is sent with blob requests as their destination. `congestion_control` is the
+    kernel's name for a TCP congestion control algorithm, or "" for the system default. If `tls` is callable, each
+    request calls it, and uses only connections that were opened with the context that it returns.
     """
 
     def __init__(
         self,
         addresses: Mapping[str, str],
         cluster_id: str,
-        tls: ssl.SSLContext,
+        tls: ssl.SSLContext | Callable[[], ssl.SSLContext],
         *,
         region: str = "",
         congestion_control: str = "",
     ) -> None:
-        self._addresses = dict(addresses)
+        self._addresses = addresses
         self._cluster_id = cluster_id
         self._region = region
+        self._tls = tls
         connector = aiohttp.TCPConnector(
-            ssl=tls,
             limit=MAX_CONNECTIONS,
             keepalive_timeout=IDLE_SECONDS,
             socket_factory=partial(_create_socket, congestion_control.encode()) if congestion_control else None,
@@ -261,8 +263,12 @@ class PeerClient:
     async def keep_warm(self) -> None:
         """Keep a few connections open to every member and measure round-trip times, until cancelled."""
         while True:
-            await asyncio.gather(*(self._warm(member) for member in self._addresses))
-            await asyncio.sleep(WARM_SECONDS)
+            members = dict(self._addresses)
+            self.directory.forget_removed()
+            await asyncio.gather(*(self._warm(member) for member in members))
+            due_at = clock.monotonic() + WARM_SECONDS
+            while (remaining := due_at - clock.monotonic()) > 0 and members == dict(self._addresses):  # noqa: ASYNC110
+                await asyncio.sleep(min(remaining, MEMBER_POLL_SECONDS))
 
     async def _warm(self, member: str) -> None:
         async def probe() -> float:
@@ -302,8 +308,12 @@ class PeerClient:
     async def _send(
         self, member: str, method: str, target: str, **options: Any
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        url = URL(f"https://{self._addresses[member]}{target}", encoded=True)
+        if (address := self._addresses.get(member)) is None:
+            self.directory.invalidate(member)
+            raise PeerUnreachable(f"{member}: no longer a member of the cluster")
+        url = URL(f"https://{address}{target}", encoded=True)
         name = f"{member}.{self._cluster_id}.meridian"
+        options["ssl"] = self._tls() if callable(self._tls) else self._tls
         with self._translate_errors(member):
             response = await self._session.request(method, url, server_hostname=name, allow_redirects=False, **options)
         try:

@@ -75,10 +75,11 @@ class PeerDirectory:
     """A cache of the other members' identities.
 
     `fetch_identity` requests one member's identity. It must return or raise PeerError within a bounded time.
+    `members` may change while the directory is in use.
     """
 
     def __init__(self, members: Collection[str], fetch_identity: FetchIdentity) -> None:
-        self._members = tuple(members)
+        self.members = members
         self._fetch_identity = fetch_identity
         self.last_known: dict[str, PeerIdentity] = {}  # Each member's last identity, kept even after invalidation.
         self._cache: dict[str, PeerIdentity] = {}
@@ -132,6 +133,12 @@ class PeerDirectory:
         if self._cache.pop(member, None):
             self._requested_at.pop(member, None)
 
+    def forget_removed(self) -> None:
+        """Drop the identities of the nodes that are no longer members."""
+        for member in self.last_known.keys() - set(self.members):
+            self.invalidate(member)
+            del self.last_known[member]
+
     async def close(self) -> None:
         """Cancel the pending identity requests."""
         tasks = list(self._pending.values())
@@ -158,7 +165,7 @@ class PeerDirectory:
         The requests are rate-limited because any client can send an upload ID that names a nonexistent node.
         """
         now = clock.monotonic()
-        for member in self._members:
+        for member in self.members:
             if (
                 member not in self._pending
                 and now - self._requested_at.get(member, -MIN_REFRESH_SECONDS) >= MIN_REFRESH_SECONDS

@@ -189,6 +189,8 @@ async def _dispatch(context: Context, match: RouteMatch, request: Request) -> Re
     if endpoint is None:
         raise MethodNotAllowed(request.method, request.allowed)
     if endpoint.action:
+        if reason := context.registry.halt_reason():
+            raise StateUnconfirmed(reason)
         context.access.authorize(request.principal, endpoint.action, match.repository)
     return await endpoint.handle(context, request, *match.arguments)
 

@@ -18,6 +18,7 @@ An exception class that is not listed uses the rule of its nearest base class.
     ├── DigestMismatch          400 DIGEST_INVALID
     └── StoreFull               507 STORAGE_FULL
     TransferError               replication.fetch.sources; 503 UNAVAILABLE, Retry-After, names the missing blob
+    ├── HoldersUnreachable      503 UNAVAILABLE, Retry-After, names the members that have the blob
     └── BlobLost                503 UNAVAILABLE, Retry-After: the blob is in the metadata, so this is a loss, not a 404
     PeerError                   replication.peers.directory; 503 UNAVAILABLE, Retry-After
     AccessDenied                node.access
@@ -147,6 +148,7 @@ RULES: dict[type[BaseException], ErrorRule] = {
     sources.TransferError: ErrorRule(
         503, "UNAVAILABLE", 2, "the blob is stored on another node and could not be fetched. Retry shortly."
     ),
+    sources.HoldersUnreachable: ErrorRule(503, "UNAVAILABLE", 2),
     sources.BlobLost: ErrorRule(
         503, "UNAVAILABLE", 30, "the blob is missing from every node that should store it. Push it again to restore it."
     ),

@@ -16,7 +16,7 @@ from node.access import ANONYMOUS, Action
 from node.api.oci import routes
 from node.api.oci.blobs import blob_headers, blob_location, content_range
 from node.api.oci.context import Context
-from node.api.oci.manifests import manifest_headers
+from node.api.oci.manifests import manifest_headers, skips_existing_images
 from node.api.oci.ranges import parse_ranges
 from node.http.errors import RangeUnsatisfiable, RouteUnknown
 from node.http.head import RequestHead
@@ -54,7 +54,11 @@ class PullFastPath:
         """Serve the request and return True if it is a simple pull. Otherwise write nothing and return False."""
         started_at, headers = clock.monotonic(), dict(head.headers)
         pull = _parse_pull(method, head.url)
-        if pull is None or not _SLOW_PATH_HEADERS.isdisjoint(headers):
+        if (
+            pull is None
+            or not _SLOW_PATH_HEADERS.isdisjoint(headers)
+            or (method == b"HEAD" and skips_existing_images(headers))
+        ):
             return False
         route, repository, reference = pull
         if not self._access.allows(ANONYMOUS, Action.PULL, repository):

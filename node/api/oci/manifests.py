@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache, partial
 from typing import NoReturn
 
@@ -39,6 +39,8 @@ async def get_manifest(context: Context, request: Request, repository: Repositor
     content = b""
     if request.method == "HEAD":
         view = await context.registry.resolve(repository, reference)
+        if skips_existing_images(request.headers):
+            await context.registry.require_pullable(repository, view.digest)
     else:
         view, content = await context.registry.manifest(repository, reference)
     headers = manifest_headers(view.digest, view.media_type, isinstance(reference, Digest))
@@ -48,6 +50,14 @@ async def get_manifest(context: Context, request: Request, repository: Repositor
     if request.method == "HEAD":
         return Response(200, headers, length=view.size_bytes)
     return Response(200, headers, content)
+
+
+def skips_existing_images(headers: Mapping[bytes, bytes]) -> bool:
+    """Return whether the client ends a push when a HEAD request finds the manifest, without checking its blobs.
+
+    crane and the other tools that are built on go-containerregistry do so. They pull with GET.
+    """
+    return b"go-containerregistry" in headers.get(b"user-agent", b"")
 
 
 async def put_manifest(context: Context, request: Request, repository: RepositoryName, text: str) -> Response:

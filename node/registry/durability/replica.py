@@ -19,6 +19,7 @@ from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.system import clock
 from node.cluster.calls import PeerCall, peer_call
 from node.cluster.local import LocalMember
+from node.cluster.stores import is_leaving
 from node.runtime import threads
 from node.schemas.replication import StoreCopiesRequest, StoreCopiesResponse, UploadMirrorRequest, UploadMirrorResponse
 from node.storage.base import NodeStore
@@ -81,6 +82,8 @@ class CopyHolder:
         make_reply = partial(StoreCopiesResponse, member=local.member, region=local.region, store_id=local.store_id)
         if await self._is_excluded(repository):
             return make_reply(denied=True, reason="the replication policy does not count copies in this region")
+        if await local.read(lambda txn: is_leaving(txn, local.member)):
+            return make_reply(denied=True, reason="the member is being removed")
         missing, unchecked = {*blobs}, iter(blobs.items())
         with suppress(TimeoutError):
             async with asyncio.timeout(max(wait_seconds, CONFIRM_SECONDS)):

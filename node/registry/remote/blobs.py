@@ -7,7 +7,7 @@ a peer.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 
 from consensus.model.names import Digest, RepositoryName, StoreId
 from node.registry.remote.progress import ProgressFanout
@@ -77,6 +77,7 @@ class RemoteBlobs:
         blobs: NodeStore,
         downloads: FilesystemDownloads,
         cached_locations: Callable[[Digest], Sequence[StoreId]],
+        any_reachable: Callable[[Collection[StoreId]], Awaitable[bool]],
     ) -> None:
         """Create the source. `cached_locations` returns the stores with a copy that the log does not record."""
         self._replicator = replicator
@@ -85,6 +86,7 @@ class RemoteBlobs:
         self._blobs = blobs
         self._downloads = downloads
         self._cached_locations = cached_locations
+        self._any_reachable = any_reachable
         self._pull_reporter = PullReporter(replicator.record_reads)
         self._prefetch_tasks: set[asyncio.Task[bool]] = set()
         self._recent_prefetches: set[Digest] = set()
@@ -138,9 +140,10 @@ class RemoteBlobs:
         """Return whether the blob was recently passed to `prefetch`."""
         return digest in self._recent_prefetches
 
-    def has_copies(self, digest: Digest) -> bool:
-        """Return whether any store is known to have a cached copy of the blob."""
-        return bool(self._cached_locations(digest))
+    async def can_fetch(self, digest: Digest, recorded: Collection[StoreId], *, probe: bool) -> bool:
+        """Return whether another store is known to have the blob and, with `probe`, is reachable."""
+        stores = {*recorded, *self._cached_locations(digest)} - {self._blobs.store_id}
+        return await self._any_reachable(stores) if probe else bool(stores)
 
     def record_pull(self, repository: RepositoryName, digest: Digest) -> None:
         """Queue a report to the replicator that a client pulled the blob."""

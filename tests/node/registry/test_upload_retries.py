@@ -12,7 +12,7 @@ from typing import Any, Final, Literal
 from unittest.mock import AsyncMock, Mock, create_autospec
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from consensus.errors import LogError
@@ -371,6 +371,7 @@ def run_push(style: Style, steps: Sequence[Step]) -> None:
 
 @settings(max_examples=examples(200))
 @given(st.sampled_from(EXACT_STYLES), plans(LOW_ENTROPY | st.binary(min_size=1)))
+@example(Style(follows_location=True, resumes=True), [(b"ab", [50, 50])])  # The status cannot show a single byte.
 def test_client_that_states_its_offset_survives_any_faults(style: Style, steps: list[Step]) -> None:
     run_push(style, steps)
 

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -153,6 +154,26 @@ async def test_unexpected_gossip_error_stops_process(
             await until(stopping.is_set)
         assert [each.message for each in caplog.records] == ["replicator_failed"]
         assert "unexpected error" in caplog.text
+
+
+@pytest.mark.parametrize(("peer_count", "seconds"), [(1, 1), (2, 1), (12, 6)])
+async def test_polling_rate_does_not_grow_with_the_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, peer_count: int, seconds: int
+) -> None:
+    async with scanning_index(tmp_path) as (index, _, _), no_peers() as peers:
+        peers.directory.members = [str(number) for number in range(peer_count)]
+        monkeypatch.setattr(index, "_fetch_page", AsyncMock(return_value=False))
+        polling, sleep = asyncio.current_task(), asyncio.sleep
+
+        async def report_delay(delay: float) -> None:
+            if asyncio.current_task() is polling:
+                raise TimeoutError(delay)
+            await sleep(delay)
+
+        with monkeypatch.context() as patch, pytest.raises(TimeoutError) as raised:  # noqa: PT012
+            patch.setattr(asyncio, "sleep", report_delay)
+            await index.poll_member("0", peers)
+        assert raised.value.args == (seconds,)
 
 
 @asynccontextmanager

@@ -131,7 +131,14 @@ async def test_passthrough_is_used_for_full_store_but_not_denied_blob(
     request = gate.add(noise(3 * PIECE))
     async with replicator(store, socket, gate=gate, check_allowed=check_allowed) as (_, downloads):
         client, passthrough = ReplicatorClient(socket), PassthroughManager(gate, observe=records.append)
-        remote_blobs = RemoteBlobs(client, passthrough, blobs=store, downloads=downloads, cached_locations=lambda _: ())
+        remote_blobs = RemoteBlobs(
+            client,
+            passthrough,
+            blobs=store,
+            downloads=downloads,
+            cached_locations=lambda _: (),
+            any_reachable=lambda _: asyncio.sleep(0, False),
+        )
         if error_type is StoreFull:
             with closing(await remote_blobs.open(request, 0, request.size_bytes)) as reader:
                 assert await reader.read(0, PIECE) == noise(3 * PIECE)[:PIECE]

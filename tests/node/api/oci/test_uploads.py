@@ -108,7 +108,7 @@ async def test_digest_algorithm_parameter_is_optional_and_validated(node: InProc
 
 async def test_upload_status_reports_received_range(node: InProcessNode) -> None:
     location = await node.start_upload("a")
-    for content, expected, suffix in ((b"", "0-0", ""), (b"x", "0-0", "-1"), (ONE, "0-1000", "-1001")):
+    for content, expected, suffix in ((b"", "0-0", ""), (b"x", "0-0", ""), (ONE, "0-1000", "-1001")):
         await patch(node, location, content)
         status = await node.client.get(location)
         assert (status.status_code, status.headers["range"], status.content) == (204, expected, b"")
@@ -116,6 +116,14 @@ async def test_upload_status_reports_received_range(node: InProcessNode) -> None
         assert status.headers["docker-upload-uuid"] in location
         head = await node.client.head(location)
         assert (head.status_code, head.headers["range"]) == (204, expected)
+
+
+async def test_upload_status_after_one_byte_keeps_the_offset_of_the_client(node: InProcessNode) -> None:
+    """The range 0-0 stands for both no byte and one byte, so it cannot move a client that has sent either."""
+    location = await node.start_upload("a")
+    await patch(node, location, b"x")
+    for suffix in ("", "-1"):
+        assert (await node.client.get(location + suffix)).headers["location"] == f"{BASE}{location}{suffix}"
 
 
 async def test_cancelled_upload_is_unknown(node: InProcessNode) -> None:

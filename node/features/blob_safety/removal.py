@@ -1,0 +1,197 @@
+"""The removal of a member.
+
+A request only marks the member as leaving. The controller then copies the blobs that only this member has, and removes
+it, so a removal does not depend on the client that started it. A forced removal copies nothing.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Annotated
+
+from msgspec import Meta
+from msgspec.structs import replace
+
+from consensus.model.members import Membership
+from consensus.state.cluster import get_membership
+from consensus.state.commands import RemoveLeaseHolder
+from consensus.state.resources import list_resources
+from consensus.system import clock
+from node.access import Action
+from node.controllers import ControllerContext
+from node.errors import Conflict, InvalidRequest, MemberUnknown, SecretUnavailable
+from node.features.blob_safety.api import AffectedImage, assess
+from node.features.blob_safety.plan import Layout
+from node.features.blob_safety.queries import load_blobs, scan
+from node.features.blob_safety.survey import read_layout, survey
+from node.features.cluster.members import change_membership, require_member, voter_warnings
+from node.management.operation import operation
+from node.management.services import Services
+from node.metadata.background_reads import BackgroundReader
+from node.resources.keys import KEY_KIND
+from node.runtime.alarm import read_alarm
+from node.schemas.api import ApiRequest
+from node.schemas.replication import MAX_DIGESTS, Schema
+
+_PATH = "/cluster/members/{member}/removal"
+
+
+class MemberRequest(ApiRequest, frozen=True):
+    """A request about one member."""
+
+    member: Annotated[str, Meta(max_length=63)]
+
+
+class RemovalRequest(MemberRequest, frozen=True):
+    """A request to remove a member. With `force`, the member is declared lost, and its blobs are not copied first."""
+
+    force: bool = False
+
+
+class Removal(Schema, frozen=True):
+    """The state of a member's removal.
+
+    Attributes:
+        removed: Whether the member has been removed and its read lease has ended.
+        remaining_blobs: The number of blobs that must still be copied to other members.
+        blocked: The reason why the removal cannot be completed at present. Empty if there is none.
+        images: After a forced removal, the images that cannot be pulled until they are pushed again.
+        truncated: Whether there may be more such images than are listed.
+    """
+
+    member: str
+    leaving: bool = False
+    removed: bool = False
+    remaining_blobs: int = 0
+    remaining_bytes: int = 0
+    blocked: str = ""
+    warnings: tuple[str, ...] = ()
+    images: tuple[AffectedImage, ...] = ()
+    truncated: bool = False
+
+
+@operation("POST", _PATH, Action.MANAGE, InvalidRequest, Conflict)
+async def remove_member(services: Services, request: RemovalRequest) -> Removal:
+    """Start to remove a member, or remove it at once with `force`.
+
+    Without `force`, the request is refused if the cluster would lose its quorum or the last copy of a blob.
+    """
+    name = request.member
+    if request.force:
+        return await remove_by_force(services, name)
+    removal = await get_removal.handler(services, request)
+    if removal.blocked:
+        raise Conflict(f"cannot remove {name}: {removal.blocked}")
+    if not removal.removed:
+        await change_membership(services.read, services.metadata, partial(_with_leaving, name, True))
+    return replace(removal, leaving=not removal.removed)
+
+
+@operation("GET", _PATH, Action.INSPECT, InvalidRequest, Conflict)
+async def get_removal(services: Services, request: MemberRequest) -> Removal:
+    """Get the progress of a member's removal. For a member that is not leaving, show what a removal would involve."""
+    name, config, alarm = request.member, services.config, read_alarm(services.config.data)
+    # A removed member can no longer confirm its reads, and may never apply its removal.
+    membership = await (services.local.read if name == config.node.name else services.read)(get_membership)
+    if membership is None:
+        raise Conflict("this node is standalone, or its cluster has not finished upgrading to cluster version 4")
+    if name == config.node.name and alarm and alarm.kind == "removed":  # It has halted, so it serves no more reads.
+        return Removal(name, removed=True, warnings=tuple(voter_warnings(membership.without(name))))
+    if membership.get(name) is None and membership.last_removed(name):
+        if name == config.node.name:
+            return Removal(name, leaving=True)
+        await services.proposer.propose(RemoveLeaseHolder(name))  # This returns when the lease has ended.
+        return Removal(name, removed=True, warnings=tuple(voter_warnings(membership)))
+    require_member(membership, name)
+    layout = await services.local.read(partial(read_layout, config, await survey(services.cluster)))
+    if all(each.name != name for each in layout.holders):  # It was removed during the survey.
+        return await get_removal.handler(services, request)
+    return await _progress(services.local.read, membership, layout, name)
+
+
+@operation("DELETE", _PATH, Action.MANAGE, InvalidRequest, Conflict)
+async def cancel_removal(services: Services, request: MemberRequest) -> Removal:
+    """Cancel a removal that is not complete. The copies that have been made are kept."""
+    await change_membership(services.read, services.metadata, partial(_with_leaving, request.member, False))
+    return Removal(request.member)
+
+
+async def remove_by_force(services: Services, name: str, *, replaced: bool = False) -> Removal:
+    """Declare a member lost: remove it, revoke its certificates, and replace the secret key.
+
+    Repeating this for a removed member lists the images again. With `replaced`, the next node that joins under the
+    name takes over the member's role.
+
+    Raises:
+        Conflict: it is this member, or the cluster would lose its quorum.
+        MemberUnknown: the cluster has never had such a member.
+    """
+    if name == services.config.node.name and services.config.cluster.members:
+        raise Conflict(f"{name} cannot declare itself lost: send the request to another member")
+    first_id = ""
+
+    def change(membership: Membership) -> Membership:
+        nonlocal first_id
+        if (member := membership.get(name)) is None and membership.last_removed(name) is None:
+            raise MemberUnknown([name])
+        if member is None or first_id not in ("", member.id):  # A node with the same name may have joined since.
+            return membership
+        first_id = member.id
+        return membership.without(name, replaced=replaced, revoke_ms=clock.wall_ms())
+
+    membership = await change_membership(services.read, services.metadata, change)
+    await services.proposer.propose(RemoveLeaseHolder(name))
+    warnings = voter_warnings(membership)
+    try:
+        if await services.read(lambda txn: list_resources(txn, KEY_KIND, limit=1)):
+            await services.keyring.rotate()
+    except SecretUnavailable:
+        warnings.append("the secret key was not replaced, because a member is unreachable: repeat this command later")
+    layout = await services.read(partial(read_layout, services.config, await survey(services.cluster)))
+    safety = await assess(services.local.read, services.cluster, layout)
+    return Removal(name, removed=True, warnings=tuple(warnings), images=safety.images, truncated=safety.truncated)
+
+
+async def finish_removal(context: ControllerContext, name: str) -> None:
+    """Remove a leaving member if no blob depends on it any more.
+
+    An upload is not acknowledged if its member is leaving when it has been recorded, so the scan misses none.
+
+    Raises:
+        Conflict: the removal is blocked.
+    """
+    await context.metadata.sync()
+    membership = await context.read(get_membership)
+    if membership is None or (member := membership.get(name)) is None or not member.leaving:
+        return
+    layout = await context.read(partial(read_layout, context.config, await survey(context.cluster)))
+    removal = await _progress(context.read, membership, layout, name)
+    if removal.blocked:
+        raise Conflict(removal.blocked)
+
+    def change(current: Membership) -> Membership:
+        is_unchanged = current.members == membership.members  # Otherwise the scan is outdated.
+        return current.without(name, revoke_ms=clock.wall_ms()) if is_unchanged else current
+
+    if not removal.remaining_blobs:
+        await change_membership(context.read, context.metadata, change)
+
+
+def _with_leaving(name: str, leaving: bool, membership: Membership) -> Membership:
+    member = require_member(membership, name)
+    if leaving and all(each.leaving or each == member for each in membership.voters):
+        raise Conflict(f"cannot remove {name}: no other voter would stay. Promote a member, or cancel another removal")
+    return membership if member.leaving == leaving else membership.with_member(replace(member, leaving=leaving))
+
+
+async def _progress(read: BackgroundReader, membership: Membership, layout: Layout, name: str) -> Removal:
+    layout = layout.with_leaving(name)
+    blobs, size_bytes, sample = 0, 0, list[int]()
+    async for group in scan(read):
+        if layout.depends_on(name, group.stores):
+            blobs, size_bytes = blobs + group.blobs, size_bytes + group.size_bytes
+            sample += group.ids[: MAX_DIGESTS - len(sample)] if len(sample) < MAX_DIGESTS else []
+    voters = [each.name for each in membership.voters]
+    blocked = await read(lambda txn: layout.removal_refusal(name, voters, load_blobs(txn, sample)))
+    is_leaving = require_member(membership, name).leaving
+    return Removal(name, leaving=is_leaving, remaining_blobs=blobs, remaining_bytes=size_bytes, blocked=blocked)

@@ -1,0 +1,104 @@
+"""The choice of the members that store further copies, and the reasons to refuse a removal."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from consensus.model.names import Digest
+from consensus.model.policy import DurabilityRule, ReplicationPolicy, ReplicationRule, ResidencyRule
+from node.features.blob_safety.plan import Blob, CopyRule, Holder, Layout
+
+EU, US, AP = (Holder(f"{region}-1", region, region) for region in ("eu", "us", "ap"))
+THREE = Layout((EU, US, AP), former={"old": "sa-1"})
+VOTERS = ("eu-1", "us-1", "ap-1")
+ALL = ("**",)
+
+
+def blob(*stores: str, repositories: tuple[str, ...] = ("team/app",)) -> Blob:
+    return Blob(1, Digest.parse(f"sha256:{'a' * 64}"), 1, frozenset(stores), repositories)
+
+
+def targets(layout: Layout, item: Blob) -> list[str]:
+    names = [holder.name for holder, _ in layout.targets(item)]
+    assert not names or layout.may_need_copy(item.stores)
+    return names
+
+
+def denying(*regions: str) -> Layout:
+    rule = ResidencyRule(repositories=("team/**",), regions=regions)
+    return replace(THREE, policy=ReplicationPolicy(residency=(rule,)))
+
+
+def test_blob_needs_copies_in_two_regions_with_members() -> None:
+    assert {*targets(THREE, blob("eu"))} == {*targets(THREE, blob("eu", "old"))} == {"us-1", "ap-1"}
+    assert not THREE.may_need_copy({"eu", "us"})
+    assert targets(Layout((EU, Holder("eu-2", "eu", "eu2"))), blob("eu")) == []
+    assert targets(Layout((EU, Holder("eu-2", "eu", "eu2"), US)), blob("eu", "eu2")) == ["us-1"]
+
+
+def test_copy_on_unreachable_member_counts_but_none_is_sent_there() -> None:
+    layout = Layout((EU, US._replace(reachable=False), AP))
+    assert targets(layout, blob("eu", "us")) == []
+    assert targets(layout, blob("eu")) == ["ap-1"]
+
+
+@pytest.mark.parametrize("region", ["us", "ap"])
+def test_policy_excludes_and_prefers_regions(region: str) -> None:
+    assert f"{region}-1" not in targets(denying(region), blob("eu"))
+    assert f"{region}-1" not in targets(replace(THREE, policy=ReplicationPolicy(pull_only=(region,))), blob("eu"))
+    policy = ReplicationPolicy(rules=(ReplicationRule(name="rule", repositories=ALL, regions=(region,)),))
+    assert targets(replace(THREE, policy=policy), blob("eu"))[0] == f"{region}-1"
+
+
+def test_shared_blob_is_copied_for_the_repository_that_allows_it() -> None:
+    shared = blob("eu", repositories=("team/app", "public/app"))
+    assert {repository for _, repository in denying("us", "ap").targets(shared)} == {"public/app"}
+
+
+def test_matching_rule_with_most_copies_applies() -> None:
+    rules = (CopyRule(repositories=ALL, copies=1), CopyRule(repositories=("prod/*",), copies=3))
+    layout = replace(THREE, rules=rules)
+    assert targets(layout, blob("eu")) == []
+    assert targets(layout, blob("eu", "us", repositories=("prod/app",))) == ["ap-1"]
+
+
+def test_copies_of_a_durable_push_are_restored_after_a_loss() -> None:
+    layout = replace(THREE, policy=ReplicationPolicy(durability=(DurabilityRule(repositories=ALL, copies=3),)))
+    assert targets(layout, blob("eu", "us")) == []
+    assert targets(layout, blob("eu", "us", "old")) == ["ap-1"]
+
+
+def test_leaving_member_hands_over_what_no_reachable_member_has() -> None:
+    layout = Layout((EU, Holder("eu-2", "eu", "eu2"), US._replace(reachable=False)), default_copies=1)
+    leaving = layout.with_leaving("eu-1")
+    assert targets(leaving, blob("eu")) == targets(leaving, blob("eu", "us")) == ["eu-2"]
+    assert targets(leaving, blob("eu", "eu2")) == []
+    assert not Layout((EU, EU._replace(name="eu-2"))).with_leaving("eu-1").depends_on("eu-1", {"eu"})
+
+
+def test_store_is_lost_only_if_no_member_can_have_it() -> None:
+    assert THREE.is_lost({"old", "other"})
+    assert not Layout((EU._replace(reachable=False),)).is_lost({"eu"})
+    with_unknown = replace(THREE, holders=(EU, Holder("us-1", "us", "", reachable=False)))
+    assert with_unknown.is_lost({"old"})
+    assert not with_unknown.is_lost({"other"})
+
+
+@pytest.mark.parametrize(
+    ("layout", "blobs", "reason"),
+    [
+        (THREE, [blob("eu")], ""),
+        (Layout((EU._replace(reachable=False), US, AP)), [], ""),
+        (Layout((EU,)), [], "only voter"),
+        (Layout((EU, US, AP._replace(reachable=False))), [], "no quorum without ap-1"),
+        (Layout((EU._replace(reachable=False), US, AP)), [blob("eu")], "--force"),
+        (Layout((EU._replace(reachable=False, store=""), US, AP)), [], "its blobs are unknown"),
+        (denying("us", "ap"), [blob("eu")], "residency"),
+    ],
+)
+def test_removal_is_refused_with_the_reason(layout: Layout, blobs: list[Blob], reason: str) -> None:
+    refusal = layout.with_leaving("eu-1").removal_refusal("eu-1", VOTERS, blobs)
+    assert reason in refusal
+    assert bool(refusal) == bool(reason)

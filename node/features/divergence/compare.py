@@ -1,0 +1,148 @@
+"""The comparison of hashes that every member runs against the voters (see `consensus.db.hash`).
+
+Each member judges only itself, so a faulty member cannot stop another one. It halts if a majority of all voters agree
+on a hash that differs from its own at the same index. The comparison adds nothing to the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
+from typing import Annotated, NamedTuple
+
+from msgspec import Meta
+
+from consensus.db.check import StateCheck, read_check
+from consensus.db.hash import LOG_HASH_STRIDE, LOG_HASH_VERSION, LOG_HASHES_KEPT, log_hash_at
+from consensus.errors import HaltKind
+from consensus.state.cluster import get_membership
+from consensus.state.commands import Index
+from consensus.state.view import ReadTxn
+from node.cluster.calls import peer_call
+from node.cluster.client import ClusterClient
+from node.cluster.local import LocalMember
+from node.runtime.alarm import raise_alarm, read_alarm
+from node.schemas.replication import Schema
+from node.telemetry import metrics
+
+INTERVAL_SECONDS = 5.0
+
+log = logging.getLogger(__name__)
+
+
+class HashesRequest(Schema, frozen=True):
+    """A request for a member's latest state hash, and for its running hash at the given log indexes."""
+
+    indexes: Annotated[tuple[Index, ...], Meta(max_length=64)] = ()
+
+
+class MemberHashes(Schema, frozen=True):
+    """A member's hashes. `log` omits the indexes that it has no hash for, and `alarm` is set if it has halted."""
+
+    member: str
+    region: str
+    cluster_id: str
+    applied: int
+    log: dict[int, str]
+    state: StateCheck
+    alarm: str = ""
+
+
+class Mismatch(NamedTuple):
+    """A difference between this member and a voter. It `is_decided` if a majority of the voters is against it."""
+
+    kind: HaltKind
+    reason: str
+    is_decided: bool
+
+
+@peer_call("hashes")
+async def hashes(local: LocalMember, request: HashesRequest) -> MemberHashes:
+    """Return the member's hashes."""
+
+    def query(txn: ReadTxn) -> MemberHashes:
+        membership, alarm = get_membership(txn), read_alarm(local.state_dir.parent)
+        indexes = request.indexes if txn.cluster_version >= LOG_HASH_VERSION else ()
+        return MemberHashes(
+            member=local.member,
+            region=local.region,
+            cluster_id=membership.cluster_id if membership else "",
+            applied=txn.applied,
+            log={index: value for index in indexes if (value := txn.inspect(partial(log_hash_at, index=index)))},
+            state=read_check(local.state_dir),
+            alarm=alarm.kind if alarm else "",
+        )
+
+    return await local.read(query)
+
+
+def indexes_to_compare(applied: int) -> tuple[int, ...]:
+    """Return the applied index, and indexes in `log_hashes` at doubling distances for the voters that are behind."""
+    newest = applied - applied % LOG_HASH_STRIDE
+    older = (newest - LOG_HASH_STRIDE * (2**power - 1) for power in range(LOG_HASHES_KEPT.bit_length()))
+    return (applied, *(index for index in older if index > 0))
+
+
+def majority_hash(by_member: Mapping[str, str], voters: Collection[str]) -> str | None:
+    """Return the hash that more than half of all voters have, or None."""
+    counts = Counter(value for member, value in by_member.items() if value and member in voters)
+    return next((value for value, count in counts.items() if 2 * count > len(voters)), None)
+
+
+def find_mismatch(own: MemberHashes, others: Sequence[MemberHashes], voters: Collection[str]) -> Mismatch | None:
+    """Compare this member with the other voters. Return None if none differs, or if the majority agrees with it."""
+    members = [own, *(each for each in others if each.cluster_id == own.cluster_id and not each.alarm)]
+    comparisons: list[tuple[HaltKind, str, dict[str, str]]] = [
+        (
+            "diverged",
+            f"log up to entry {index}",
+            {each.member: each.log[index] for each in members if index in each.log},
+        )
+        for index in own.log
+    ]
+    if own.state.hash:
+        states = {each.member: each.state.hash for each in members if each.state.index == own.state.index}
+        comparisons.append(("state_mismatch", f"state at entry {own.state.index}", states))
+    undecided = None
+    for kind, subject, by_member in comparisons:
+        majority = majority_hash(by_member, voters)
+        differing = sorted(name for name, value in by_member.items() if value not in ("", by_member[own.member]))
+        if differing and majority != by_member[own.member]:
+            reason = f"this member's {subject} differs from that of {', '.join(differing)}"
+            if majority:
+                return Mismatch(kind, f"{reason}, and a majority of the voters agree with each other", is_decided=True)
+            if all(by_member.values()):  # Otherwise a voter that is still hashing may decide.
+                undecided = Mismatch(kind, f"{reason}, and no majority of the voters agrees", is_decided=False)
+    return undecided
+
+
+async def compare_once(local: LocalMember, cluster: ClusterClient) -> Mismatch | None:
+    """Query the other voters for their hashes, and compare them with this member's.
+
+    Raises:
+        StateRejected, sqlite3.Error: the state cannot be read.
+    """
+    applied, membership = await local.read(lambda txn: (txn.applied, get_membership(txn)))
+    own = await hashes.handler(local, HashesRequest(indexes=indexes_to_compare(applied)))
+    if membership is None or own.alarm or not (own.log or own.state.hash):
+        return None
+    voters, request = [voter.name for voter in membership.voters], HashesRequest(indexes=tuple(own.log))
+    replies = await asyncio.gather(*(cluster.call(name, hashes, request) for name in voters if name != local.member))
+    return find_mismatch(own, [each for each in replies if isinstance(each, MemberHashes)], voters)
+
+
+async def compare_periodically(local: LocalMember, cluster: ClusterClient) -> None:
+    """Compare hashes until cancelled, and raise the alarm if this member is outside the majority."""
+    previous = None
+    while True:
+        await asyncio.sleep(INTERVAL_SECONDS)
+        mismatch = await compare_once(local, cluster)
+        metrics.metrics().hashes_disagree.set(mismatch is not None and not mismatch.is_decided)
+        if mismatch and mismatch.is_decided:
+            await asyncio.to_thread(raise_alarm, local.state_dir.parent, mismatch.kind, mismatch.reason)
+        elif mismatch and mismatch != previous:
+            log.error("hashes_disagree", extra={"kind": mismatch.kind, "reason": mismatch.reason})
+        previous = mismatch

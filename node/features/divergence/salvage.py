@@ -1,0 +1,257 @@
+"""Recovery of the writes that only a halted member has, by making them again on the cluster as an ordinary client.
+
+The two histories have the same events up to some cursor, which their hash chains reveal. This member's later events
+name the objects that it changed, and its state has their final values. Those values are written to the cluster, unless
+the cluster's own later events name the same object. A value that the cluster already has is left alone, so a replay is
+safe to repeat.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
+from functools import partial
+from typing import Literal
+
+import httpx
+import msgspec
+
+from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.state import events
+from consensus.state.events import Event, EventType
+from consensus.state.resources import get_resource
+from consensus.state.view import ReadTxn
+from node.features.enabled import KINDS
+from node.features.history.events import EventPage, EventRecord
+from node.management.operation import PREFIX
+from node.schemas.api import MAX_PAGE_SIZE
+from node.schemas.replication import Schema
+from node.telemetry.logs import timestamp
+from replication.stores import BlobNotFound, BlobReader, BlobStore, StoreError
+
+CHUNK_BYTES = 1024 * 1024
+
+Status = Literal["missing", "replayed", "present", "conflict", "failed", "skipped"]
+
+# Residency rules must be in effect before blobs move, and nothing can be deleted while it is referenced.
+_ORDER = ("resource", "manifest.pushed", "manifest.restored", "tag", "manifest.deleted", "blob", "")
+_MANIFEST = "FROM manifests m JOIN contents c ON c.id = m.content JOIN {} WHERE m.repository = ? AND c.digest = ?"
+_BLOBS = "SELECT b.digest " + _MANIFEST.format("manifest_blobs USING (repository, content) JOIN blobs b ON b.id = blob")
+_CHILDREN = "SELECT child " + _MANIFEST.format("manifest_children USING (repository, content)")
+
+
+class SalvageError(Exception):
+    """The histories cannot be compared, or one write cannot be replayed."""
+
+
+class Write(Schema, frozen=True):
+    """This member's last change to one object after the histories parted. The fields are those of its event."""
+
+    type: str
+    name: str
+    digest: str
+    time: str
+    actor: str
+    status: Status
+    reason: str = ""
+
+
+class Salvage:
+    """The comparison of a halted member's state (`txn`) with the cluster that `http` reaches.
+
+    With `replay`, the missing writes are made on the cluster, with blobs from `blobs`.
+    """
+
+    def __init__(self, txn: ReadTxn, blobs: BlobStore, http: httpx.AsyncClient, *, replay: bool) -> None:
+        self._txn = txn
+        self._blobs = blobs
+        self._http = http
+        self._replay = replay
+        self._cursor = 0  # The cluster's events have been read up to here.
+        self._changed: dict[str, str] = {}  # The type of the cluster's last change to each object.
+        self._tagged: set[str] = set()  # Manifests that must not be deleted, because a tag may still point at them.
+
+    async def run(self) -> list[Write]:
+        """Return the writes that this member made after the histories parted, each with its outcome.
+
+        Raises:
+            SalvageError, httpx.HTTPError: the cluster's events cannot be read.
+        """
+        self._cursor = await self._last_common_cursor()
+        latest: dict[str, Event] = {}
+        original: dict[str, str] = {}  # The targets that the tags had when the histories parted.
+        for event in _events_after(self._txn, self._cursor):
+            latest.pop(_name(event), None)
+            latest[_name(event)] = event
+            original.setdefault(_name(event), event.previous)
+        writes = []
+        for event in sorted(latest.values(), key=lambda each: [*map(each.type.startswith, _ORDER)].index(True)):
+            try:
+                status, reason = await self._salvage(event)
+            except (SalvageError, StoreError, httpx.HTTPError) as error:
+                status, reason = "failed", str(error) or repr(error)
+                self._tagged.add(f"{event.repository}@{original[_name(event)]}")
+            write = partial(Write, type=event.type, name=_name(event), digest=event.digest, actor=event.actor)
+            writes.append(write(time=timestamp(event.time_ms), status=status, reason=reason))
+        return writes
+
+    async def _last_common_cursor(self) -> int:
+        """Find by bisection the last event that both histories have."""
+        newest = msgspec.json.decode(_checked(await self._get_events("latest", 1)).content, type=EventPage).cursor
+        low, high = events.anchor(self._txn).cursor, min(events.latest_cursor(self._txn), int(newest))
+        while low < high:
+            middle = (low + high + 1) // 2
+            low, high = (low, middle - 1) if await self._is_common(middle) is False else (middle, high)
+        if low and not (low == high and await self._is_common(low)):
+            raise SalvageError("cannot tell where the histories parted, because the events of that time are trimmed")
+        return low
+
+    async def _is_common(self, cursor: int) -> bool | None:
+        """Return whether the cluster has this member's event at `cursor`, or None if it has trimmed that cursor."""
+        response = await self._get_events(cursor - 1, 1)
+        if response.status_code == 410:
+            return None
+        (event,) = msgspec.json.decode(_checked(response).content, type=EventPage).items
+        return self._txn.query("SELECT hash FROM events WHERE cursor = ?", cursor) == [(bytes.fromhex(event.hash),)]
+
+    async def _get_events(self, after: int | str, limit: int) -> httpx.Response:
+        return await self._http.get(f"{PREFIX}/events", params={"after": after, "limit": limit})
+
+    async def _read_changes(self) -> None:
+        """Read the cluster's new events. Call this after reading the value on which a conditional write relies."""
+        while True:
+            response = _checked(await self._get_events(self._cursor, MAX_PAGE_SIZE))
+            page = msgspec.json.decode(response.content, type=EventPage)
+            self._changed |= {_name(each): each.type for each in page.items}
+            self._tagged |= {f"{each.repository}@{each.digest}" for each in page.items if each.type == "tag.set"}
+            self._cursor = int(page.cursor)
+            if page.next is None:
+                return
+
+    async def _salvage(self, event: Event) -> tuple[Status, str]:
+        if event.type.startswith("resource."):
+            return await self._salvage_resource(event)
+        if not event.repository:
+            return "skipped", "changes to the cluster itself are not replayed; see `meridian cluster status`"
+        repository, digest = RepositoryName(event.repository), Digest.parse(event.digest)
+        is_blob, is_deletion = event.type == EventType.BLOB_DELETED, event.type.endswith(".deleted")
+        if is_blob and self._txn.blob(repository, digest):
+            return "skipped", "the blob was pushed again afterwards"
+        url = f"/v2/{repository}/{'blobs' if is_blob else 'manifests'}/{event.tag or digest}"
+        current = await self._digest_at(url)
+        if current == (None if is_deletion else event.digest):
+            return "present", ""
+        await self._read_changes()
+        if _name(event) in self._changed:
+            return "conflict", f"the cluster has changed it since, and now has {current or 'nothing'} there"
+        if event.type == EventType.MANIFEST_DELETED and _name(event) in self._tagged:
+            return "conflict", "the deletion would remove a tag that the cluster has set or still needs"
+        if not is_deletion and self._changed.get(f"{repository}@{digest}") == EventType.MANIFEST_DELETED:
+            return "conflict", "the cluster has deleted the manifest since"
+        if not self._replay:
+            return "missing", ""
+        condition = {"if-match": f'"{current}"'} if current else {"if-none-match": "*"}
+        if is_deletion:
+            response = await self._http.delete(url, headers=condition)
+        else:
+            response = await self._push(repository, digest, Tag(event.tag) if event.tag else None, condition)
+        return _outcome(response, conflict_status=412)
+
+    async def _salvage_resource(self, event: Event) -> tuple[Status, str]:
+        kind_name, _, name = event.resource.partition("/")
+        kind = next((each for each in KINDS if each.name == kind_name), None)
+        if kind is None:
+            return "skipped", "the cluster manages this kind itself"
+        stored, url = get_resource(self._txn, kind_name, name), f"{PREFIX}/resources/{event.resource}"
+        wanted = {"spec": kind.without_secrets(stored.spec), "owner": stored.owner} if stored else {}
+        response = await self._http.get(url)
+        current = {} if response.status_code == 404 else _checked(response).json()
+        has_secrets = stored is not None and wanted["spec"] != msgspec.json.decode(stored.spec)
+        if not has_secrets and wanted == (current and {"spec": current["spec"], "owner": current.get("owner", "")}):
+            return "present", ""
+        await self._read_changes()
+        if event.resource in self._changed:
+            return "conflict", "the cluster has changed it since"
+        if has_secrets:
+            return "failed", "it has secret fields, so apply it again from its source"
+        if not self._replay:
+            return "missing", ""
+        version = {"version": current.get("version", 0)}
+        request = self._http.put(url, json=wanted | version) if stored else self._http.delete(url, params=version)
+        return _outcome(await request, conflict_status=409)
+
+    async def _digest_at(self, url: str) -> str | None:
+        response = await self._http.head(url)
+        return None if response.status_code == 404 else str(_checked(response).headers["docker-content-digest"])
+
+    async def _push(
+        self, repository: RepositoryName, digest: Digest, tag: Tag | None, condition: dict[str, str]
+    ) -> httpx.Response:
+        """Push a manifest after the blobs and the children that the cluster lacks. `condition` applies to the tag."""
+        found = self._txn.manifest(repository, digest)
+        if found is None:
+            raise SalvageError(f"this member does not have the manifest {digest}")
+        key = self._txn.repository_id(repository), digest.packed
+        for (packed,) in self._txn.query(_BLOBS, *key):
+            await self._push_blob(repository, Digest.from_bytes(packed))
+        for child in (Digest.from_bytes(packed) for (packed,) in self._txn.query(_CHILDREN, *key)):
+            if self._txn.resolve(repository, child) and not await self._digest_at(
+                f"/v2/{repository}/manifests/{child}"
+            ):
+                _checked(await self._push(repository, child, None, {}))
+        return await self._http.put(
+            f"/v2/{repository}/manifests/{digest}",
+            params={"tag": tag.value} if tag else {},
+            headers={"content-type": found[0].media_type} | (condition if tag else {}),
+            content=found[1],
+        )
+
+    async def _push_blob(self, repository: RepositoryName, digest: Digest) -> None:
+        started = _checked(await self._http.post(f"/v2/{repository}/blobs/uploads/", params={"mount": str(digest)}))
+        if started.status_code == 201:
+            return
+        # The location may name the cluster's public address, which need not be reachable from here.
+        url = f"/v2/{repository}/blobs/uploads/{started.headers['location'].rpartition('/')[2]}"
+        try:
+            reader = await self._blobs.open(digest)
+        except BlobNotFound as error:
+            await self._http.delete(url)
+            raise SalvageError(f"neither the cluster nor this node has blob {digest}: push the image again") from error
+        with closing(reader):
+            _checked(await self._http.put(url, params={"digest": str(digest)}, content=_chunks(reader)))
+
+
+def _name(event: Event | EventRecord) -> str:
+    """Return the name of the object that an event changes."""
+    if not event.repository:
+        return event.resource or "cluster"
+    return f"{event.repository}:{event.tag}" if event.tag else f"{event.repository}@{event.digest}"
+
+
+def _events_after(txn: ReadTxn, cursor: int) -> Iterator[Event]:
+    while (batch := events.read_events(txn, cursor, MAX_PAGE_SIZE)).events:
+        yield from batch.events
+        cursor = batch.cursor
+
+
+async def _chunks(reader: BlobReader) -> AsyncIterator[bytes]:
+    offset = 0
+    while offset < reader.size_bytes and (chunk := await reader.read(offset, CHUNK_BYTES)):
+        yield chunk
+        offset += len(chunk)
+
+
+def _outcome(response: httpx.Response, *, conflict_status: int) -> tuple[Status, str]:
+    if response.status_code == conflict_status:
+        return "conflict", "the cluster changed it during the replay"
+    _checked(response)
+    return "replayed", ""
+
+
+def _checked(response: httpx.Response) -> httpx.Response:
+    if not response.is_success:
+        request = response.request
+        raise SalvageError(
+            f"{request.method} {request.url.path} returned {response.status_code}: {response.text[:300]}"
+        )
+    return response

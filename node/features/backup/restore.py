@@ -1,0 +1,142 @@
+"""Restoring a backup into an empty data directory, as a standalone node of a new cluster.
+
+The node refuses to start while it has `RESTORE_DIRECTORY` and no identity. The blobs are restored first. The identity,
+the state, the log and the keys then appear in one step.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Callable, Mapping
+from contextlib import AsyncExitStack, closing
+from pathlib import Path
+from typing import NamedTuple
+
+from consensus.db import files
+from consensus.log.wal import Wal
+from consensus.model.names import Digest
+from consensus.system import atomic_file, entropy
+from consensus.system.directories import make_directory
+from node.config.schema import Config
+from node.features.backup import state
+from node.features.backup.archive import BackupArchive, BackupManifest
+from node.features.backup.create import all_images
+from node.features.backup.streams import BackupError, Chunks, DamagedContent, ShowProgress, for_each_blob, write_file
+from node.resources.keys import id_of
+from node.runtime.data_swap import swap_entries
+from node.runtime.identity import RESTORE_DIRECTORY, NodeIdentity
+from node.storage.base import NodeStore
+from node.storage.factory import BUCKET_RECORD_FILE, open_store
+
+MAX_NAMED_IMAGES = 10
+
+
+class RestoredBackup(NamedTuple):
+    """The backup that was restored, the id of the new cluster, and the images that cannot be pulled."""
+
+    manifest: BackupManifest
+    cluster_id: str
+    missing_images: list[str]
+
+
+def begin_restore(config: Config) -> NodeIdentity:
+    """Mark a locked data directory as being restored, and return the new identity, which is the same on every attempt.
+
+    Raises:
+        BackupError: the node is configured as a cluster member, or has data.
+    """
+    if config.cluster.members:
+        raise BackupError(
+            "a restore makes a standalone node: remove the [cluster] section from the configuration, restore, and "
+            "then run `meridian cluster create`"
+        )
+    marker, names = config.data / RESTORE_DIRECTORY, ["identity", "wal", "state", "tls"]
+    for name in names if marker.exists() else [*names, "blobs/STORE", BUCKET_RECORD_FILE]:
+        if (config.data / name).exists():
+            raise BackupError(f"{config.data} already holds a node's data: restore into an empty data directory")
+    make_directory(marker)
+    for leftover in marker.glob("meridian-backup-*"):
+        shutil.rmtree(leftover)
+    return NodeIdentity.load_or_create(marker)
+
+
+async def choose_backup(archive: BackupArchive, backup_id: str = "") -> BackupManifest:
+    """Return the backup with an id, or else the newest. Raises BackupError if the choice is not clear."""
+    try:
+        manifests = [await archive.manifest(each) for each in await archive.select(backup_id)]
+    except DamagedContent as error:
+        raise BackupError(f"{error}. Choose another backup with --id") from error
+    if len({each.cluster_id for each in manifests}) > 1:
+        raise BackupError("the destination has backups of several clusters: list them, and choose one with --id")
+    return manifests[-1]
+
+
+async def restore_backup(
+    config: Config, archive: BackupArchive, manifest: BackupManifest, show: ShowProgress, *, allow_missing: bool = False
+) -> RestoredBackup:
+    """Restore a backup into a locked data directory. Blobs that an earlier attempt has restored are kept.
+
+    Raises:
+        BackupError: the backup is unusable, or some images would lack blobs and `allow_missing` is false.
+        OSError, StoreError, sqlite3.Error: the destination or the node's store failed.
+    """
+    identity, marker = begin_restore(config), config.data / RESTORE_DIRECTORY
+    async with AsyncExitStack() as stack:
+        path = await stack.enter_async_context(archive.fetch_state(manifest, marker))
+        linked, sizes = state.blob_sizes(path, "links"), state.blob_sizes(path, "blob_locations")
+
+        def missing_images(reason: str) -> list[str]:
+            images = all_images(state.images_of(path, linked.keys() - sizes.keys()))
+            if images and not allow_missing:
+                names = ", ".join(images[:MAX_NAMED_IMAGES]) + (", ..." if images[MAX_NAMED_IMAGES:] else "")
+                raise BackupError(
+                    f"cannot restore {len(images)} images ({names}): {reason}. Choose another backup with --id, or "
+                    "restore everything else with --allow-missing"
+                )
+            return images
+
+        missing_images(f"backup {manifest.id} is incomplete")
+        for digest in state.denied_blobs(path, sizes, [config.node.region]):
+            del sizes[digest]
+        missing_images(f"a residency rule denies them in this node's region, {config.node.region}")
+        store = await open_store(config, identity, stack)
+        for digest in await _restore_blobs(archive, store, sizes, show):
+            del sizes[digest]
+        images = missing_images("their files are damaged or missing, as `meridian backup verify` shows")
+        state.detach(path, sizes, store.store_id, identity.cluster_id)
+        _install(config.data, identity, manifest, path)
+    shutil.rmtree(marker)
+    return RestoredBackup(manifest, identity.cluster_id, images)
+
+
+async def _restore_blobs(
+    archive: BackupArchive, store: NodeStore, sizes: Mapping[Digest, int], show: ShowProgress
+) -> Mapping[Digest, str]:
+    staging = store.directory / "restored-blobs"  # A rename into the store must stay within one file system.
+
+    async def restore(digest: Digest, counted: Callable[[Chunks], Chunks]) -> None:
+        if not await asyncio.to_thread(store.confirm, digest, sizes[digest]):
+            file = staging / entropy.new_uuid() / "data"  # The S3 store expects this name.
+            file.parent.mkdir(parents=True)
+            await write_file(file, counted(archive.read_blob(digest, sizes[digest])))
+            await asyncio.to_thread(store.adopt, file, digest, sizes[digest])
+            shutil.rmtree(file.parent)
+
+    shutil.rmtree(staging, ignore_errors=True)
+    try:
+        return await for_each_blob(sizes, restore, show)
+    finally:
+        shutil.rmtree(staging, ignore_errors=True)
+
+
+def _install(data_dir: Path, identity: NodeIdentity, manifest: BackupManifest, database: Path) -> None:
+    with swap_entries(data_dir, ()) as staging:
+        for name in ("state", "keys"):
+            make_directory(staging / name)
+        files.install(staging / "state", database)
+        for key in manifest.keys:
+            atomic_file.put(staging / "keys" / id_of(key), key)
+        with closing(Wal.open(staging / "wal")) as wal:
+            wal.reset(manifest.index + 1)
+        identity.store(staging)

@@ -1,0 +1,146 @@
+"""A backup's copy of the state database. Every function blocks, and opens its own connection.
+
+The copy belongs to no cluster. It has no internal resources, and its only store is the backup, so `blob_locations`
+lists exactly the blobs that the backup holds.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import sqlite3
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import msgspec
+
+from consensus.db import files
+from consensus.db.migrations import migrate
+from consensus.db.reader import open_reader
+from consensus.errors import InvalidName, StateRejected, VersionUnsupported
+from consensus.model.names import Digest
+from consensus.state.cluster import stored_membership
+from consensus.state.resources import list_resources
+from consensus.state.view import ReadTxn
+from consensus.version import INITIAL_CLUSTER_VERSION
+from node.features.backup.streams import DamagedContent
+from node.resources.keys import KEY_KIND
+from replication.placement.scan import is_allowed
+
+_SCHEMA = "SELECT type, name, iif(type = 'trigger', sql, '') FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*'"
+_IMAGES = """
+WITH RECURSIVE affected(repository, content) AS (
+  SELECT m.repository, m.content FROM blobs b CROSS JOIN links l ON l.blob = b.id
+  CROSS JOIN manifest_blobs m ON m.repository = l.repository AND m.blob = b.id WHERE b.digest = ?
+  UNION
+  SELECT p.repository, p.content FROM affected a CROSS JOIN contents c ON c.id = a.content
+  CROSS JOIN manifest_children p ON p.repository = a.repository AND p.child = c.digest
+)
+SELECT r.name, t.name, c.digest FROM affected a CROSS JOIN repositories r ON r.id = a.repository
+CROSS JOIN contents c ON c.id = a.content LEFT JOIN tags t ON t.repository = a.repository AND t.content = a.content
+"""
+# Without this, a client would skip the upload of a blob that the backup lacks.
+_UNLINK = """
+DELETE FROM {0} WHERE blob NOT IN (SELECT blob FROM blob_locations)
+AND NOT EXISTS (SELECT 1 FROM manifest_blobs m WHERE m.repository = {0}.repository AND m.blob = {0}.blob)
+"""
+
+
+def copy_state(directory: Path, path: Path) -> tuple[str, int]:
+    """Copy a node's state in one read transaction, and return its cluster id and log index."""
+    with closing(open_reader(directory)) as source, closing(sqlite3.connect(path)) as copy:
+        source.backup(copy)
+        copy.execute("PRAGMA journal_mode = DELETE")
+        meta, membership = files.read_meta(copy), stored_membership(copy)
+        return membership.cluster_id if membership else meta.cluster_id, meta.applied
+
+
+def validate(path: Path, index: int) -> None:
+    """Check that an untrusted file is a state at a log index.
+
+    Raises:
+        DamagedContent: it is not.
+        VersionUnsupported: it needs a newer release.
+    """
+    try:
+        with _open(path) as connection, closing(sqlite3.connect(":memory:")) as empty:
+            meta = files.read_meta(connection)
+            empty.executescript(files.SCHEMA)
+            migrate(empty, INITIAL_CLUSTER_VERSION, meta.cluster_version)
+            if {*connection.execute(_SCHEMA)} != {*empty.execute(_SCHEMA)} or meta.applied != index:
+                raise DamagedContent("the database has an unexpected schema or log index")
+            if connection.execute("PRAGMA quick_check(1)").fetchone() != ("ok",):
+                raise DamagedContent("the database is corrupt")
+            for packed, content in connection.execute("SELECT digest, bytes FROM contents"):
+                digest = Digest.from_bytes(packed)
+                if hashlib.new(digest.algorithm, content).hexdigest() != digest.hex:
+                    raise DamagedContent(f"the manifest {digest} does not match its digest")
+    except VersionUnsupported:
+        raise
+    except (sqlite3.DatabaseError, StateRejected, InvalidName, KeyError, TypeError) as error:
+        raise DamagedContent("the file is not a state database") from error
+
+
+def blob_sizes(path: Path, table: str) -> dict[Digest, int]:
+    """Return the blobs that are in a repository (`table` is "links") or in a store ("blob_locations")."""
+    with _open(path) as connection:
+        rows = connection.execute(f"SELECT digest, size_bytes FROM blobs WHERE id IN (SELECT blob FROM {table})")  # noqa: S608
+        return {Digest.from_bytes(packed): size_bytes for packed, size_bytes in rows}
+
+
+def denied_blobs(path: Path, digests: Iterable[Digest], regions: Collection[str]) -> set[Digest]:
+    """Return the blobs that a residency rule denies in any of the regions."""
+    with _open(path) as connection, ReadTxn(connection, 0, {}) as txn:
+        return {digest for digest in digests if not all(is_allowed(txn, region, digest) for region in regions)}
+
+
+def images_of(path: Path, digests: Iterable[Digest]) -> dict[Digest, list[str]]:
+    """Return the images that need each blob, by tag or else by digest. A blob that no image needs is left out."""
+    with _open(path) as connection:
+        return {
+            digest: sorted(f"{name}:{tag}" if tag else f"{name}@{Digest.from_bytes(key)}" for name, tag, key in rows)
+            for digest in digests
+            if (rows := connection.execute(_IMAGES, (digest.packed,)).fetchall())
+        }
+
+
+def secret_key_ids(path: Path) -> dict[str, str]:
+    """Return the id of the key that encrypts each secret field of a resource, by the field's description."""
+    from node.features.enabled import KINDS  # That module imports this package.
+
+    with _open(path) as connection, ReadTxn(connection, 0, {}) as txn:
+        return {
+            kind.secret_purpose(stored.name, field): value.partition(":")[0]
+            for kind in KINDS
+            for stored in (list_resources(txn, kind.name) if kind.secret_fields else ())
+            for field, value in msgspec.json.decode(stored.spec).items()
+            if field in kind.secret_fields
+        }
+
+
+def detach(path: Path, blobs: Iterable[Digest], store_id: str = "", cluster_id: str = "") -> None:
+    """Remove everything that describes the old cluster, and record one store that has exactly `blobs`."""
+    from node.features.enabled import KINDS
+
+    kept = msgspec.json.encode([KEY_KIND, *(kind.name for kind in KINDS)]).decode()
+    with _open(path) as connection:
+        connection.execute("PRAGMA secure_delete = ON")
+        connection.execute("BEGIN")
+        for table in ("resources", "resource_kinds"):
+            connection.execute(f"DELETE FROM {table} WHERE kind NOT IN (SELECT value FROM json_each(?))", (kept,))  # noqa: S608
+        for table in ("lease_holders", "proposers", "results", "staged", "stores", "blob_locations"):
+            connection.execute(f"DELETE FROM {table}")  # noqa: S608
+        connection.execute("UPDATE meta SET cluster_id = ?", (cluster_id,))
+        connection.execute("INSERT INTO stores SELECT 1, ?, applied FROM meta", (store_id,))
+        insert = "INSERT INTO blob_locations SELECT id, 1 FROM blobs WHERE digest = ?"
+        connection.executemany(insert, ((digest.packed,) for digest in blobs))
+        for table in ("gc_marks", "links"):
+            connection.execute(_UNLINK.format(table))
+        connection.execute("COMMIT")
+
+
+@contextmanager
+def _open(path: Path) -> Iterator[sqlite3.Connection]:
+    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+        connection.execute("PRAGMA trusted_schema = OFF")
+        yield connection

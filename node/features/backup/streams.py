@@ -1,0 +1,114 @@
+"""Byte streams of bounded memory: reading, writing and verifying them, and running several at once."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import BinaryIO
+
+from consensus.model.names import Digest
+from consensus.system import disk
+
+CHUNK_BYTES = 1024 * 1024
+CONCURRENCY = 6
+
+Chunks = AsyncIterator[bytes]
+ShowProgress = Callable[[int, int], None]  # Receives the bytes done and the total.
+
+
+class BackupError(Exception):
+    """A backup operation failed. The message gives the reason and the remedy."""
+
+
+class DamagedContent(BackupError):
+    """A file or blob is missing, cannot be read, or does not have the expected content."""
+
+
+async def stream_of(content: bytes) -> Chunks:
+    """Yield `content` as one chunk."""
+    yield content
+
+
+async def read_file(path: Path) -> Chunks:
+    """Yield the content of a file. Raises DamagedContent if it cannot be read."""
+    try:
+        # Without O_NONBLOCK, a named pipe in place of the file would block forever.
+        with open(await asyncio.to_thread(os.open, path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:  # noqa: ASYNC230
+            while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
+                yield chunk
+    except OSError as error:
+        raise DamagedContent("missing" if isinstance(error, FileNotFoundError) else str(error.strerror)) from error
+
+
+async def write_file(path: Path, chunks: Chunks) -> None:
+    """Write and sync a new file that only its owner can read. Raises OSError on failure."""
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:  # noqa: ASYNC230
+        async for chunk in chunks:
+            await asyncio.to_thread(file.write, chunk)
+        await asyncio.to_thread(_flush, file)
+
+
+def _flush(file: BinaryIO) -> None:
+    file.flush()
+    disk.sync_file(file.fileno())
+
+
+async def regroup(chunks: Chunks, size_bytes: int) -> AsyncIterator[tuple[bytes, bool]]:
+    """Yield blocks of `size_bytes`, each with whether it is the last. The last block may be shorter, or empty."""
+    pending = bytearray()
+    async for chunk in chunks:
+        pending += chunk
+        while len(pending) > size_bytes:
+            yield bytes(pending[:size_bytes]), False
+            del pending[:size_bytes]
+    yield bytes(pending), True
+
+
+async def verified(chunks: Chunks, digest: Digest, size_bytes: int) -> Chunks:
+    """Yield the chunks, and raise DamagedContent instead of ending unless they have this digest and size."""
+    hasher, received = hashlib.new(digest.algorithm), 0
+    async for chunk in chunks:
+        if (received := received + len(chunk)) > size_bytes:
+            break
+        await asyncio.to_thread(hasher.update, chunk)
+        yield chunk
+    if received != size_bytes or hasher.hexdigest() != digest.hex:
+        raise DamagedContent("the content does not match its digest")
+
+
+async def for_each_blob(
+    sizes: Mapping[Digest, int],
+    job: Callable[[Digest, Callable[[Chunks], Chunks]], Awaitable[None]],
+    show: ShowProgress,
+) -> dict[Digest, str]:
+    """Run a job for several blobs at a time, and return the reason for each job that raised DamagedContent.
+
+    A job reports its progress by passing its chunks through the function that it receives. Any other error is raised.
+    """
+    pending, failures, total, done = iter(sizes), dict[Digest, str](), sum(sizes.values()), 0
+
+    async def counted(chunks: Chunks) -> Chunks:
+        nonlocal done
+        async for chunk in chunks:
+            done += len(chunk)
+            show(min(done, total), total)
+            yield chunk
+
+    async def work() -> None:
+        for digest in pending:
+            try:
+                await job(digest, counted)
+            except DamagedContent as error:
+                failures[digest] = str(error)
+
+    try:
+        async with asyncio.TaskGroup() as group:
+            for _ in range(CONCURRENCY):
+                group.create_task(work())
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+    show(total, total)
+    return failures

@@ -54,11 +54,14 @@ class Controller:
 
     `run` normally loops over `ControllerContext.every` or `ControllerContext.events`. If it raises, it is started again
     after a delay. If it returns, it does not run again until the leader changes. `name` identifies its cursor.
+
+    A job that only observes may set `on_every_member`. It then runs on all members, with or without a quorum.
     """
 
     name: str
     run: Callable[[ControllerContext], Awaitable[None]]
     since: int = INITIAL_CLUSTER_VERSION
+    on_every_member: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -134,8 +137,16 @@ class ControllerContext:
 
 
 async def run_controllers(controllers: Sequence[Controller], context: ControllerContext) -> None:
-    """Run the controllers whenever this node is the leader, until cancelled."""
+    """Run the controllers until cancelled."""
     context = replace(context, controllers=tuple(each.name for each in controllers))
+    async with asyncio.TaskGroup() as group:
+        for each in controllers:
+            if each.on_every_member:
+                group.create_task(_supervise(each, replace(context, name=each.name)))
+        await _run_while_leading([each for each in controllers if not each.on_every_member], context)
+
+
+async def _run_while_leading(controllers: Sequence[Controller], context: ControllerContext) -> None:
     while True:
         if (term := await _leading_term(context)) is not None:
             log.info("controllers_started", extra={"term": term})
@@ -164,7 +175,8 @@ async def _supervise(controller: Controller, context: ControllerContext) -> None
     while True:
         started_at = clock.monotonic()
         try:
-            await context.metadata.sync()
+            if not controller.on_every_member:
+                await context.metadata.sync()
             while await context.read(lambda txn: txn.cluster_version) < controller.since:  # noqa: ASYNC110
                 await asyncio.sleep(POLL_SECONDS)
             return await controller.run(context)

@@ -24,6 +24,7 @@ from consensus.state.view import StateReader
 from consensus.system import clock, disk
 from consensus.version import RELEASE
 from node.metadata.rpc import MetadataClient, MetadataStatus
+from node.runtime.alarm import read_alarm
 from node.runtime.launch import ProcessSpec
 from node.schemas.replication import NodeStatus
 from node.telemetry.metrics import render_metrics
@@ -67,7 +68,7 @@ class Health:
         self.storage: GatewayStorage | None = None
         self.registry = "not serving yet"
         self.replicator: Callable[[], Awaitable[ReplicatorSummary | None]] | None = None
-        self._metadata = metadata_status
+        self.metadata = metadata_status
         self._status_lock = asyncio.Lock()
         self._status_fetched_at = float("-inf")
         self._cached_status: MetadataStatus | None = None
@@ -86,7 +87,7 @@ class Health:
             )
             if clock.monotonic() - self._status_fetched_at > cache_seconds:
                 try:
-                    self._cached_status = await self._metadata.status()
+                    self._cached_status = await self.metadata.status()
                 except LogUnavailable:
                     self._cached_status = None
                 self._status_fetched_at = clock.monotonic()
@@ -127,6 +128,8 @@ class Health:
             )
         with suppress(OSError):
             results["metadata"] = f"stopped: {self.launch.unsupported_file.read_text('utf-8')}"
+        if alarm := read_alarm(self.launch.config.data):
+            results["metadata"], results["cluster"] = "halted", alarm.message
         informational = {"store": self._check_store()}
         if self.replicator:
             informational["replicator"] = OK if await self.replicator() else "not responding"
@@ -185,6 +188,8 @@ def _check_cluster(metadata: MetadataStatus | None) -> str:
         return "unknown"
     if metadata.caught_up:
         return OK
+    if metadata.joining:
+        return metadata.joining
     if metadata.leader is None:
         return "no leader: a majority of the members is unreachable"
     return f"applied index {metadata.applied}, but the leader {metadata.leader} has not confirmed that it is the latest"

@@ -7,7 +7,9 @@ import sqlite3
 from contextvars import Context
 
 from consensus.errors import StateRejected
+from consensus.state.view import ReadTxn
 from node.api.admin import OK, Health
+from node.cluster.stores import is_leaving
 from node.errors import StateUnconfirmed
 from node.metadata.consistency import Consistency
 from node.metadata.lease_reads import ReadOptions, read_options
@@ -23,6 +25,7 @@ class HealthProbe:
         self._consistency = consistency
         self._read_task: asyncio.Task[None] | None = None
         self._can_read = False
+        self._is_leaving = False
 
     async def __call__(self, *, local: bool) -> str:
         """Return the reason why the node is unhealthy, or "" if it is healthy.
@@ -41,12 +44,17 @@ class HealthProbe:
         if self._read_task is None or self._read_task.done():
             self._read_task = asyncio.create_task(self._try_read(), context=Context())
         await asyncio.wait([self._read_task], timeout=READ_WAIT_SECONDS)
+        if self._is_leaving and not local:
+            return "this member is being removed"
         return "" if self._can_read else "cannot serve pulls: the metadata is unreadable or too old"
+
+    def _check_leaving(self, txn: ReadTxn) -> bool:
+        return is_leaving(txn, self._health.launch.config.node.name)
 
     async def _try_read(self) -> None:
         read_options.set(ReadOptions())
         try:
-            await self._consistency.read(lambda txn: txn.applied)
+            self._is_leaving = await self._consistency.read(self._check_leaving)
         except (StateUnconfirmed, StateRejected, sqlite3.Error, OSError):
             self._can_read = False
         else:

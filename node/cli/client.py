@@ -231,15 +231,18 @@ def load_config(path: Path | None) -> Config:
     """Load the configuration as `meridian serve` would.
 
     If there is no configuration file, use that of the local cluster's first running region, or else its first region.
+    A halted region is used only if no other one is running.
     """
     config_file = find_config(path)
     if config_file is None:
         from node.local.cluster import LocalCluster, LocalClusterError
+        from node.runtime.alarm import read_alarm
 
         with contextlib.suppress(LocalClusterError):
             cluster = LocalCluster.from_environment(environment())
             directories = [*(region.directory for region in cluster.regions), *cluster.directories()]
-            first = next((each for each in directories if each.supervisor_pid()), directories[0]).config_file
+            running = [each for each in directories if each.supervisor_pid()] or directories[:1]
+            first = min(running, key=lambda each: read_alarm(each.path / "data") is not None).config_file
             config_file = first if first.is_file() else None
     return load(config_file, environment())
 

@@ -13,14 +13,17 @@ import msgspec
 from node.cli.main import config_option, find_config
 from node.cli.output import show_json
 from node.config.loader import (
+    ConfigError,
     ConfigWithOrigins,
     describe_accepted_values,
     environment,
     key_types,
     load_with_origins,
     section_types,
+    unreachable_listeners,
 )
 from node.config.schema import Config, Section
+from node.pki.credentials import check_credentials
 
 
 @click.group("config")
@@ -35,7 +38,8 @@ def check(path: Path | None, as_json: bool) -> None:
     """Validate the configuration and describe every key.
 
     Shows each key's value, its source (default, file or environment variable), its description and the accepted values.
-    Exits with code 2 if the configuration is invalid.
+    Exits with code 2 if the configuration is invalid. On a cluster member, that includes an unusable or expired
+    certificate, and a listener that the other members cannot reach.
 
     \b
     Example:
@@ -43,6 +47,8 @@ def check(path: Path | None, as_json: bool) -> None:
     """
     config_file = find_config(path)
     traced = load_with_origins(config_file, environment())
+    if problems := [*map(". ".join, unreachable_listeners(traced.config)), *check_credentials(traced.config)]:
+        raise ConfigError("; ".join(problems))
     if as_json:
         show_json([{key: row[key] for key in row} for row in _rows(traced)])
         return

@@ -2,26 +2,24 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import click
 
-from consensus.errors import ConsensusError
 from consensus.system import clock
 from node.cli.output import show_json, show_table
 from node.config.loader import environment
 from node.local.cluster import LocalCluster, LocalClusterError, LocalRegion, stop, wait_started
-from node.local.members import LocalMembership, is_standalone
+from node.local.members import LocalMembership, removed_regions
 
 START_SECONDS = 55.0
 
 
 @contextmanager
-def _local_cluster() -> Iterator[LocalCluster]:
+def _local_cluster(add: str | None = None) -> Iterator[LocalCluster]:
     try:
-        yield LocalCluster.from_environment(environment())
+        yield LocalCluster.from_environment(environment(), add)
     except LocalClusterError as error:
         raise click.ClickException(str(error)) from error
 
@@ -33,7 +31,8 @@ def local() -> None:
     All of these commands read the following environment variables:
 
     \b
-      REGIONS        Comma-separated region names.  [default: eu,us,ap]
+      REGIONS        Comma-separated region names.  [default: eu,us,ap, or
+                     the regions that MERIDIAN_DATA already has]
       BASE_PORT      The first region serves the registry at 127.0.0.1:BASE_PORT+1, the
                      second at BASE_PORT+2, and so on. A region's admin port is 100
                      higher, and its ports for the other regions are 200 and 300
@@ -41,8 +40,9 @@ def local() -> None:
       MERIDIAN_DATA  Directory with one subdirectory per region, which holds its data,
                      log, certificate and pid file.  [default: ./.meridian]
 
-    The regions form one cluster, and the set of regions is fixed at its first start. To start over, move the
-    MERIDIAN_DATA directory away or choose another one.
+    The regions form one cluster. A region keeps its ports, and stays in the cluster even if REGIONS no longer lists it.
+    The first five regions are voters, and further ones are learners. To start over, move the MERIDIAN_DATA directory
+    away or choose another one.
     """
 
 
@@ -51,8 +51,8 @@ def up() -> None:
     """Start all regions and run in the foreground.
 
     Prints a line that starts with "ready" once every region responds. If a region fails to start, or does not respond
-    within 240 s, prints the reason and exits with code 1. Regions that are already running are adopted. A region that
-    stops later is reported, but not restarted.
+    within 240 s, prints the reason and exits with code 1. Regions that are already running are adopted. New regions in
+    REGIONS join the cluster, and removed ones are skipped. A region that stops later is reported, but not restarted.
 
     Ctrl-C, SIGTERM or `meridian local down` stops all regions. Their data is kept.
 
@@ -98,25 +98,29 @@ def start(region: str) -> None:
     """Start one region in the background.
 
     REGION is the name of the region. The command returns once the region is ready, and does nothing if it is already
-    running.
+    running. A region that is new, or was removed, joins the cluster. If its data/ directory is gone, it replaces its
+    old member. A standalone region is restarted as the first member when a second region is added.
 
-    A region cannot become ready until a majority of the regions is running. In that case the command reports this after
+    A region cannot become ready until a majority of the voters is running. In that case the command reports this after
     a few seconds and exits with code 0. The region keeps running, and becomes ready once enough others are started.
 
     \b
     Example:
       meridian local start eu
     """
-    with _local_cluster() as cluster:
-        members = LocalMembership.load_or_create(cluster)
-        target = members.region(region)
+    with _local_cluster(region) as cluster:
+        members, target = LocalMembership.load_or_create(cluster), cluster.region(region)
+        if (first := members.standalone_region) and first != target:
+            members.start(first, environment())
+            print_line(f"region {first.name}: started as the first member of the cluster, with its data")
         log_start = target.directory.log_bytes()
-        deadline = clock.monotonic() + START_SECONDS
-        if target.start(environment(), members.cluster_section(target)) is None:
+        if members.start(target, environment()) is None:
+            target.require_no_alarm()
             print_line(f"region {region}: already running, pid {target.directory.supervisor_pid()}")
             return
-        ready = wait_started(target, deadline, log_start=log_start)
-        state = "ready" if ready else "running, but waiting for a majority of the regions"
+        others = [each for each in cluster.regions if each != target]
+        ready = wait_started(target, clock.monotonic() + START_SECONDS, log_start=log_start, others=others)
+        state = "ready" if ready else "running, but waiting for a majority of the regions to form a quorum"
         print_line(f"region {region}: {state}, pid {target.directory.supervisor_pid()}, http://{target.address}")
 
 
@@ -144,50 +148,36 @@ def status(as_json: bool) -> None:
       starting  The region is running, but is not ready yet.
       waiting   The region is waiting for a majority of the regions.
       stopped   The region is not running.
-      unused    The region is not used, because the first region was
-                created as a standalone node.
+      halted    The region has an alarm; see `meridian cluster status`.
+      removed   The region was removed from the cluster.
     """
     with _local_cluster() as cluster:
-        unused = cluster.regions[1:] if is_standalone(cluster) else ()
-        rows = [_row(region, used=region not in unused) for region in cluster.regions]
+        removed = removed_regions(cluster)
+        rows = [_row(region, is_removed=region in removed) for region in cluster.regions]
     if as_json:
         show_json(rows)
     else:
         show_table(["region", "state", "pid", "address", "ready", "applied"], rows)
 
 
-def _row(region: LocalRegion, *, used: bool) -> dict[str, object]:
+def _row(region: LocalRegion, *, is_removed: bool) -> dict[str, object]:
     pid = region.directory.supervisor_pid()
-    state, ready = "stopped" if used else "unused", False
+    state, ready = "stopped", False
     if pid is not None:
         code, checks = region.probe()
         ready = code == 200
         waiting = checks.get("cluster", "ok") != "ok"
         state = "running" if ready else "waiting" if waiting else "starting"
+        state = "halted" if checks.get("metadata") == "halted" else state
     return {
         "region": region.name,
-        "state": state,
+        "state": "removed" if is_removed else state,
         "pid": pid,
         "address": region.address,
         "admin": region.admin,
         "ready": ready,
-        "applied": _applied(region),
+        "applied": region.read_state(lambda txn: txn.applied),
     }
-
-
-def _applied(region: LocalRegion) -> int | None:
-    from consensus.state.view import StateReader
-
-    try:
-        reader = StateReader(region.directory.path / "data" / "state")
-    except (ConsensusError, sqlite3.Error, OSError):
-        return None
-    try:
-        return reader.applied()
-    except sqlite3.Error:
-        return None
-    finally:
-        reader.close()
 
 
 def print_line(line: str) -> None:

@@ -24,9 +24,11 @@ EXIT_FAILED, EXIT_USAGE, EXIT_INTERRUPTED = 1, 2, 130
 ENTRY_POINTS = "meridian.commands"
 _LAZY = {
     "apply": "node.cli.resources:apply",
+    "backup": "node.cli.backup:backup",
     "cluster": "node.cli.cluster:cluster",
     "config": "node.cli.config:config",
     "delete": "node.cli.resources:delete",
+    "doctor": "node.cli.doctor:doctor",
     "events": "node.cli.events:events",
     "export": "node.cli.resources:export",
     "gc": "node.cli.gc:gc",
@@ -147,8 +149,10 @@ def cli() -> None:
     Configure and run a node:
       meridian config init meridian.toml
       meridian serve --config meridian.toml
-    Create the certificates for a new cluster:
-      meridian cluster init ./cluster NAME=HOST:PORT...
+    Create a cluster, and join it from another machine:
+      meridian cluster create --region eu --address HOST
+      meridian cluster token
+      meridian cluster join TOKEN --region us --address HOST
     Monitor replication between regions:
       meridian replication watch
       meridian replication explain sha256:...

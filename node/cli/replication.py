@@ -61,7 +61,7 @@ class RegionNotKnownYet(click.ClickException):
     exit_code = NOT_READY
 
 
-def _parse_duration(ctx: click.Context, param: click.Parameter, value: str) -> float:
+def parse_duration(ctx: click.Context, param: click.Parameter, value: str) -> float:
     """Parse a duration such as 90, 90s, 5m or 1h into seconds."""
     match = re.fullmatch(r"([0-9]{1,6}(?:\.[0-9]{1,3})?)([smh]?)", value, re.ASCII)
     if match is None:
@@ -201,7 +201,7 @@ def explain(client: ApiClient, digest: str, as_json: bool) -> None:
 @click.option(
     "--timeout",
     metavar="DURATION",
-    callback=_parse_duration,
+    callback=parse_duration,
     default="60s",
     show_default=True,
     help="Maximum time to wait, such as 90s, 5m or 1h.",

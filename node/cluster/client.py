@@ -51,12 +51,12 @@ class ClusterClient:
 
     This member is called directly instead of over the network, and comes first in every result. The regions and stores
     that other members report, to this client or to the replicator, are remembered so that an unreachable member can
-    still be described.
+    still be described. `others` may change while the client is in use.
     """
 
     def __init__(self, local: LocalMember, others: Collection[str], peers: PeerRequester | None) -> None:
         self._local = local
-        self._others = sorted(others)
+        self._members = others
         self._peers = peers
 
     async def call(self, member: str, call: PeerCall[Any, Q, R], request: Q) -> R | UnreachableMember:
@@ -80,7 +80,18 @@ class ClusterClient:
 
     async def call_others(self, call: PeerCall[Any, Q, R], request: Q) -> list[R | UnreachableMember]:
         """Send a request to all other members concurrently, and return the results in the order of their names."""
-        return await asyncio.gather(*(self.call(member, call, request) for member in self._others))
+        return await asyncio.gather(*(self.call(member, call, request) for member in self.others))
+
+    async def call_each(
+        self, members: Sequence[str], call: PeerCall[LocalMember, Q, R], request: Q
+    ) -> list[R | UnreachableMember]:
+        """Send a request to the given members concurrently. An error from this member's own handler is raised."""
+        return await asyncio.gather(
+            *(
+                call.handler(self._local, request) if name == self._local.member else self.call(name, call, request)
+                for name in members
+            )
+        )
 
     async def call_all(self, call: PeerCall[LocalMember, Q, R], request: Q) -> list[R | UnreachableMember]:
         """Send a request to all members concurrently, and return this member's reply first.
@@ -107,7 +118,7 @@ class ClusterClient:
         """
         batches = [digests[offset : offset + MAX_DIGESTS] for offset in range(0, len(digests), MAX_DIGESTS)] or [()]
         local_result = self._record_presence(self._local.member, await self._local.presence(digests))
-        others = await asyncio.gather(*(self._query_presence(each, batches) for each in self._others))
+        others = await asyncio.gather(*(self._query_presence(each, batches) for each in self.others))
         return [local_result, *others]
 
     async def request_fetch(
@@ -119,17 +130,17 @@ class ClusterClient:
             StoreError, StateRejected, sqlite3.Error: this member's own store or state failed.
         """
         batches = [digests[offset : offset + MAX_DIGESTS] for offset in range(0, len(digests), MAX_DIGESTS)]
-        chosen = [each for each in (self._local.member, *self._others) if members is None or each in members]
+        chosen = [each for each in (self._local.member, *self.others) if members is None or each in members]
         return list(await asyncio.gather(*(self._request_member_fetch(each, batches) for each in chosen)))
 
     @property
     def others(self) -> Sequence[str]:
         """The names of all members except this one."""
-        return self._others
+        return sorted(self._members)
 
     def unknown(self, members: Collection[str]) -> list[str]:
         """Return the names in `members` that are not members of the cluster."""
-        return sorted({*members} - {self._local.member, *self._others})
+        return sorted({*members} - {self._local.member, *self.others})
 
     async def _query_presence(self, member: str, batches: Sequence[Sequence[Digest]]) -> PresenceReply:
         results: list[BlobPresence] = []

@@ -1,16 +1,16 @@
 """The local member's side of the management API and the peer API: its own store, state and replicator.
 
-Nothing in this module contacts another node's gateways. Only `request_fetch` and `move_leader` have side
-effects.
+Nothing in this module contacts another node's gateways. Only `request_fetch`, `queue_copies`, `confirm` and
+`move_leader` have side effects.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeVar
@@ -22,6 +22,7 @@ from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.policy import ReplicationPolicy
 from consensus.state.view import BlobMetadata, ReadTxn, StateReader
 from consensus.system import clock, entropy
+from node.runtime import threads
 from node.schemas.leases import LeaseReport
 from node.schemas.replication import (
     MAX_LISTED,
@@ -36,13 +37,14 @@ from node.schemas.replication import (
 from node.schemas.scrub import read_scrub_report, scrub_file
 from node.storage.base import NodeStore
 from replication.fetch.fetcher import MAX_PREFETCH_QUEUE
-from replication.fetch.sources import BlobRequest
+from replication.fetch.sources import BlobRequest, Priority
 from replication.placement.backlog import PlannedFetch
 from replication.placement.scan import PolicyScan, is_denied
 from replication.reports import MemberReport, PullStatsReport, ReplicatorReport
 from replication.stores import BlobNotFound
 
 MAX_CONCURRENT_STATS = 8
+MAX_CONCURRENT_CONFIRMS = 2
 PLAN_SECONDS = 15.0
 PLAN_BATCH_SIZE = 256  # The number of manifests scanned per batch.
 MAX_PLAN_BLOBS = 250_000
@@ -93,7 +95,10 @@ class MetadataApi(Protocol):
 
 
 class LocalMember:
-    """The local member of the cluster. Without a replicator and a metadata client, it is a standalone node."""
+    """The local member of the cluster. Without a replicator and a metadata client, it is a standalone node.
+
+    `others` has the names of the other members. If it is given, removed members are forgotten.
+    """
 
     def __init__(
         self,
@@ -104,13 +109,15 @@ class LocalMember:
         blobs: NodeStore,
         replicator: ReplicatorApi | None,
         metadata: MetadataApi | None = None,
+        others: Container[str] | None = None,
     ) -> None:
+        self._others = others
         self.member = member
         self.region = region
         self.store_id = blobs.store_id
         # The details that other members last reported. `store` is empty if it is unknown.
         self.known_members: dict[str, MemberReport] = {}
-        self._state_dir = state
+        self.state_dir = state
         self._blobs = blobs
         self._replicator = replicator
         self._metadata = metadata
@@ -122,7 +129,7 @@ class LocalMember:
             region=self.region,
             state="standalone",
             reason=STANDALONE_REASON,
-            scrub=await asyncio.to_thread(read_scrub_report, scrub_file(self._state_dir)),
+            scrub=await asyncio.to_thread(read_scrub_report, scrub_file(self.state_dir)),
         )
         if self._replicator is None:
             return status
@@ -194,6 +201,28 @@ class LocalMember:
             unknown=len(missing) - len(records),
             denied=len(records) - len(allowed),
         )
+
+    async def confirm(self, sizes: Mapping[Digest, int]) -> set[Digest]:
+        """Return the blobs that are stored durably with these sizes, and protect them until they are recorded.
+
+        Raises:
+            StoreError: the store failed.
+        """
+        remaining, stored = iter(sizes.items()), set[Digest]()
+
+        async def worker() -> None:
+            for digest, size_bytes in remaining:
+                if await threads.run(self._blobs.committers, partial(self._blobs.confirm, digest, size_bytes)):
+                    stored.add(digest)
+
+        await asyncio.gather(*(worker() for _ in range(MAX_CONCURRENT_CONFIRMS)))
+        return stored
+
+    async def queue_copies(self, digests: Sequence[Digest]) -> None:
+        """Queue blobs behind those that the policy requires, and under the same bandwidth limits."""
+        requests = (await self.blob_requests(digests)).values()
+        if self._replicator:
+            await self._replicator.prefetch([replace(each, priority=Priority.POLICY) for each in requests])
 
     async def pull_stats(self, repository: str) -> MemberPullStats:
         """Return the local pull statistics for a repository. They exist only if the policy prefetches it."""
@@ -297,7 +326,7 @@ class LocalMember:
         """
 
         def run_query() -> T:
-            with closing(StateReader(self._state_dir)) as reader:
+            with closing(StateReader(self.state_dir)) as reader:
                 return reader.read(query)
 
         return await asyncio.to_thread(run_query)
@@ -305,6 +334,8 @@ class LocalMember:
     async def _report(self) -> ReplicatorReport | None:
         report = await self._replicator.report() if self._replicator else None
         self.known_members.update({each.member: each for each in report.members} if report else {})
+        for name in [name for name in self.known_members if self._others is not None and name not in self._others]:
+            del self.known_members[name]
         return report
 
     async def _present(self, digests: Sequence[Digest]) -> list[Digest]:

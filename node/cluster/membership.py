@@ -1,25 +1,71 @@
-"""Construction of the peer client for the other members listed in this node's configuration."""
+"""This node's view of the members of its cluster, which follows the membership in the local state."""
 
 from __future__ import annotations
 
+import sqlite3
+from collections.abc import Iterator, Mapping
+from contextlib import AsyncExitStack, suppress
+
+from consensus.errors import StateRejected
+from consensus.model.members import Membership
+from consensus.state.cluster import get_membership
+from consensus.state.view import StateReader
+from node.config.addresses import reachable_address
 from node.config.schema import Config
-from node.pki.peer_tls import client_context
-from replication.peers.client import PeerClient
 
 
-def create_peer_client(config: Config) -> PeerClient:
-    """Create a client for blob transfers and requests to the other members. The caller must close it.
+class MemberView(Mapping[str, str]):
+    """A live mapping from the name of each other member to the `host:port` of its peer API.
 
-    Raises:
-        ssl.SSLError, OSError: the TLS certificates cannot be loaded.
+    Each access reads the local state, which takes microseconds. Until that state has a membership, the view shows
+    `cluster.members`, and on a standalone node it is empty. Use it from one thread, and close it.
     """
-    addresses = config.cluster.peer_api_addresses
-    del addresses[config.node.name]
-    cluster = config.cluster
-    return PeerClient(
-        addresses,
-        cluster.id,
-        client_context(cluster),
-        region=config.node.region,
-        congestion_control=cluster.congestion_control,
-    )
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+        self._configured = config.cluster.peer_api_addresses
+        self._reader: StateReader | None = None
+        self._membership: Membership | None = None
+
+    @property
+    def membership(self) -> Membership | None:
+        """The applied membership, or None if none is recorded. While the state is unreadable, the last one is kept."""
+        if self._configured:
+            with suppress(StateRejected, sqlite3.Error, OSError):
+                self._reader = self._reader or StateReader(self._config.data / "state")
+                self._membership = self._reader.read(get_membership)
+        return self._membership
+
+    def is_revoked(self, name: str, not_before: float) -> bool:
+        """Return whether a certificate for `name` that became valid at Unix time `not_before` is revoked."""
+        membership = self.membership
+        return membership is not None and membership.is_revoked(name, not_before)
+
+    def close(self) -> None:
+        """Close the state."""
+        if self._reader:
+            self._reader.close()
+
+    def __getitem__(self, name: str) -> str:
+        return self._addresses()[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._addresses())
+
+    def __len__(self) -> int:
+        return len(self._addresses())
+
+    def _addresses(self) -> dict[str, str]:
+        addresses = self._configured
+        if membership := self.membership:
+            addresses = {
+                each.name: reachable_address(each, each.peer_address, addresses) for each in membership.members
+            }
+        return {name: address for name, address in addresses.items() if name != self._config.node.name}
+
+
+def open_member_view(config: Config, stack: AsyncExitStack) -> MemberView:
+    """Create a view that `stack` closes."""
+    view = MemberView(config)
+    stack.callback(view.close)
+    return view

@@ -7,10 +7,14 @@ defaults to the first port plus 100.
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Mapping
 from functools import lru_cache
 
+from consensus.model.members import Member
+
 PEER_API_PORT_OFFSET = 100
+MEMBER_ADDRESS = r"(\[[0-9a-fA-F:]+\]|[0-9A-Za-z.-]+):[0-9]{1,5}(/[0-9]{1,5})?"
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -63,6 +67,33 @@ def raft_addresses(members: Iterable[str]) -> dict[str, str]:
 def peer_api_addresses(members: Iterable[str]) -> dict[str, str]:
     """Map each member's name to its peer API `host:port`, given `NAME=HOST:PORT[/PORT]` entries."""
     return {name: peer_api for name, _, peer_api in map(_split_member, members)}
+
+
+def member_addresses(text: str) -> tuple[str, str]:
+    """Parse `HOST:PORT[/PORT]` into the addresses of a member's Raft and peer API listeners.
+
+    Raises:
+        ValueError: the text is not such an address.
+    """
+    if re.fullmatch(MEMBER_ADDRESS, text):
+        _, raft, peer_api = _split_member(f"={text}")
+        if raft != peer_api and all(0 < split_address(each)[1] < 2**16 for each in (raft, peer_api)):
+            return raft, peer_api
+    raise ValueError(f"invalid address {text!r}: expected HOST:PORT or HOST:PORT/PORT, with two different ports")
+
+
+def member_entry(name: str, raft: str, peer_api: str) -> str:
+    """Format an entry of `cluster.members`, given the addresses of a member's two listeners."""
+    return f"{name}={raft}/{split_address(peer_api)[1]}"
+
+
+def reachable_address(member: Member, recorded: str, configured: Mapping[str, str]) -> str:
+    """Return the address at which this node reaches a member, given the one that is `recorded` in the membership.
+
+    An entry in `cluster.members` takes precedence, because the address may depend on the caller's network. It does not
+    once the member has moved.
+    """
+    return recorded if member.moved else configured.get(member.name, recorded)
 
 
 def _split_member(member: str) -> tuple[str, str, str]:

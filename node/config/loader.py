@@ -49,7 +49,8 @@ def describe_accepted_values(expected: Any) -> str:
     kind = _type_info(expected)
     title = (getattr(msgspec.inspect.type_info(expected), "extra_json_schema", None) or {}).get("title")
     if isinstance(kind, msgspec.inspect.VarTupleType):
-        return f"a list of at most {kind.max_length} {title} (comma-separated in an environment variable)"
+        limit = f"at most {kind.max_length} " if kind.max_length else ""
+        return f"a list of {limit}{title} (comma-separated in an environment variable)"
     if title:
         return str(title)
     if isinstance(kind, msgspec.inspect.BoolType):
@@ -244,7 +245,7 @@ def check_http(config: Config) -> None:
 
 
 def check_cluster(config: Config) -> None:
-    """Validate `[cluster]`: a member list requires an id and certificates, and must include this node.
+    """Validate `[cluster]`: a member list requires an id and must include this node.
 
     Raises:
         ConfigError: the section is incomplete or inconsistent.
@@ -263,9 +264,25 @@ def check_cluster(config: Config) -> None:
         )
     if config.node.name not in addresses:
         raise ConfigError(f"[cluster] members: expected the list to include this node, {config.node.name}")
-    missing = [key for key in ("id", "ca", "certificate", "key") if not getattr(cluster, key)]
+    if cluster.bootstrap and cluster.bootstrap not in addresses:
+        raise ConfigError(f"[cluster] bootstrap: expected a name from cluster.members, got {cluster.bootstrap!r}")
+    is_preissued = bool(cluster.ca or cluster.certificate or cluster.key)
+    missing = [
+        key for key in ("id", *(("ca", "certificate", "key") if is_preissued else ())) if not getattr(cluster, key)
+    ]
     if missing:
         raise ConfigError(f"[cluster] {', '.join(missing)}: expected a value because cluster.members is set")
+
+
+def unreachable_listeners(config: Config) -> Iterator[tuple[str, str]]:
+    """Yield the problem and its remedy for each member listener that is on loopback although its address is not."""
+    for key, addresses in (("raft", config.cluster.addresses), ("peer_api", config.cluster.peer_api_addresses)):
+        bound, public = getattr(config.listen, key), addresses.get(config.node.name)
+        if public and is_loopback(bound) and not is_loopback(public):
+            yield (
+                f"listen.{key} is the loopback address {bound}, but other members connect to {public}",
+                f'Set listen.{key} = "0.0.0.0:{split_address(public)[1]}", and restart the node.',
+            )
 
 
 def check_exposure(config: Config) -> None:

@@ -12,10 +12,11 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from node.config.addresses import peer_api_addresses, raft_addresses
+from consensus.model.members import MAX_MEMBERS, JoinRole
+from node.config.addresses import MEMBER_ADDRESS, peer_api_addresses, raft_addresses
 
 HostPort = Annotated[str, Meta(pattern=r"^(\[[0-9a-fA-F:]+\]|[0-9A-Za-z.-]+):[0-9]{1,5}\Z")]
-_MEMBER = r"^[a-z0-9][a-z0-9.-]{0,62}=(\[[0-9a-fA-F:]+\]|[0-9A-Za-z.-]+):[0-9]{1,5}(/[0-9]{1,5})?\Z"
+_MEMBER = rf"^[a-z0-9][a-z0-9.-]{{0,62}}={MEMBER_ADDRESS}\Z"
 _URL = r"^(https?://[^\s]+)?\Z"
 _ORIGIN = r"https?://(\[[0-9a-f:]+\]|[a-z0-9._-]+)(:[0-9]{1,5})?"
 MemberAddress = Annotated[str, Meta(pattern=_MEMBER)]
@@ -255,6 +256,11 @@ class StorageConfig(Section, frozen=True):
             "replication policy does not require here. The least recently read are evicted first. 0 means no limit."
         ),
     ] = 0
+    backup_destinations: Annotated[
+        tuple[str, ...],
+        Meta(title="strings, each an absolute directory or an s3:// URL"),
+        Meta(description="The destinations to which a BackupSchedule may write, exactly as the schedule names them."),
+    ] = ()
 
 
 class GcConfig(Section, frozen=True):
@@ -355,20 +361,47 @@ class ClusterConfig(Section, frozen=True):
     id: Annotated[
         str,
         Meta(pattern=r"^([0-9a-f]{32})?\Z"),
-        Meta(description="The cluster id: 32 hexadecimal characters that were generated with the cluster's CA."),
+        Meta(description="The id in the cluster's certificates: 32 hexadecimal characters."),
     ] = ""
     members: Annotated[
         tuple[MemberAddress, ...],
-        Meta(max_length=7, title="strings of the form NAME=HOST:PORT[/PORT]"),
+        Meta(max_length=MAX_MEMBERS, title="strings of the form NAME=HOST:PORT[/PORT]"),
         Meta(
-            description="All members, including this node, as NAME=HOST:PORT[/PORT]. The first port is the member's "
-            "listen.raft port. The second is its listen.peer_api port, and defaults to the first plus 100. "
-            "Adding or removing members after the first start can lose acknowledged writes."
+            description="This node and the nodes through which it joins, as NAME=HOST:PORT[/PORT]. The first port is "
+            "the node's listen.raft port. The second is its listen.peer_api port, and defaults to the first plus 100. "
+            "The membership is stored in the log, so editing this list adds or removes no members."
         ),
     ] = ()
+    bootstrap: Annotated[
+        str,
+        Meta(pattern=r"^([a-z0-9][a-z0-9.-]{0,62})?\Z"),
+        Meta(
+            description="The name of the node that creates the cluster in an unattended start. It does so only when "
+            "every node in cluster.members is running, has no data, and has this same setting."
+        ),
+    ] = ""
+    role: Annotated[
+        JoinRole,
+        Meta(
+            description="The role that this node asks for when it joins. With auto, it becomes a voter if the cluster "
+            "has fewer than three. A node that replaces a member takes over that member's role."
+        ),
+    ] = "auto"
+    default_copies: Annotated[
+        int,
+        Meta(ge=1, le=32),
+        Meta(
+            description="The number of regions to which blobs are copied in the background if no CopyRule matches "
+            "their repository. 1 switches default copies off. The leader's value applies, so set it on every member."
+        ),
+    ] = 2
     ca: Annotated[str, Meta(description="The path of a PEM file with the certificate of the cluster's CA.")] = ""
     certificate: Annotated[
-        str, Meta(description="The path of a PEM file with this node's certificate, signed by the cluster's CA.")
+        str,
+        Meta(
+            description="The path of a PEM file with this node's pre-issued certificate. A certificate that the "
+            "cluster has issued, which is stored in the data directory, takes precedence."
+        ),
     ] = ""
     key: Annotated[str, Meta(description="The path of a PEM file with the private key for cluster.certificate.")] = ""
     congestion_control: Annotated[

@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+from node.features.backup import FEATURE as BACKUP
+from node.features.blob_safety import FEATURE as BLOB_SAFETY
 from node.features.catalog import FEATURE as CATALOG
 from node.features.cluster import FEATURE as CLUSTER
+from node.features.divergence import FEATURE as DIVERGENCE
+from node.features.enrollment import FEATURE as ENROLLMENT
 from node.features.gc import FEATURE as GC
 from node.features.history import FEATURE as HISTORY
 from node.features.replication import FEATURE as REPLICATION
 from node.features.resources import FEATURE as RESOURCES
 
 FEATURES = (
+    BACKUP,
+    BLOB_SAFETY,
     CATALOG,
     CLUSTER,
+    DIVERGENCE,
+    ENROLLMENT,
     GC,
     HISTORY,
     REPLICATION,

@@ -10,26 +10,34 @@ from dataclasses import dataclass
 from functools import partial
 
 import msgspec
+from starlette.types import ASGIApp
 
 from node.api.oci.upload_proxy import UploadProxy
 from node.api.peer.app import IdentityResponse, create_peer_app
 from node.api.peer.routes import peer_routes
+from node.api.peer.salvage import with_salvage
 from node.api.peer.uploads import upload_tail_route
 from node.cluster.calls import LOCAL_CALLS
 from node.cluster.client import ClusterClient
 from node.cluster.inventory_db import advertised_locations, inventory_file
 from node.cluster.local import LocalMember
-from node.cluster.membership import create_peer_client
+from node.cluster.membership import MemberView, open_member_view
+from node.cluster.peer_client import create_peer_client
 from node.config.schema import Config, LimitsConfig
+from node.features.cluster.status import Inspector, inspect
 from node.features.enabled import PEER_CALLS
+from node.features.enrollment.authority import member_trust
+from node.features.enrollment.join import serve_join
 from node.http.request import Observer
 from node.http.server import HttpServer
+from node.management.services import Services
 from node.metadata.rpc import MetadataClient
 from node.pki.peer_tls import PeerVerifier, server_context
 from node.registry.durability.announce import UploadAnnouncer
 from node.registry.durability.gate import DurabilityGate
 from node.registry.durability.replica import COPY_CALLS, CopyHolder
 from node.registry.remote.blobs import RemoteBlobs
+from node.registry.remote.reachability import StoreReachability
 from node.registry.service import Registry, RemoteRegions
 from node.replicator.rpc import ReplicatorClient
 from node.resources.keys import KEY_CALLS, KeyFiles
@@ -40,7 +48,7 @@ from node.storage.downloads import FilesystemDownloads
 from node.storage.upload_tail import UploadTails
 from node.telemetry import metrics
 from replication.fetch.passthrough import PassthroughManager
-from replication.peers.client import UPLOADS_PATH
+from replication.peers.client import UPLOADS_PATH, PeerClient
 
 MAX_CONNECTIONS = 4096
 
@@ -56,6 +64,7 @@ class ClusterServices:
     replicator: ReplicatorClient
     local: LocalMember
     cluster: ClusterClient
+    members: MemberView
     copy_holder: CopyHolder
     upload_tails: UploadTails
 
@@ -77,17 +86,12 @@ async def connect(
     downloads = await asyncio.to_thread(
         FilesystemDownloads.open, config.data / "downloads", blobs, incarnation=launch.incarnation
     )
-    peers = create_peer_client(config)
+    members = open_member_view(config, stack)
+    peers = create_peer_client(config, members)
     stack.push_async_callback(peers.close)
     replicator = ReplicatorClient(launch.replicator_socket)
     stack.push_async_callback(replicator.close)
-    passthroughs = PassthroughManager(peers, observe=metrics.observe_transfer, acquire=replicator.acquire_bandwidth)
-    stack.push_async_callback(passthroughs.close)
-    cached_locations = partial(advertised_locations, inventory_file(config, launch.incarnation))
-    remote_blobs = RemoteBlobs(
-        replicator, passthroughs, blobs=blobs, downloads=downloads, cached_locations=cached_locations
-    )
-    stack.push_async_callback(remote_blobs.close)
+    remote_blobs = _remote_blobs(launch, peers, replicator, stack, blobs=blobs, downloads=downloads)
     peer_identity = IdentityResponse.from_config(identity, config, blobs.store_id)
     local = LocalMember(
         config.node.name,
@@ -96,9 +100,9 @@ async def connect(
         blobs=blobs,
         replicator=replicator,
         metadata=metadata,
+        others=members,
     )
-    other_names = [member for member in config.cluster.peer_api_addresses if member != config.node.name]
-    cluster = ClusterClient(local, other_names, peers)
+    cluster = ClusterClient(local, members, peers)
     copy_holder = CopyHolder(local, blobs, replicator, gateways=config.node.gateways or len(os.sched_getaffinity(0)))
     announcer = UploadAnnouncer(local, cluster)
     stack.push_async_callback(announcer.close)
@@ -110,15 +114,50 @@ async def connect(
         replicator=replicator,
         local=local,
         cluster=cluster,
+        members=members,
         copy_holder=copy_holder,
         upload_tails=UploadTails(config.data / "uploads", blobs),
     )
 
 
+def _remote_blobs(
+    launch: ProcessSpec,
+    peers: PeerClient,
+    replicator: ReplicatorClient,
+    stack: AsyncExitStack,
+    *,
+    blobs: NodeStore,
+    downloads: FilesystemDownloads,
+) -> RemoteBlobs:
+    passthroughs = PassthroughManager(peers, observe=metrics.observe_transfer, acquire=replicator.acquire_bandwidth)
+    stack.push_async_callback(passthroughs.close)
+    cached_locations = partial(advertised_locations, inventory_file(launch.config, launch.incarnation))
+    reachability = StoreReachability(peers)
+    stack.push_async_callback(reachability.close)
+    remote_blobs = RemoteBlobs(
+        replicator,
+        passthroughs,
+        blobs=blobs,
+        downloads=downloads,
+        cached_locations=cached_locations,
+        any_reachable=reachability.any_reachable,
+    )
+    stack.push_async_callback(remote_blobs.close)
+    return remote_blobs
+
+
 async def serve_peer_api(
-    launch: ProcessSpec, registry: Registry, services: ClusterServices, observe: Observer
+    launch: ProcessSpec,
+    registry: Registry,
+    services: ClusterServices,
+    observe: Observer,
+    clients: ASGIApp | None = None,
+    *,
+    management: Services | None = None,
 ) -> HttpServer:
-    """Start serving the peer API on the inherited socket.
+    """Start serving the peer API on the inherited socket. `clients` serves the requests of a salvage.
+
+    With `management`, nodes that have no certificate yet can ask for one.
 
     Raises:
         OSError: the socket or the TLS files are not usable.
@@ -133,13 +172,21 @@ async def serve_peer_api(
         extra_routes={
             **peer_routes(*(call.bind(services.local) for call in (*LOCAL_CALLS, *PEER_CALLS))),
             **peer_routes(*(call.bind(KeyFiles(config)) for call in KEY_CALLS)),
+            **peer_routes(inspect.bind(Inspector(config, services.local, services.members))),
+            **peer_routes(member_trust.bind(config)),
             **peer_routes(*(call.bind(services.copy_holder) for call in COPY_CALLS)),
             f"{UPLOADS_PATH}/".encode(): upload_tail_route(services.upload_tails),
         },
         observe=observe,
     )
-    verifier = PeerVerifier(config.cluster, config.node.name)
-    server = HttpServer(app, _limits(config), tls=server_context(config.cluster), verify_peer=verifier)
+    verifier = PeerVerifier(config.cluster.id, services.members, services.members.is_revoked)
+    server = HttpServer(
+        with_salvage(app, clients or app),
+        _limits(config),
+        tls=server_context(config),
+        verify_peer=verifier,
+        anonymous_app=partial(serve_join, management) if management else None,
+    )
     await server.start(socket.socket(fileno=launch.peer_api_descriptor))
     return server
 

@@ -29,6 +29,7 @@ from node.api.oci.app import create_app, with_cors
 from node.api.oci.context import RedirectUrlFactory
 from node.cluster.client import ClusterClient
 from node.cluster.local import LocalMember
+from node.cluster.membership import MemberView
 from node.config.schema import Config, LimitsConfig
 from node.features.enabled import KINDS, OPERATIONS
 from node.http.forwarded import TrustedProxies
@@ -37,12 +38,14 @@ from node.management.services import Services
 from node.metadata.consistency import Consistency, StandaloneConsistency, wait_until_caught_up
 from node.metadata.lease_reads import LeaseReader
 from node.metadata.rpc import MetadataClient
+from node.pki.reloading import Reloading
 from node.pki.tls import TlsConfigError, load_tls_context
 from node.registry.service import Registry
 from node.registry.upload_ids import UploadIds
 from node.resources.keys import KeyFiles, Keyring
 from node.resources.service import ResourceService
 from node.runtime import malloc
+from node.runtime.alarm import read_alarm
 from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import SUPERSEDED_SIGNAL, ProcessSpec
 from node.storage.base import NodeStore
@@ -121,7 +124,7 @@ async def serve(launch: ProcessSpec) -> None:
 
 
 async def _start_servers(
-    launch: ProcessSpec, opened: _Opened, observer: RequestObserver, tls: ssl.SSLContext | None
+    launch: ProcessSpec, opened: _Opened, observer: RequestObserver, tls: Reloading[ssl.SSLContext] | None
 ) -> list[HttpServer]:
     """Start serving the registry address, the node's Unix socket and, on a member, the peer API."""
     config, upload_proxy = launch.config, opened.cluster.upload_proxy if opened.cluster else None
@@ -140,13 +143,18 @@ async def _start_servers(
         app, _limits(config), tls=tls, fast_path=registry.fast_path, proxies=TrustedProxies(config.http)
     )
     await public.start(socket.socket(fileno=launch.registry_descriptor))
-    local = HttpServer(ManagementApp(opened.management, OPERATIONS, observer, trusted=True), SOCKET_LIMITS)
+    trusted = ManagementApp(opened.management, OPERATIONS, observer, trusted=True)
+    local = HttpServer(trusted, SOCKET_LIMITS)
     await local.start(socket.socket(fileno=launch.api_descriptor))
     if not opened.cluster:
         return [public, local]
     from node.gateway.cluster_wiring import serve_peer_api
 
-    return [public, local, await serve_peer_api(launch, opened.registry, opened.cluster, observer)]
+    clients = with_management(registry, trusted)
+    peer = await serve_peer_api(
+        launch, opened.registry, opened.cluster, observer, clients, management=opened.management
+    )
+    return [public, local, peer]
 
 
 async def _open_registry(
@@ -185,6 +193,7 @@ async def _open_registry(
             metadata.sync,
             stale_seconds=config.registry.max_staleness_seconds,
             observe=observer.record_read,
+            halted=lambda: "this member has halted; use another region" if read_alarm(config.data) else "",
         )
         stack.push_async_callback(lease_reader.close)
     proposer = Proposer(metadata, f"{config.node.name}/{launch.name}")
@@ -198,7 +207,7 @@ async def _open_registry(
         consistency=consistency,
         remote=services.remote if services else None,
     )
-    member = (services.local, services.cluster) if services else _standalone_member(config, blobs)
+    member = (services.local, services.cluster, services.members) if services else _standalone_member(config, blobs)
     management = _management_services(health, views, consistency, proposer, member)
     return _Opened(registry, management, services, url_presigner(config, blobs), HealthProbe(health, consistency))
 
@@ -208,9 +217,9 @@ def _management_services(
     state: StateReader,
     consistency: Consistency,
     proposer: Proposer,
-    member: tuple[LocalMember, ClusterClient],
+    member: tuple[LocalMember, ClusterClient, MemberView],
 ) -> Services:
-    config, read, (local, cluster) = health.launch.config, consistency.read, member
+    config, read, (local, cluster, members) = health.launch.config, consistency.read, member
     keyring = Keyring(KeyFiles(config), read, proposer, cluster)
     return Services(
         config=config,
@@ -220,14 +229,17 @@ def _management_services(
         resources=ResourceService(KINDS, read=read, proposer=proposer, keyring=keyring, local=local, cluster=cluster),
         local=local,
         cluster=cluster,
+        members=members,
+        metadata=health.metadata,
+        keyring=keyring,
         node_status=health.report,
         stopping=asyncio.Event(),
     )
 
 
-def _standalone_member(config: Config, blobs: NodeStore) -> tuple[LocalMember, ClusterClient]:
+def _standalone_member(config: Config, blobs: NodeStore) -> tuple[LocalMember, ClusterClient, MemberView]:
     local = LocalMember(config.node.name, config.node.region, state=config.data / "state", blobs=blobs, replicator=None)
-    return local, ClusterClient(local, (), None)
+    return local, ClusterClient(local, (), None), MemberView(config)
 
 
 async def _open_views(launch: ProcessSpec, stopping: asyncio.Event) -> StateReader | None:

@@ -33,7 +33,7 @@ from node.http.request import FORWARDED
 from node.http.writer import SocketWriter
 
 if TYPE_CHECKING:
-    from node.http.server import HttpServer
+    from node.http.server import AsgiApp, HttpServer
 
 MAX_PIPELINED = 64
 # The minimum rate of a request body, apart from the allowed pauses. Without it, a client could hold a connection
@@ -50,6 +50,7 @@ class HttpConnection(asyncio.BufferedProtocol):
 
     transport: asyncio.Transport
     writer: SocketWriter
+    app: AsgiApp
 
     def __init__(self, server: HttpServer, loop: asyncio.AbstractEventLoop, plain_socket: socket | None) -> None:
         """Create a connection. `plain_socket` is the underlying socket, or None if the connection uses TLS."""
@@ -61,6 +62,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         self.peer: tuple[str, int] | None = None  # The address of the socket's peer, or from a PROXY protocol header.
         self.is_proxy = False  # The peer is a trusted proxy, whose headers name the client of each request.
         self.is_via_proxy = False  # The peer is a trusted proxy, or has connected through one.
+        self.certificate: dict[str, Any] = {}  # The client's verified TLS certificate, if it has one.
         self._parser: Any = None
         self._client: tuple[str, int] | None = None  # The client of the latest request.
         self._cycles: list[RequestCycle] = []  # The first is being served. The last may still be incomplete.
@@ -68,7 +70,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         self._discarding_input = False  # Further input is dropped without being parsed.
         self._lingering_until = 0.0
         self._discarded_bytes = 0
-        self._last_activity_at = loop.time()
+        self.opened_at = self._last_activity_at = loop.time()
         self._body_progress_at = (
             self._last_activity_at
         )  # When a body sent at the minimum rate would have reached this point.
@@ -89,11 +91,12 @@ class HttpConnection(asyncio.BufferedProtocol):
         self._last_activity_at = self.loop.time()  # A TLS handshake may have taken time since `__init__`.
         self.writer = SocketWriter(self.transport, self._plain_socket)
         self._client = self.peer
-        verify_peer = self.server.verify_peer
-        if verify_peer and not verify_peer(transport.get_extra_info("peercert") or {}):
+        self.certificate = transport.get_extra_info("peercert") or {}
+        if (app := self.server.app_for(self)) is None:
             self._discarding_input = True
             self.abort()
             return
+        self.app = app
         self.server.connections.add(self)
         if self.is_over_limit or len(self.server.connections) > self.server.limits.connections:
             self._discarding_input = True

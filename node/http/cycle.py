@@ -311,7 +311,7 @@ class RequestCycle:
         try:
             # Wait first, or responses would pile up for a client that sends requests but never reads.
             await connection.writer.wait_drained()
-            await connection.server.app(self.scope, self.receive, self.send)
+            await connection.app(self.scope, self.receive, self.send)
             if not (self.response_complete or self.aborted):
                 connection.on_application_error(self)
         except ClientDisconnected:

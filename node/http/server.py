@@ -72,6 +72,8 @@ MAX_SWEEP_SECONDS = 1.0
 IDLE_GRACE_SECONDS = 1.0  # While draining, a request may already be in transit on an idle connection.
 DRAIN_SWEEP_SECONDS = 0.05
 TLS_SHUTDOWN_SECONDS = 5.0
+MAX_ANONYMOUS_CONNECTIONS, MAX_ANONYMOUS_CONNECTIONS_PER_CLIENT = 64, 8
+ANONYMOUS_SECONDS = 30.0  # The lifetime of a connection to `anonymous_app`.
 ACCEPT_BATCH_DIVISOR = 8  # Each wake-up accepts this fraction (1/n) of the queued connections.
 
 # struct tcp_info up to tcpi_unacked, which for a listening socket is the length of the accept queue.
@@ -97,17 +99,20 @@ class HttpServer:
         app: AsgiApp,
         limits: LimitsConfig,
         *,
-        tls: ssl.SSLContext | None = None,
+        tls: ssl.SSLContext | Callable[[], ssl.SSLContext] | None = None,
         verify_peer: VerifyPeer | None = None,
+        anonymous_app: AsgiApp | None = None,
         fast_path: FastPath | None = None,
         proxies: TrustedProxies | None = None,
     ) -> None:
         """Create a server.
 
         `verify_peer` receives the client certificate, in the format of `ssl.SSLSocket.getpeercert`, and returns whether
-        to accept the connection.
+        to accept the connection. It is called again for open connections, about once a second. `anonymous_app` serves a
+        few short connections without a client certificate instead. If `tls` is callable, each connection calls it.
         """
         self.app = app
+        self.anonymous_app = anonymous_app
         self.verify_peer = verify_peer
         self.fast_path = fast_path
         self.proxies = proxies or TrustedProxies(HttpConfig())
@@ -183,6 +188,14 @@ class HttpServer:
         if self.draining_since is None:
             return self.limits.idle_seconds
         return 0.0 if now - self.draining_since > IDLE_GRACE_SECONDS else IDLE_GRACE_SECONDS
+
+    def app_for(self, connection: HttpConnection) -> AsgiApp | None:
+        """Return the application that serves a new connection, or None if the connection must be closed."""
+        if self.anonymous_app and not connection.certificate:
+            clients = [each.client_key for each in self.connections if not each.certificate]
+            has_room = clients.count(connection.client_key) < MAX_ANONYMOUS_CONNECTIONS_PER_CLIENT
+            return self.anonymous_app if has_room and len(clients) < MAX_ANONYMOUS_CONNECTIONS else None
+        return self.app if not self.verify_peer or self.verify_peer(connection.certificate) else None
 
     def reserve(self, connection: HttpConnection, address: str) -> int:
         """Count the connection against the limit of the client at an IP address, and return the excess over it."""
@@ -278,7 +291,8 @@ class HttpServer:
                 accepted.setsockopt(IPPROTO_TCP, TCP_NODELAY, 1)
             if connection.is_proxy and self.proxies.use_proxy_protocol:
                 await self._read_proxy_header(accepted, connection)
-            await connection.loop.connect_accepted_socket(lambda: connection, accepted, ssl=self._tls, **timeouts)
+            tls = self._tls() if callable(self._tls) else self._tls
+            await connection.loop.connect_accepted_socket(lambda: connection, accepted, ssl=tls, **timeouts)
         except (OSError, TimeoutError) as error:
             log.debug("connection_setup_failed", extra={"reason": str(error)})
             accepted.close()
@@ -315,3 +329,18 @@ class HttpServer:
             stall_seconds = min(stall_seconds, OVERLOAD_STALL_SECONDS)
         for connection in list(self.connections):
             connection.check_timeouts(now, stall_seconds)
+        if self.verify_peer:
+            self._check_peers(self.verify_peer, now)
+
+    def _check_peers(self, verify_peer: VerifyPeer, now: float) -> None:
+        """Close the connections whose certificate is no longer accepted, and the anonymous ones that are too old."""
+        verdicts: dict[str, bool] = {}
+        for connection in list(self.connections):
+            if not connection.certificate:
+                is_accepted = now - connection.opened_at < ANONYMOUS_SECONDS
+            elif (key := repr(connection.certificate)) in verdicts:
+                is_accepted = verdicts[key]
+            else:
+                is_accepted = verdicts[key] = verify_peer(connection.certificate)
+            if not is_accepted:
+                connection.abort()

@@ -16,25 +16,33 @@ import http.client
 import json
 import os
 import re
+import shlex
 import signal
 import socket
+import sqlite3
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TypeVar
 
-from consensus.errors import InvalidName
+import msgspec
+
+from consensus.errors import ConsensusError, InvalidName
 from consensus.model.names import Region
+from consensus.state.view import ReadTxn, StateReader
 from consensus.system import clock
 from node.config.addresses import split_address
 from node.config.loader import ConfigError, load
+from node.runtime.alarm import read_alarm
 
 DEFAULT_REGIONS = "eu,us,ap"
 DEFAULT_BASE_PORT = "5100"
 DEFAULT_DATA = "./.meridian"
-MAX_REGIONS = 7  # The maximum number of members in a cluster.
+RECORD_FILE = "cluster.json"
+MAX_REGIONS = 32
 LAST_PORT_OFFSET = 300  # Offset of the last of the four port ranges, which are 100 apart.
 MAX_LOG_BYTES = 64 * 1024 * 1024
 TAIL_BYTES = 4096
@@ -47,6 +55,8 @@ QUORUM_WAIT_SECONDS = 10.0  # Long enough to reach a quorum if one is available,
 POLL_SECONDS = 0.05
 
 _RESERVED_VARIABLES = re.compile(r"MERIDIAN_(NODE|LISTEN|CLUSTER)_.*")
+
+T = TypeVar("T")
 
 
 class LocalClusterError(Exception):
@@ -169,6 +179,35 @@ class LocalRegion:
         """The `host:port` of the peer API, from which other regions fetch blobs."""
         return f"127.0.0.1:{self.base_port + 300 + self.index}"
 
+    @property
+    def data(self) -> Path:
+        """The node's data directory."""
+        return self.directory.path / "data"
+
+    def read_state(self, query: Callable[[ReadTxn], T]) -> T | None:
+        """Run a query on the region's state, or return None if that is missing or unreadable."""
+        try:
+            with contextlib.closing(StateReader(self.data / "state")) as reader:
+                return reader.read(query)
+        except (ConsensusError, sqlite3.Error, OSError):
+            return None
+
+    def configure(self, membership: str) -> None:
+        """Write the configuration file, with `membership` as its `[cluster]` section."""
+        replace_file(self.directory.config_file, self._configuration() + membership)
+
+    def require_no_alarm(self) -> None:
+        """Raise LocalClusterError if the region has halted."""
+        if alarm := read_alarm(self.data):
+            config = f"--config {shlex.quote(str(self.directory.config_file))}"
+            rejoin = f"meridian cluster rejoin {config} && "
+            if alarm.kind in ("diverged", "state_mismatch"):
+                rejoin = f"meridian cluster salvage {config} --replay && {rejoin}"
+            raise LocalClusterError(
+                f"region {self.name}: {alarm.message} To let it join again, run:\n  meridian local stop {self.name} && "
+                f"{'' if alarm.kind == 'removed' else rejoin}meridian local start {self.name}"
+            )
+
     def start(self, environ: Mapping[str, str], membership: str = "") -> subprocess.Popen[bytes] | None:
         """Start the supervisor as a detached process and return it, or return None if it is already running.
 
@@ -186,7 +225,7 @@ class LocalRegion:
             _wait_until_free(
                 self.address, self.admin, *((self.raft_address, self.peer_api_address) if membership else ())
             )
-            replace_file(self.directory.config_file, self._configuration() + membership)
+            self.configure(membership)
             if self.directory.log_bytes() > MAX_LOG_BYTES:
                 self.directory.log_file.replace(self.directory.log_file.with_suffix(".log.1"))
             return self._launch(environ)
@@ -285,6 +324,23 @@ def replace_file(path: Path, text: str) -> None:
     temporary.replace(path)
 
 
+class ClusterRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The content of `cluster.json`. The order of the regions determines their ports, so regions are only appended."""
+
+    regions: tuple[str, ...]
+    id: str  # Empty for a single standalone region.
+
+    @classmethod
+    def load(cls, data: Path) -> ClusterRecord | None:
+        """Read the record in a directory, if there is one. Raises LocalClusterError if it is corrupt."""
+        try:
+            return msgspec.json.decode((data / RECORD_FILE).read_bytes(), type=cls)
+        except FileNotFoundError:
+            return None
+        except msgspec.MsgspecError as error:
+            raise LocalClusterError(f"{data / RECORD_FILE} is corrupt: {error}") from error
+
+
 @dataclass(frozen=True, slots=True)
 class LocalCluster:
     """The regions of the local cluster, and the directory that holds them."""
@@ -293,26 +349,31 @@ class LocalCluster:
     regions: tuple[LocalRegion, ...]
 
     @classmethod
-    def from_environment(cls, environ: Mapping[str, str]) -> LocalCluster:
+    def from_environment(cls, environ: Mapping[str, str], add: str | None = None) -> LocalCluster:
         """Build the cluster from the variables REGIONS, BASE_PORT and MERIDIAN_DATA.
 
+        The regions are those in `cluster.json`, followed by the new ones in REGIONS and by `add`.
+
         Raises:
-            LocalClusterError: a variable has an invalid value.
+            LocalClusterError: a variable or `add` has an invalid value, or the record is corrupt.
         """
-        names = [name.strip() for name in environ.get("REGIONS", DEFAULT_REGIONS).split(",")]
-        try:
-            regions = [Region.parse(name) for name in names]
-        except InvalidName as error:
-            raise LocalClusterError(f"REGIONS: {error.text!r}: {error.reason}") from error
-        if len(set(regions)) != len(regions):
+        data = Path(environ.get("MERIDIAN_DATA") or DEFAULT_DATA).resolve()
+        record = ClusterRecord.load(data)
+        recorded = record.regions if record else ()
+        names = [name.strip() for name in environ.get("REGIONS", ",".join(recorded) or DEFAULT_REGIONS).split(",")]
+        if len(set(names)) != len(names):
             raise LocalClusterError("REGIONS: a region is listed more than once")
+        try:
+            regions = [*map(Region.parse, dict.fromkeys([*recorded, *names, *(() if add is None else (add,))]))]
+        except InvalidName as error:
+            source = "REGIONS" if error.text in names else "REGION"
+            raise LocalClusterError(f"{source}: {error.text!r}: {error.reason}") from error
         if len(regions) > MAX_REGIONS:
-            raise LocalClusterError(f"REGIONS: more than {MAX_REGIONS} regions are listed")
+            raise LocalClusterError(f"a local cluster can have at most {MAX_REGIONS} regions")
         text = environ.get("BASE_PORT", DEFAULT_BASE_PORT)
         if not (text.isascii() and text.isdecimal()) or int(text[:6]) + LAST_PORT_OFFSET + len(regions) > 65535:
             max_port = 65535 - LAST_PORT_OFFSET - len(regions)
             raise LocalClusterError(f"BASE_PORT: expected a whole number of at most {max_port}, got {text!r}")
-        data = Path(environ.get("MERIDIAN_DATA") or DEFAULT_DATA).resolve()
         directories = [RegionDirectory(data / str(region)) for region in regions]
         local_regions = tuple(LocalRegion(directory, i, int(text)) for i, directory in enumerate(directories, 1))
         return cls(data, local_regions)
@@ -321,13 +382,13 @@ class LocalCluster:
         """Return the region with the given name.
 
         Raises:
-            LocalClusterError: REGIONS does not list the region.
+            LocalClusterError: the cluster has no such region.
         """
         for region in self.regions:
             if region.name == name:
                 return region
         known = ", ".join(region.name for region in self.regions)
-        raise LocalClusterError(f"unknown region {name!r}; REGIONS lists {known}")
+        raise LocalClusterError(f"unknown region {name!r}; the regions are {known}")
 
     def directories(self) -> list[RegionDirectory]:
         """Return the directory of every region that was ever started here, even if REGIONS no longer lists it."""
@@ -364,11 +425,11 @@ def _signal(directory: RegionDirectory, signum: signal.Signals) -> None:
             os.kill(pid, signum)
 
 
-def wait_started(region: LocalRegion, deadline: float, *, log_start: int) -> bool:
+def wait_started(region: LocalRegion, deadline: float, *, log_start: int, others: Sequence[LocalRegion]) -> bool:
     """Wait until the region is ready, or until it is clear that it only lacks a quorum.
 
     Returns True if the region is ready, and False if it has been healthy but without a quorum for QUORUM_WAIT_SECONDS.
-    Raises the same errors as `wait_ready`.
+    There is a quorum while one of the `others` is ready. Raises the same errors as `wait_ready`.
     """
     no_quorum_since: float | None = None
     while True:
@@ -376,7 +437,7 @@ def wait_started(region: LocalRegion, deadline: float, *, log_start: int) -> boo
         if status == http.HTTPStatus.OK:
             return True
         local_checks = [result for name, result in checks.items() if name in {"state", "metadata"}]
-        if local_checks != ["ok", "ok"]:
+        if local_checks != ["ok", "ok"] or any(other.ready() for other in others):
             no_quorum_since = None
         elif no_quorum_since is None:
             no_quorum_since = clock.monotonic()
@@ -409,6 +470,7 @@ def wait_ready(
 
 def _check_starting(region: LocalRegion, deadline: float, log_start: int) -> None:
     exited = region.directory.supervisor_pid() is None
+    region.require_no_alarm()
     if failure := region.directory.start_failure(log_start):
         raise LocalClusterError(f"region {region.name}: {failure} (see {region.directory.log_file})")
     if exited or clock.monotonic() > deadline:

@@ -21,7 +21,7 @@ import httpx
 
 from consensus.system import clock, entropy
 from node.local.cluster import LocalCluster, LocalClusterError, LocalRegion, stop, wait_ready
-from node.local.members import LocalMembership
+from node.local.members import LocalMembership, removed_regions
 from node.local.up import READY_SECONDS, Echo
 
 REPOSITORY = "demo/hello"
@@ -48,7 +48,8 @@ def run_demo(cluster: LocalCluster, environ: Mapping[str, str], echo: Echo) -> N
     if len(cluster.regions) < 2:
         raise LocalClusterError("the demo needs at least two regions, but REGIONS lists only one")
     with contextlib.ExitStack() as stack:
-        regions = [region for region in cluster.regions if region.directory.supervisor_pid() is not None]
+        removed = removed_regions(cluster)
+        regions = [each for each in cluster.regions if each.directory.supervisor_pid() and each not in removed]
         if not regions:
             echo("No local cluster is running, so the demo starts a temporary one.")
             regions = stack.enter_context(_temporary_cluster(environ))
@@ -72,10 +73,10 @@ def _temporary_cluster(environ: Mapping[str, str]) -> Iterator[list[LocalRegion]
         cluster = LocalCluster.from_environment({**environ, "MERIDIAN_DATA": directory})
         members = LocalMembership.load_or_create(cluster)
         try:
-            for region in members.regions:
-                region.start(environ, members.cluster_section(region))
-            wait_ready(dict.fromkeys(members.regions, 0), clock.monotonic() + READY_SECONDS)
-            yield list(members.regions)
+            for region in cluster.regions:
+                members.start(region, environ)
+            wait_ready(dict.fromkeys(cluster.regions, 0), clock.monotonic() + READY_SECONDS)
+            yield list(cluster.regions)
         finally:
             with _on_stop_signal(signal.SIG_IGN):
                 stop(cluster.directories())

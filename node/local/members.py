@@ -1,169 +1,231 @@
-"""The membership of the local cluster, which is fixed at its first start.
+"""The membership of the local cluster: creating the cluster, and adding, replacing and re-adding regions.
 
 `$MERIDIAN_DATA/cluster.json` records the regions and the cluster id, and `ca.crt` and `ca.key` in the same directory
 are the cluster's CA. Each region gets a certificate in `<region>/tls/` at its first start. Its processes read nothing
-outside `<region>/`.
+outside `<region>/`. A single region runs as a standalone node, without a cluster id or a CA.
 
-A single region runs as a standalone node, without a cluster id or a CA. If the first region was originally started as a
-standalone node, it stays standalone, because its data is not in a replicated log that other members could join.
+No region has `cluster.bootstrap`, so a node never creates a cluster by itself. This module creates it in the data
+directory of the first region that is started, and only if no region has a log. All other nodes join.
 """
 
 from __future__ import annotations
 
 import contextlib
 import fcntl
-from collections.abc import Iterator
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
-from consensus.system import atomic_file
-from node.local.cluster import LocalCluster, LocalClusterError, LocalRegion
+from consensus.model.members import Membership
+from consensus.state.cluster import get_membership
+from consensus.system import atomic_file, clock
+from node.config.loader import ConfigError, load
+from node.errors import SecretUnavailable
+from node.local.cluster import RECORD_FILE, ClusterRecord, LocalCluster, LocalClusterError, LocalRegion, stop
+from node.runtime.data_swap import PREVIOUS_DIRECTORY
+from node.runtime.identity import IdentityError, NodeIdentity
+
+if TYPE_CHECKING:
+    from node.pki.ca import CertificateAuthority
 
 CERTIFICATE_DAYS = 3650
 TLS_DIRECTORY = "tls"
-
-_RECORD_FILE = "cluster.json"
-
-
-class _MembershipRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    regions: tuple[str, ...]
-    id: str  # Empty for a single standalone region.
+VOTERS = 5  # Further regions join as learners.
 
 
 @dataclass(frozen=True, slots=True)
 class LocalMembership:
-    """The regions to start and the id of their cluster, which is "" for a standalone region."""
+    """The regions of the local cluster and its id, which is "" for a standalone region."""
 
     cluster: LocalCluster
-    regions: tuple[LocalRegion, ...]
     cluster_id: str
 
     @classmethod
     def load_or_create(cls, cluster: LocalCluster) -> LocalMembership:
-        """Load the membership from the data directory, or create it from REGIONS if the directory is new.
+        """Record the regions that are new, and create the CA once there are two regions.
+
+        The record is written last, so a CA that exists without a recorded id is left over from an interrupted start.
 
         Raises:
-            LocalClusterError: REGIONS differs from the recorded membership, or the record is corrupt.
+            LocalClusterError: the record is corrupt, or another command has just added a different region.
             OSError: the record could not be read or written.
         """
-        if is_standalone(cluster):
-            return cls(cluster, cluster.regions[:1], "")
-        record = _read_record(cluster.data) or _create_cluster(cluster)
-        names = tuple(region.name for region in cluster.regions)
-        if record.regions != names:
-            raise LocalClusterError(
-                f"REGIONS is {','.join(names)}, but {cluster.data} holds a cluster with the fixed members "
-                f"{','.join(record.regions)}: set REGIONS={','.join(record.regions)}, or use another MERIDIAN_DATA"
-            )
-        return cls(cluster, cluster.regions, record.id)
+        cluster.data.mkdir(parents=True, exist_ok=True)
+        with _cluster_lock(cluster.data):
+            old = ClusterRecord.load(cluster.data) or ClusterRecord((), "")
+            names = tuple(region.name for region in cluster.regions)
+            if names[: len(old.regions)] != old.regions[: len(names)]:
+                raise LocalClusterError("another command has just added a region; try again")
+            if len(names) <= len(old.regions):
+                return cls(cluster, old.id)
+            record = ClusterRecord(names, old.id or (_create_ca(cluster) if len(names) > 1 else ""))
+            content = msgspec.json.format(msgspec.json.encode(record), indent=2) + b"\n"
+            atomic_file.put(cluster.data / RECORD_FILE, content, mode=0o644)
+            return cls(cluster, record.id)
 
-    def region(self, name: str) -> LocalRegion:
-        """Return the member region with the given name.
-
-        Raises:
-            LocalClusterError: the region is unknown or is excluded from the membership.
-        """
-        chosen = self.cluster.region(name)
-        if chosen not in self.regions:
-            raise LocalClusterError(f"region {name}: {self.exclusion_reason}")
-        return chosen
-
-    @property
-    def excluded(self) -> tuple[LocalRegion, ...]:
-        """The regions that REGIONS lists but that are not started."""
-        return self.cluster.regions[len(self.regions) :]
-
-    @property
-    def exclusion_reason(self) -> str:
-        """A message that explains why the excluded regions are not started, and what to do about it."""
-        return (
-            f"not started: {self.regions[0].directory.path} was created as a standalone node and cannot join a "
-            "cluster; to create a cluster, move it away or use another MERIDIAN_DATA"
-        )
-
-    def cluster_section(self, region: LocalRegion) -> str:
-        """Return the `[cluster]` section for a region's configuration, issuing its certificate if it has none.
-
-        Raises:
-            LocalClusterError, OSError: the certificate could not be issued.
-        """
+    def start(self, region: LocalRegion, environ: Mapping[str, str]) -> subprocess.Popen[bytes] | None:
+        """Prepare a region's data directory and start it. See `LocalRegion.start` for the result and the errors."""
         if not self.cluster_id:
-            return ""
-        self._ensure_certificate(region)
-        addresses = [f'"{other.member}={other.raft_address}"' for other in self.regions]
+            return region.start(environ)
+        with _cluster_lock(self.cluster.data):
+            return region.start(environ, self.prepare(region))
+
+    @property
+    def standalone_region(self) -> LocalRegion | None:
+        """The region whose data is still that of a standalone node, if it has to become the first member."""
+        first = self.cluster.regions[0]
+        identity = _identity(first) if self.cluster_id else None
+        return first if identity and not identity.member else None
+
+    def prepare(self, region: LocalRegion) -> str:
+        """Make a region ready to start as a member, and return the `[cluster]` section for its configuration.
+
+        A standalone region becomes the first member, with its data. A removed region loses its log and gets a new
+        certificate. Either is stopped first if it is running.
+
+        Raises:
+            LocalClusterError, OSError: the certificate could not be issued, or the data could not be changed.
+        """
+        membership, is_standalone = latest_membership(self.cluster), region == self.standalone_region
+        was_member = bool(membership and not membership.get(region.member) and membership.last_removed(region.member))
+        if (is_standalone or was_member) and region.directory.path.is_dir():
+            stop([region.directory])
+        if was_member:
+            for directory in (region.directory.path, region.data):
+                shutil.rmtree(directory / TLS_DIRECTORY, ignore_errors=True)
+        self._ensure_certificate(region, membership.revoked.get(region.member, 0) if membership else 0)
+        section = self._cluster_section(region, membership)
+        if was_member and _has_log(region):
+            _replace_log(region, section, create_cluster=False)
+        elif is_standalone or not (region.directory.supervisor_pid() or any(map(_has_log, self.cluster.regions))):
+            _replace_log(region, section, create_cluster=True)
+        return section
+
+    def _cluster_section(self, region: LocalRegion, membership: Membership | None) -> str:
+        listed = self.cluster.regions
+        if _has_log(region) and region.read_state(get_membership) is None:
+            # The log is from release 0.3, where the list defines the voters. It must not grow.
+            with contextlib.suppress(OSError, ConfigError):
+                if voters := load(region.directory.config_file, {}).cluster.addresses:
+                    listed = tuple(each for each in listed if each.member in voters)
+        addresses = [f'"{other.member}={other.raft_address}"' for other in listed]
         return f"""
 [cluster]
 id = "{self.cluster_id}"
 members = [{", ".join(addresses)}]
+role = "{self._role(region, membership)}"
 ca = "{TLS_DIRECTORY}/ca.crt"
 certificate = "{TLS_DIRECTORY}/node.crt"
 key = "{TLS_DIRECTORY}/node.key"
 """
 
-    def _ensure_certificate(self, region: LocalRegion) -> None:
+    def _role(self, region: LocalRegion, membership: Membership | None) -> str:
+        """Return the role to ask for. Earlier regions that have yet to join count as voters."""
+        voters = {each.member for each in self.cluster.regions[: region.index - 1]}
+        if membership:
+            voters = {name for name in voters if not membership.get(name) and not membership.last_removed(name)}
+            voters |= {each.name for each in membership.members if each.voter or each.promote}
+        return "voter" if len(voters - {region.member}) < VOTERS else "learner"
+
+    def _ensure_certificate(self, region: LocalRegion, revoked_until: int) -> None:
         directory = region.directory.path / TLS_DIRECTORY
-        if directory.is_dir():
+        if directory.is_dir() and (_has_log(region) or region.directory.supervisor_pid()):
             return
-        from node.pki.ca import CertificateAuthority, CertificateAuthorityError, create_directory_atomically
+        from node.pki.ca import CertificateAuthority, CertificateAuthorityError, create_directory_atomically, valid_from
 
         try:
-            create_directory_atomically(
-                directory, CertificateAuthority.load(self.cluster.data).issue(region.member, CERTIFICATE_DAYS).files
-            )
-        except CertificateAuthorityError as error:
-            if not directory.is_dir():  # If it exists, another command issued the certificate first.
-                raise LocalClusterError(f"region {region.name}: {error}") from error
+            signer, trusted = self._rotated_ca() or (None, b"")
+            if directory.is_dir() and signer is None:
+                return
+            time.sleep(min(max(revoked_until - clock.wall_ms() / 1000, 0), 2))  # A revocation covers the next second.
+            signer = signer or CertificateAuthority.load(self.cluster.data)
+            issued = signer.issue(region.member, CERTIFICATE_DAYS, valid_from(revoked_until))
+            shutil.rmtree(directory, ignore_errors=True)
+            create_directory_atomically(directory, issued.files | {"ca.crt": trusted or issued.ca})
+        except (CertificateAuthorityError, SecretUnavailable, ConfigError) as error:
+            raise LocalClusterError(f"region {region.name}: {error}") from error
+
+    def _rotated_ca(self) -> tuple[CertificateAuthority, bytes] | None:
+        """Return the CA that signs and the trusted certificates, if the cluster has ever started a rotation."""
+        rotated = [each for each in self.cluster.regions if (each.data / TLS_DIRECTORY / "ca.crt").exists()]
+        if not rotated:
+            return None
+        from node.features.enrollment.authority import get_authority
+        from node.resources.keys import KeyFiles
+
+        query = partial(get_authority, cluster_id=self.cluster_id)
+        found = [(authority, region) for region in rotated if (authority := region.read_state(query))]
+        if not found:
+            return None
+        authority, region = max(found, key=lambda each: each[0].version)
+        return authority.signer.decrypt_locally(KeyFiles(load(region.directory.config_file, {}))), authority.trusted_pem
 
 
-def is_standalone(cluster: LocalCluster) -> bool:
-    """Return whether the first region was originally started as a standalone node."""
-    return (
-        not (cluster.data / _RECORD_FILE).exists()
-        and (cluster.regions[0].directory.path / "data" / "identity").exists()
-    )
+def latest_membership(cluster: LocalCluster) -> Membership | None:
+    """Return the newest membership that any region has applied, whether or not that region is running."""
+    known = [membership for region in cluster.regions if (membership := region.read_state(get_membership))]
+    return max(known, key=lambda each: (each.time_ms, each.version), default=None)
 
 
-def _read_record(data: Path) -> _MembershipRecord | None:
-    path = data / _RECORD_FILE
+def removed_regions(cluster: LocalCluster) -> list[LocalRegion]:
+    """Return the regions that an operator has removed from the cluster."""
+    if (membership := latest_membership(cluster)) is None:
+        return []
+    former = {each: membership.last_removed(each.member) for each in cluster.regions if not membership.get(each.member)}
+    return [region for region, removed in former.items() if removed and not removed.replaced]
+
+
+def _has_log(region: LocalRegion) -> bool:
+    """Return whether a region has, or may have, more than the first entry with which every log starts."""
+    if any((region.data / name).exists() for name in (PREVIOUS_DIRECTORY, "next")):
+        return True
+    return (region.data / "wal").exists() and region.read_state(lambda txn: txn.applied) not in {0, 1}
+
+
+def _replace_log(region: LocalRegion, section: str, *, create_cluster: bool) -> None:
+    from node.metadata import offline
+    from node.supervisor.resources import ResourceUnavailable, lock_data_directory
+
+    region.configure(section)
+    config = load(region.directory.config_file, {})
     try:
-        return msgspec.json.decode(path.read_bytes(), type=_MembershipRecord)
-    except FileNotFoundError:
-        return None
-    except msgspec.MsgspecError as error:
-        raise LocalClusterError(f"{path} is corrupt: {error}") from error
+        with lock_data_directory(config.data):
+            if not create_cluster:
+                offline.rejoin(config)
+                return
+            with offline.new_cluster(config, NodeIdentity.load(config.data) or NodeIdentity.from_config(config)):
+                pass
+    except (ResourceUnavailable, IdentityError) as error:
+        raise LocalClusterError(f"region {region.name}: {error}") from error
 
 
-def _create_cluster(cluster: LocalCluster) -> _MembershipRecord:
-    """Create the cluster's CA and membership record.
-
-    The record is written last, so any files that exist without it are left over from an interrupted start.
-    """
-    cluster.data.mkdir(parents=True, exist_ok=True)
-    with _creation_lock(cluster.data):
-        if record := _read_record(cluster.data):
-            return record
-        names = tuple(region.name for region in cluster.regions)
-        cluster_id = _create_ca(cluster.data) if len(names) > 1 else ""
-        record = _MembershipRecord(names, cluster_id)
-        content = msgspec.json.format(msgspec.json.encode(record), indent=2) + b"\n"
-        atomic_file.put(cluster.data / _RECORD_FILE, content, mode=0o644)
-        return record
+def _identity(region: LocalRegion) -> NodeIdentity | None:
+    try:
+        return NodeIdentity.load(region.data)
+    except IdentityError as error:
+        raise LocalClusterError(f"region {region.name}: {error}") from error
 
 
-def _create_ca(data: Path) -> str:
+def _create_ca(cluster: LocalCluster) -> str:
     from node.pki.ca import CertificateAuthority
 
-    authority = CertificateAuthority.create()
+    standalone = _identity(cluster.regions[0])
+    authority = CertificateAuthority.create(standalone.cluster_id if standalone else "")
     for name, content in authority.files.items():
-        atomic_file.put(data / name, content, mode=0o600 if name.endswith(".key") else 0o644)
+        atomic_file.put(cluster.data / name, content, mode=0o600 if name.endswith(".key") else 0o644)
     return authority.cluster_id
 
 
 @contextlib.contextmanager
-def _creation_lock(data: Path) -> Iterator[None]:
-    """Hold the lock for creating the cluster. Creation takes milliseconds, so there is no timeout."""
+def _cluster_lock(data: Path) -> Iterator[None]:
+    """Hold the lock for changing the cluster's files. Every wait under it is bounded, so there is no timeout."""
     with (data / "cluster.lock").open("ab") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         yield

@@ -18,8 +18,6 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from types import FrameType
 
-from consensus.db.files import read_meta
-from consensus.db.reader import open_reader
 from consensus.system import clock
 from consensus.version import MAX_CLUSTER_VERSION
 from node.local.cluster import (
@@ -31,7 +29,7 @@ from node.local.cluster import (
     stop,
     wait_ready,
 )
-from node.local.members import LocalMembership
+from node.local.members import LocalMembership, removed_regions
 
 READY_SECONDS = 240.0
 UPGRADE_SECONDS = 10.0
@@ -81,8 +79,8 @@ _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 def up(cluster: LocalCluster, environ: Mapping[str, str], echo: Echo) -> None:
     """Run the local cluster in the foreground until a signal or `down`, then stop every region.
 
-    Regions that are already running are adopted. Once all regions are ready, a line that starts with "ready" is
-    printed.
+    Regions that are already running are adopted, and removed ones are skipped. Once all others are ready, a line that
+    starts with "ready" is printed.
 
     Raises:
         LocalClusterError: a region did not become ready. The regions that this call started are stopped first.
@@ -102,6 +100,8 @@ class _Foreground:
         self._signals = signals
         self._echo = echo
         self._members = LocalMembership.load_or_create(cluster)
+        self._removed = removed_regions(cluster)
+        self._regions = [region for region in cluster.regions if region not in self._removed]
         self._children: list[subprocess.Popen[bytes]] = []
 
     def run(self, environ: Mapping[str, str]) -> None:
@@ -120,20 +120,22 @@ class _Foreground:
 
     def _start(self, environ: Mapping[str, str], started: list[LocalRegion]) -> None:
         started_at = clock.monotonic()
-        is_new = not any(_state_directory(region).exists() for region in self._members.regions)
+        is_new = not any((region.data / "state").exists() for region in self._regions)
         log_starts: dict[LocalRegion, int] = {}
-        for region in self._members.regions:
+        for region in self._regions:
             self._check_signal()
             log_starts[region] = region.directory.log_bytes()
-            child = region.start(environ, self._members.cluster_section(region))
+            child = self._members.start(region, environ)
             if child is not None:
                 self._children.append(child)
                 started.append(region)
             verb = "already running" if child is None else "starting"
             pid = region.directory.supervisor_pid()
             self._echo(f"region {region.name}: {verb}, pid {pid}, http://{region.address}, admin http://{region.admin}")
-        for region in self._members.excluded:
-            self._echo(f"region {region.name}: {self._members.exclusion_reason}")
+        for region in self._removed:
+            self._echo(
+                f"region {region.name}: removed from the cluster; add it with `meridian local start {region.name}`"
+            )
         wait_ready(log_starts, started_at + READY_SECONDS, pause=self._pause)
         if is_new:  # An existing cluster may hold its version on purpose.
             self._wait_for_cluster_version()
@@ -142,7 +144,7 @@ class _Foreground:
     def _wait_for_cluster_version(self) -> None:
         """Wait briefly until a new cluster has raised its version, so that the first requests get every feature."""
         deadline = clock.monotonic() + UPGRADE_SECONDS
-        while min(map(_cluster_version, self._members.regions)) < MAX_CLUSTER_VERSION and clock.monotonic() < deadline:
+        while min(map(_cluster_version, self._regions)) < MAX_CLUSTER_VERSION and clock.monotonic() < deadline:
             self._pause()
 
     def _pause(self) -> None:
@@ -158,11 +160,11 @@ class _Foreground:
         self._children = [child for child in self._children if child.poll() is None]
 
     def _watch(self) -> None:
-        last_pids = {region.name: region.directory.supervisor_pid() for region in self._members.regions}
+        last_pids = {region.name: region.directory.supervisor_pid() for region in self._regions}
         while not self._signals.stopped:
             self._signals.wait(WATCH_SECONDS)
             self._reap()
-            for region in self._members.regions:
+            for region in self._regions:
                 pid = region.directory.supervisor_pid()
                 if pid != last_pids[region.name]:
                     last_pids[region.name] = pid
@@ -170,13 +172,8 @@ class _Foreground:
                     self._echo(f"region {region.name}: " + (f"running, pid {pid}" if pid else f"down; {advice}"))
 
 
-def _state_directory(region: LocalRegion) -> Path:
-    return region.directory.path / "data" / "state"
-
-
 def _cluster_version(region: LocalRegion) -> int:
-    with contextlib.closing(open_reader(_state_directory(region))) as connection:
-        return read_meta(connection).cluster_version
+    return region.read_state(lambda txn: txn.cluster_version) or 0
 
 
 @contextlib.contextmanager

@@ -4,7 +4,8 @@
 
 Some blobs are protected. A file that was recently stored, or recently confirmed by a push, is kept because it may not
 be in the log yet. A blob that the log has never recorded is kept for a week. So is every blob that was present when the
-log was restored from an older backup, because a newer backup may still be found.
+log was restored from an older backup, because a newer backup may still be found, or when a halted member
+rejoined, because `meridian cluster salvage` may still need it.
 
 All of this depends on clocks, so a node whose clock disagrees with the other members deletes nothing.
 """
@@ -30,6 +31,8 @@ from node.maintenance.sweep import sweep
 from node.metadata.background_reads import BackgroundReader, run_with_reader, throttle
 from node.metadata.rpc import MetadataClient
 from node.runtime import threads
+from node.runtime.alarm import ALARM_FILE
+from node.runtime.data_swap import PREVIOUS_DIRECTORY
 from node.runtime.launch import ProcessSpec
 from node.storage.base import NodeStore
 from node.telemetry import metrics
@@ -148,6 +151,7 @@ class GarbageCollector:
         if applied != saved_index:
             restored_ms = self._started_ms if applied < saved_index else restored_ms
             await self._blobs.write_gc_checkpoint(f"{applied} {restored_ms}")
+        restored_ms = max(restored_ms, await asyncio.to_thread(_rejoined_ms, self._state.parent))
         protection_expired = clock.wall_ms() / 1000 >= restored_ms / 1000 + UNKNOWN_BLOB_GRACE_SECONDS
         self._protected_before = 0.0 if protection_expired else restored_ms / 1000
 
@@ -180,6 +184,12 @@ class GarbageCollector:
 
     def _grace_seconds(self, txn: ReadTxn) -> float:
         return grace_seconds(txn, self._keep_seconds)
+
+
+def _rejoined_ms(data_dir: Path) -> int:
+    """Return the time at which the node last set a halted member's history aside, or 0 if it keeps none."""
+    alarms = (data_dir / PREVIOUS_DIRECTORY).glob(f"*/{ALARM_FILE}")
+    return max((alarm.parent.stat().st_mtime_ns // 1_000_000 for alarm in alarms), default=0)
 
 
 def _deletable(txn: ReadTxn, store: StoreId, digests: list[Digest]) -> list[Digest]:

@@ -19,9 +19,12 @@ import uvloop
 from consensus.proposer import Proposer
 from node.cluster.client import ClusterClient
 from node.cluster.local import LocalMember
+from node.cluster.membership import open_member_view
 from node.config.schema import Config
 from node.controllers import ControllerContext, run_controllers
+from node.features.divergence.compare import compare_periodically
 from node.features.enabled import CONTROLLERS
+from node.features.enrollment.renewal import Renewal
 from node.maintenance.clock_skew import ClockSkewCheck
 from node.maintenance.gc import run_gc
 from node.maintenance.residency import ResidencyEnforcer
@@ -81,16 +84,18 @@ def _metadata_jobs(
 ) -> dict[str, Work]:
     """Return the jobs that read the state and propose commands, keyed by the purpose that is shown in logs."""
     config, state = launch.config, launch.config.data / "state"
-    others = [member for member in config.cluster.peer_api_addresses if member != config.node.name]
+    others = open_member_view(config, stack)
     peers, replicator = None, None
     if config.cluster.members:
-        from node.cluster.membership import create_peer_client  # Only cluster members load the peer client.
+        from node.cluster.peer_client import create_peer_client  # Only cluster members load the peer client.
 
         # Residency enforcement learns the regions of the other members from the replicator.
-        peers, replicator = create_peer_client(config), ReplicatorClient(launch.replicator_socket)
+        peers, replicator = create_peer_client(config, others), ReplicatorClient(launch.replicator_socket)
         stack.push_async_callback(peers.close)
         stack.push_async_callback(replicator.close)
-    local = LocalMember(config.node.name, config.node.region, state=state, blobs=blobs, replicator=replicator)
+    local = LocalMember(
+        config.node.name, config.node.region, state=state, blobs=blobs, replicator=replicator, others=others
+    )
     cluster, is_clock_in_sync = ClusterClient(local, others, peers), ClockSkewCheck(peers, others).is_in_sync
     proposer = Proposer(metadata, f"{config.node.name}/maintenance")
 
@@ -106,6 +111,9 @@ def _metadata_jobs(
         )
         await run_controllers(CONTROLLERS, context)
 
+    async def renew(read: BackgroundReader) -> None:
+        await Renewal(config, read, metadata, proposer, Keyring(KeyFiles(config), read, proposer, cluster)).run()
+
     jobs: dict[str, Work] = {
         "controllers": partial(run_with_reader, state, control, "controllers"),
         "garbage collection": partial(run_gc, launch, blobs, metadata, is_clock_in_sync),
@@ -116,6 +124,9 @@ def _metadata_jobs(
             state, blobs, proposer, local=local, members=cluster, min_age_seconds=grace_seconds
         )
         jobs["residency enforcement"] = enforcer.run
+        jobs["certificate renewal"] = partial(run_with_reader, state, renew, "certificate renewal")
+        purpose = "hash comparison"
+        jobs[purpose] = partial(run_with_reader, state, lambda _: compare_periodically(local, cluster), purpose)
     return jobs
 
 

@@ -12,8 +12,11 @@ if TYPE_CHECKING:
     from consensus.state.view import StateReader
     from node.cluster.client import ClusterClient
     from node.cluster.local import LocalMember
+    from node.cluster.membership import MemberView
     from node.config.schema import Config
     from node.metadata.background_reads import BackgroundReader
+    from node.metadata.rpc import MetadataClient
+    from node.resources.keys import Keyring
     from node.resources.service import ResourceService
     from node.schemas.replication import NodeStatus
 
@@ -28,6 +31,7 @@ class Services:
         state: This node's state, for checks that need not be linearizable.
         local: This member's own state, store and replicator.
         cluster: The client for all members.
+        members: The members as of this node's state.
         stopping: Set when the gateway starts to drain, at which point streams must end.
     """
 
@@ -38,5 +42,8 @@ class Services:
     resources: ResourceService
     local: LocalMember
     cluster: ClusterClient
+    members: MemberView
+    metadata: MetadataClient
+    keyring: Keyring
     node_status: Callable[[], Awaitable[NodeStatus]]
     stopping: asyncio.Event

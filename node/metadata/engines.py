@@ -5,27 +5,33 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from consensus.db import files
 from consensus.errors import LogUnavailable
 from consensus.log.standalone import StandaloneLog
+from consensus.model.members import Member, Membership
+from consensus.state.cluster import stored_membership
 from consensus.system import atomic_file, clock
+from node.config.addresses import reachable_address
 from node.config.schema import Config
+from node.pki.credentials import credential_paths, require_valid
+from node.pki.reloading import Reloading
+from node.runtime.alarm import raise_alarm
+from node.runtime.data_swap import PREVIOUS_DIRECTORY
 from node.runtime.identity import NodeIdentity
 
 if TYPE_CHECKING:
     import grpc
-    import grpc.aio
 
     from consensus.raft.engine import RaftLog
     from consensus.snapshots.sync import SnapshotSync
-    from consensus.transport.grpc import DeferredHandlers, GrpcTransport
-    from consensus.transport.inbound import Membership
+    from consensus.transport.grpc import DeferredHandlers, GrpcTransport, TlsCredentials
 
 STEP_DOWN_TIMEOUT_SECONDS = 1.5  # Part of the time that the supervisor gives the metadata server to stop.
 TRANSFER_TIMEOUT_SECONDS = 4.0  # Shorter than a gateway's RPC timeout.
@@ -39,16 +45,14 @@ log = logging.getLogger(__name__)
 class MemberComponents:
     """The parts of the log engine that only a cluster member has.
 
-    `snapshot_sync` transfers a snapshot when the entries that a member needs have been compacted away. `connect` opens
-    a gRPC channel to another member, and `add_handler` adds a service that other members can call on this node.
-    `incarnation` identifies this run of the process.
+    `snapshot_sync` transfers a snapshot when the entries that a member needs have been compacted away. `add_handler`
+    adds a service that other members can call on this node. `incarnation` identifies this run of the process.
     """
 
     log: RaftLog
     snapshot_sync: SnapshotSync
-    membership: Membership
+    transport: GrpcTransport
     incarnation: int
-    connect: Callable[[str], grpc.aio.Channel]
     add_handler: Callable[[grpc.GenericRpcHandler[Any, Any]], None]
 
 
@@ -120,22 +124,53 @@ def _open_standalone(config: Config) -> LogEngine:
     return LogEngine(StandaloneLog.open(wal, segment_bytes=config.wal.segment_bytes, node_id=config.node.name))
 
 
+def configured_member(config: Config, member_id: str) -> Member:
+    """Return this node's description of itself, from its configuration."""
+    name, cluster = config.node.name, config.cluster
+    return Member(name, member_id, config.node.region, cluster.addresses[name], cluster.peer_api_addresses[name])
+
+
+def read_credentials(config: Config) -> TlsCredentials:
+    """Read the certificate, key and CA that this member uses now. Raises OSError on failure."""
+    from consensus.transport.grpc import TlsCredentials
+
+    return TlsCredentials(*(path.read_bytes() for path in credential_paths(config)))
+
+
+def watch_credentials(config: Config, current: TlsCredentials) -> Callable[[], TlsCredentials]:
+    """Return a function that returns this member's newest valid credentials, or `current` until there are any."""
+    return Reloading(
+        lambda: credential_paths(config),
+        lambda: read_credentials(config),
+        lambda new: require_valid(config, (new.ca, new.certificate, new.key)),
+        initial=current,
+    )
+
+
 def _open_member(config: Config, identity: NodeIdentity) -> LogEngine:
     from consensus.raft.engine import RaftLog
+    from consensus.raft.identity import RaftIdentity, load_identity
     from consensus.snapshots.sync import SnapshotSync  # Imported here so that standalone nodes do not load them.
     from consensus.transport.grpc import DeferredHandlers
-    from consensus.transport.inbound import Membership
 
-    handlers = DeferredHandlers()
+    handlers, stored = DeferredHandlers(), load_identity(config.data / "wal")
     incarnation = next_incarnation(config.data / "incarnation")
-    transport = _create_transport(config, identity, handlers, incarnation)
+    # A node that has set an earlier log aside knows that its cluster exists.
+    bootstrap = "" if (config.data / PREVIOUS_DIRECTORY).exists() else config.cluster.bootstrap
+    applied, membership = _read_state(config.data / "state")
+    transport = _create_transport(config, identity, stored.id, handlers, incarnation)
     try:
         raft = RaftLog.open(
             config.data / "wal",
             local_name=identity.member,
-            peers=tuple(_peer_addresses(config)),
+            peers=tuple(name for name in config.cluster.addresses if name != identity.member),
             transport=transport,
-            applied=_read_applied_index(config.data / "state"),
+            applied=applied,
+            membership=membership,
+            identity=RaftIdentity(
+                configured_member(config, stored.id), stored.is_static, config.cluster.role, bootstrap
+            ),
+            on_members=partial(_update_transport, config, transport),
             segment_bytes=config.wal.segment_bytes,
         )
     except BaseException:
@@ -143,36 +178,43 @@ def _open_member(config: Config, identity: NodeIdentity) -> LogEngine:
         raise
     snapshots, free_bytes = config.data / "snapshots", config.storage.min_free_bytes
     snapshot_sync = SnapshotSync.open(raft, snapshots, identity.cluster_id, transport.channel, free_bytes=free_bytes)
-    handlers.add(snapshot_sync.service().handler())
-    membership = Membership(identity.member, frozenset(_peer_addresses(config)), identity.cluster_id)
-    return LogEngine(
-        raft, MemberComponents(raft, snapshot_sync, membership, incarnation, transport.async_channel, handlers.add)
-    )
+    handlers.add(snapshot_sync.service(transport.authenticator.authenticate).handler())
+    return LogEngine(raft, MemberComponents(raft, snapshot_sync, transport, incarnation, handlers.add))
 
 
 def _create_transport(
-    config: Config, identity: NodeIdentity, handlers: DeferredHandlers, incarnation: int
+    config: Config, identity: NodeIdentity, member_id: str, handlers: DeferredHandlers, incarnation: int
 ) -> GrpcTransport:
-    from consensus.transport.grpc import GrpcTransport, TlsCredentials
+    from consensus.transport.grpc import GrpcTransport
 
-    cluster = config.cluster
+    def on_removed(reason: str) -> None:
+        raise_alarm(config.data, "removed", reason)
+
     return GrpcTransport(
         identity.member,
         config.listen.raft,
-        _peer_addresses(config),
+        {},
         identity.cluster_id,
-        TlsCredentials(*(Path(file).read_bytes() for file in (cluster.ca, cluster.certificate, cluster.key))),
+        read_credentials(config),
         incarnation=incarnation,
         handlers=(handlers,),
+        member_id=member_id,
+        on_removed=on_removed,
     )
 
 
-def _peer_addresses(config: Config) -> dict[str, str]:
-    return {name: address for name, address in config.cluster.addresses.items() if name != config.node.name}
+def _update_transport(
+    config: Config, transport: GrpcTransport, links: Mapping[str, Member], committed: Membership | None
+) -> None:
+    configured = config.cluster.addresses
+    names = {*links, *(member.name for member in committed.members)} if committed else links.keys()
+    transport.authenticator.membership = committed
+    transport.authenticator.peers = frozenset(names - {config.node.name})
+    transport.set_peers({name: reachable_address(each, each.raft_address, configured) for name, each in links.items()})
 
 
-def _read_applied_index(state_dir: Path) -> int:
-    """Return the applied index of the state in the given directory, or 0 if there is no state yet.
+def _read_state(state_dir: Path) -> tuple[int, Membership | None]:
+    """Return the applied index and the membership of the state in a directory, or (0, None) if there is no state.
 
     The index is read before the log is opened, and only opening the log proves that the previous process has stopped
     applying entries. If that process applied more in between, the replica detects that the log and the state do not
@@ -180,10 +222,11 @@ def _read_applied_index(state_dir: Path) -> int:
     """
     path = files.current(state_dir)
     if path is None:
-        return 0
+        return 0, None
     connection = files.open_reader(path)
     try:
-        return files.read_meta(connection).applied
+        connection.execute("BEGIN")
+        return files.read_meta(connection).applied, stored_membership(connection)
     finally:
         connection.close()
 

@@ -151,7 +151,7 @@ class LeaseReader(Generic[S]):
     `lease_status` returns the status that the metadata server has written to shared memory. `sync` requests from the
     metadata server an index that covers every write acknowledged before the call. It returns once that index is
     applied, or raises LogUnavailable. Stale results are at most `stale_seconds` old, and 0 disables them. `observe` is
-    called with the trace of each read.
+    called with the trace of each read. `halted` returns the reason why the member has halted, or "".
     """
 
     def __init__(
@@ -162,7 +162,9 @@ class LeaseReader(Generic[S]):
         *,
         stale_seconds: float,
         observe: Callable[[ReadTrace], None] = lambda _: None,
+        halted: Callable[[], str] = lambda: "",
     ) -> None:
+        self._halted = halted
         self._state_reader = state_reader
         self._lease_status = lease_status
         self._sync = sync
@@ -201,6 +203,10 @@ class LeaseReader(Generic[S]):
             return None
         return result.value if read_rules.is_lease_read_valid(before, after, clock.boottime(), result) else None
 
+    def halt_reason(self) -> str:
+        """Return the reason why the member has halted, or "". This reads no file while the metadata server runs."""
+        return self._halted() if self._lease_status() is None else ""
+
     def record_fast_read(self) -> None:
         """Count a result of `try_fast_read` that was sent to the client as a lease read."""
         self._observe(_LEASE_TRACE)
@@ -216,6 +222,8 @@ class LeaseReader(Generic[S]):
         already waited for a leader passes `try_read_index=False`, which skips the read index until a leader is
         reachable again.
         """
+        if reason := self.halt_reason():
+            raise self._reject(reason)
         deadline = clock.boottime() + READ_TIMEOUT_SECONDS
         while clock.boottime() < deadline:
             if try_read_index:

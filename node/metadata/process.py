@@ -6,6 +6,8 @@ serving reads in the meantime.
 
 A cluster member starts serving immediately, with or without a quorum. Operations that need a quorum wait and are then
 rejected. They succeed again, without intervention, as soon as there is a quorum.
+
+While the node has an alarm (`node.runtime.alarm`), this process opens nothing and only reports the alarm.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from typing import Any
 
 import uvloop
 
-from consensus.errors import ConsensusError, VersionUnsupported
+from consensus.errors import ConsensusError, MemberHalted, VersionUnsupported
 from consensus.leases.last_confirmed import LastConfirmedFile
 from consensus.leases.service import LeaseService
 from consensus.leases.shared_status import LeaseStatusWriter, boot_id, open_shared_status
@@ -29,9 +31,11 @@ from consensus.log.port import Entry, Log, LogStatus
 from consensus.replica import Replica
 from consensus.state.machine import StateMachine
 from consensus.system import clock
+from node.config.schema import Config
 from node.metadata import engines
 from node.metadata.rpc import serve_metadata
 from node.metadata.service import MetadataService
+from node.runtime.alarm import Alarm, raise_alarm, read_alarm
 from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import ProcessSpec
 from node.schemas.leases import lease_report
@@ -39,6 +43,7 @@ from node.telemetry import metrics
 from node.telemetry.logs import configure_logging
 
 METRICS_INTERVAL_SECONDS = 1.0
+WATCH_SECONDS = 0.25  # The interval between checks for an alarm and for a new certificate.
 
 log = logging.getLogger("node.metadata")
 
@@ -102,7 +107,13 @@ async def open_replica(spec: ProcessSpec) -> AsyncIterator[tuple[Replica, engine
                 snapshot_sync=snapshot_sync,
                 region=config.node.region,
             ) as replica:
+                if engine.member:
+                    engine.member.log.follow_cluster_version(lambda: replica.cluster_version)
                 yield replica, engine
+        except ConsensusError as error:
+            if engine.member and engine.member.log.halted:
+                raise engine.member.log.halted from error
+            raise
         finally:
             state.close()
 
@@ -115,6 +126,42 @@ async def serve(spec: ProcessSpec) -> None:
     stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
     status_writer = _reset_lease_status(spec)
+    alarm = read_alarm(spec.config.data)
+    if alarm is None:
+        try:
+            await _serve_replica(spec, status_writer, stopping)
+        except MemberHalted as error:
+            _reset_lease_status(spec)
+            alarm = raise_alarm(spec.config.data, error.kind, str(error))
+    if alarm is not None:
+        await _report_alarm(spec, alarm, stopping)
+    log.info("metadata_stopped")
+
+
+async def _report_alarm(spec: ProcessSpec, alarm: Alarm, stopping: asyncio.Event) -> None:
+    log.critical("member_halted", extra={"kind": alarm.kind, "reason": alarm.message})
+    gauges = metrics.metrics()
+    gauges.alarm.labels(alarm.kind).set(1)
+    for gauge in (gauges.caught_up, gauges.is_leader):
+        gauge.set(0)
+    spec.report_started()
+    await stopping.wait()
+
+
+async def _watch_member(config: Config, member: engines.MemberComponents | None, stopping: asyncio.Event) -> None:
+    """Wait for `stopping`. Until then, pick up a member's new certificates, and raise MemberHalted on an alarm."""
+    credentials = engines.watch_credentials(config, member.transport.credentials) if member else None
+    while not stopping.is_set():
+        with suppress(TimeoutError):
+            async with asyncio.timeout(WATCH_SECONDS if member else None):
+                await stopping.wait()
+        if member and credentials:
+            if alarm := await asyncio.to_thread(read_alarm, config.data):
+                raise MemberHalted(alarm.kind, alarm.reason)
+            member.transport.credentials = await asyncio.to_thread(credentials)
+
+
+async def _serve_replica(spec: ProcessSpec, status_writer: LeaseStatusWriter | None, stopping: asyncio.Event) -> None:
     async with (
         open_replica(spec) as (replica, engine),
         run_lease_service(spec, status_writer, replica, engine) as leases,
@@ -122,15 +169,16 @@ async def serve(spec: ProcessSpec) -> None:
         service = MetadataService(replica, leases)
         report = (lambda: lease_report(leases.report)) if leases else None
         transfer_leadership = partial(engines.transfer_leadership, engine.member.log) if engine.member else None
-        server = serve_metadata(service, spec.metadata_socket, report, transfer_leadership)
+        change_membership = engine.member.log.change_membership if engine.member else None
+        server = serve_metadata(service, spec.metadata_socket, report, transfer_leadership, change_membership)
         async with server, service.track_caught_up(spec.report_ready):
             spec.report_started()
             log.info("metadata_serving", extra={"applied": replica.applied})
-            await _wait_or_fail(stopping.wait(), replica.failed, *([leases.failed] if leases else []))
+            watch = _watch_member(spec.config, engine.member, stopping)
+            await _wait_or_fail(watch, replica.failed, *([leases.failed] if leases else []))
             await engines.step_down(engine.log)
             if leases:
                 await leases.drain()
-    log.info("metadata_stopped")
 
 
 def _reset_lease_status(spec: ProcessSpec) -> LeaseStatusWriter | None:
@@ -155,13 +203,13 @@ async def run_lease_service(
         yield None
         return
     leases = LeaseService(
-        member.membership,
+        member.transport.authenticator,
         member.incarnation,
         replica=replica,
         log=member.log,
         status_writer=status_writer,
         last_confirmed_file=LastConfirmedFile(spec.config.data / "last-confirmed", boot_id()),
-        connect=member.connect,
+        connect=member.transport.async_channel,
     )
     member.add_handler(leases.handler())
     async with leases.running():

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import astuple, dataclass
 from enum import StrEnum
 from pathlib import Path
@@ -19,8 +19,9 @@ from typing import Any, Protocol
 import msgpack
 import msgspec
 
-from consensus.errors import InvalidCommand, LogFull, LogPartitioned, LogUnavailable
+from consensus.errors import InvalidCommand, LogFull, LogPartitioned, LogUnavailable, MembershipRefused
 from consensus.log.port import LogStatus
+from consensus.model.members import Membership
 from consensus.state.codec import decode_command, decode_result, encode_command, encode_result
 from consensus.state.commands import SYSTEM, Actor, Command, CommandResult
 from node.runtime.ipc import IpcClient, serve_ipc
@@ -33,6 +34,7 @@ STOP_SECONDS = 3.0
 
 RpcMethod = Callable[..., Awaitable[Any]]
 TransferLeadership = Callable[[str], Awaitable[None]]
+ChangeMembership = Callable[[Membership], Awaitable[int]]
 
 log = logging.getLogger(__name__)
 
@@ -45,6 +47,7 @@ class RpcStatus(StrEnum):
     UNAVAILABLE = "unavailable"
     PARTITIONED = "partitioned"
     INVALID = "invalid"
+    REFUSED = "refused"
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +56,7 @@ class MetadataStatus:
 
     `applied` is the last applied log index, `commit` the last committed index, and `first` the first index that has not
     been compacted. `leader` is the leader of `term`, or None while it is unknown. `caught_up` is true if the server has
-    recently confirmed that it has applied every write acknowledged by any node.
+    recently confirmed that it has applied every write acknowledged by any node. `joining` is as in `LogStatus`.
     """
 
     pid: int
@@ -63,6 +66,7 @@ class MetadataStatus:
     term: int
     leader: str | None
     caught_up: bool
+    joining: str = ""
 
 
 class MetadataBackend(Protocol):
@@ -98,7 +102,9 @@ class _Dispatcher:
         backend: MetadataBackend,
         leases: Callable[[], LeaseReport] | None,
         transfer_leadership: TransferLeadership | None,
+        change_membership: ChangeMembership | None = None,
     ) -> None:
+        self._change_membership = change_membership
         self._backend = backend
         self._leases = leases
         self._in_flight = 0
@@ -109,6 +115,7 @@ class _Dispatcher:
             "Status": self._status,
             "Leases": self._report_leases,
             "TransferLeadership": transfer_leadership or _reject_transfer,
+            "ChangeMembership": self._change_members,
         }
 
     async def handle(self, request: bytes) -> bytes:
@@ -123,6 +130,8 @@ class _Dispatcher:
             return pack((RpcStatus.PARTITIONED, str(error)))
         except LogUnavailable as error:
             return pack((RpcStatus.UNAVAILABLE, str(error)))
+        except MembershipRefused as error:
+            return pack((RpcStatus.REFUSED, str(error)))
         except (InvalidCommand, TypeError) as error:
             return pack((RpcStatus.INVALID, str(error)))
         except Exception as error:
@@ -148,6 +157,13 @@ class _Dispatcher:
     async def _sync(self) -> int:
         return await self._backend.sync()
 
+    async def _change_members(self, membership: bytes) -> None:
+        if self._change_membership is None:
+            raise MembershipRefused("this node is not a member of a cluster")
+        await self._change_membership(Membership.decode(membership))
+        with suppress(LogUnavailable):  # The change is committed. If it removed this node, the node never applies it.
+            await self._backend.sync()
+
     async def _status(self) -> tuple[object, ...]:
         log_status = self._backend.status
         status = MetadataStatus(
@@ -158,6 +174,7 @@ class _Dispatcher:
             term=log_status.term,
             leader=log_status.leader,
             caught_up=self._backend.caught_up,
+            joining=log_status.joining,
         )
         return astuple(status)
 
@@ -175,16 +192,18 @@ async def serve_metadata(
     socket: Path,
     leases: Callable[[], LeaseReport] | None = None,
     transfer_leadership: TransferLeadership | None = None,
+    change_membership: ChangeMembership | None = None,
 ) -> AsyncIterator[None]:
     """Serve RPCs from the gateways for the duration of the block.
 
     Calls that are in flight when the block exits get STOP_SECONDS to finish. On a cluster member, `leases` returns the
-    lease report and `transfer_leadership` makes the named member the leader.
+    lease report, `transfer_leadership` makes the named member the leader, and `change_membership` proposes a change.
 
     Raises:
         OSError: the socket could not be bound.
     """
-    async with serve_ipc(_Dispatcher(backend, leases, transfer_leadership).handle, socket, stop_seconds=STOP_SECONDS):
+    dispatcher = _Dispatcher(backend, leases, transfer_leadership, change_membership)
+    async with serve_ipc(dispatcher.handle, socket, stop_seconds=STOP_SECONDS):
         yield
 
 
@@ -244,6 +263,15 @@ class MetadataClient:
         """
         await self._call("TransferLeadership", member)
 
+    async def change_membership(self, membership: Membership) -> None:
+        """Propose the next version of the membership, and return once it is committed.
+
+        Raises:
+            MembershipRefused: the change is invalid or unsafe.
+            LogUnavailable: the change may or may not have been made.
+        """
+        await self._call("ChangeMembership", membership.encode())
+
     async def close(self) -> None:
         """Close the connection. Calls that are in flight fail with LogUnavailable."""
         await self._ipc.close()
@@ -263,6 +291,8 @@ class MetadataClient:
                 raise LogFull(value)
             case RpcStatus.PARTITIONED:
                 raise LogPartitioned(value)
+            case RpcStatus.REFUSED:
+                raise MembershipRefused(value)
             case RpcStatus.INVALID:
                 raise InvalidCommand(value)
             case _:

@@ -223,7 +223,9 @@ class MetadataService:
         try:
             await self.sync()
         except LogUnavailable as error:
-            return str(error)
+            return self._replica.status.joining or str(error)
+        if joining := self._replica.status.joining:
+            return joining
         self._confirmed_at = started_at
         return ""
 
@@ -236,6 +238,9 @@ class MetadataService:
         gauges.term.set(status.term)
         gauges.is_leader.set(status.is_leader)
         gauges.caught_up.set(caught_up)
+        gauges.members.set(status.members)
+        gauges.voters.set(status.voters)
+        gauges.tolerated_failures.set(status.tolerated_failures)
         if self._last_logged != (caught_up, status.leader):
             self._last_logged = (caught_up, status.leader)
             fields = {"caught_up": caught_up, "leader": status.leader, "term": status.term, "applied": self.applied}

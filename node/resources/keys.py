@@ -79,6 +79,10 @@ class KeyFiles:
         make_directory(self._directory)
         atomic_file.put(self._directory / id_of(key), key)
 
+    def decrypt(self, value: str, purpose: str) -> str:
+        """Decrypt a value as `Keyring.decrypt` does, but with this node's keys only."""
+        return _decrypt(self.load(value.partition(":")[0]), value, purpose)
+
     def reply(self, key: bytes = b"") -> KeyReply:
         """Return this member's reply to a call."""
         return KeyReply(member=self.config.node.name, region=self.config.node.region, key=key)
@@ -107,6 +111,17 @@ KEY_CALLS = (store_key, fetch_key)
 def id_of(key: bytes) -> str:
     """Return the id of a key, which is also its checksum."""
     return hashlib.sha256(key).hexdigest()[:32]
+
+
+def _decrypt(key: bytes | None, value: str, purpose: str) -> str:
+    key_id, _, encoded = value.partition(":")
+    if key is None:
+        raise SecretUnavailable(f"cannot decrypt {purpose}: no reachable member has the key {key_id}")
+    try:
+        sealed = base64.b64decode(encoded)
+        return AESGCM(key).decrypt(sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], purpose.encode()).decode()
+    except (InvalidTag, ValueError) as error:
+        raise SecretUnavailable(f"cannot decrypt {purpose}: the value is damaged; apply it again") from error
 
 
 class Keyring:
@@ -141,15 +156,7 @@ class Keyring:
         Raises:
             SecretUnavailable: no reachable member has the key, or the value is damaged.
         """
-        key_id, _, encoded = value.partition(":")
-        key = await self._find(key_id)
-        if key is None:
-            raise SecretUnavailable(f"cannot decrypt {purpose}: no reachable member has the key {key_id}")
-        try:
-            sealed = base64.b64decode(encoded)
-            return AESGCM(key).decrypt(sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], purpose.encode()).decode()
-        except (InvalidTag, ValueError) as error:
-            raise SecretUnavailable(f"cannot decrypt {purpose}: the value is damaged; apply it again") from error
+        return _decrypt(await self._find(value.partition(":")[0]), value, purpose)
 
     async def rotate(self) -> bytes:
         """Create a key, send it to every member, make it the active key, and return it.
@@ -167,6 +174,13 @@ class Keyring:
         await asyncio.to_thread(self._files.store, key)
         await propose(self._proposer, WriteResources((ResourceWrite(KEY_KIND, id_of(key), b"{}"),)))
         return key
+
+    async def fetch_missing(self) -> bool:
+        """Fetch the recorded keys that this member lacks, and return whether it now has all of them."""
+        recorded = await self._read(lambda txn: list_resources(txn, KEY_KIND))
+        for each in recorded:
+            await self._find(each.name)
+        return all(self._files.load(each.name) for each in recorded)
 
     async def _find(self, key_id: str) -> bytes | None:
         if key := self._files.load(key_id):

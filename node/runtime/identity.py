@@ -1,11 +1,10 @@
-"""The node's identity, which is generated once, stored in `<data>/identity` and never changed.
+"""The node's identity, which is generated once, stored in `<data>/identity`.
 
 The ids tie the log, the state and the blobs of a data directory together, so that a swapped disk or a copied directory
 is detected instead of being mixed with other data. The upload secret authenticates upload ids.
 
-A cluster member takes its cluster id from the configuration. It keeps its member name permanently, because its votes
-and acknowledgements were given under that name. The data directory of a standalone node cannot be used by a cluster
-member, and vice versa.
+A cluster member takes its cluster id from the configuration, and keeps its name permanently. Its member id is stored
+with its log instead (see `consensus.raft.identity`). `meridian cluster create` turns a standalone node into a member.
 """
 
 from __future__ import annotations
@@ -22,6 +21,7 @@ from node.config.schema import Config
 
 FORMATS = {False: 1, True: 2}  # The file format version, keyed by whether the node is a cluster member.
 SECRET_BYTES = 32
+RESTORE_DIRECTORY = "restoring"  # Exists in the data directory until a backup has been restored completely.
 
 _FILE = "identity"
 _DATA_SUBDIRECTORIES = ("wal", "state", "blobs")
@@ -75,14 +75,15 @@ class NodeIdentity(msgspec.Struct, frozen=True, kw_only=True):
             IdentityError: the identity file is unusable or missing, or the directory belongs to another node.
             OSError: the file could not be read or written.
         """
-        existing = cls._load(data_dir)
+        existing = cls.load(data_dir)
         if existing is None:
             return cls._create(data_dir, cluster_id, member)
         _check_owner(data_dir, existing, cluster_id, member)
         return existing
 
     @classmethod
-    def _load(cls, data_dir: Path) -> Self | None:
+    def load(cls, data_dir: Path) -> Self | None:
+        """Read the identity of a data directory, or return None if it has none. Raises as `load_or_create` does."""
         path = data_dir / _FILE
         try:
             content = path.read_bytes()
@@ -110,11 +111,16 @@ class NodeIdentity(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def _create(cls, data_dir: Path, cluster_id: str, member: str) -> Self:
+        if (data_dir / RESTORE_DIRECTORY).exists():
+            raise IdentityError(
+                f"the restore of a backup into {data_dir} has not finished: run `meridian backup restore` again. "
+                f"To start empty instead, move {data_dir} away"
+            )
         for name in _DATA_SUBDIRECTORIES:
             if (data_dir / name).exists():
                 raise IdentityError(
                     f"{data_dir / _FILE} is missing, but {data_dir / name} exists: restore the file from a backup of "
-                    f"this node. Only on a standalone node, you can instead move {data_dir} away to start empty"
+                    f"this node. To start empty instead, move {data_dir} away"
                 )
         identity = cls(
             cluster_id=cluster_id or _generate_id(),
@@ -123,16 +129,15 @@ class NodeIdentity(msgspec.Struct, frozen=True, kw_only=True):
             upload_secret=entropy.token_bytes(SECRET_BYTES),
             member=member,
         )
-        stored = _IdentityFile(
-            FORMATS[bool(member)],
-            identity.cluster_id,
-            identity.node_id,
-            identity.store_id,
-            identity.upload_secret,
-            member,
-        )
-        atomic_file.put(data_dir / _FILE, msgspec.json.format(msgspec.json.encode(stored), indent=2) + b"\n")
+        identity.store(data_dir)
         return identity
+
+    def store(self, directory: Path) -> None:
+        """Write the identity file into a directory, durably. Raises OSError on failure."""
+        stored = _IdentityFile(
+            FORMATS[bool(self.member)], self.cluster_id, self.node_id, self.store_id, self.upload_secret, self.member
+        )
+        atomic_file.put(directory / _FILE, msgspec.json.format(msgspec.json.encode(stored), indent=2) + b"\n")
 
 
 def _check_owner(data_dir: Path, existing: NodeIdentity, cluster_id: str, member: str) -> None:
@@ -140,8 +145,8 @@ def _check_owner(data_dir: Path, existing: NodeIdentity, cluster_id: str, member
         return
     if not existing.member:
         raise IdentityError(
-            f"{data_dir} belongs to a standalone node, which cannot become a cluster member: remove cluster.members to "
-            f"keep using it, or give member {member} an empty data directory and push the images again"
+            f"{data_dir} belongs to a standalone node, which cannot join a cluster: remove cluster.members to keep "
+            f"using it or to run `meridian cluster create`, or give member {member} an empty data directory"
         )
     if not member:
         raise IdentityError(

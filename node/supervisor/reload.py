@@ -67,6 +67,7 @@ RESTARTS: Mapping[str, Mapping[str, frozenset[str]]] = {
         "min_free_bytes": METADATA | REPLICATOR,
         "scrub_bytes_per_second": NO_EXTRA,
         "cache_max_bytes": REPLICATOR,
+        "backup_destinations": NODE,
     },
     "gc": {"grace_seconds": REPLICATOR},
     "s3": {
@@ -83,7 +84,17 @@ RESTARTS: Mapping[str, Mapping[str, frozenset[str]]] = {
         "public_endpoint": REPLICATOR,
     },
     "wal": {"segment_bytes": METADATA, "retain_bytes": METADATA},
-    "cluster": {"id": NODE, "members": NODE, "ca": NODE, "certificate": NODE, "key": NODE, "congestion_control": NODE},
+    "cluster": {
+        "id": NODE,
+        "members": NODE,
+        "bootstrap": NODE,
+        "role": NODE,
+        "default_copies": NO_EXTRA,
+        "ca": NODE,
+        "certificate": NODE,
+        "key": NODE,
+        "congestion_control": NODE,
+    },
     "supervisor": {
         "drain_seconds": NO_EXTRA,
         "start_timeout_seconds": NO_EXTRA,

@@ -23,6 +23,7 @@ from consensus.system.directories import make_directory
 from node.config.addresses import split_address
 from node.config.loader import check_exposure
 from node.config.schema import Config
+from node.runtime.data_swap import finish_swap
 from node.runtime.identity import NodeIdentity
 from node.runtime.launch import API_SOCKET, METRICS_DIRECTORY, SOCKETS, UNSUPPORTED_FILE
 
@@ -77,8 +78,7 @@ def acquire_resources(config: Config) -> Iterator[NodeResources]:
             f"{config.data}: the path of the data directory must be at most {MAX_DATA_PATH_BYTES} bytes long"
         )
     with contextlib.ExitStack() as stack:
-        make_directory(config.data)
-        stack.enter_context(_locked(config.data / "lock"))
+        stack.enter_context(lock_data_directory(config.data))
         identity = NodeIdentity.from_config(config)
         has_data = _state_has_data(config.data / "state")
         runtime = runtime_directory(config)
@@ -104,6 +104,20 @@ def acquire_resources(config: Config) -> Iterator[NodeResources]:
             commit_counter_descriptor,
             has_data,
         )
+
+
+@contextlib.contextmanager
+def lock_data_directory(data_dir: Path, wait_seconds: float | None = None) -> Iterator[None]:
+    """Create and lock a data directory, and finish any interrupted change to it.
+
+    Raises:
+        ResourceUnavailable: a node still uses the directory after `wait_seconds`, by default WAIT_SECONDS.
+        OSError: a disk operation failed.
+    """
+    make_directory(data_dir)
+    with _locked(data_dir / "lock", WAIT_SECONDS if wait_seconds is None else wait_seconds):
+        finish_swap(data_dir)
+        yield
 
 
 def _state_has_data(directory: Path) -> bool:
@@ -145,14 +159,14 @@ def _shared_memory(name: str) -> Iterator[int]:
 
 
 @contextlib.contextmanager
-def _locked(path: Path) -> Iterator[None]:
+def _locked(path: Path, wait_seconds: float) -> Iterator[None]:
     """Lock the data directory for this supervisor, and write its pid to the lock file.
 
-    This waits up to WAIT_SECONDS for a previous supervisor that is still exiting.
+    This waits up to `wait_seconds` for a previous supervisor that is still exiting.
     """
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     with open(descriptor, "r+", encoding="ascii", errors="replace") as file:
-        deadline = clock.monotonic() + WAIT_SECONDS
+        deadline = clock.monotonic() + wait_seconds
         while not _try_lock(descriptor):
             if clock.monotonic() > deadline:
                 file.seek(0)

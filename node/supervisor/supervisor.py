@@ -30,6 +30,7 @@ from consensus.system import clock, entropy
 from node.config import loader
 from node.config.loader import ConfigError
 from node.config.schema import Config
+from node.pki import credentials
 from node.pki.tls import TlsConfigError, load_tls_context
 from node.runtime.identity import IdentityError
 from node.runtime.launch import METRICS_DIRECTORY, SUPERSEDED_SIGNAL, ProcessSpec
@@ -61,7 +62,12 @@ MEMBER_MODULES = (
     "node.gateway.cluster_wiring",
     "node.replicator.process",
 )
-S3_MODULES = ("node.storage.s3.cleanup", "node.storage.s3.identity", "node.storage.s3.uploads")
+S3_MODULES = (
+    "node.storage.s3.cleanup",
+    "node.storage.s3.identity",
+    "node.storage.s3.uploads",
+    "node.features.backup.bucket",
+)
 
 log = logging.getLogger(__name__)
 
@@ -75,6 +81,8 @@ def run(config: Config, config_path: Path | None) -> int:
     try:
         load_tls_context(config.listen)
         with acquire_resources(config) as resources:
+            if config.cluster.members:
+                credentials.read_files(config)
             variables = metrics.prepare_metrics(resources.runtime / METRICS_DIRECTORY)
             environment = {**loader.environment(), **variables, **_GRPC_ENVIRONMENT}
             reason = asyncio.run(NodeSupervisor(config, config_path, resources, environment).serve())
@@ -92,7 +100,8 @@ def modules_to_preload(config: Config) -> tuple[str, ...]:
 
     They must include everything that a process imports lazily, and may depend only on keys that a reload cannot change.
     """
-    return MODULES + (MEMBER_MODULES if config.cluster.members else ()) + (S3_MODULES if config.s3.bucket else ())
+    uses_s3 = config.s3.bucket or any(each.startswith("s3://") for each in config.storage.backup_destinations)
+    return MODULES + (MEMBER_MODULES if config.cluster.members else ()) + (S3_MODULES if uses_s3 else ())
 
 
 class NodeSupervisor:

@@ -165,11 +165,39 @@ class Metrics:
         self.policy = PolicyMetrics()
 
     def _add_controller_metrics(self) -> None:
-        from prometheus_client import Counter
+        from prometheus_client import Counter, Gauge
 
+        self.alarm: Gauge = Gauge(
+            "meridian_alarm",
+            "1 while this member has halted, by kind: copied, rolled_back, diverged, state_mismatch or removed.",
+            ["kind"],
+            multiprocess_mode="livemostrecent",
+        )
+        self.members: Gauge = _gauge("meridian_members", "Members of the cluster, according to this node's log.")
+        self.voters: Gauge = _gauge("meridian_voters", "Voters of the cluster, according to this node's log.")
+        self.tolerated_failures: Gauge = _gauge(
+            "meridian_tolerated_failures", "On the leader, the further voters that can fail without stopping writes."
+        )
+        self.hashes_disagree: Gauge = _gauge(
+            "meridian_hashes_disagree",
+            "1 while this member's log or state differs from a voter's, and no majority of the voters agrees.",
+        )
+        self.certificate_expiry: Gauge = _gauge(
+            "meridian_certificate_expiry_timestamp_seconds",
+            "The Unix time at which this member's certificate or its CA expires. 0 on a standalone node.",
+        )
         self.cluster_version: Gauge = _gauge("meridian_cluster_version", "The cluster version in this node's state.")
         self.controller_failures: Counter = Counter(
             "meridian_controller_failures_total", "Errors after which a controller was restarted.", ["controller"]
+        )
+        self.backup_failures: Counter = Counter(
+            "meridian_backup_failures_total", "Scheduled backups that failed or lack unavailable blobs.", ["schedule"]
+        )
+        self.backup_last_success: Gauge = Gauge(
+            "meridian_backup_last_success_timestamp_seconds",
+            "Unix time at which a schedule's last successful backup began, or 0. Only the leader updates it.",
+            ["schedule"],
+            multiprocess_mode="livemostrecent",
         )
         self.controller_missed_events: Counter = Counter(
             "meridian_controller_missed_events_total",
@@ -240,7 +268,20 @@ class Metrics:
             "meridian_gc_deleted_bytes_total", "Bytes of unreferenced blobs deleted by garbage collection."
         )
         self.lost_blobs: Gauge = _gauge(
-            "meridian_lost_blobs", "Blobs that this node has lost and that no other node is known to have."
+            "meridian_lost_blobs",
+            "Blobs that this node has lost and that no other node is known to have, plus the blobs of images "
+            "that only removed or unreachable members have.",
+            summed=True,
+        )
+        self.single_copy_bytes: Gauge = _gauge(
+            "meridian_single_copy_bytes",
+            "Bytes of the blobs that are recorded in only one store. Every member reports the whole cluster.",
+            summed=True,
+        )
+        self.single_copy_age_seconds: Gauge = _gauge(
+            "meridian_single_copy_age_seconds",
+            "Time since the push of the oldest blob that is recorded in only one store in the cluster.",
+            summed=True,
         )
 
     def _add_lease_metrics(self) -> None:

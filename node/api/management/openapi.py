@@ -37,7 +37,8 @@ def openapi_document(operations: Sequence[Operation[Any, Any]], kinds: Sequence[
             if parameter["name"] == "kind":
                 parameter["schema"] = {"type": "string", "examples": [kind.name for kind in kinds]}
         paths.setdefault(operation.path, {})[operation.method.lower()] = described
-    inlined = {each.request_type.__name__ for each in operations if each.path_parameters or not each.has_body}
+    referenced = {each.request_type for each in operations if each.has_body and not each.path_parameters}
+    inlined = {each.request_type.__name__ for each in operations if each.request_type not in referenced}
     return {
         "openapi": "3.1.0",
         "info": {

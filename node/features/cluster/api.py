@@ -49,5 +49,8 @@ async def move_leader(services: Services, request: LeaderName) -> LeaderName:
         raise MemberUnknown(unknown)
     if not services.config.cluster.members:
         raise Conflict(f"cannot transfer leadership: {STANDALONE_REASON}")
+    membership = services.members.membership
+    if membership and request.member not in [voter.name for voter in membership.voters]:
+        raise Conflict(f"{request.member} is a learner, which cannot lead: promote it first")
     await services.local.move_leader(request.member)
     return request

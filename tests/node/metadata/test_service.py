@@ -212,4 +212,5 @@ def test_command_label_values_are_fixed() -> None:
         "trim_events",
         "save_cursor",
         "raise_cluster_version",
+        "check_state",
     ]

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+import msgspec
 import pytest
 
 from consensus.errors import LogFull, LogUnavailable
@@ -19,12 +20,14 @@ from node.api.management import app
 from node.errors import StateUnconfirmed
 from node.features.enabled import OPERATIONS
 from node.management.operation import PREFIX, Operation
+from node.pki.ca import CertificateAuthority
 from tests.support.management import ManagedNode, api_client, document, managed_node, problems
 from tests.support.waiting import until
 
 JSON_TYPE = {"content-type": "application/json"}
 STREAM = {"accept": "text/event-stream"}
 CONTRADICTION = {"rules": [{"name": "a", "repositories": ["**"], "regions": ["eu"]}], "pull_only": ["eu"]}
+CA = CertificateAuthority.create("").files
 # A valid value for each required field of any operation.
 FIELDS: dict[str, Any] = {
     "repository": "team/app",
@@ -38,6 +41,9 @@ FIELDS: dict[str, Any] = {
     "spec": {},
     "policy": {},
     "member": "eu-1",
+    "index": 1,
+    "certificate": CA["ca.crt"].decode(),
+    "key": CA["ca.key"].decode(),
     "resources": [document("UpgradePolicy", "default")],
 }
 
@@ -63,7 +69,11 @@ async def call(client: httpx.AsyncClient, operation: Operation[Any, Any], **head
     """Send a well-formed request for an operation."""
     body = {name: FIELDS[name] for name in operation.request_type.__struct_fields__ if name in FIELDS}
     path = operation.path.removeprefix(PREFIX).format(**FIELDS)
-    return await client.request(operation.method, path, json=body if operation.has_body else None, headers=headers)
+    if operation.has_body:
+        return await client.request(operation.method, path, json=body, headers=headers)
+    required = {each.name for each in msgspec.structs.fields(operation.request_type) if each.required}
+    query = {name: body[name] for name in required.difference(operation.path_parameters)}
+    return await client.request(operation.method, path, params=query, headers=headers)
 
 
 async def test_every_operation_checks_its_permission_before_it_acts(data_dir: Path) -> None:

@@ -1,20 +1,21 @@
-"""The `meridian cluster` commands, which create cluster certificates, transfer leadership and show versions."""
+"""The commands that issue certificates ahead of time, for clusters that start unattended, and that rotate the CA."""
 
 from __future__ import annotations
 
+import re
+import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
-import msgspec
 
-from node.cli.client import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, pass_client
+from consensus.model.members import MAX_VOTERS
+from node.cli.client import SLOW_TIMEOUT_SECONDS, ApiClient, ApiUnavailable, pass_client
 from node.cli.config import format_toml
-from node.cli.output import json_option, row_of, show_json, show_table
-from node.config.addresses import split_address
-from node.config.schema import HostPort
+from node.cli.output import json_option, show_json, show_table
+from node.config.addresses import member_addresses
 from node.schemas.api import ApiRequest
 
 if TYPE_CHECKING:
@@ -23,6 +24,12 @@ if TYPE_CHECKING:
 SNIPPET = "meridian.toml"
 MEMBER_DAYS = 730  # Duplicated from node.pki.ca, so that showing help does not import that module.
 _COLUMNS = ["member", "expires", "copy", "to"]
+_POLL_SECONDS = 0.5
+_ROTATION_STEPS = {
+    "trust": "step 1 of 3: the members start to trust the new CA",
+    "reissue": "step 2 of 3: the members replace their certificates",
+    "done": "step 3 of 3: the members stop trusting the old CA",
+}
 
 
 @contextmanager
@@ -44,76 +51,7 @@ _days_option = click.option(
 )
 
 
-@click.group("cluster")
-def cluster() -> None:
-    """Manage cluster certificates, leadership and versions.
-
-    Nodes authenticate each other with mutual TLS. A node accepts a peer only if the peer is a configured member and has
-    a certificate from the cluster's own certificate authority (CA).
-
-    Use `init` to create the CA and all certificates for a new cluster. `ca` and `cert` perform these two steps
-    separately. Also use `cert` to renew certificates before they expire.
-
-    Members cannot be added, removed or replaced yet. Editing cluster.members can lose acknowledged writes.
-
-    The CA's private key, ca.key, can issue member certificates. Store it securely and do not copy it to the nodes.
-    """
-
-
-@cluster.command("move-leader")
-@click.argument("member")
-@pass_client
-@json_option
-def move_leader(client: ApiClient, member: str, as_json: bool) -> None:
-    """Transfer leadership to another member.
-
-    MEMBER is the name of the member that should become the leader. Writes pause briefly during the transfer.
-
-    Every write needs a round trip to the leader, so the best leader is in the region that receives the most pushes. You
-    can run this command against any member. The leader does not change if MEMBER is unreachable or behind. A later
-    election may move the leadership again.
-
-    \b
-    Example:
-      meridian cluster move-leader us-1
-    """
-    from node.features.cluster import api
-
-    client.timeout = SLOW_TIMEOUT_SECONDS
-    result = client.call(api.move_leader, api.LeaderName(member=member))
-    if as_json:
-        show_json(result)
-    else:
-        click.echo(f"{result.member} is now the leader")
-
-
-@cluster.command("version")
-@pass_client
-@json_option
-def version(client: ApiClient, as_json: bool) -> None:
-    """Show the cluster version and each member's release.
-
-    The cluster version determines which features and data formats are in use. It is raised automatically once every
-    member supports a higher one, unless the UpgradePolicy holds it. Until then, an upgraded member can be rolled back.
-
-    Exits with code 3 if a member does not respond.
-
-    \b
-    Example:
-      meridian cluster version
-    """
-    from node.features.cluster.upgrade import get_cluster_version
-
-    result = client.call(get_cluster_version, ApiRequest())
-    if as_json:
-        show_json(result)
-    else:
-        click.echo(f"cluster version {result.cluster_version}{', held by the UpgradePolicy' if result.held else ''}")
-        show_table(["member", "region", "release", "max cluster version", "reason"], [*map(row_of, result.members)])
-    click.get_current_context().exit(0 if all(each.max_cluster_version for each in result.members) else NOT_READY)
-
-
-@cluster.command("ca")
+@click.command("ca")
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
 @json_option
 def ca(directory: Path, as_json: bool) -> None:
@@ -140,7 +78,7 @@ def ca(directory: Path, as_json: bool) -> None:
     click.echo(f"next: meridian cluster cert --ca {directory} MEMBER...")
 
 
-@cluster.command("cert")
+@click.command("cert")
 @click.argument("members", metavar="MEMBER...", nargs=-1, required=True)
 @click.option(
     "--ca",
@@ -167,8 +105,8 @@ def cert(members: Sequence[str], ca_directory: Path, out: Path, days: int, as_js
     Each MEMBER is a node name, as set by node.name in that node's configuration. The files node.crt, node.key and
     ca.crt are written to a directory named after the member.
 
-    To renew a certificate, issue it again with a different --out and replace the files on the node. Then restart the
-    node. The old certificate remains valid until it expires.
+    To renew a certificate, issue it again with a different --out and replace the files on the node, which loads
+    them without a restart. The old certificate remains valid until it expires.
 
     \b
     Examples:
@@ -197,7 +135,7 @@ def cert(members: Sequence[str], ca_directory: Path, out: Path, days: int, as_js
     _show(authority, ca_directory, rows, as_json=as_json)
 
 
-@cluster.command("init")
+@click.command("init")
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
 @click.argument("members", metavar="NAME=HOST:PORT...", nargs=-1, required=True)
 @_days_option
@@ -205,14 +143,14 @@ def cert(members: Sequence[str], ca_directory: Path, out: Path, days: int, as_js
 def init(directory: Path, members: Sequence[str], days: int, as_json: bool) -> None:
     """Create the CA and all node files for a new cluster.
 
-    Each NAME=HOST:PORT gives a member's name and the address at which the other nodes reach it (listen.raft). Most
-    clusters have three to five members. Three members tolerate one failure, and five tolerate two.
+    Each NAME=HOST:PORT gives a member's name and the address at which the other nodes reach its Raft port. The peer API
+    port is 100 higher, unless you give it as HOST:PORT/PORT. The region is the name without a trailing number, so eu-1
+    is in region eu. All members vote, or the first five if there are more than seven.
 
     The CA is written to DIR/authority. Each node's files are written to DIR/nodes/NAME: ca.crt, node.crt, node.key and
-    meridian.toml, a configuration fragment that lists all members. DIR must not exist, and is created atomically.
+    meridian.toml, a complete configuration. DIR must not exist, and is created atomically.
 
-    Add node.region, node.data_dir and listen.peer_api to each fragment. With the default listen.peer_api, which is on
-    loopback, other machines cannot fetch blobs from the node.
+    The cluster starts by itself once all of its nodes are running.
 
     \b
     Example:
@@ -225,7 +163,7 @@ def init(directory: Path, members: Sequence[str], days: int, as_json: bool) -> N
         addresses = dict(_parse_member(text) for text in members)
         if len(addresses) != len(members):
             raise click.UsageError("two members have the same name")
-        if len(set(addresses.values())) != len(addresses):
+        if len({each for address in addresses.values() for each in member_addresses(address)}) != 2 * len(addresses):
             raise click.UsageError("two members have the same address")
         authority = CertificateAuthority.create()
         issued = [authority.issue(name, days) for name in addresses]
@@ -238,32 +176,84 @@ def init(directory: Path, members: Sequence[str], days: int, as_json: bool) -> N
     _show(authority, directory / "authority", rows, as_json=as_json)
 
 
+@click.command("rotate-ca")
+@click.option(
+    "--import",
+    "directory",
+    type=click.Path(path_type=Path),
+    metavar="DIR",
+    help="Do not rotate, but let the cluster keep its existing CA, whose ca.crt and ca.key are in DIR.",
+)
+@pass_client
+def rotate_ca(client: ApiClient, directory: Path | None) -> None:
+    """Replace the cluster's CA and all member certificates, without downtime.
+
+    Every member must take part, so the rotation waits for one that is down. It continues if you interrupt the command.
+    Run the command again to follow it.
+
+    A cluster with pre-issued certificates must first import its CA, which also enables join tokens and renewal.
+
+    \b
+    Examples:
+      meridian cluster rotate-ca
+      meridian cluster rotate-ca --import ./cluster/authority
+    """
+    from node.features.enrollment import authority
+    from node.pki.ca import CA_CERTIFICATE, CA_KEY, CertificateAuthority
+
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    if directory:
+        with _translate_errors():
+            files = CertificateAuthority.load(directory).files
+        request = authority.CaImport(certificate=files[CA_CERTIFICATE].decode(), key=files[CA_KEY].decode())
+        client.call(authority.import_ca, request)
+        click.echo("the cluster now keeps its CA: certificates renew themselves, and nodes can join with tokens")
+        return
+    status, shown = client.call(authority.rotate_ca, ApiRequest()), set()
+    while True:
+        waiting = [f"  waiting for {member}: {reason}" for member, reason in status.waiting.items()]
+        for line in (_ROTATION_STEPS[status.step], *waiting):
+            if (status.step, line) not in shown:
+                shown.add((status.step, line))
+                click.echo(line)
+        if status.step == "done" and not waiting:
+            break
+        time.sleep(_POLL_SECONDS)
+        with suppress(ApiUnavailable):
+            status = client.call(authority.get_ca, ApiRequest())
+    click.echo(f"the CA is rotated; its SHA-256 fingerprint is {status.fingerprint}")
+
+
 def _parse_member(text: str) -> tuple[str, str]:
     from node.pki.ca import check_member_name
 
-    name, separator, address = text.partition("=")
+    name, _, address = text.partition("=")
     try:
-        valid = bool(separator) and 0 < split_address(msgspec.convert(address, HostPort))[1] < 65536
-    except msgspec.ValidationError:
-        valid = False
-    if not valid:
-        raise click.UsageError(f"invalid member {text!r}: expected NAME=HOST:PORT")
+        member_addresses(address)
+    except ValueError as error:
+        raise click.UsageError(f"invalid member {text!r}: expected NAME=HOST:PORT") from error
     return check_member_name(name), address
 
 
 def _config_snippet(member: str, cluster_id: str, addresses: dict[str, str]) -> str:
+    names, (raft, peer_api) = list(addresses), member_addresses(addresses[member])
+    region = re.match(r"[a-z][a-z0-9-]{0,31}", re.sub(r"-[0-9]+\Z", "", member))
+    is_voter = len(names) <= MAX_VOTERS or member in names[:5]
     return "\n".join(
         [
-            "# Generated by `meridian cluster init`. Add these settings to this node's configuration.",
-            "# [cluster] is the same on every node. Relative paths are resolved from the directory of this file.",
+            "# Generated by `meridian cluster init`. Relative paths are resolved from the directory of this file.",
             "[node]",
             f"name = {format_toml(member)}",
+            f"region = {format_toml(region[0] if region else 'local')}",
             "",
             "[listen]",
-            f"raft = {format_toml(addresses[member])}",
+            f"raft = {format_toml(raft)}",
+            f"peer_api = {format_toml(peer_api)}",
             "",
             "[cluster]",
             f"id = {format_toml(cluster_id)}",
+            f"bootstrap = {format_toml(names[0])}",
+            f"role = {format_toml('voter' if is_voter else 'learner')}",
             'ca = "ca.crt"',
             'certificate = "node.crt"',
             'key = "node.key"',

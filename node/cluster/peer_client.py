@@ -1,0 +1,24 @@
+"""Construction of the client for the other members' peer APIs. Only cluster members import this module."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from node.config.schema import Config
+from node.pki.peer_tls import client_context
+from replication.peers.client import PeerClient
+
+
+def create_peer_client(config: Config, members: Mapping[str, str]) -> PeerClient:
+    """Create a client for blob transfers and requests to `members`, usually a `MemberView`. The caller must close it.
+
+    Raises:
+        ssl.SSLError, OSError: the TLS certificates cannot be loaded.
+    """
+    return PeerClient(
+        members,
+        config.cluster.id,
+        client_context(config),
+        region=config.node.region,
+        congestion_control=config.cluster.congestion_control,
+    )

@@ -1,0 +1,159 @@
+"""The operations that change a member's role, addresses and read lease."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Annotated, Literal
+
+from msgspec import Meta
+from msgspec.structs import replace
+
+from consensus.errors import LogPartitioned, LogUnavailable, MembershipRefused
+from consensus.model.members import Member, Membership
+from consensus.proposer import current_actor
+from consensus.state.cluster import get_membership
+from consensus.system import clock
+from node.access import Action
+from node.config.addresses import member_addresses
+from node.errors import Conflict, InvalidRequest, MemberUnknown
+from node.management.operation import operation
+from node.management.services import Services
+from node.metadata.background_reads import BackgroundReader
+from node.metadata.rpc import MetadataClient
+from node.schemas.api import ApiRequest
+from node.schemas.replication import Schema
+
+CHANGE_SECONDS = 15.0
+RETRY_SECONDS = 0.1
+
+
+class MemberUpdate(ApiRequest, frozen=True):
+    """The changes to one member. A field that is null keeps its value.
+
+    Attributes:
+        address: The new `HOST:PORT[/PORT]` of its Raft and peer API listeners.
+        lease: Whether it may hold a read lease.
+    """
+
+    member: Annotated[str, Meta(max_length=63)]
+    role: Literal["voter", "learner"] | None = None
+    address: Annotated[str, Meta(max_length=280)] | None = None
+    lease: bool | None = None
+
+
+class MemberChange(Schema, frozen=True):
+    """A member after a change, the number of voters that the cluster now has, and warnings about them."""
+
+    member: Member
+    voters: int
+    warnings: tuple[str, ...]
+
+
+@operation("POST", "/cluster/members/{member}", Action.MANAGE, InvalidRequest, Conflict)
+async def update_member(services: Services, request: MemberUpdate) -> MemberChange:
+    """Promote or demote a member, change its addresses, or allow or forbid its read lease.
+
+    A change that would lose the quorum is refused. The leader hands over its leadership before it is demoted.
+    """
+
+    def change(membership: Membership) -> Membership:
+        member = _updated(require_member(membership, request.member), request)
+        return membership if member in membership.members else membership.with_member(member)
+
+    membership = await change_membership(services.read, services.metadata, change)
+    member = require_member(membership, request.member)
+    return MemberChange(member=member, voters=len(membership.voters), warnings=tuple(voter_warnings(membership)))
+
+
+def _updated(member: Member, request: MemberUpdate) -> Member:
+    if request.role is not None:
+        member = replace(member, voter=request.role == "voter", promote=False)
+    if request.lease is not None:
+        member = replace(member, lease=request.lease)
+    if request.address is not None:
+        try:
+            raft_address, peer_address = member_addresses(request.address)
+        except ValueError as error:
+            raise InvalidRequest(str(error)) from error
+        member = replace(member, raft_address=raft_address, peer_address=peer_address, moved=True)
+    return member
+
+
+def require_member(membership: Membership, name: str) -> Member:
+    """Return the member with this name, or raise MemberUnknown."""
+    if (member := membership.get(name)) is None:
+        raise MemberUnknown([name])
+    return member
+
+
+def voter_warnings(membership: Membership) -> list[str]:
+    """Return the ways in which the number or the placement of the voters is risky."""
+    regions, warnings = [each.region for each in membership.voters], []
+    if len(regions) < 3:  # noqa: PLR2004
+        warnings.append("the cluster has fewer than 3 voters, so the failure of one voter stops all writes")
+    elif len(regions) % 2 == 0:
+        warnings.append(f"{len(regions)} voters tolerate no more failures than {len(regions) - 1}: use an odd number")
+    largest = max(sorted(regions), key=regions.count)
+    if (
+        2 * regions.count(largest) >= len(regions)
+        and regions.count(largest) > 1
+        and len({each.region for each in membership.members}) > 1
+    ):
+        count = f"{regions.count(largest)} of the {len(regions)} voters"
+        warnings.append(f"region {largest} has {count}, so losing that region stops all writes")
+    return warnings
+
+
+async def change_membership(
+    read: BackgroundReader, metadata: MetadataClient, change: Callable[[Membership], Membership]
+) -> Membership:
+    """Replace the membership with `change(membership)`, and return the result once this node has applied it.
+
+    `change` returns the next version, or its argument if the change has been made. It is called again after a
+    concurrent change or an election. If the change removes or demotes the leader, the leadership is moved first.
+
+    Raises:
+        Conflict: there is no recorded membership, or the change is unsafe.
+        LogUnavailable: the change was not confirmed within CHANGE_SECONDS, and may or may not have been made.
+    """
+    deadline = clock.monotonic() + CHANGE_SECONDS
+    while True:
+        try:
+            return await _try_change(read, metadata, change)
+        except MembershipRefused as error:
+            raise Conflict(str(error)) from error
+        except LogUnavailable as error:
+            if isinstance(error, LogPartitioned) or clock.monotonic() > deadline:
+                raise
+        await asyncio.sleep(RETRY_SECONDS)
+
+
+async def _try_change(
+    read: BackgroundReader, metadata: MetadataClient, change: Callable[[Membership], Membership]
+) -> Membership:
+    if await read(get_membership):  # A standalone node has no membership to bring up to date.
+        await metadata.sync()
+    if (current := await read(get_membership)) is None:
+        raise Conflict(
+            "this node is standalone, or its cluster has not finished upgrading to cluster version 4. "
+            "See `meridian cluster create` and `meridian cluster version`"
+        )
+    if (new := change(current)) is current:
+        return current
+    if not new.voters:
+        raise Conflict("a cluster needs at least one voter: promote another member first")
+    if (await metadata.status()).leader not in {None, *(each.name for each in new.voters)}:
+        await _move_leader(metadata, new)
+    actor = current_actor.get().name.encode("ascii", "replace").decode()
+    await metadata.change_membership(replace(new, time_ms=clock.wall_ms(), actor=actor))
+    return new
+
+
+async def _move_leader(metadata: MetadataClient, membership: Membership) -> None:
+    for voter in membership.voters:
+        try:
+            return await metadata.move_leader(voter.name)
+        except LogUnavailable:
+            continue
+    raise Conflict("the member is the leader, and no other voter could take over: check `meridian cluster status`")

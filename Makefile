@@ -21,7 +21,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help up down demo test test-e2e test-slow test-chaos test-chaos-smoke coverage conformance soak fuzz check \
 	format docs docs-serve lock clean bench bench-compare bench-wan bench-layers bench-durable bench-s3 bench-pulls \
-	bench-leases
+	bench-leases bench-learners
 
 help: ## List the targets.
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 18
@@ -57,7 +57,7 @@ test: $(DEV) ## Run the fast tests, which need only Python (JOBS; ARGS is passed
 test-e2e: $(DEV) ## Run the tests with real processes, clients, S3 and the OCI conformance suite.
 	$(PYTEST) --tier=e2e
 
-test-slow: $(DEV) ## Run the long tests of upgrades and of the management API, which CI does not run.
+test-slow: $(DEV) ## Run the longest e2e tests, such as upgrades and membership changes, which CI does not run.
 	$(PYTEST) --tier=slow
 
 test-chaos: $(DEV) ## Run the fault injection and property tests with a fresh random seed (MERIDIAN_SEED).
@@ -149,6 +149,9 @@ bench-pulls: $(RUNTIME) ## Replay a trace of pulls to compare placement strategi
 
 bench-leases: $(RUNTIME) ## Check the latency and failover goals of read leases (about two hours).
 	$(BIN)/python -m bench.leases
+
+bench-learners: $(RUNTIME) ## Compare the latency of writes with nine learners and with none.
+	$(BIN)/python -m bench.learners
 
 clean: ## Remove .venv, build output and caches. Cluster data is kept.
 	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .coverage*

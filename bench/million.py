@@ -38,6 +38,7 @@ from consensus.db import files
 from consensus.errors import LogUnavailable
 from consensus.log.port import Entry
 from consensus.log.wal import DEFAULT_SEGMENT_BYTES
+from consensus.raft.identity import FINGERPRINT_FILE, MEMBER_FILE
 from consensus.raft.storage import REGULAR, RaftStorage
 from consensus.replica import DEFAULT_KEEP_BYTES
 from consensus.state.codec import encode
@@ -158,25 +159,33 @@ def _prepare(cluster: ProcessCluster, workload: ManifestWorkload, cache_dir: Pat
     first, second = (cluster.nodes[name].data_dir for name in FILLED_MEMBERS)
     rows = [ResultRow("manifests", "", workload.manifests)]
     if cache_dir is not None and cache_dir.exists():
-        copy_member_data(cache_dir, first, cluster.cluster_id)
+        for name, node in cluster.nodes.items():  # The cached log names the member ids, so all members are restored.
+            copy_member_data(cache_dir / name, node.data_dir, cluster.cluster_id)
     else:
         started = clock.monotonic()
         fill(first, cluster.cluster_id, workload)
         rate = workload.manifests / (clock.monotonic() - started)
         rows.append(ResultRow("manifests logged, synced and applied, without a cluster", "1/s", rate))
+        member_file = second / "wal" / MEMBER_FILE
+        own_identity = member_file.read_bytes()
+        copy_member_data(first, second)
+        member_file.write_bytes(own_identity)
         if cache_dir is not None:
-            copy_member_data(first, cache_dir)
-    copy_member_data(first, second)
+            for name, node in cluster.nodes.items():
+                copy_member_data(node.data_dir, cache_dir / name)
     for data in (first, second):
         _drop_page_cache(data)
     return [*rows, ResultRow("state size", "MB", size_bytes(first / "state") / 1e6)]
 
 
 def copy_member_data(source: Path, target: Path, cluster_id: str | None = None) -> None:
-    """Copy the log and state of a stopped member. Pass `cluster_id` if the target is in another cluster."""
+    """Copy the log and state of a stopped member. Pass `cluster_id` if the target is in another cluster.
+
+    The fingerprint is left out, because a member halts if that file shows that its log is a copy.
+    """
     for part in ("wal", "state"):
         shutil.rmtree(target / part, ignore_errors=True)
-        shutil.copytree(source / part, target / part)
+        shutil.copytree(source / part, target / part, ignore=shutil.ignore_patterns(FINGERPRINT_FILE))
     if cluster_id is not None:
         path = files.current(target / "state")
         assert path is not None

@@ -41,7 +41,7 @@ SUB_LAYERS = {
     "node": (
         "access config errors schemas",
         "pki runtime telemetry",
-        "http local metadata storage supervisor",
+        "http metadata storage supervisor",
         "cluster",
         "replicator",
         "registry",
@@ -49,6 +49,7 @@ SUB_LAYERS = {
         "controllers",
         "management",
         "api features",
+        "local",
         "cli gateway maintenance",
     ),
     "chaos": (
@@ -56,7 +57,7 @@ SUB_LAYERS = {
         "harness",
         "crash dos lab soak",
         "histories powercut",
-        "simulation",
+        "membership simulation",
         "leases",
         "cli",
     ),

@@ -2,6 +2,7 @@
 
 `loopback_cluster` builds a cluster on this machine, in which each node has its own certificate. As options, the nodes
 reach each other through a TCP relay, store their data on lossy file systems, or cannot see each other's directories.
+The first node creates the cluster once all of the listed nodes are running. `ProcessCluster.add` adds a node later.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import os
 import shlex
 import shutil
 import subprocess
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -23,6 +24,8 @@ from chaos.harness.client import NO_TLS
 from chaos.harness.node import FAULT_TEST_SETTINGS, READY_TIMEOUT_SECONDS, NodeNotReady, NodeProcess, Settings
 from chaos.harness.ports import free_addresses
 from chaos.network.control import Links, LinkShape, Pair
+from consensus.model.members import JoinRole, Membership
+from consensus.state.cluster import get_membership
 from consensus.state.view import StateReader
 from consensus.system.clock import monotonic
 from node.pki.ca import CertificateAuthority, create_directory_atomically
@@ -62,6 +65,8 @@ class ProcessCluster:
         self.nodes = nodes
         self.relay = Links({})
         self.mounts: dict[str, LossyMount] = {}
+        self.create_node: Callable[[str], NodeProcess] | None = None  # Set if nodes can be added.
+        self.ca_files: Mapping[str, bytes] = {}  # The CA's certificate and key, if the harness has created them.
         # The client keeps no connections, so that synchronous callers can use a new event loop for each call.
         limits = httpx.Limits(max_keepalive_connections=0)
         self._client = httpx.AsyncClient(
@@ -70,6 +75,22 @@ class ProcessCluster:
 
     def __getitem__(self, name: str) -> NodeProcess:
         return self.nodes[name]
+
+    def add(self, name: str, role: JoinRole = "voter") -> NodeProcess:
+        """Configure a further node, which joins through the current nodes when it is started.
+
+        The configuration of the current nodes does not change. The links of the new node are not relayed.
+        """
+        assert self.create_node is not None
+        assert name not in self.nodes
+        node = self.nodes[name] = self.create_node(name)
+        node.configure({"cluster.role": role})
+        return node
+
+    def membership(self, name: str) -> Membership | None:
+        """Return the membership that a node has applied, read directly from its data directory."""
+        with contextlib.closing(StateReader(self.nodes[name].data_dir / "state")) as reader:
+            return reader.read(get_membership)
 
     def throttle(self, bytes_per_second: float, *pairs: Pair, delay_seconds: float = 0.01) -> None:
         """Limit the bandwidth and set the delay of the given relayed links, or of all of them if none are given."""
@@ -199,11 +220,12 @@ class ProcessCluster:
 
 
 @contextlib.contextmanager
-def loopback_cluster(
+def loopback_cluster(  # noqa: PLR0913
     work_dir: Path,
     names: Sequence[str] = REGION_NAMES,
     settings: Settings = MEMBER_SETTINGS,
     *,
+    learners: Sequence[str] = (),
     relayed: Sequence[str] = LISTENERS,
     lossy: bool = False,
     isolated: bool = False,
@@ -214,8 +236,9 @@ def loopback_cluster(
 
     Args:
         work_dir: the parent of the members' directories.
-        names: the members. The part of a name before any hyphen is the region, so `eu` and `eu-1` are both in `eu`.
+        names: the voters. The part of a name before any hyphen is the region, so `eu` and `eu-1` are both in `eu`.
         settings: the configuration of every member.
+        learners: further members, which do not vote.
         relayed: the listeners that members reach through the relay. They reach the others directly.
         lossy: whether each node stores its data on its own lossy file system.
         isolated: whether each node runs in a mount namespace that hides the other nodes' directories. See
@@ -223,30 +246,40 @@ def loopback_cluster(
         prefix: a wrapper command for every node.
         seed: the seed of the relay's jitter.
     """
-    listening = {name: dict(zip(LISTENERS, free_addresses(2), strict=True)) for name in names}
+    names = (*names, *learners)
+    listening = {name: _free_listeners() for name in names}
     authority = CertificateAuthority.create()
     cluster = ProcessCluster(authority.cluster_id, {})
     with contextlib.ExitStack() as stack:
         if relayed:
             targets = {name: [listening[name][listener] for listener in relayed] for name in names}
             cluster.relay = stack.enter_context(Links(targets, seed=seed))
-        for name in names:
+
+        def create_node(name: str) -> NodeProcess:
+            listening[name] = listening.get(name) or _free_listeners()
             directory, peers = work_dir / name, {}
-            for other in names:
+            for other in listening:
                 through_relay = zip(relayed, cluster.relay.addresses.get((name, other), ()), strict=False)
                 peers[other] = list((listening[other] | dict(through_relay)).values())
             own = {f"listen.{listener}": address for listener, address in listening[name].items()}
-            own |= {"node.region": name.partition("-")[0]}
+            own |= {"node.region": name.partition("-")[0], "cluster.role": "learner" if name in learners else "voter"}
             membership = enroll_member(directory, authority, peers)
             if lossy:
                 cluster.mounts[name] = stack.enter_context(LossyMount(directory / "disk"))
             data_dir = cluster.mounts[name].directory / "data" if lossy else None
-            cluster.nodes[name] = NodeProcess(directory, {**own, **membership, **settings}, data_dir=data_dir)
+            return NodeProcess(directory, {**membership, **own, **settings}, data_dir=data_dir, prefix=prefix)
+
+        cluster.create_node, cluster.ca_files = create_node, authority.files
+        cluster.nodes.update({name: create_node(name) for name in names})
         for node in cluster.nodes.values():
             others = [other for other in cluster.nodes.values() if other is not node]
             node.prefix = (*(_hiding(others) if isolated else ()), *prefix)
-        stack.callback(cluster.kill, names)
+        stack.callback(cluster.kill, cluster.nodes)
         yield cluster
+
+
+def _free_listeners() -> dict[str, str]:
+    return dict(zip(LISTENERS, free_addresses(2), strict=True))
 
 
 def enroll_member(directory: Path, authority: CertificateAuthority, peers: Mapping[str, Sequence[str]]) -> Settings:
@@ -260,6 +293,9 @@ def enroll_member(directory: Path, authority: CertificateAuthority, peers: Mappi
         "node.name": directory.name,
         "cluster.id": authority.cluster_id,
         "cluster.members": tuple(f"{name}={raft}/{api.rpartition(':')[2]}" for name, (raft, api) in peers.items()),
+        "cluster.bootstrap": next(iter(peers)),
+        "cluster.role": "voter",
+        "cluster.default_copies": 1,  # Most tests and benchmarks rely on a blob staying in the region of its push.
         "cluster.ca": "tls/ca.crt",
         "cluster.certificate": "tls/node.crt",
         "cluster.key": "tls/node.key",

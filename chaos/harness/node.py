@@ -103,9 +103,13 @@ class NodeProcess:
         self.configure(settings)
 
     def configure(self, changes: Settings) -> None:
-        """Change keys in the configuration file. A running node reads them when it receives SIGHUP."""
-        self._settings.update(changes)
+        """Change keys in the configuration file. None removes a key. A running node reads the file on SIGHUP."""
+        self._settings = {key: value for key, value in {**self._settings, **changes}.items() if value is not None}
         self.config_file.write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in self._settings.items()))
+
+    def setting(self, key: str) -> Any:
+        """Return the value of a key in the configuration file."""
+        return self._settings[key]
 
     def use_source_root(self, source_root: Path | None) -> None:
         """Choose the source tree that the next `start` runs, as installing another release would. None is this one."""
@@ -186,6 +190,12 @@ class NodeProcess:
                 os.close(descriptor)
         process.wait(_KILL_TIMEOUT_SECONDS)
         self._clear_process(process)
+
+    def wipe(self) -> None:
+        """Kill the node and delete its data directory, as if its disk were replaced. Its configuration is kept."""
+        self.kill()
+        shutil.rmtree(self.data_dir)
+        self._is_upgraded = False
 
     def freeze(self) -> None:
         """Send SIGSTOP to every process of the node. The processes stay alive but do nothing until `thaw`."""

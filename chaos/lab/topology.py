@@ -18,10 +18,10 @@ from msgspec import Meta
 from chaos.lab.errors import TopologyError
 from consensus.errors import InvalidName
 from consensus.model.names import Region
-from node.local.cluster import MAX_REGIONS
 
 DEFAULT_TOPOLOGY = Path(__file__).with_name("world.toml")
 CONGESTION_CONTROLS = ("cubic", "bbr", "reno")
+MAX_REGIONS = 7
 MAX_MS = 10_000.0
 MAX_MBIT = 10_000.0
 MAX_QUEUE_BYTES = 1 << 30

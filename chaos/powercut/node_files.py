@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import ClassVar
 
 from chaos.disk.volume import SECTOR_BYTES
+from chaos.powercut.member_files import DataSwapScenario, MemberIdentityScenario
 from chaos.powercut.raft_files import LogRestartScenario, LogTruncationScenario, VoteScenario
 from chaos.powercut.scenario import Ack, PowerCutScenario, RecordAck
 from chaos.powercut.snapshot_files import GenerationSwapScenario, SnapshotInstallScenario, SnapshotStoreScenario
@@ -386,12 +387,14 @@ SCENARIOS: tuple[PowerCutScenario, ...] = (
     LogTruncationScenario(),
     VoteScenario(),
     LogRestartScenario(),
+    MemberIdentityScenario(),
     GenerationScenario(),
     StateScenario(),
     GenerationSwapScenario(),
     SnapshotInstallScenario(),
     SnapshotStoreScenario(),
     DataDirectoryScenario(),
+    DataSwapScenario(),
     CertificateAuthorityScenario(),
     BlobScenario(),
     StoreCreationScenario(),

@@ -28,27 +28,27 @@ from tests.support.regions import IsolatedRegions, isolated_regions
 REGISTRIES = ["given"] if "MERIDIAN_TEST_REGISTRY" in os.environ else ["node", "regions"]
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def single_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningServer]:
     """A standalone node."""
     with meridian(tmp_path_factory.mktemp("node")) as server:
         yield server
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def single_node(single_server: RunningServer) -> str:
     """The host:port of the standalone node."""
     return single_server.address
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def regions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[IsolatedRegions]:
-    """Three regions. All tests share them, so a test must not stop or reconfigure them."""
+    """Three regions. The tests of a file share them, so a test must not stop or reconfigure them."""
     with isolated_regions(tmp_path_factory.mktemp("regions")) as regions:
         yield regions
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def proxy(regions: IsolatedRegions) -> Iterator[ProxyStats]:
     """The region-switching proxy in front of the three regions."""
     with region_switching_proxy([node.address for node in regions.nodes]) as stats:
@@ -56,8 +56,8 @@ def proxy(regions: IsolatedRegions) -> Iterator[ProxyStats]:
     assert len(stats.requests) == 3 or not stats.requests  # There are no requests if every test was skipped.
 
 
-# This fixture is not session-scoped, because pytest keeps only one instance of a parametrized fixture at a time. It
-# would restart both registries for every file that an xdist worker runs.
+# The registries are stopped after each file, because idle ones would take CPU time from all later tests. This fixture
+# has function scope, because pytest keeps only one instance of a parametrized fixture at a time.
 @pytest.fixture(params=REGISTRIES)
 def registry(request: pytest.FixtureRequest) -> Iterator[str]:
     """The host:port of the registry under test. A 5xx response from any of the three regions fails the test."""

@@ -14,6 +14,7 @@ from tests.support.storage.buckets import BUCKET, with_bucket
 pytestmark = pytest.mark.timeout(300)  # Long enough for a busy machine.
 
 
+@pytest.mark.slow
 def test_oci_conformance_suite_passes_with_s3_storage(tmp_path: Path) -> None:
     if not PROGRAM.exists():
         pytest.skip("the OCI conformance program is not installed")

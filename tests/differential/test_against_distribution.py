@@ -50,6 +50,7 @@ def test_page_and_rules_have_the_same_entries() -> None:
     assert documented_entries() == {rule.entry for rule in RULES}
 
 
+@pytest.mark.timeout(300)
 def test_one_node_differs_exactly_as_documented(distribution: str, tmp_path: Path) -> None:
     rng = Random(SEED)
     cases = [*single_cases(), *paired_cases(rng, 2000)] if SEED else [*sampled_cases(rng), *paired_cases(rng, 150)]
@@ -64,6 +65,7 @@ def test_one_node_differs_exactly_as_documented(distribution: str, tmp_path: Pat
     assert not [rule for rule in unused if not any(map(rule.allows, differences))], "these no longer occur"
 
 
+@pytest.mark.slow
 def test_three_regions_behind_a_proxy_differ_only_as_documented(distribution: str, tmp_path: Path) -> None:
     rng = Random(SEED)
     cases = [case for case in sampled_cases(rng) if not any(mutation.is_raw for _, mutation in case.mutations)]

@@ -19,6 +19,7 @@ from node.api.admin import Health
 from node.api.management.app import ManagementApp, with_management
 from node.cluster.client import ClusterClient
 from node.cluster.local import LocalMember
+from node.cluster.membership import MemberView
 from node.features.enabled import KINDS, OPERATIONS
 from node.management.operation import PREFIX
 from node.management.services import Services
@@ -118,6 +119,9 @@ async def managed_node(
             ),
             local=local,
             cluster=cluster,
+            members=MemberView(config),
+            metadata=metadata,
+            keyring=keyring,
             node_status=Health(gateway_spec(directory), metadata).report,
             stopping=asyncio.Event(),
         )

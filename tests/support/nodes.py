@@ -21,6 +21,8 @@ import httpx
 from chaos.harness.cluster import ProcessCluster, loopback_cluster
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess, Settings
 from chaos.harness.policy import replace_policy_request
+from consensus.state.view import StateReader
+from node.cluster.stores import MemberStore, member_stores
 from tests.support.cli import meridian
 from tests.support.waiting import eventually
 
@@ -49,25 +51,33 @@ def running_cluster(
     directory: Path,
     *names: str,
     gateways: int,
+    learners: Sequence[str] = (),
     settings: Mapping[str, Settings] | None = None,
     relayed: Sequence[str] = ("peer_api",),
     isolated: bool = False,
 ) -> Iterator[ProcessCluster]:
-    """Yield a cluster with the named members once all are ready and at the highest version. Kill them on exit.
+    """Yield the named voters and the `learners` once all are ready and at the highest version. Kill them on exit.
 
     `settings` holds extra settings by member. By default only blobs pass through the relay, so that `throttle` does not
     delay Raft.
     """
     common = {**TEST_SETTINGS, "node.gateways": gateways}
     with loopback_cluster(
-        directory, names, common, relayed=relayed, isolated=isolated, prefix=KILL_ON_PARENT_EXIT
+        directory, names, common, learners=learners, relayed=relayed, isolated=isolated, prefix=KILL_ON_PARENT_EXIT
     ) as cluster:
         for name, node in cluster.nodes.items():
             node.configure((settings or {}).get(name, {}))
             node.start()
         wait_until_ready(*cluster.nodes.values())
         eventually(lambda: all(node.is_upgraded() for node in cluster.nodes.values()))
+        eventually(lambda: all(len(_recorded_stores(node)) >= len(cluster.nodes) for node in cluster.nodes.values()))
         yield cluster
+
+
+def _recorded_stores(node: NodeProcess) -> Sequence[MemberStore]:
+    """Return the record of the members' stores. The leader writes it soon after the start, which adds an event."""
+    with contextlib.closing(StateReader(node.data_dir / "state")) as reader:
+        return reader.read(member_stores)
 
 
 def wait_until_ready(*members: NodeProcess) -> None:

@@ -67,6 +67,8 @@ def test_every_fsync_call_can_be_mutated() -> None:
         ("consensus/snapshots/store.py", 9),
         ("consensus/system/directories.py", 1),
         ("node/pki/ca.py", 1),
+        ("node/runtime/data_swap.py", 1),
+        ("consensus/raft/identity.py", 3),
         ("node/storage/", 9),
     ],
 )

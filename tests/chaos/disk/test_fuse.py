@@ -17,7 +17,7 @@ import pytest
 from chaos.disk.control import LossyMount, fuse_unavailable_reason
 from chaos.disk.faults import Fault
 from consensus.system.clock import monotonic
-from consensus.system.disk import sync_data, sync_directory
+from consensus.system.disk import file_identity, sync_data, sync_directory
 
 pytestmark = pytest.mark.skipif(bool(fuse_unavailable_reason()), reason=f"FUSE: {fuse_unavailable_reason()}")
 
@@ -53,6 +53,16 @@ def test_file_data_and_directory_entry_are_synced_separately(mount: LossyMount, 
     _write(directory / "data", b"lost", sync=True)
     mount.crash()
     assert {path.name: path.read_bytes() for path in directory.iterdir()} == {"both": b"kept", "name": b""}
+
+
+def test_file_keeps_its_identity_across_a_rename_and_a_crash(mount: LossyMount, directory: Path) -> None:
+    for name in ("new", "other"):
+        _write(directory / name, b"kept", sync=True)
+    identity = file_identity(directory / "new")
+    (directory / "new").rename(directory / "file")
+    sync_directory(directory)
+    mount.crash()
+    assert file_identity(directory / "other") != identity == file_identity(directory / "file")
 
 
 def test_crash_discards_page_cache(mount: LossyMount, directory: Path) -> None:

@@ -106,6 +106,7 @@ def chunked_images(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory / "zstd"
 
 
+@pytest.mark.slow
 def test_partial_pull_downloads_only_the_changed_files(
     workspace: Workspace, chunked_images: Path, access_logs: list[Path], repository: str, target: str
 ) -> None:

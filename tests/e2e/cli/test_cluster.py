@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import json
+import shutil
 import tomllib
 from pathlib import Path
 
 import pytest
 from cryptography import x509
 
-from node.cli.cluster import MEMBER_DAYS
+from node.cli.cluster.certificates import MEMBER_DAYS
 from node.config.loader import load
-from tests.support.cli import fails, meridian, succeeds
+from node.pki.credentials import check_credentials
+from tests.support.cli import fails, meridian, read_files, succeeds
 
 pytestmark = pytest.mark.fast
 
@@ -73,8 +75,9 @@ def test_init_writes_certificates_and_configuration_for_all_members(tmp_path: Pa
     assert file_paths(tmp_path / "new") == {"authority/ca.crt", "authority/ca.key", *nodes}
     for member, address in (each.split("=") for each in MEMBERS):
         snippet = tomllib.loads((tmp_path / "new/nodes" / member / "meridian.toml").read_text())
-        assert snippet["node"] == {"name": member}
-        assert snippet["listen"] == {"raft": address}
+        assert snippet["node"] == {"name": member, "region": member.removesuffix("-1")}
+        assert snippet["listen"] == {"raft": address, "peer_api": address.replace(":5200", ":5300")}
+        assert (snippet["cluster"]["bootstrap"], snippet["cluster"]["role"]) == ("eu-1", "voter")
         assert snippet["cluster"]["id"] == output["authority"]["cluster_id"]
         assert snippet["cluster"]["members"] == list(MEMBERS)
         for key in ("ca", "certificate", "key"):
@@ -89,6 +92,34 @@ def test_generated_node_and_listen_sections_are_valid_configuration(tmp_path: Pa
     before, _, _ = (tmp_path / "new/nodes/eu-1/meridian.toml").read_text().partition("\n[cluster]\n")
     (tmp_path / "meridian.toml").write_text(before)
     assert load(tmp_path / "meridian.toml", {}).node.name == "eu-1"
+
+
+def test_config_check_reports_loopback_listeners_and_a_missing_certificate(tmp_path: Path) -> None:
+    succeeds(tmp_path, "cluster", "init", "new", *MEMBERS)
+    directory = tmp_path / "new/nodes/eu-1"
+    assert succeeds(directory, "config", "check").endswith("the configuration is valid\n")
+    (directory / "node.crt").unlink()
+    loopback = {"MERIDIAN_LISTEN_RAFT": "localhost:5200", "MERIDIAN_LISTEN_PEER_API": "127.0.0.1:5300"}
+    message = fails(directory, 2, "config", "check", **loopback)
+    assert "listen.raft is the loopback address localhost:5200" in message
+    assert "listen.peer_api is the loopback address 127.0.0.1:5300" in message
+    assert "node.crt: No such file or directory" in message
+
+
+def test_create_keeps_the_existing_settings_and_can_be_repeated(tmp_path: Path) -> None:
+    path = tmp_path / "meridian.toml"
+    path.write_text('# A comment.\n[listen]\nraft = "127.0.0.1:6200"  # Another.\n')
+    create = ("cluster", "create", "--region", "eu", "--address", "192.0.2.1", "--no-start")
+    assert "MERIDIAN_NODE_REGION overrides node.region" in fails(tmp_path, 2, *create, MERIDIAN_NODE_REGION="us")
+    succeeds(tmp_path, *create)
+    config, text, files = load(path, {}), path.read_text(), read_files(tmp_path / "data/tls")
+    assert (config.cluster.members, config.cluster.bootstrap) == (("eu-1=192.0.2.1:6200/5300",), "")
+    assert text.startswith('# A comment.\n[listen]\nraft = "0.0.0.0:6200"  # Another.\n')
+    assert check_credentials(config) == []
+    succeeds(tmp_path, *create)
+    assert (path.read_text(), read_files(tmp_path / "data/tls")) == (text, files)
+    shutil.rmtree(tmp_path / "data")
+    assert "whose data is not in" in fails(tmp_path, 1, *create)
 
 
 @pytest.mark.parametrize(
@@ -109,7 +140,7 @@ def test_init_rejects_invalid_members(members: tuple[str, ...], message: str, tm
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("command", ["ca", "cert", "init"])
+@pytest.mark.parametrize("command", ["ca", "cert", "init", "create", "token", "join", "replace", "rotate-ca"])
 def test_help_includes_an_example(command: str, tmp_path: Path) -> None:
     result = meridian("cluster", command, "--help", cwd=tmp_path)
     assert "Example" in result.stdout

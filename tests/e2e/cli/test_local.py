@@ -2,28 +2,28 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import re
+import shutil
 import signal
-import socket
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 
+from chaos.harness.client import NO_TLS
 from chaos.harness.ports import free_base_port
 from chaos.harness.procfs import descendants, is_alive
 from consensus.state.view import StateReader
 from consensus.version import MAX_CLUSTER_VERSION
-from node.local.cluster import LocalCluster, LocalClusterError, RegionDirectory, stop
-from node.local.up import foreground_pid
-from node.runtime.identity import NodeIdentity
+from node.local.cluster import LocalCluster, RegionDirectory, stop
 from tests.support.cli import MERIDIAN, clean_environment, meridian, read_files
+from tests.support.oci_client import push_image
 from tests.support.waiting import eventually
 
 TEST_ENVIRONMENT = {
@@ -72,6 +72,20 @@ class Machine:
     def status(self) -> dict[str, dict[str, Any]]:
         return {row["region"]: row for row in json.loads(self.local("status", "--json"))}
 
+    def cli(self, *arguments: str, code: int = 0) -> str:
+        variables = {name: value for name, value in self.variables.items() if name not in TEST_ENVIRONMENT}
+        result = meridian(*arguments, cwd=self.directory, **variables)
+        assert result.returncode == code, result
+        return result.stdout
+
+    def voters(self) -> dict[str, bool]:
+        """Return whether each member is a voter, keyed by its region."""
+        return {row["region"]: row["voter"] for row in json.loads(self.cli("cluster", "status", "--json"))["members"]}
+
+    def client(self, index: int) -> httpx.Client:
+        url = f"http://127.0.0.1:{self.base_port + index}"
+        return httpx.Client(base_url=url, trust_env=False, verify=NO_TLS, timeout=30)
+
     def processes(self, region: int = 0) -> list[int]:
         pid = self.cluster.regions[region].directory.supervisor_pid()
         assert pid is not None
@@ -112,73 +126,15 @@ def read_until(terminal: subprocess.Popen[str], start: str) -> list[str]:
     raise AssertionError(f"no line starts with {start!r}: {lines}")
 
 
-# --- environment variables ---
-
-
-@pytest.mark.fast
-def test_ports_and_directories_follow_from_the_environment(tmp_path: Path) -> None:
-    cluster = LocalCluster.from_environment({"REGIONS": "b, a", "BASE_PORT": "7000", "MERIDIAN_DATA": str(tmp_path)})
-    first, second = cluster.regions
-    assert (first.name, first.address, first.admin) == ("b", "127.0.0.1:7001", "127.0.0.1:7101")
-    assert (second.name, second.address, second.admin) == ("a", "127.0.0.1:7002", "127.0.0.1:7102")
-    assert first.directory.path == tmp_path / "b"
-    assert (second.raft_address, second.peer_api_address, second.member) == ("127.0.0.1:7202", "127.0.0.1:7302", "a-1")
-
-
-@pytest.mark.fast
-def test_default_cluster_has_three_regions() -> None:
-    cluster = LocalCluster.from_environment({})
-    assert [region.name for region in cluster.regions] == ["eu", "us", "ap"]
-    assert cluster.regions[2].address == "127.0.0.1:5103"
-    assert cluster.data == Path.cwd() / ".meridian"
-
-
-@pytest.mark.fast
-@pytest.mark.parametrize(
-    ("variables", "message"),
-    [
-        ({"REGIONS": ""}, "REGIONS: '': expected a lower-case letter"),
-        ({"REGIONS": "eu,,us"}, "REGIONS: '': expected a lower-case letter"),
-        ({"REGIONS": "eu,../us"}, "REGIONS: '../us': expected a lower-case letter"),
-        ({"REGIONS": "eu,eu"}, "REGIONS: a region is listed more than once"),
-        ({"REGIONS": ",".join(f"r{i}" for i in range(8))}, "REGIONS: more than 7"),
-        ({"BASE_PORT": "http"}, "BASE_PORT: expected a whole number of at most 65232, got 'http'"),
-        ({"BASE_PORT": "-1"}, "BASE_PORT: expected"),
-        ({"BASE_PORT": "65233"}, "BASE_PORT: expected"),
-        pytest.param({"BASE_PORT": "9" * 5000}, "BASE_PORT: expected", id="5000 digits"),
-    ],
-)
-def test_invalid_environment_is_rejected(variables: dict[str, str], message: str) -> None:
-    with pytest.raises(LocalClusterError) as caught:
-        LocalCluster.from_environment(variables)
-    assert str(caught.value).startswith(message)
+# --- no running region ---
 
 
 def test_invalid_region_is_reported_in_one_line(tmp_path: Path) -> None:
     for command in (["up"], ["down"], ["status"], ["start", "eu"], ["stop", "eu"]):
         result = meridian("local", *command, cwd=tmp_path, REGIONS="EU")
         assert (result.returncode, len(result.stderr.splitlines())) == (1, 1)
-    result = meridian("local", "start", "mars", cwd=tmp_path)
-    assert result.stderr == "meridian: unknown region 'mars'; REGIONS lists eu, us, ap\n"
-
-
-# --- pid files ---
-
-
-@pytest.mark.fast
-@pytest.mark.parametrize("text", ["", "x", "-1", "0", "1", "999999999", "1 2", pytest.param("9" * 5000, id="long")])
-def test_invalid_pid_file_is_ignored(text: str, tmp_path: Path) -> None:
-    directory = RegionDirectory(tmp_path)
-    directory.pid_file.write_text(text)
-    assert directory.supervisor_pid() is None
-    assert stop([directory]) == []
-
-
-@pytest.mark.fast
-def test_stop_ignores_pid_reused_by_another_program(tmp_path: Path) -> None:
-    directory = RegionDirectory(tmp_path)
-    directory.pid_file.write_text(f"{os.getpid()}\n")
-    assert stop([directory]) == []
+    result = meridian("local", "stop", "mars", cwd=tmp_path)
+    assert result.stderr == "meridian: unknown region 'mars'; the regions are eu, us, ap\n"
 
 
 def test_commands_succeed_when_nothing_is_running(tmp_path: Path) -> None:
@@ -191,17 +147,6 @@ def test_commands_succeed_when_nothing_is_running(tmp_path: Path) -> None:
         ("ap", "stopped", None),
     ]
     assert not (tmp_path / ".meridian").exists()
-
-
-@pytest.mark.fast
-def test_foreground_pid_is_reported_only_while_locked(tmp_path: Path) -> None:
-    assert foreground_pid(tmp_path) is None
-    with (tmp_path / "up.pid").open("a+b") as file:
-        file.write(b"7\n")
-        file.flush()
-        assert foreground_pid(tmp_path) is None
-        fcntl.flock(file, fcntl.LOCK_EX)
-        assert foreground_pid(tmp_path) == 7
 
 
 # --- one region ---
@@ -237,6 +182,7 @@ def test_up_reports_crash_and_restart_and_stops_on_signal(machine: Machine) -> N
     eventually(lambda: not any(map(is_alive, second)))
 
 
+@pytest.mark.slow
 def test_second_up_adopts_regions_that_outlived_the_first(machine: Machine) -> None:
     machine.eu.path.mkdir(parents=True)
     machine.eu.pid_file.write_text(f"{os.getpid()}\n")
@@ -255,11 +201,14 @@ def test_second_up_adopts_regions_that_outlived_the_first(machine: Machine) -> N
     eventually(lambda: not any(map(is_alive, pids)))
 
 
-def test_start_and_stop_are_idempotent(machine: Machine) -> None:
+def test_start_and_stop_are_idempotent_and_other_ports_are_not_adopted(machine: Machine) -> None:
     assert machine.local("start", "eu").startswith("region eu: ready, pid ")
     pid = machine.eu.supervisor_pid()
     assert machine.local("start", "eu") == f"region eu: already running, pid {pid}\n"
     assert machine.eu.supervisor_pid() == pid
+    for command in (["start", "eu"], ["up"]):
+        error = machine.local(*command, code=1, BASE_PORT=str(machine.base_port + 3))
+        assert f"is already running at 127.0.0.1:{machine.base_port + 1} instead of" in error
     table = machine.local("status").splitlines()
     assert table[0].split() == ["REGION", "STATE", "PID", "ADDRESS", "READY", "APPLIED"]
     assert table[1].split()[:5] == ["eu", "running", str(pid), f"127.0.0.1:{machine.base_port + 1}", "yes"]
@@ -267,14 +216,6 @@ def test_start_and_stop_are_idempotent(machine: Machine) -> None:
     assert machine.local("stop", "eu") == "region eu: stopped\n"
     assert not any(map(is_alive, pids))
     assert machine.local("stop", "eu") == "region eu: was not running\n"
-
-
-def test_region_running_on_other_ports_is_not_adopted(machine: Machine) -> None:
-    machine.local("start", "eu")
-    for command in (["start", "eu"], ["up"]):
-        error = machine.local(*command, code=1, BASE_PORT=str(machine.base_port + 3))
-        assert f"is already running at 127.0.0.1:{machine.base_port + 1} instead of" in error
-    assert machine.status()["eu"]["ready"]
 
 
 def test_failed_start_prints_the_end_of_the_log(machine: Machine) -> None:
@@ -287,7 +228,8 @@ def test_failed_start_prints_the_end_of_the_log(machine: Machine) -> None:
     assert machine.eu.supervisor_pid() is None
 
 
-def test_up_reports_failed_regions_while_another_waits_for_a_quorum(three_regions: Machine) -> None:
+@pytest.mark.slow
+def test_up_reports_failed_regions_and_stops_the_others(three_regions: Machine) -> None:
     for region in three_regions.cluster.regions[1:]:
         (region.directory.path / "data").mkdir(parents=True)
         (region.directory.path / "data" / "identity").write_text("corrupt")
@@ -296,24 +238,6 @@ def test_up_reports_failed_regions_while_another_waits_for_a_quorum(three_region
     assert "identity" in error
     assert len(error.splitlines()) == 1
     assert three_regions.eu.supervisor_pid() is None
-
-
-def test_start_names_port_used_by_another_program(machine: Machine, occupy_port: Callable[[int], None]) -> None:
-    occupy_port(machine.base_port + 101)
-    address = f"127.0.0.1:{machine.base_port + 101}"
-    assert f"{address} is in use by another program" in machine.local("start", "eu", code=1)
-
-
-@pytest.fixture
-def occupy_port() -> Iterator[Callable[[int], None]]:
-    sockets: list[socket.socket] = []
-
-    def listen(port: int) -> None:
-        sockets.append(socket.create_server(("127.0.0.1", port)))
-
-    yield listen
-    for each in sockets:
-        each.close()
 
 
 def test_large_log_is_rotated_at_start(machine: Machine) -> None:
@@ -328,6 +252,7 @@ def test_large_log_is_rotated_at_start(machine: Machine) -> None:
 # --- three regions ---
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_three_regions_restart_one_at_a_time_after_a_crash(three_regions: Machine) -> None:
     terminal = three_regions.up()
@@ -350,7 +275,7 @@ def test_three_regions_restart_one_at_a_time_after_a_crash(three_regions: Machin
     # Restart the same cluster one region at a time, despite the files that the crash left behind.
     before = {name: read_files(three_regions.cluster.data / name / "tls") for name in ("eu", "us", "ap")}
     output = three_regions.local("start", "us")
-    assert output.startswith("region us: running, but waiting for a majority of the regions, pid ")
+    assert output.startswith("region us: running, but waiting for a majority of the regions to form a quorum, pid ")
     assert three_regions.status()["us"]["state"] == "waiting"
     assert three_regions.local("start", "ap").startswith("region ap: ready, pid ")
     eventually(lambda: three_regions.status()["us"]["state"] == "running")
@@ -364,14 +289,62 @@ def test_three_regions_restart_one_at_a_time_after_a_crash(three_regions: Machin
     eventually(lambda: not any(map(is_alive, last)))
 
 
-def test_standalone_region_is_not_turned_into_a_cluster(machine: Machine) -> None:
-    (machine.eu.path / "data").mkdir(parents=True)
-    NodeIdentity.load_or_create(machine.eu.path / "data")
-    machine.variables["REGIONS"] = "eu,us,ap"
-    assert machine.local("start", "eu").startswith("region eu: ready, pid ")
-    error = machine.local("start", "us", code=1)
-    assert "was created as a standalone node and cannot join a cluster; to create a cluster, move it away" in error
-    assert [row["state"] for row in machine.status().values()] == ["running", "unused", "unused"]
+@pytest.mark.timeout(300)
+def test_standalone_region_grows_into_a_cluster_with_its_data(machine: Machine) -> None:
+    machine.local("start", "eu")
+    with machine.client(1) as client:
+        manifest = push_image(client, "v1")
+    assert machine.local("start", "us").splitlines()[1].startswith("region us: ready, pid ")
+    machine.variables["REGIONS"] = "eu,ap"
     lines = read_until(machine.up(), "ready")
-    assert lines[0].startswith("region eu: already running, pid ")
-    assert [line.partition(":")[0] for line in lines[1:3]] == ["region us", "region ap"]
+    assert [line.partition(",")[0] for line in lines[:3]] == [
+        "region eu: already running",
+        "region us: already running",
+        "region ap: starting",
+    ]
+    del machine.variables["REGIONS"]
+    assert machine.voters() == {"eu": True, "us": True, "ap": True}
+    with machine.client(3) as client:
+        assert client.get("/v2/team/app/manifests/v1").content == manifest
+        assert client.get(f"/v2/team/app/blobs/{json.loads(manifest)['layers'][0]['digest']}").content == b"v1" * 100
+    assert json.loads(machine.cli("doctor", "--json"))["errors"] == 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(500)
+def test_wiped_copied_and_removed_regions_join_again(three_regions: Machine) -> None:
+    machine, (eu, us, ap) = three_regions, three_regions.cluster.regions
+    read_until(machine.up(), "ready")
+    with machine.client(2) as client:
+        manifest = push_image(client, "v1")
+    machine.local("down")
+
+    shutil.rmtree(eu.data)
+    assert machine.local("start", "eu").startswith("region eu: running, but waiting for a majority")
+    assert "eu-1: this node has no log" in machine.cli("cluster", "status", code=3)
+    read_until(machine.up(), "ready")
+    assert machine.voters() == {"eu": True, "us": True, "ap": True}
+
+    machine.local("stop", "us")
+    shutil.copytree(us.data.rename(us.data.with_name("old")), us.data, ignore=shutil.ignore_patterns("run"))
+    assert "is a copy" in machine.local("start", "us", code=1)
+    assert machine.status()["us"]["state"] == "halted"
+    for command in machine.local("start", "us", code=1).splitlines()[-1].split(" && "):
+        machine.cli(*command.split()[1:], *(["--yes"] if "rejoin" in command else []))
+    assert machine.status()["us"]["state"] == "running"
+
+    machine.cli("cluster", "rotate-ca", "--import", str(machine.cluster.data))
+    machine.cli("cluster", "rotate-ca")
+    machine.local("stop", "us")
+    shutil.rmtree(us.data)
+    assert machine.local("start", "us").startswith("region us: ready, pid ")
+
+    machine.cli("cluster", "remove", ap.member)
+    machine.local("down")
+    assert read_until(machine.up(), "ready")[2].startswith("region ap: removed from the cluster")
+    assert machine.status()["ap"]["state"] == "removed"
+    assert machine.local("start", "ap").startswith("region ap: ready, pid ")
+    assert machine.voters() == {"eu": True, "us": True, "ap": True}
+    for index in (1, 2, 3):
+        with machine.client(index) as client:
+            assert client.get("/v2/team/app/manifests/v1").content == manifest

@@ -21,7 +21,7 @@ from chaos.harness.ports import free_ports
 from consensus.system import clock
 from node.cli.client import parse_image
 from node.cli.progress import format_duration, format_size
-from node.cli.replication import _parse_duration
+from node.cli.replication import parse_duration
 from tests.support.cli import MERIDIAN, clean_environment, meridian
 from tests.support.nodes import replication_status, running_cluster, running_node
 from tests.support.oci_client import push_blob, push_image, push_layers
@@ -335,7 +335,7 @@ def test_commands_report_an_unreachable_node(tmp_path: Path) -> None:
 
 @pytest.mark.fast
 def test_durations_sizes_and_images_are_parsed_and_formatted() -> None:
-    seconds: Any = _parse_duration
+    seconds: Any = parse_duration
     assert [seconds(None, None, text) for text in ("90", "1.5s", "5m", "1h")] == [90, 1.5, 300, 3600]
     assert [format_size(count) for count in (0, 1023, 1536, 5 * 1024**2, 2 * 1024**4, 3000 * 1024**4)] == [
         "0 B",

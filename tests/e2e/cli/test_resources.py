@@ -25,6 +25,8 @@ SPECS = {
     "PrefetchRule": {"repositories": ["**"]},
     "HistoryPolicy": {"max_events": 1000},
     "UpgradePolicy": {},
+    "CopyRule": {"repositories": ["scratch/**"], "copies": 1},
+    "BackupSchedule": {"destination": "/mnt/backups", "keep": 3},
 }
 
 

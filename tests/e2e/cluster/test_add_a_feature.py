@@ -107,6 +107,7 @@ def wait_until_handled(node: NodeProcess) -> None:
     eventually(lambda: int(node.api("/announcements/progress").json().get("cursor", 0)) >= cursor)
 
 
+@pytest.mark.slow
 def test_controller_of_the_page_runs_on_one_member_and_continues_on_another(tree: Path, tmp_path: Path) -> None:
     commands = follow_page(tree)
     secret = yaml.safe_load((tree / "announcer.yaml").read_text())["spec"]["signing_key"]

@@ -56,6 +56,7 @@ def test_member_serves_blobs_and_uploads_of_another_member(pair: ProcessCluster)
         assert (lost.status_code, lost.json()["errors"][0]["code"]) == (404, "BLOB_UPLOAD_UNKNOWN")
 
 
+@pytest.mark.slow
 def test_forwarded_upload_resumes_after_its_member_restarts(pair: ProcessCluster) -> None:
     eu, us = pair["eu"], pair["us"]
     with eu.client() as at_eu, us.client() as at_us:

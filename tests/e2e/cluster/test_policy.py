@@ -59,6 +59,7 @@ def preview(node: NodeProcess, **policy: Any) -> list[str]:
     return sorted(json.loads(result.stdout)["notes"])
 
 
+@pytest.mark.slow
 def test_rule_replicates_images_and_their_referrers(cluster: ProcessCluster) -> None:
     eu, us, ap = (cluster[name] for name in ("eu", "us", "ap"))
     with eu.client() as client:

@@ -54,6 +54,7 @@ def pull(node: NodeProcess, tag: str) -> None:
             client.get(f"/v2/team/app/blobs/{each['digest']}").raise_for_status()
 
 
+@pytest.mark.slow
 def test_release_is_prefetched_only_where_similar_tags_were_pulled(cluster: ProcessCluster) -> None:
     eu, us, ap = (cluster[name] for name in ("eu", "us", "ap"))
     set_policy(eu, prefetch=["team/*"])

@@ -193,6 +193,7 @@ def test_two_regions_keep_serving_without_the_third(regions: IsolatedRegions) ->
     assert regions.get(leader, repository="two") == contents[-1]
 
 
+@pytest.mark.slow
 def test_region_behind_the_compacted_log_catches_up_by_snapshot(regions: IsolatedRegions) -> None:
     """The gateways open the old state when they start, so they must switch to the installed snapshot."""
     lagging = next(region for region in (AP, US) if region != regions.leader())

@@ -61,6 +61,7 @@ def cluster(tmp_path: Path, buckets: Buckets) -> Iterator[ProcessCluster]:
         yield running
 
 
+@pytest.mark.slow
 def test_regions_fetch_across_buckets_and_members_share_one(cluster: ProcessCluster, buckets: Buckets) -> None:
     layer, other = os.urandom(3 * PART_BYTES + 7), os.urandom(PART_BYTES + 7)
     with cluster["eu-1"].client() as client:

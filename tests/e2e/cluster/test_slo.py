@@ -28,6 +28,7 @@ def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
         yield running
 
 
+@pytest.mark.slow
 def test_late_image_is_counted_and_reported(cluster: ProcessCluster) -> None:
     eu, us = cluster["eu"], cluster["us"]
 

@@ -6,7 +6,7 @@ import os
 import signal
 import sqlite3
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +18,9 @@ from chaos.harness.images import digest_of
 from chaos.harness.node import KILL_ON_PARENT_EXIT, SHORT_LOG, NodeProcess, Settings
 from consensus.db import files
 from consensus.db.hash import state_hash
-from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION, RELEASE
+from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 from node.features.cluster.upgrade import INTERVAL_SECONDS
+from tests.support.membership.checks import readiness
 from tests.support.nodes import TEST_SETTINGS, running_cluster, wait_until_ready
 from tests.support.oci_client import push_image, push_manifest, retry_on_503
 from tests.support.upgrade.load import RegistryLoad, RetryingClient
@@ -51,11 +52,17 @@ def next_build(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @contextmanager
 def held_cluster(directory: Path, build: Path, settings: Settings) -> Iterator[ProcessCluster]:
-    """Yield a cluster whose members all run `build`, and whose UpgradePolicy holds the initial cluster version."""
+    """Yield a cluster whose members all run `build`, and whose UpgradePolicy holds this build's cluster version."""
     settings = {**TEST_SETTINGS, "node.gateways": 1, **settings}
     with loopback_cluster(directory, MEMBERS, settings, relayed=(), prefix=KILL_ON_PARENT_EXIT) as cluster:
-        start(build, cluster["eu"], cluster["us"])  # The absent member holds the version until the policy exists.
+        for name in ("eu", "us"):
+            cluster[name].use_source_root(build)
+            cluster[name].start()
+        start(None, cluster["ap"])  # This member holds the version until the policy exists.
+        wait_until_ready(*cluster.nodes.values())
+        wait_for_version(MAX_CLUSTER_VERSION, *cluster.nodes.values())
         set_hold(cluster["eu"], hold=True)
+        assert cluster["ap"].stop() == 0
         start(build, cluster["ap"])
         yield cluster
 
@@ -217,6 +224,7 @@ def test_rolling_upgrade_under_load(tmp_path: Path, next_build: Path) -> None:
         assert set(column(ap, "SELECT name FROM tags")) == {image.tag for image in load.pushed}
 
 
+@pytest.mark.slow
 def test_killing_every_member_during_the_migration_loses_nothing(tmp_path: Path, next_build: Path) -> None:
     with held_cluster(tmp_path, next_build, {}) as cluster:
         nodes = list(cluster.nodes.values())
@@ -232,7 +240,7 @@ def test_killing_every_member_during_the_migration_loses_nothing(tmp_path: Path,
             assert FILLER in Path(f"{files.current(state)}-wal").read_bytes()  # Half of the migration is on disk.
             (state / PAUSE_FILE).unlink()
         # The other members must recover from the crash themselves, so only one state is opened here.
-        assert cluster_version(cluster["eu"]) == INITIAL_CLUSTER_VERSION
+        assert cluster_version(cluster["eu"]) == MAX_CLUSTER_VERSION
         assert not column(cluster["eu"], "SELECT name FROM sqlite_schema WHERE name = 'test_notes'")
 
         start(next_build, *nodes)
@@ -242,14 +250,6 @@ def test_killing_every_member_during_the_migration_loses_nothing(tmp_path: Path,
         assert_equal_states(cluster)
         assert_migrated_once(cluster["ap"])
         assert column(cluster["ap"], "SELECT text FROM test_notes") == ["after"]
-
-
-def readiness(node: NodeProcess) -> str:
-    """Return the body of a failing readiness check, or "" if the node is ready or does not respond."""
-    with suppress(httpx.TransportError):
-        response = node.admin("/readyz")
-        return response.text if response.status_code == 503 else ""
-    return ""
 
 
 @pytest.mark.slow
@@ -268,7 +268,7 @@ def test_old_build_that_missed_the_upgrade_stops_applying(tmp_path: Path, next_b
         set_hold(eu, hold=False)
         wait_for_version(NEXT_VERSION, eu, us)
         ap.kill()
-        (upgrade_index,) = column(eu, "SELECT entry FROM events WHERE type = 'cluster.upgraded'")
+        (upgrade_index,) = column(eu, "SELECT max(entry) FROM events WHERE type = 'cluster.upgraded'")
         current = push_image(at_eu, "v2")
         push_manifest(at_eu, "v1", current)
         while source == "snapshot" and min(eu.first_log_index, us.first_log_index) <= upgrade_index + 1:
@@ -285,7 +285,7 @@ def test_old_build_that_missed_the_upgrade_stops_applying(tmp_path: Path, next_b
         assert response.status_code == 503 or is_marked_stale, (response, response.headers)
         assert TOO_OLD in readiness(ap)
         assert not ap.events("lease_acquired")
-        assert cluster_version(ap) == INITIAL_CLUSTER_VERSION
+        assert cluster_version(ap) == MAX_CLUSTER_VERSION
         assert column(ap, "SELECT applied FROM meta")[0] < upgrade_index
         assert ap.count_events("snapshot_installed") == 0
 

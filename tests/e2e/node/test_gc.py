@@ -189,6 +189,21 @@ async def test_restored_log_keeps_blobs_already_in_the_bucket(s3_server: Seaweed
             assert await asyncio.to_thread(fixture.store.contains, before)
 
 
+async def test_blobs_are_kept_for_a_salvage_until_the_old_history_is_deleted(tmp_path: Path) -> None:
+    async with store_with_log(tmp_path) as fixture:
+        (digest,) = await fixture.push(b"only the halted member's history references this")
+        await fixture.log.propose(DeleteBlob(APP, digest))
+        previous = tmp_path / "previous" / "time"
+        previous.mkdir(parents=True)
+        (previous / "alarm").touch()
+        os.utime(previous, (time.time() + 1,) * 2)  # The clock of the file system is coarse.
+        async with fixture.collecting(0.05) as rounds:
+            await until(lambda: rounds() > 10)
+            assert fixture.store.contains_now(digest)
+            shutil.rmtree(previous)
+            await until(lambda: not fixture.store.contains_now(digest))
+
+
 def test_unreferenced_blobs_are_removed(node: NodeProcess) -> None:
     with node.client() as client:
         image = json.loads(push_image(client, "kept"))

@@ -24,7 +24,7 @@ from node.api.management.openapi import openapi_document
 from node.features.enabled import KINDS, OPERATIONS
 from node.management.operation import PREFIX
 from tests.support.management import document
-from tests.support.nodes import running_node
+from tests.support.nodes import running_node, wait_until_ready
 from tests.support.oci_client import push_blob, push_image
 from tests.support.seeds import SEED, examples
 from tests.support.waiting import eventually
@@ -33,6 +33,7 @@ RULE = document("ReplicationRule", "all", {"repositories": ["**"], "regions": ["
 IMAGE = "/replication/images/{repository}/manifests/{reference}"
 BLOB = "/replication/blobs/{digest}"
 RESOURCE = "/resources/{kind}/{name}"
+MEMBER = "/cluster/members/{member}"
 APP: dict[str, Any] = {"repository": "team/app", "reference": "v1", "tag": "v1"}
 
 
@@ -216,6 +217,33 @@ def check_policy_operations(call: ValidatingClient) -> None:
     call(explain, 400, repository="No", reference="v1")
 
 
+def check_membership_operations(call: ValidatingClient, pair: ProcessCluster) -> None:
+    """Make eu a learner, and then kill and replace it."""
+    for path in ("/cluster/status", "/cluster/blobs", "/backup-schedules"):
+        call(f"GET {path}", 200)
+    index = call("POST /cluster/check", 200, {})["index"]
+    call(f"GET /cluster/check?index={index}", 200, until=lambda content: content["result"] == "consistent")
+    call("POST /cluster/tokens", 409, {})
+    call(
+        "PUT /cluster/ca",
+        200,
+        {"certificate": pair.ca_files["ca.crt"].decode(), "key": pair.ca_files["ca.key"].decode()},
+    )
+    assert len(call("POST /cluster/tokens", 200, {"count": 2})["tokens"]) == 2
+    call("POST /cluster/ca/rotation", 200, {})
+    call("GET /cluster/ca", 200, until=lambda content: content["step"] == "done" and not content["waiting"])
+    assert call(f"POST {MEMBER}", 200, {"role": "learner"}, member="eu")["voters"] == 1
+    call(f"POST {MEMBER}", 400, {}, member="zz")
+    call(f"POST {MEMBER}/removal", 409, {}, member="us")
+    for method in ("GET", "DELETE"):
+        assert not call(f"{method} {MEMBER}/removal", 200, member="eu")["leaving"]
+    call("POST /cluster/replacements", 409, {"member": "eu"})
+    pair["eu"].kill()
+    call("POST /cluster/replacements", 200, {"member": "eu"})
+    assert call(f"POST {MEMBER}/removal", 200, {"force": True}, member="eu")["removed"]
+
+
+@pytest.mark.timeout(300)
 def test_every_operation_of_a_cluster_responds_as_documented(pair: ProcessCluster) -> None:
     with pair["eu"].client() as client:
         manifest = push_image(client, "v1")
@@ -226,7 +254,6 @@ def test_every_operation_of_a_cluster_responds_as_documented(pair: ProcessCluste
         check_cluster_operations(call)
         check_image_operations(call, manifest, layer)
         check_policy_operations(call)
-        assert call.succeeded >= {operation.name for operation in OPERATIONS}
 
         pair["eu"].kill()
         members = {each["member"]: each for each in call("GET /replication/regions", 200)["members"]}
@@ -238,3 +265,8 @@ def test_every_operation_of_a_cluster_responds_as_documented(pair: ProcessCluste
         call("POST /apply", 503, {"resources": [document("UpgradePolicy", "default")]})
         call(f"GET {IMAGE}", 200, repository="team/app", reference=digest_of(manifest))
         call(f"GET {BLOB}", 200, digest=layer)
+
+        pair["eu"].start()
+        wait_until_ready(*pair.nodes.values())
+        check_membership_operations(call, pair)
+        assert {operation.name for operation in OPERATIONS} - call.succeeded == set()

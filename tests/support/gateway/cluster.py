@@ -289,6 +289,9 @@ def _management_services(spec: ProcessSpec, node: ClusterNode, stack: AsyncExitS
         resources=ResourceService(KINDS, read=read, proposer=proposer, keyring=keyring, local=local, cluster=cluster),
         local=local,
         cluster=cluster,
+        members=node.services.members,
+        metadata=metadata,
+        keyring=keyring,
         node_status=Health(spec, metadata).report,
         stopping=asyncio.Event(),
     )

@@ -1,0 +1,86 @@
+"""Power cut scenarios for a member's identity, and for the commands that replace a stopped node's data."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import ClassVar
+
+from chaos.powercut.scenario import Ack, RecordAck
+from consensus.log.wal import Wal
+from consensus.raft.identity import Fingerprint, load_identity
+from consensus.system import atomic_file
+from node.runtime.data_swap import PREVIOUS_DIRECTORY, finish_swap, swap_entries
+
+
+class MemberIdentityScenario:
+    """Creates a member id and renews the fingerprint. A crash must neither change the id nor look like a copy."""
+
+    name: ClassVar[str] = "member identity"
+    covers: ClassVar[tuple[str, ...]] = ("consensus/raft/identity.py",)
+    dense_changes: ClassVar[int] = 999
+    repeats: ClassVar[int] = 2
+
+    def prepare(self, directory: Path) -> None:
+        """Do nothing: the scenario covers a first start."""
+
+    def run(self, directory: Path, ack: RecordAck) -> None:
+        """Start as a member does, and renew the fingerprint twice."""
+        identity, fingerprint = load_identity(directory / "wal"), Fingerprint(directory / "wal")
+        Wal.open(directory / "wal").close()
+        fingerprint.check()
+        ack((identity.id,))
+        for index in range(2):
+            fingerprint.renew({"peer": (1, index)})
+
+    def resume(self, directory: Path, ack: RecordAck) -> None:
+        """Start again."""
+        self.run(directory, ack)
+
+    def check(self, directory: Path, acks: Sequence[Ack]) -> None:
+        """Check that the member has the id that it has used, and that its log counts as the original."""
+        identity = load_identity(directory / "wal")
+        assert set(acks) <= {(identity.id,)}, f"the member id has changed from {acks} to {identity.id}"
+        Fingerprint(directory / "wal").check()
+
+
+class DataSwapScenario:
+    """Replaces two entries of a data directory and sets a third aside, as `meridian cluster recover` does."""
+
+    name: ClassVar[str] = "data swap"
+    covers: ClassVar[tuple[str, ...]] = ("node/runtime/data_swap.py",)
+    dense_changes: ClassVar[int] = 999
+    repeats: ClassVar[int] = 6
+    _OLD: ClassVar[dict[str, bytes]] = dict.fromkeys(("alarm", "state", "wal"), b"old")
+    _NEW: ClassVar[dict[str, bytes]] = dict.fromkeys(("state", "wal"), b"new")
+
+    def prepare(self, directory: Path) -> None:
+        """Create the old entries."""
+        for name, content in self._OLD.items():
+            atomic_file.put(directory / name, content)
+
+    def run(self, directory: Path, ack: RecordAck) -> None:
+        """Replace the entries."""
+        with swap_entries(directory, self._OLD) as staging:
+            for name, content in self._NEW.items():
+                atomic_file.put(staging / name, content)
+        ack(("replaced",))
+
+    def resume(self, directory: Path, ack: RecordAck) -> None:
+        """Start the node, which then relies on the entries that it finds."""
+        finish_swap(directory)
+        if _files(directory) == self._NEW:
+            ack(("replaced",))
+
+    def check(self, directory: Path, acks: Sequence[Ack]) -> None:
+        """Check that the directory has either all old or all new entries, and that no old one is lost."""
+        finish_swap(directory)
+        found = _files(directory)
+        if acks or found != self._OLD:
+            assert found == self._NEW, f"the directory has {found}"
+            (previous,) = (directory / PREVIOUS_DIRECTORY).iterdir()
+            assert _files(previous) == self._OLD, f"the old entries that remain are {_files(previous)}"
+
+
+def _files(directory: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in directory.iterdir() if path.is_file()}

@@ -44,6 +44,12 @@ nav:
   - How-to guides:
       - Run a node: how-to/run-a-node.md
       - Set up a cluster: how-to/set-up-a-cluster.md
+      - Check a cluster: how-to/check-a-cluster.md
+      - Add a member: how-to/add-a-member.md
+      - Remove a member: how-to/remove-a-member.md
+      - Replace a member: how-to/replace-a-member.md
+      - Change a member's address: how-to/change-a-members-address.md
+      - Manage certificates: how-to/manage-certificates.md
       - Push and pull: how-to/push-and-pull.md
       - Upgrade a cluster: how-to/upgrade.md
       - Manage resources: how-to/manage-resources.md
@@ -57,11 +63,13 @@ nav:
       - Make pushes durable: how-to/make-pushes-durable.md
       - Manage disk space: how-to/manage-disk-space.md
       - Monitor a cluster: how-to/monitor.md
-      - Back up a node: how-to/back-up.md
+      - Back up and restore: how-to/back-up.md
       - Troubleshoot: how-to/troubleshoot.md
       - Diagnose slow writes and stale reads: how-to/diagnose-leases.md
       - Repair blobs: how-to/repair-blobs.md
       - Recover a node: how-to/recover-a-node.md
+      - Recover from a lost region: how-to/recover-from-a-lost-region.md
+      - Recover from quorum loss: how-to/recover-from-quorum-loss.md
   - Reference:
       - Command line: reference/cli.md
       - Configuration: reference/configuration.md
@@ -78,6 +86,7 @@ nav:
   - Explanation:
       - Architecture: explanation/architecture.md
       - Consistency: explanation/consistency.md
+      - Membership: explanation/membership.md
       - Replication: explanation/replication.md
       - Storage: explanation/storage.md
       - Management: explanation/management.md
@@ -124,3 +133,4 @@ nav:
           - decisions/0033-repeated-upload-requests.md
           - decisions/0034-accept-what-is-unambiguous.md
           - decisions/0035-trusted-proxies.md
+          - decisions/0036-membership-in-the-log.md

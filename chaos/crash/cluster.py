@@ -156,6 +156,7 @@ class _OutageTest:
             clients = {name: await stack.enter_async_context(self._client(name)) for name in self._cluster.nodes}
             async with asyncio.TaskGroup() as group:
                 for name, client in clients.items():
+                    client.cluster = clients.values()
                     seed = f"{self._plan.seed}-{number}-{name}"
                     count, pause = self._plan.clients, self._plan.pause_seconds
                     group.create_task(run_workload(client, seed=seed, count=count, pause_seconds=pause))

@@ -127,11 +127,16 @@ class WorkloadClient:
             return None
         blob = self._rng.choice(available)
         url = f"/v2/{repository}/blobs/uploads/?mount={blob.digest}&from={source}"
-        await self._record_write(
-            RegisterKey("blob", repository, blob.digest), blob.digest, self._client.request("POST", url, {201})
-        )
+        await self._record_write(RegisterKey("blob", repository, blob.digest), blob.digest, self._send_mount(url))
         self._history.pool["blob", repository].append(blob)
         return blob
+
+    async def _send_mount(self, url: str) -> None:
+        """Send a mount. Only during an outage may a region ask for an upload, because it cannot reach the blob."""
+        if (await self._client.request("POST", url, {201, 202})).status_code == 202:  # noqa: PLR2004
+            if not self._client.has_region_outage:
+                self._history.unexpected_responses.append(f"POST {url}: 202")
+            raise RequestIndeterminate
 
     async def push_and_delete_blob(self, repository: str) -> None:
         """Push a blob that no manifest refers to, and usually delete it again."""

@@ -49,6 +49,7 @@ class RecordingClient:
         self.history = history
         self.stopped = False
         self.partitioned = False
+        self.cluster: Collection[RecordingClient] = ()  # The clients of all regions. Empty for a standalone node.
         self.failed_requests = 0  # Requests that got no response or a 503.
         self.address = address
         limits = httpx.Limits(max_connections=64, max_keepalive_connections=64)
@@ -95,6 +96,11 @@ class RecordingClient:
             raise RequestIndeterminate
         self.history.unexpected_responses.append(f"{method} {url}: {response.status_code} {response.text[:300]}")
         raise RequestIndeterminate if response.status_code >= 500 else UnexpectedResponse
+
+    @property
+    def has_region_outage(self) -> bool:
+        """Whether a region of the cluster has been killed, frozen or cut off, so that its blobs may be unreachable."""
+        return any(each.stopped or each.partitioned for each in self.cluster)
 
     @property
     def _expects_failures(self) -> bool:

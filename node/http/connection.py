@@ -52,9 +52,8 @@ class HttpConnection(asyncio.BufferedProtocol):
     writer: SocketWriter
     app: AsgiApp
 
-    def __init__(self, server: HttpServer, loop: asyncio.AbstractEventLoop, plain_socket: socket | None) -> None:
-        """Create a connection. `plain_socket` is the underlying socket, or None if the connection uses TLS."""
-        self._plain_socket = plain_socket
+    def __init__(self, server: HttpServer, loop: asyncio.AbstractEventLoop, accepted: socket) -> None:
+        self._socket = accepted
         self.server = server
         self.loop = loop
         self.client_key = ""  # The client whose connection limit this connection counts against.
@@ -89,7 +88,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         """Verify the peer, register the connection, and reject it if a connection limit is exceeded."""
         self.transport = cast(asyncio.Transport, transport)
         self._last_activity_at = self.loop.time()  # A TLS handshake may have taken time since `__init__`.
-        self.writer = SocketWriter(self.transport, self._plain_socket)
+        self.writer = SocketWriter(self.transport, self._socket, self.server.writes)
         self._client = self.peer
         self.certificate = transport.get_extra_info("peercert") or {}
         if (app := self.server.app_for(self)) is None:
@@ -116,6 +115,7 @@ class HttpConnection(asyncio.BufferedProtocol):
 
     def eof_received(self) -> bool:
         """Handle the client's half-close. Stay open if the request is complete, so that it can get a response."""
+        self.writer.flush()
         self._discarding_input = True
         if not self._cycles or self._lingering_until:
             return False
@@ -343,7 +343,7 @@ class HttpConnection(asyncio.BufferedProtocol):
             self._cycles[0].start()
         elif self._discarding_input or not keep_alive:
             self._cycles.clear()
-            self._linger() if self._in_head else self.transport.close()
+            self._linger() if self._in_head else self._close()
         else:
             self._last_activity_at = self.loop.time()
             if self.is_proxy:
@@ -405,6 +405,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         client = self._client[0] if self._client else ""
         fields = {"status": rejection.status, "reason": rejection.message, "client": client, "rejected_id": request_id}
         log.info("request_refused", extra=fields)
+        self.writer.flush()
         self.transport.write(rejection.response(request_id))
         self._linger()
 
@@ -415,13 +416,17 @@ class HttpConnection(asyncio.BufferedProtocol):
         """
         self._discarding_input, self._head, self._parser = True, None, None  # Free their buffers, which may be large.
         if not self.transport.can_write_eof():
-            self.transport.close()
+            self._close()
             return
         self._lingering_until = self.loop.time() + LINGER_SECONDS
         self.transport.write_eof()
         if self._reading_paused:
             self._reading_paused = False
             self.transport.resume_reading()
+
+    def _close(self) -> None:
+        self._discarding_input = True
+        self.writer.close()
 
     def check_timeouts(self, now: float, stall_seconds: float) -> None:
         """Close the connection if the client is too slow or has been idle for too long.
@@ -447,4 +452,4 @@ class HttpConnection(asyncio.BufferedProtocol):
             if now - self._head.started_at > limits.header_seconds:
                 self._reject(HEADER_TIMEOUT)
         elif not self.writer.unsent_bytes and now - self._last_activity_at > self.server.idle_seconds(now):
-            self.transport.close()
+            self._close()

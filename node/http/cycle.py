@@ -221,19 +221,24 @@ class RequestCycle:
             return
         if kind != "http.response.body" or not (self._head or self.response_started) or self.response_complete:
             raise RuntimeError(f"unexpected ASGI message {kind} at this stage of the response")
-        more = message.get("more_body", False)
-        self._write_body(message.get("body", b""), more=more)
+        body, more = message.get("body", b""), message.get("more_body", False)
+        self._write_body(body, more=more)
         if not more:
             self.response_complete = True
             self._drop_body()
             self._connection.on_response_complete(self)
-        elif self._connection.writer.is_full:
+            return
+        if self._connection.writer.is_full:
             await self._connection.writer.wait_drained()
-            if self.aborted:
-                raise ClientDisconnected("the client disconnected")
+        elif len(body) > _JOIN_BYTES:
+            # Yield, or a fast client would block all other connections. So would a disconnected client, because a TLS
+            # transport discards writes until the event loop has reported the disconnect.
+            await asyncio.sleep(0)
+        if self.aborted:
+            raise ClientDisconnected("the client disconnected")
 
     async def _send_file(self, file: int, offset: int, count: int, more: bool) -> None:
-        """Send part of a file with sendfile.
+        """Send part of a file that is in the page cache.
 
         When the socket buffer is full, a small piece is written through the transport instead, because the transport
         can wait for the client.
@@ -241,7 +246,8 @@ class RequestCycle:
         if count > self._remaining:
             raise RuntimeError("the response body length does not match Content-Length")
         connection, stop = self._connection, offset + count
-        connection.transport.set_write_buffer_limits(0)  # `wait_drained` now waits for an empty buffer.
+        # `wait_drained` now waits for an empty buffer. With a limit of 0, a TLS transport would pause even when empty.
+        connection.transport.set_write_buffer_limits(1)
         while offset < stop:
             if connection.transport.is_closing():
                 raise ClientDisconnected("the client disconnected")
@@ -252,7 +258,10 @@ class RequestCycle:
                 await self.send({"type": "http.response.body", "body": piece, "more_body": True})
                 sent = len(piece)
             offset += sent
-        await asyncio.sleep(0)  # Yield, or a fast client would block all other connections.
+        # Yield, or a fast client would block all other connections. The last part must not, because the client's next
+        # request could then arrive before this one has ended, and would miss the fast path.
+        if more:
+            await asyncio.sleep(0)
         await self.send({"type": "http.response.body", "more_body": more})
 
     def _make_head(self, status: int, headers: Sequence[tuple[bytes, bytes]]) -> bytes:

@@ -14,6 +14,7 @@ from typing import Any, Protocol
 from consensus.system import clock
 from node.config.addresses import client_key
 from node.config.schema import HttpConfig, LimitsConfig
+from node.http.batch import Batch
 from node.http.connection import HttpConnection
 from node.http.cycle import RequestCycle
 from node.http.forwarded import TrustedProxies
@@ -118,7 +119,7 @@ class HttpServer:
         self.proxies = proxies or TrustedProxies(HttpConfig())
         self.limits = limits
         self.scheme = "https" if tls else "http"
-        self.extensions: Mapping[str, Any] = {} if tls else {SEND_FILE: {}}
+        self.extensions: Mapping[str, Any] = {SEND_FILE: {}}
         self.address: tuple[str, int] | None = None
         self.connections: set[HttpConnection] = set()
         self.cycles: set[RequestCycle] = set()
@@ -130,6 +131,7 @@ class HttpServer:
         self._opening: set[asyncio.Task[None]] = set()  # Connections being set up, including TLS handshakes.
         self._usage = PerClientUsage()  # Connections per client, including those being set up.
         self.backlog = InputBacklog()
+        self.writes = Batch()  # The responses of the fast path.
         self._timer: asyncio.TimerHandle | None = None
         timeouts = (limits.header_seconds, limits.idle_seconds, limits.body_stall_seconds)
         self._sweep_seconds = min(MAX_SWEEP_SECONDS, min(timeouts) / 4)
@@ -253,7 +255,7 @@ class HttpServer:
             self._stop_accepting()  # The next sweep resumes accepting.
             return
         accepted.setblocking(False)
-        connection = HttpConnection(self, asyncio.get_running_loop(), None if self._tls else accepted)
+        connection = HttpConnection(self, asyncio.get_running_loop(), accepted)
         if isinstance(peer, tuple) and not self._admit(connection, (peer[0], peer[1])):
             accepted.close()
             return

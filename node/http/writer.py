@@ -1,8 +1,11 @@
-"""The write side of a connection: backpressure, stall detection and sendfile.
+"""The write side of a connection: backpressure, stall detection and sending files.
 
 Stall detection uses the kernel's count of bytes that the client has acknowledged. The size of the transport's buffer is
 not a reliable signal. The buffer is refilled, so it can have the same size at every check, and with TLS it covers only
 part of the unsent data.
+
+A file is sent with sendfile on a plain connection. With TLS, it is read and encrypted one piece at a time, so that
+little of it waits in this process when the client is slow.
 """
 
 from __future__ import annotations
@@ -12,6 +15,11 @@ import os
 import struct
 from contextlib import suppress
 from socket import IPPROTO_TCP, MSG_MORE, SOL_SOCKET, TCP_INFO, socket
+
+from node.http.batch import Batch
+
+# Smaller pieces cost more CPU time. Larger ones save none, and OpenSSL keeps their buffer until the connection closes.
+TLS_PIECE_BYTES = 256 * 1024
 
 _ACKNOWLEDGED = struct.Struct("120xQ")  # struct tcp_info (linux/tcp.h) up to tcpi_bytes_acked.
 _SO_MEMINFO = 55
@@ -23,18 +31,25 @@ class SocketWriter:
 
     __slots__ = (
         "_acknowledged",
+        "_batch",
         "_drain_waiter",
-        "_plain_socket",
+        "_has_tls",
+        "_is_close_deferred",
+        "_pending",
         "_progress_at",
+        "_socket",
         "_transport",
         "is_full",
         "unsent_bytes",
     )
 
-    def __init__(self, transport: asyncio.Transport, plain_socket: socket | None = None) -> None:
-        """Create a writer. `plain_socket` is the transport's socket, or None if the connection uses TLS."""
-        self._plain_socket = plain_socket
+    def __init__(self, transport: asyncio.Transport, transport_socket: socket, batch: Batch) -> None:
+        self._batch = batch
+        self._pending = b""
+        self._socket = transport_socket
+        self._has_tls = transport.get_extra_info("ssl_object") is not None
         self._transport = transport
+        self._is_close_deferred = False
         # Not sampled yet. Zero would look like a stall: a distant client acknowledges nothing for a round trip.
         self._acknowledged = -1
         self._progress_at = 0.0
@@ -45,22 +60,31 @@ class SocketWriter:
     @property
     def is_idle(self) -> bool:
         """Whether the transport is writable and its buffer is empty."""
-        return not (self.is_full or self._transport.get_write_buffer_size() or self._transport.is_closing())
+        transport = self._transport
+        return not (self._pending or self.is_full or transport.get_write_buffer_size() or transport.is_closing())
 
     def write(self, content: bytes) -> None:
-        """Write to the transport, which buffers any data that the socket does not accept immediately."""
-        self._transport.write(content)
+        """Write a response with the next batch. The caller must first check `is_idle`.
+
+        A task that is created afterwards runs after the write. Any other use of the transport must call `flush` first.
+        """
+        self._pending = content
+        self._batch.add(self.flush)
+
+    def flush(self) -> None:
+        """Pass the data of `write` to the transport, which buffers what the socket does not accept immediately."""
+        content, self._pending = self._pending, b""
+        if content and not self._transport.is_closing():
+            self._transport.write(content)
 
     def has_buffer_space(self, count: int) -> bool:
-        """Return whether the socket's send buffer has space for twice `count` bytes. Always False with TLS.
+        """Return whether the socket's send buffer has space for twice `count` bytes.
 
         Raises:
             OSError: the socket cannot be queried.
         """
-        if self._plain_socket is None:
-            return False
-        capacity, queued = _MEMORY.unpack(self._plain_socket.getsockopt(SOL_SOCKET, _SO_MEMINFO, _MEMORY.size))
-        return bool(queued + 2 * count <= capacity)
+        capacity, queued = self._send_buffer()
+        return queued + 2 * count <= capacity
 
     def write_with_file(self, head: bytes, file: int, offset: int, count: int) -> None:
         """Write a response head followed by part of a file, without blocking.
@@ -71,16 +95,26 @@ class SocketWriter:
         Raises:
             RuntimeError: the file cannot be read.
         """
-        assert self._plain_socket
         stop = offset + count
-        with suppress(OSError):  # The transport detects a broken connection on the write below.
-            head = head[self._plain_socket.send(head, MSG_MORE) :]
-            offset += 0 if head else os.sendfile(self._plain_socket.fileno(), file, offset, count)
-        rest = head
-        while offset < stop:
-            piece = read_file(file, stop - offset, offset)
-            rest, offset = rest + piece, offset + len(piece)
-        self.write(rest)
+        if not self._has_tls:
+            with suppress(OSError):  # The transport detects a broken connection on the write below.
+                head = head[self._socket.send(head, MSG_MORE) :]
+                offset += 0 if head else os.sendfile(self._socket.fileno(), file, offset, count)
+        while offset < stop and not self._transport.is_closing():
+            piece = read_file(file, min(TLS_PIECE_BYTES, stop - offset), offset)
+            self._transport.writelines((head, piece) if head else (piece,))
+            head, offset = b"", offset + len(piece)
+
+    def close(self) -> None:
+        """Close the connection after sending all buffered data, or leave that to a later call of `is_stalled`.
+
+        A TLS transport drops the data that it has not sent a few seconds after it is closed. It therefore stays open
+        while a slow client is still receiving.
+        """
+        self.flush()
+        self._is_close_deferred = self._has_tls and not self._transport.is_closing() and self._is_congested()
+        if not self._is_close_deferred:
+            self._transport.close()
 
     def resume(self) -> None:
         """Wake waiting writers, because the transport has space again or the client has disconnected."""
@@ -96,27 +130,49 @@ class SocketWriter:
             await asyncio.shield(self._drain_waiter)
 
     def is_stalled(self, now: float, seconds: float) -> bool:
-        """Return whether data is buffered and, judging by earlier calls, none was acknowledged for `seconds`."""
-        self.unsent_bytes = self._transport.get_write_buffer_size()
+        """Return whether data is buffered and, judging by earlier calls, none was acknowledged for `seconds`.
+
+        Call this periodically. It also completes a deferred `close`.
+        """
+        if self._is_close_deferred:
+            self.close()
+        # A TLS transport does not report the data that it has already passed to the transport below it.
+        self.unsent_bytes = self._transport.get_write_buffer_size() or self._is_close_deferred * TLS_PIECE_BYTES
         acknowledged = self._acknowledged_bytes() if self.unsent_bytes else self._acknowledged
         if not self.unsent_bytes or acknowledged != self._acknowledged:
             self._acknowledged, self._progress_at = acknowledged, now
         return now - self._progress_at > seconds
 
     def send_file(self, file: int, offset: int, count: int) -> int:
-        """Call sendfile without blocking, and return the number of bytes sent.
+        """Send up to `count` bytes of a file without blocking, and return the number of bytes sent.
 
         The result is 0 if the transport has buffered data, the socket buffer is full, or sendfile fails.
+
+        Raises:
+            RuntimeError: the file cannot be read.
         """
         if self._transport.get_write_buffer_size():
             return 0
+        if self._has_tls:
+            piece = read_file(file, min(count, TLS_PIECE_BYTES), offset)
+            self._transport.write(piece)
+            return len(piece)
         try:
-            return os.sendfile(self._transport.get_extra_info("socket").fileno(), file, offset, count)
+            return os.sendfile(self._socket.fileno(), file, offset, count)
         except OSError:
             return 0  # The fallback to an ordinary write will report any real error.
 
+    def _send_buffer(self) -> tuple[int, int]:
+        """Return the capacity of the socket's send buffer and the part of it that is in use, in bytes."""
+        return _MEMORY.unpack(self._socket.getsockopt(SOL_SOCKET, _SO_MEMINFO, _MEMORY.size))
+
+    def _is_congested(self) -> bool:
+        """Return whether data may be waiting for the socket. Linux asks for more when a third of its buffer is free."""
+        capacity, queued = self._send_buffer()
+        return self._transport.get_write_buffer_size() > 0 or 2 * queued > capacity
+
     def _acknowledged_bytes(self) -> int:
-        tcp_info = self._transport.get_extra_info("socket").getsockopt(IPPROTO_TCP, TCP_INFO, _ACKNOWLEDGED.size)
+        tcp_info = self._socket.getsockopt(IPPROTO_TCP, TCP_INFO, _ACKNOWLEDGED.size)
         return int(_ACKNOWLEDGED.unpack(tcp_info)[0])
 
 

@@ -30,6 +30,9 @@ def tls_context(certificate: Path, key: Path) -> ssl.SSLContext:
     """
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
+    # Let the client choose among the strong default ciphers. Clients written in Go choose AES-128-GCM, which is faster
+    # than OpenSSL's first choice, and clients without AES instructions choose ChaCha20.
+    context.options &= ~ssl.OP_CIPHER_SERVER_PREFERENCE
     context.set_alpn_protocols(["http/1.1"])
     try:
         for file in (certificate, key):

@@ -20,7 +20,7 @@ from replication.fetch.passthrough import Passthrough
 from replication.stores import BlobReader, StoreFailed
 
 CHUNK_BYTES = 512 * 1024
-FILE_CHUNK_BYTES = 2 * 1024 * 1024  # Per sendfile call, which uses no memory in this process.
+FILE_CHUNK_BYTES = 2 * 1024 * 1024  # Per SEND_FILE message, for which the server holds at most a small part in memory.
 # Ranges that are at most this far apart are read as one, because each request to a bucket or a peer takes a round trip.
 MAX_GAP_BYTES = 128 * 1024
 
@@ -113,7 +113,7 @@ class BlobBody:
             await request.send_body(self._ending, more=False)
 
     async def _send_range(self, request: Request, part: ByteRange, *, use_sendfile: bool) -> None:
-        """Send one range. Only data that is in the page cache is sent with sendfile."""
+        """Send one range. Only data that is in the page cache is sent with SEND_FILE."""
         reader, offset, is_sent = self._reader, part.start, False
         file = reader if use_sendfile and isinstance(reader, FileReader) else None
         while not is_sent:

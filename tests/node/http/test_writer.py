@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from node.http.batch import Batch
 from node.http.writer import SocketWriter
 from tests.support.content import noise
 
@@ -25,7 +26,7 @@ def test_client_that_has_acknowledged_nothing_gets_full_stall_timeout() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as client:
         accepted, _ = listener.accept()
         with accepted:
-            socket_writer = SocketWriter(BackloggedTransport({"socket": accepted}))
+            socket_writer = SocketWriter(BackloggedTransport(), accepted, Batch())
             assert not socket_writer.is_stalled(1000.0, 3.0)
             assert not socket_writer.is_stalled(1002.0, 3.0)
             assert socket_writer.is_stalled(1004.0, 3.0)
@@ -41,7 +42,7 @@ async def test_file_larger_than_socket_buffer_is_sent_whole_or_fails(tmp_path: P
     ours, theirs = socket.socketpair()
     ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 8192)
     transport, _ = await asyncio.get_running_loop().connect_accepted_socket(asyncio.Protocol, ours)
-    socket_writer = SocketWriter(transport, ours)
+    socket_writer = SocketWriter(transport, ours, Batch())
     assert socket_writer.has_buffer_space(1000)
     assert not socket_writer.has_buffer_space(len(content))
     failing = pytest.raises(RuntimeError, match="truncated while it was being sent") if missing_bytes else nullcontext()
@@ -49,5 +50,5 @@ async def test_file_larger_than_socket_buffer_is_sent_whole_or_fails(tmp_path: P
         socket_writer.write_with_file(b"head", file.fileno(), 7, len(content) - 7 + missing_bytes)
     transport.close()
     reader, writer = await asyncio.open_connection(sock=theirs)
-    assert (await reader.read() == b"head" + content[7:]) != bool(missing_bytes)
+    assert await reader.read() == b"head" + content[7:]
     writer.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import logging
 import os
@@ -10,7 +11,7 @@ import ssl
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import httpx
 import pytest
@@ -19,6 +20,7 @@ from chaos.harness.client import NO_TLS
 from chaos.harness.images import digest_of
 from node.api.oci.ranges import MAX_RANGES
 from node.http.server import HttpServer
+from node.pki.tls import tls_context
 from tests.support.certificates import make_certificate
 from tests.support.content import MIB, noise
 from tests.support.gateway.byte_ranges import check_parts, range_header, range_sets
@@ -177,6 +179,42 @@ async def test_each_range_is_one_part(node: InProcessNode, tmp_path: Path, schem
     finally:
         await server.drain(5)
     assert sendfile.called == (scheme == "http")
+
+
+async def test_medium_blobs_use_the_fast_path_over_tls(
+    node: InProcessNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make_certificate(tmp_path / "certificate", tmp_path / "key")
+    tls, application = tls_context(tmp_path / "certificate", tmp_path / "key"), AsyncMock(wraps=node.app.__call__)
+    server = HttpServer(application, node.config.limits, fast_path=node.app.fast_path, tls=tls)
+    content, listener = noise(150_000, 1), socket.create_server(("127.0.0.1", 0))
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 200_000)  # Linux doubles it.
+    path = f"/v2/a/blobs/{await node.push_blob('a', content)}"
+    await server.start(listener)
+    monkeypatch.setattr("node.http.writer.TLS_PIECE_BYTES", 50_000)
+    try:
+        url = f"https://127.0.0.1:{listener.getsockname()[1]}{path}"
+        for start in (0, 9):
+            async with httpx.AsyncClient(verify=False, trust_env=False, timeout=60) as client:
+                assert (await client.get(url, headers={"range": f"bytes={start}-"})).content == content[start:]
+    finally:
+        await server.drain(5)
+    application.assert_not_called()
+
+
+async def test_blob_request_ends_as_soon_as_its_last_byte_is_written(node: InProcessNode) -> None:
+    """Otherwise the client's next request may be queued behind it, and so miss the fast path, as would all others."""
+    digest, real_sendfile, finished = await node.push_blob("a", noise(70_000, 1)), os.sendfile, list[int]()
+
+    def sendfile(*arguments: int) -> int:
+        before = len(node.recorder.finished)
+        asyncio.get_running_loop().call_soon(lambda: finished.append(len(node.recorder.finished) - before))
+        return real_sendfile(*arguments)
+
+    async with serving(node) as port, httpx.AsyncClient(verify=NO_TLS, trust_env=False, timeout=60) as client:
+        with patch.object(os, "sendfile", sendfile):
+            await client.get(f"http://127.0.0.1:{port}/v2/a/blobs/{digest}", headers={"if-none-match": '"other"'})
+    assert finished[-1] == 1
 
 
 async def test_open_suffix_and_unsatisfiable_ranges_can_be_mixed(node: InProcessNode) -> None:

@@ -1,0 +1,127 @@
+"""Tests for large responses over TLS: their content, the memory that they use, and fairness to other connections."""
+
+import asyncio
+import contextlib
+import socket
+import ssl
+import tracemalloc
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from node.config.schema import LimitsConfig
+from node.http import server
+from node.http.request import Receive, Scope, Send
+from node.pki.tls import tls_context
+from tests.support.certificates import make_certificate
+from tests.support.http_server import (
+    CHUNK,
+    FILE,
+    GET,
+    RawHttpClient,
+    ServerUnderTest,
+    on_manual_clock,
+    on_uvloop,
+    running_http_server,
+)
+from tests.support.waiting import until
+
+GET_FILE = b"GET /file HTTP/1.1\r\nHost: here\r\n\r\n"
+
+
+@contextlib.asynccontextmanager
+async def serving(directory: Path) -> AsyncIterator[tuple[ServerUnderTest, RawHttpClient]]:
+    """Yield a TLS server and a connected client with a small receive buffer."""
+    certificate, key = directory / "c.pem", directory / "k.pem"
+    make_certificate(certificate, key)
+    trust = ssl.create_default_context(cafile=certificate)
+    limits = LimitsConfig(body_stall_seconds=0.5)
+    async with running_http_server(limits, tls=tls_context(certificate, key), client_tls=trust) as service:
+        raw = socket.create_connection(service.address)
+        raw.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65536)
+        client = RawHttpClient(*await asyncio.open_connection(sock=raw, ssl=trust, server_hostname="127.0.0.1"))
+        with contextlib.closing(client):
+            yield service, client
+
+
+@on_manual_clock
+async def test_slow_reader_receives_whole_file_and_can_reuse_the_connection(tmp_path: Path) -> None:
+    async with serving(tmp_path) as (service, client):
+        await client.send(GET_FILE)
+        await client.reader.readuntil(b"\r\n\r\n")
+        for start in range(0, len(FILE), 1 << 20):
+            await service.advance_clock(0.1)
+            assert await client.reader.readexactly(1 << 20) == FILE[start : start + (1 << 20)]
+        assert await client.reader.readexactly(3) == b"end"
+        await client.send(GET)
+        assert (await client.read_response()).status == 200
+
+
+@on_manual_clock
+async def test_client_that_stops_reading_a_file_is_disconnected_with_little_buffered(tmp_path: Path) -> None:
+    async with serving(tmp_path) as (service, client):
+        await until(lambda: service.server.connections)
+        client.writer.transport.pause_reading()  # type: ignore[attr-defined]
+        (connection,) = service.server.connections
+        tracemalloc.start()
+        try:
+            await client.send(GET_FILE)
+            await until(lambda: connection.writer.is_full)
+            held_bytes = tracemalloc.get_traced_memory()[0] + connection.transport.get_write_buffer_size()
+        finally:
+            tracemalloc.stop()
+        assert held_bytes < 1_000_000
+        await service.run_clock_until(service.application.handler_finished.is_set)
+        await until(lambda: not service.server.connections)
+
+
+@pytest.mark.parametrize("resumes", [True, False])
+@on_manual_clock
+async def test_last_response_outlasts_the_tls_shutdown_timeout_unless_the_client_stalls(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, resumes: bool
+) -> None:
+    async def send_at_once(scope: Scope, receive: Receive, send: Send) -> None:
+        await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"%d" % len(FILE))]})
+        await send({"type": "http.response.body", "body": FILE})
+
+    monkeypatch.setattr(server, "TLS_SHUTDOWN_SECONDS", 0.01)
+    async with serving(tmp_path) as (service, client):
+        monkeypatch.setattr(service.application, "do_file", send_at_once)
+        await client.send(b"GET /file HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n")
+        await service.application.handler_finished.wait()
+        await asyncio.sleep(2 * server.TLS_SHUTDOWN_SECONDS)  # This timer fires after the server's.
+        if resumes:
+            assert (await client.read_response()).body == FILE
+        await service.run_clock_until(lambda: not service.server.connections)
+
+
+@on_uvloop
+async def test_response_ends_when_its_connection_is_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The transport discards writes without blocking. A response that never yields would occupy the process."""
+
+    async def abort_midway(scope: Scope, receive: Receive, send: Send) -> None:
+        await send({"type": "http.response.start", "status": 200, "headers": []})
+        next(iter(service.server.connections)).abort()
+        for _ in range(100):
+            await send({"type": "http.response.body", "body": CHUNK, "more_body": True})
+            service.application.sent_bytes += len(CHUNK)
+
+    async with serving(tmp_path) as (service, client):
+        monkeypatch.setattr(service.application, "do_endless", abort_midway)
+        await client.send(b"GET /endless HTTP/1.1\r\nHost: here\r\n\r\n")
+        await service.application.handler_finished.wait()
+        assert service.application.sent_bytes < 10 * len(CHUNK)
+
+
+@pytest.mark.parametrize("ciphers", [("AES128", "AES256"), ("AES256", "AES128")])
+@on_uvloop
+async def test_client_chooses_the_cipher(tmp_path: Path, ciphers: tuple[str, str]) -> None:
+    """Python can order only the ciphers of TLS 1.2, but the same option of the server applies to TLS 1.3."""
+    names = [f"ECDHE-ECDSA-{name}-GCM-SHA{384 if name == 'AES256' else 256}" for name in ciphers]
+    async with serving(tmp_path) as (service, _):
+        assert service.tls
+        service.tls.maximum_version = ssl.TLSVersion.TLSv1_2
+        service.tls.set_ciphers(":".join(names))
+        async with service.client() as client:
+            assert client.writer.get_extra_info("cipher")[0] == names[0]

@@ -20,7 +20,7 @@ RUNS ?= 150
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help up down demo test test-e2e test-slow test-chaos test-chaos-smoke coverage conformance soak fuzz check \
-	format docs docs-serve lock clean bench bench-compare bench-wan bench-layers bench-durable bench-s3 bench-pulls \
+	test-identity format docs docs-serve lock clean bench bench-compare bench-wan bench-layers bench-durable bench-s3 bench-pulls \
 	bench-leases bench-learners
 
 help: ## List the targets.
@@ -42,7 +42,7 @@ $(DOCS): requirements-docs.lock $(RUNTIME)
 	$(PIP) --require-hashes -r requirements-docs.lock
 	@touch $@
 
-up: $(RUNTIME) ## Run three regions on this machine, in the foreground (REGIONS, BASE_PORT, MERIDIAN_DATA).
+up: $(RUNTIME) ## Run three regions on this machine, in the foreground (REGIONS, BASE_PORT, MERIDIAN_DATA, AUTH).
 	@exec $(BIN)/meridian local up
 
 down: $(RUNTIME) ## Stop the regions that `make up` started.
@@ -59,6 +59,10 @@ test-e2e: $(DEV) ## Run the tests with real processes, clients, S3 and the OCI c
 
 test-slow: $(DEV) ## Run the longest e2e tests, such as upgrades and membership changes, which CI does not run.
 	$(PYTEST) --tier=slow
+
+test-identity: $(DEV) ## Test logins with real Keycloak, Chromium and kube-apiserver, which CI does not run.
+	@.ci/install-clients identity
+	$(BIN)/python -m pytest --tier=identity tests/identity $(ARGS)
 
 test-chaos: $(DEV) ## Run the fault injection and property tests with a fresh random seed (MERIDIAN_SEED).
 	MERIDIAN_SEED=$${MERIDIAN_SEED:-random} $(PYTEST) --tier=chaos
@@ -124,7 +128,7 @@ lock: ## Update the lock files after a change to pyproject.toml (needs uv).
 	$(LOCK) --group docs --constraint requirements.lock --constraint requirements-dev.lock -o requirements-docs.lock
 	$(LOCK) --group fuzz -o requirements-fuzz.lock
 
-bench: $(RUNTIME) ## Compare speed and memory with other registries (ONLY=word or QUICK=1 for a short run).
+bench: $(RUNTIME) ## Compare speed and memory with other registries (ONLY=TLS for the headline cases, or QUICK=1).
 	@.ci/install-clients bench
 	$(BIN)/python -m bench $(if $(QUICK),--quick) $(if $(ONLY),--only "$(ONLY)")
 

@@ -15,6 +15,7 @@ from typing import Any
 
 import click
 
+from node.access import Action
 from node.cli.config import format_toml, key_description
 from node.cli.main import cli
 from node.config.loader import describe_accepted_values, key_types, section_types
@@ -26,6 +27,7 @@ from node.telemetry.metrics import PolicyMetrics, metrics
 
 HELP_COLUMNS = 88
 MARKER = re.compile(r"^<!-- generated: (\w+) -->$", re.MULTILINE)
+ROLELESS = {Action.PUBLIC: "None", Action.CONNECT: "Any login"}
 BOUNDS = {  # JSON Schema keywords, and their descriptions.
     "minimum": "at least {}",
     "exclusiveMinimum": "above {}",
@@ -99,13 +101,15 @@ def kinds_reference() -> Iterator[str]:
 
 def operations_reference() -> Iterator[str]:
     """Yield a table of all operations of the management API, sorted by path."""
-    yield "| Request | Description |\n| --- | --- |"
+    yield "| Request | Permission | Description |\n| --- | --- | --- |"
     for operation in sorted(OPERATIONS, key=lambda operation: operation.path):
         summary = (inspect.getdoc(operation.handler) or "").partition("\n")[0]
         fields = [name for name in operation.request_type.__struct_fields__ if name not in operation.path_parameters]
         names = ", ".join(f"`{name}`" for name in fields)
         details = f"<br>{'Body' if operation.has_body else 'Query'}: {names}" if fields else ""
-        yield f"| `{operation.method} {operation.path.removeprefix(PREFIX)}` | {summary}{details} |"
+        permission = ROLELESS.get(operation.permission, f"`{operation.permission}`")
+        permission += f", or `{operation.delegated}` on some repositories" if operation.delegated else ""
+        yield f"| `{operation.method} {operation.path.removeprefix(PREFIX)}` | {permission} | {summary}{details} |"
 
 
 def _describe_schema(schema: Mapping[str, Any]) -> str:

@@ -1,89 +1,150 @@
-"""Authorization. Every route checks access here before it reveals anything about a repository."""
+"""The access check that every route makes before it reveals anything about a repository.
+
+This module defines the interface. `node.auth` implements it, and is used unless `auth.mode` is "none".
+"""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
 from enum import StrEnum
-from typing import Protocol
+from typing import Any, Protocol
 
-from consensus.model.names import RepositoryName
+ANONYMOUS = "anonymous"
+ALL_REPOSITORIES = "**"
 
 
 class Action(StrEnum):
-    """An operation that needs authorization.
+    """A permission that a route requires. Roles grant all of them except the first two."""
 
-    Without a repository, the action applies to the registry itself or to all of its repositories.
-    """
-
-    CONNECT = "connect"  # The API version check (GET /v2/), which `docker login` uses.
-    LIST = "list"
+    PUBLIC = "public"  # The route needs no credentials.
+    CONNECT = "connect"  # The route needs valid credentials, and no role.
+    LIST = "list"  # Seeing a repository in the catalog.
     PULL = "pull"
     PUSH = "push"
     DELETE = "delete"
-    INSPECT = "inspect"  # Reading the cluster's status, resources and events.
-    MANAGE = "manage"  # Changing the cluster and its resources.
-
-
-@dataclass(frozen=True, slots=True)
-class Principal:
-    """The caller's identity. `name` is None for an anonymous caller."""
-
-    name: str | None
-
-
-ANONYMOUS = Principal(None)
+    GRANT = "grant"  # Managing the role bindings and robots of some repositories.
+    AUDIT = "audit"
+    INSPECT = "inspect"  # Reading the cluster's status and all of its resources.
+    MANAGE = "manage"  # Changing the cluster and all of its resources.
 
 
 class AccessDenied(Exception):
-    """Base class of authorization errors. The message never reveals whether the repository exists."""
+    """Base class of access errors. The message never reveals whether a repository exists, and contains no secret."""
 
 
 class Unauthenticated(AccessDenied):
-    """Anonymous callers may not perform the action, so the client must authenticate."""
+    """The request needs credentials, and has none."""
+
+
+class InvalidCredentials(Unauthenticated):
+    """A password, key or token is wrong, has expired or has been revoked."""
 
 
 class Forbidden(AccessDenied):
     """The authenticated principal may not perform the action."""
 
 
-class AccessPolicy(Protocol):
-    """The rules that decide which principal may perform which action."""
-
-    def allows(self, principal: Principal, action: Action, repository: RepositoryName | None) -> bool:
-        """Return whether the action is allowed. It runs on every request, so it must be fast and side-effect free."""
+class InsufficientScope(Forbidden):
+    """The token does not cover the action, or the caller may not read the repository. The OCI API responds with 401."""
 
 
-class AllowAllPolicy:
-    """A policy that allows every action for every principal."""
+class RateLimited(Exception):
+    """The caller has exceeded a rate limit, and may retry after `retry_seconds`. `caller` is set if it is known."""
 
-    def allows(self, principal: Principal, action: Action, repository: RepositoryName | None) -> bool:
-        """Return True."""
+    def __init__(self, reason: str, retry_seconds: int, caller: Caller | None = None) -> None:
+        super().__init__(f"{reason}. Retry in {retry_seconds} s.")
+        self.retry_seconds = retry_seconds
+        self.caller = caller
+
+
+class Caller:
+    """The sender of a request, with its permissions. This base class may do everything.
+
+    Attributes:
+        name: The principal, such as `user:alice`, `robot:ci` or `anonymous`.
+        has_credentials: Whether the request has an Authorization header. An anonymous client can have a token too.
+    """
+
+    name = ANONYMOUS
+    has_credentials = True
+
+    def allows(self, action: Action, repositories: str = ALL_REPOSITORIES) -> bool:
+        """Return whether the action is allowed on a repository, or on every repository that matches a glob."""
         return True
 
+    def allows_some(self, action: Action) -> bool:
+        """Return whether the action is granted on at least one repository."""
+        return self.allows(action)
 
-class Authorizer:
-    """The access check that request handlers use, backed by the active policy."""
+    def authorize(self, action: Action, repositories: str = ALL_REPOSITORIES) -> None:
+        """Raise the result of `denial` unless the action is allowed."""
+        if not self.allows(action, repositories):
+            raise self.denial(action, repositories)
 
-    def __init__(self, policy: AccessPolicy) -> None:
-        self._policy = policy
+    def authorize_registry(self, action: Action) -> None:
+        """Authorize a request of the OCI API that names no repository: the version check or the catalog."""
+        self.authorize(action)
 
-    def allows(self, principal: Principal, action: Action, repository: RepositoryName | None) -> bool:
-        """Return whether the action is allowed, without raising.
+    def may_manage(self, kind: str, spec: Mapping[str, Any]) -> bool:
+        """Return whether the caller may create, change and delete a resource that has this valid spec."""
+        return not self.why_not_manage(kind, spec)
 
-        Use this for optional behavior that is skipped when it is not allowed, such as mounting from another repository.
-        """
-        return self._policy.allows(principal, action, repository)
+    def why_not_manage(self, kind: str, spec: Mapping[str, Any]) -> str:
+        """Return the reason why `may_manage` is false, or "" if it is true."""
+        return "" if self.allows(Action.MANAGE) else "that needs the permission manage"
 
-    def authorize(self, principal: Principal, action: Action, repository: RepositoryName | None) -> None:
-        """Check that the action is allowed.
+    def denial(self, action: Action, repositories: str) -> AccessDenied:
+        """Return the error for an action that is not allowed."""
+        target = "" if repositories == ALL_REPOSITORIES else f" {repositories}"
+        if self.name == ANONYMOUS:
+            purpose = "" if action is Action.CONNECT else f" to {action}{target}"
+            return Unauthenticated(f"authentication is required{purpose}. Log in and retry.")
+        return Forbidden(f"access denied: {self.name} lacks the permission {action}{target and ' on'}{target}")
+
+
+UNRESTRICTED = Caller()
+
+
+class Authenticator(Protocol):
+    """The source of each request's `Caller`. `header` is the Authorization header, and `address` the client's IP."""
+
+    async def authenticate(
+        self, header: bytes | None, address: str, *, is_blob_pull: bool = False, is_repeat: bool = False
+    ) -> Caller:
+        """Return the caller, with the permissions that are in force in the cluster now.
+
+        `is_repeat` means that the request was authenticated before, and is not counted against rate limits again.
 
         Raises:
-            Unauthenticated: the action is denied and the caller is anonymous.
-            Forbidden: the action is denied and the caller is authenticated.
+            InvalidCredentials, RateLimited: the request must be refused.
+            RegistryError: the rules cannot be confirmed to be current, or an identity provider is unavailable.
         """
-        if self._policy.allows(principal, action, repository):
-            return
-        target = f" {repository}" if repository else ""
-        if principal == ANONYMOUS:
-            raise Unauthenticated(f"authentication is required to {action}{target}. Log in and retry.")
-        raise Forbidden(f"access denied: you do not have permission to {action}{target}")
+
+    def try_authenticate(self, header: bytes | None, address: str) -> Caller | None:
+        """Return the result of `authenticate` if it needs no waiting and raises no error, or else None.
+
+        The request is not counted against rate limits. Call `record_request` if it is served without `authenticate`.
+        """
+
+    def record_request(self, caller: Caller, address: str) -> None:
+        """Count a request against the rate limits."""
+
+
+class NoAuthentication:
+    """The authenticator for `auth.mode = "none"`. It ignores credentials, and returns the same caller for everyone."""
+
+    def __init__(self, caller: Caller = UNRESTRICTED) -> None:
+        self._caller = caller
+
+    async def authenticate(
+        self, header: bytes | None, address: str, *, is_blob_pull: bool = False, is_repeat: bool = False
+    ) -> Caller:
+        """Return the caller."""
+        return self._caller
+
+    def try_authenticate(self, header: bytes | None, address: str) -> Caller | None:
+        """Return the caller."""
+        return self._caller
+
+    def record_request(self, caller: Caller, address: str) -> None:
+        """Do nothing."""

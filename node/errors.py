@@ -309,6 +309,10 @@ class Conflict(ManagementError):
     status, code = 409, "CONFLICT"
 
 
+class ChainBroken(Conflict):
+    """An event or a checkpoint was altered, removed or moved."""
+
+
 class Gone(ManagementError):
     """The request needs events that have been trimmed."""
 
@@ -331,6 +335,18 @@ class TooManyRequests(ManagementError):
     """The gateway is serving its maximum number of management requests or streams."""
 
     status, code = 429, "TOOMANYREQUESTS"
+
+
+class ProviderUnavailable(ManagementError):
+    """An identity provider cannot be reached, or its response cannot be used."""
+
+    status, code = 503, "UNAVAILABLE"
+
+
+class MemberUnreachable(ManagementError):
+    """The member that the request names does not respond."""
+
+    status, code = 503, "UNAVAILABLE"
 
 
 class SecretUnavailable(ManagementError):

@@ -31,6 +31,7 @@ def test_image_pushed_in_one_region_is_pulled_from_the_others(tmp_path: Path) ->
 
             assert [line.split()[0] for line in output.splitlines()] == ["Pushed", "Pulled", "Pulled", "Every"]
             with httpx.Client(base_url=f"http://127.0.0.1:{base_port + 3}/v2/demo/hello/", trust_env=False) as ap:
+                assert ap.get(f"http://127.0.0.1:{base_port + 3}/token").json()["token"]
                 manifest = ap.get("manifests/latest")
                 layer = ap.get(f"blobs/{manifest.json()['layers'][0]['digest']}")
             assert hashlib.sha256(manifest.content).hexdigest() in output
@@ -43,9 +44,9 @@ def test_image_pushed_in_one_region_is_pulled_from_the_others(tmp_path: Path) ->
 
 @pytest.mark.e2e
 def test_demo_without_a_cluster_uses_a_temporary_one(tmp_path: Path) -> None:
-    base_port = free_base_port()
+    base_port, settings = free_base_port(), {"REGIONS": "eu,us", "AUTH": "required"}
 
-    output = succeeds(tmp_path, "local", "demo", BASE_PORT=str(base_port), TMPDIR=str(tmp_path), REGIONS="eu,us")
+    output = succeeds(tmp_path, "local", "demo", BASE_PORT=str(base_port), TMPDIR=str(tmp_path), **settings)
 
     assert f"Pulled 127.0.0.1:{base_port + 2}/demo/hello:latest in region us" in output
     assert not list(tmp_path.iterdir())

@@ -40,13 +40,13 @@ SUB_LAYERS = {
     "replication": ("pieces reports", "stores peers", "fetch", "durability placement"),
     "node": (
         "access config errors schemas",
-        "pki runtime telemetry",
+        "outbound pki runtime telemetry",
         "http metadata storage supervisor",
         "cluster",
         "replicator",
         "registry",
         "resources",
-        "controllers",
+        "auth controllers",
         "management",
         "api features",
         "local",
@@ -419,6 +419,11 @@ def test_cli_does_not_load_heavy_packages() -> None:
     heavy = {"grpc", "uvloop", "starlette", "opentelemetry", "prometheus_client", "rich", "httpx", "chaos"}
     heavy |= {"aiohttp", "cryptography"}
     assert not loaded & heavy
+
+
+def test_login_commands_do_not_load_the_libraries_of_the_server() -> None:
+    loaded = _packages_loaded_by(*(f"node.cli.auth.{name}" for name in ("accounts", "docker", "login", "sso")))
+    assert not loaded & {"joserfc", "ldap3", "argon2", "grpc", "starlette"}
 
 
 def test_server_processes_do_not_load_test_code_or_optional_packages() -> None:

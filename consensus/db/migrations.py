@@ -38,6 +38,7 @@ MIGRATIONS: dict[int, tuple[str, ...]] = {
         "CREATE TABLE log_hashes (entry INTEGER PRIMARY KEY, hash BLOB NOT NULL) STRICT",
         "CREATE INDEX blobs_by_mod_index ON blobs (mod_index)",  # Finds the blobs that may need another copy.
     ),
+    5: (),  # This version adds only resource kinds, those of access control.
 }
 
 

@@ -20,7 +20,7 @@ import grpc.aio
 from consensus.errors import ConsensusError, InvalidMessage
 from consensus.leases.messages import LeaseRequest, decode
 from consensus.transport.handshake import MEMBER_ID_KEY, StreamRejected
-from consensus.transport.inbound import Caller, PeerAuthenticator
+from consensus.transport.inbound import CallingNode, PeerAuthenticator
 from consensus.transport.log_throttle import ThrottledLogger
 
 
@@ -236,7 +236,7 @@ class LeaseServer:
             previous.end()
 
     def _read(
-        self, caller: Caller, replies: _ReplyQueue, messages: Iterator[bytes], context: grpc.ServicerContext
+        self, caller: CallingNode, replies: _ReplyQueue, messages: Iterator[bytes], context: grpc.ServicerContext
     ) -> None:
         try:
             for message in messages:

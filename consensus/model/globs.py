@@ -41,6 +41,11 @@ def literal_prefix(pattern: str) -> str:
     return re.split(r"[*?]", pattern, maxsplit=1)[0]
 
 
+def is_simple(pattern: str) -> bool:
+    """Return whether the pattern is a name, or a prefix followed by `**`. Comparing strings is enough to match it."""
+    return literal_prefix(pattern) == pattern.removesuffix("**")
+
+
 def ends_in_single_star(pattern: str) -> bool:
     """Return whether the pattern ends in `*`, and so does not cover the repositories nested below its matches."""
     return pattern.endswith("*") and not pattern.endswith("**")

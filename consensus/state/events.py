@@ -8,7 +8,7 @@ last event that was trimmed, or a row of zeros.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import StrEnum
 from typing import NamedTuple
 
@@ -130,11 +130,19 @@ def latest_cursor(txn: ReadTxn) -> int:
     return int(cursor)
 
 
-def read_events(txn: ReadTxn, after: int | None, limit: int, *, repositories: str = "", types: str = "") -> EventBatch:
+def read_events(
+    txn: ReadTxn,
+    after: int | None,
+    limit: int,
+    *,
+    repositories: str = "",
+    types: str = "",
+    is_visible: Callable[[str], bool] | None = None,
+) -> EventBatch:
     """Return up to `limit` events that follow the cursor `after`, or the oldest ones if it is None.
 
-    `repositories` and `types` are optional globs. At most MAX_SCANNED rows are examined, so a filtered batch can be
-    empty although `more` is true.
+    `repositories` and `types` are optional globs, and `is_visible` is an optional test of an event's repository. At
+    most MAX_SCANNED rows are examined, so a filtered batch can be empty although `more` is true.
 
     Raises:
         CursorExpired: some of the events that follow `after` have been trimmed.
@@ -146,9 +154,11 @@ def read_events(txn: ReadTxn, after: int | None, limit: int, *, repositories: st
         raise CursorExpired(f"cursor {after} has expired: the events up to cursor {oldest} have been trimmed")
     if after > latest:
         raise CursorUnknown(f"cursor {after} does not exist in this cluster: the newest event has cursor {latest}")
-    upto = min(latest, after + (MAX_SCANNED if repositories or types else limit))
-    if repositories or types:
+    is_filtered = bool(repositories or types or is_visible)
+    upto = min(latest, after + (MAX_SCANNED if is_filtered else limit))
+    if is_filtered:
         rows = txn.rows(_CANDIDATES, after, upto, globs.literal_prefix(repositories), globs.literal_prefix(types))
+        rows = [row for row in rows if is_visible(row[1])] if is_visible else rows
         selected = [cursor for cursor, name, type_ in rows if _matches(repositories, name) and _matches(types, type_)]
         upto = selected[limit - 1] if len(selected) > limit else upto
         found = txn.rows_in(f"{_SELECT} WHERE cursor IN", selected[:limit])

@@ -52,7 +52,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Caller:
+class CallingNode:
     """A node that has called this one. `not_before` is the Unix time at which its certificate became valid."""
 
     name: str
@@ -74,7 +74,7 @@ class PeerAuthenticator:
     member_id: str = ""
     membership: Membership | None = None
 
-    def authenticate(self, context: grpc.ServicerContext) -> Caller:
+    def authenticate(self, context: grpc.ServicerContext) -> CallingNode:
         """Return the calling member.
 
         Raises:
@@ -85,7 +85,7 @@ class PeerAuthenticator:
             raise StreamRejected(RejectReason.NOT_A_MEMBER, "the certificate does not belong to a cluster member")
         return caller
 
-    def identify(self, context: grpc.ServicerContext) -> Caller:
+    def identify(self, context: grpc.ServicerContext) -> CallingNode:
         """Return the calling node, which need not be a member. Its name is taken from its certificate.
 
         Raises:
@@ -95,13 +95,13 @@ class PeerAuthenticator:
         name = member_from_certificate(auth.get("x509_subject_alternative_name", ()), self.cluster_id)
         member_id = next((str(value) for key, value in context.invocation_metadata() if key == MEMBER_ID_KEY), "")
         certificate = x509.load_pem_x509_certificate(auth["x509_pem_cert"][0])
-        caller = Caller(name, member_id[:64], certificate.not_valid_before_utc.timestamp())
+        caller = CallingNode(name, member_id[:64], certificate.not_valid_before_utc.timestamp())
         self.check(caller)
         if name == self.local_name:
             raise StreamRejected(RejectReason.OWN_CERTIFICATE, "the caller presented this member's own certificate")
         return caller
 
-    def check(self, caller: Caller) -> None:
+    def check(self, caller: CallingNode) -> None:
         """Check that a caller is still allowed. A long-lived stream must call this repeatedly.
 
         Raises:
@@ -228,7 +228,7 @@ class InboundStreams:
             )
             context.abort(_STATUS.get(error.reason, grpc.StatusCode.PERMISSION_DENIED), str(error))
 
-    def _attach(self, caller: Caller, context: grpc.ServicerContext) -> tuple[PeerStream, ReceiveCallback]:
+    def _attach(self, caller: CallingNode, context: grpc.ServicerContext) -> tuple[PeerStream, ReceiveCallback]:
         handshake = Handshake.parse(context.invocation_metadata(), self._authenticator.cluster_id)
         with self._lock:
             if self._receive is None:
@@ -240,7 +240,7 @@ class InboundStreams:
             return peer_stream, self._receive
 
     def _handle_stream(
-        self, caller: Caller, requests: Iterator[bytes], context: grpc.ServicerContext
+        self, caller: CallingNode, requests: Iterator[bytes], context: grpc.ServicerContext
     ) -> Iterator[bytes]:
         peer_stream, receive = self._attach(caller, context)
         try:

@@ -12,6 +12,7 @@ import msgspec
 
 from node.cli.main import config_option, find_config
 from node.cli.output import show_json
+from node.config.addresses import is_loopback
 from node.config.loader import (
     ConfigError,
     ConfigWithOrigins,
@@ -22,8 +23,15 @@ from node.config.loader import (
     section_types,
     unreachable_listeners,
 )
-from node.config.schema import Config, Section
+from node.config.schema import Config, ListenConfig, Section
 from node.pki.credentials import check_credentials
+
+_NEXT_STEPS = """\
+Other machines can reach this node, so it has authentication and TLS. Next steps:
+  1. Put the TLS certificate and key in {directory}, as registry.crt and registry.key.
+  2. Start the node: meridian serve --config {file}
+  3. Create the first administrator: meridian user create NAME --role admin --config {file}
+  4. Log in from any machine: meridian login HOST:PORT --username NAME"""
 
 
 @click.group("config")
@@ -88,18 +96,21 @@ def show(path: Path | None, as_json: bool) -> None:
 
 @config.command("init")
 @click.argument("file", type=click.Path(path_type=Path, allow_dash=True), default="-")
-def init(file: Path) -> None:
+@click.option("--listen", metavar="HOST:PORT", help="The registry's address. The default serves only this machine.")
+def init(file: Path, listen: str | None) -> None:
     """Generate a configuration file with documented defaults.
 
     FILE is the file to create. If it is omitted or is -, the configuration is printed to standard output. An existing
-    file is never overwritten.
+    file is never overwritten. If --listen is not a loopback address, the file turns on authentication and TLS.
 
     \b
     Examples:
       meridian config init meridian.toml
+      meridian config init meridian.toml --listen 0.0.0.0:5000
       meridian config init | less
     """
-    text = "\n".join(_template())
+    settings = {} if listen is None else _listen_settings(listen)
+    text = "\n".join(_template(settings))
     if file == Path("-"):
         click.echo(text)
         return
@@ -108,7 +119,20 @@ def init(file: Path) -> None:
             output.write(text + "\n")
     except FileExistsError as error:
         raise click.ClickException(f"{file} already exists; remove it or choose another path") from error
+    except FileNotFoundError as error:
+        raise click.ClickException(f"the directory {file.parent} does not exist; create it first") from error
     click.echo(f"wrote {file}")
+    if "auth.mode" in settings:
+        click.echo(_NEXT_STEPS.format(file=file, directory=file.absolute().parent))
+
+
+def _listen_settings(address: str) -> dict[str, str]:
+    try:
+        msgspec.convert(address, key_types(ListenConfig)["address"])
+    except msgspec.ValidationError:
+        raise click.BadParameter("expected HOST:PORT", param_hint="'--listen'") from None
+    secure = {"auth.mode": "rbac", "listen.tls_certificate": "registry.crt", "listen.tls_key": "registry.key"}
+    return {"listen.address": address} | ({} if is_loopback(address) else secure)
 
 
 def format_toml(value: object) -> str:
@@ -133,7 +157,7 @@ def _rows(traced: ConfigWithOrigins) -> Iterator[dict[str, Any]]:
             }
 
 
-def _template() -> Iterator[str]:
+def _template(settings: dict[str, str]) -> Iterator[str]:
     yield "# Meridian node configuration. Each key is shown with its default. Uncomment a line to change it."
     yield "# MERIDIAN_<SECTION>_<KEY> environment variables override this file. Validate with `meridian config check`."
     defaults = Config()
@@ -142,7 +166,8 @@ def _template() -> Iterator[str]:
         yield f"[{section}]"
         for key, key_type in key_types(section_type).items():
             yield f"# {key_description(key_type)} Accepts {describe_accepted_values(key_type)}."
-            yield f"#{key} = {format_toml(getattr(getattr(defaults, section), key))}"
+            value = settings.get(f"{section}.{key}")
+            yield f"{'' if value else '#'}{key} = {format_toml(value or getattr(getattr(defaults, section), key))}"
 
 
 def key_description(key_type: Any) -> str:

@@ -39,6 +39,13 @@ def local() -> None:
                      higher.  [default: 5100]
       MERIDIAN_DATA  Directory with one subdirectory per region, which holds its data,
                      log, certificate and pid file.  [default: ./.meridian]
+      AUTH           With "required", clients must log in. Otherwise the role binding
+                     local-anonymous lets anyone pull, push and delete. `up` applies
+                     this each time, and `start` only to a new cluster.
+                     [default: optional]
+
+    The password of the user admin is in MERIDIAN_DATA/admin-password. Other commands find the running cluster and act
+    as that user. To get a new password, delete the file and run `meridian local up`.
 
     The regions form one cluster. A region keeps its ports, and stays in the cluster even if REGIONS no longer lists it.
     The first five regions are voters, and further ones are learners. To start over, move the MERIDIAN_DATA directory
@@ -108,7 +115,10 @@ def start(region: str) -> None:
     Example:
       meridian local start eu
     """
+    from node.local import access
+
     with _local_cluster(region) as cluster:
+        login_required = access.is_login_required(environment())
         members, target = LocalMembership.load_or_create(cluster), cluster.region(region)
         if (first := members.standalone_region) and first != target:
             members.start(first, environment())
@@ -120,8 +130,12 @@ def start(region: str) -> None:
             return
         others = [each for each in cluster.regions if each != target]
         ready = wait_started(target, clock.monotonic() + START_SECONDS, log_start=log_start, others=others)
+        is_first = ready and not access.is_set_up(cluster, target)
+        summary = access.set_up(cluster, [target], login_required=login_required) if is_first else ""
         state = "ready" if ready else "running, but waiting for a majority of the regions to form a quorum"
         print_line(f"region {region}: {state}, pid {target.directory.supervisor_pid()}, http://{target.address}")
+        if summary:
+            print_line(summary)
 
 
 @local.command("stop")

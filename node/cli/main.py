@@ -24,6 +24,8 @@ EXIT_FAILED, EXIT_USAGE, EXIT_INTERRUPTED = 1, 2, 130
 ENTRY_POINTS = "meridian.commands"
 _LAZY = {
     "apply": "node.cli.resources:apply",
+    "audit": "node.cli.audit:audit",
+    "auth": "node.cli.auth.login:auth",
     "backup": "node.cli.backup:backup",
     "cluster": "node.cli.cluster:cluster",
     "config": "node.cli.config:config",
@@ -36,11 +38,17 @@ _LAZY = {
     "local": "node.cli.local:local",
     "replication": "node.cli.replication:replication",
     "lease": "node.cli.lease:lease",
+    "login": "node.cli.auth.login:login",
+    "logout": "node.cli.auth.login:logout",
     "manifest": "node.cli.catalog:manifest",
     "repo": "node.cli.catalog:repo",
+    "robot": "node.cli.auth.accounts:robot",
     "state": "node.cli.query:state",
     "status": "node.cli.query:status",
     "tag": "node.cli.catalog:tag",
+    "token": "node.cli.auth.accounts:token",
+    "user": "node.cli.auth.accounts:user",
+    "whoami": "node.cli.auth.login:whoami",
 }
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -153,6 +161,9 @@ def cli() -> None:
       meridian cluster create --region eu --address HOST
       meridian cluster token
       meridian cluster join TOKEN --region us --address HOST
+    Log in, and create an account for a CI job:
+      meridian login registry.example.com --docker
+      meridian robot create ci --role writer --repository 'team/**'
     Monitor replication between regions:
       meridian replication watch
       meridian replication explain sha256:...
@@ -166,7 +177,7 @@ def cli() -> None:
       meridian lease status
 
     Commands that manage a cluster connect to --server or $MERIDIAN_SERVER. Without either, they connect to the
-    configured node, or to the local cluster.
+    configured node, the local cluster or the current login. `meridian auth --help` has the details.
 
     Exit codes: 0 done, 1 failed, 2 wrong usage or configuration, 3 not ready or try again.
     """

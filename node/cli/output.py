@@ -43,7 +43,8 @@ def _format_cell(value: object) -> str:
         return "-"
     if isinstance(value, bool):
         return "yes" if value else "no"
-    return str(value)
+    # Other users can choose some values, which must not be able to control the terminal.
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in str(value))
 
 
 def _show_rich(columns: Sequence[str], cells: Sequence[Sequence[str]]) -> None:

@@ -67,7 +67,7 @@ def status(client: ApiClient, as_json: bool) -> None:
     from node.features.cluster.api import get_status
 
     if client.config:
-        with closing(ApiClient(client.config.listen.admin)) as admin:
+        with closing(ApiClient(f"http://{client.config.listen.admin}")) as admin:
             report = admin.call(dataclasses.replace(get_status, path="/status"), ApiRequest())
     else:
         report = client.call(get_status, ApiRequest())

@@ -62,11 +62,11 @@ class RegionNotKnownYet(click.ClickException):
 
 
 def parse_duration(ctx: click.Context, param: click.Parameter, value: str) -> float:
-    """Parse a duration such as 90, 90s, 5m or 1h into seconds."""
-    match = re.fullmatch(r"([0-9]{1,6}(?:\.[0-9]{1,3})?)([smh]?)", value, re.ASCII)
+    """Parse a duration such as 90, 90s, 5m, 1h or 30d into seconds."""
+    match = re.fullmatch(r"([0-9]{1,6}(?:\.[0-9]{1,3})?)([smhd]?)", value, re.ASCII)
     if match is None:
         raise click.BadParameter(f"{value!r} is not a duration such as 90s, 5m or 1h")
-    return float(match[1]) * {"": 1, "s": 1, "m": 60, "h": 3600}[match[2]]
+    return float(match[1]) * {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}[match[2]]
 
 
 def complete_regions(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:

@@ -129,8 +129,10 @@ def load(path: Path | None, environ: Mapping[str, str]) -> Config:
     return load_with_origins(path, environ).config
 
 
-def load_with_origins(path: Path | None, environ: Mapping[str, str]) -> ConfigWithOrigins:
+def load_with_origins(path: Path | None, environ: Mapping[str, str], *, is_checked: bool = True) -> ConfigWithOrigins:
     """Load the configuration as `load` does, and also return the origin of each value.
+
+    Without `is_checked`, the constraints that involve more than one key are not validated.
 
     Raises:
         ConfigError: the file is unreadable or the configuration is invalid.
@@ -141,7 +143,8 @@ def load_with_origins(path: Path | None, environ: Mapping[str, str]) -> ConfigWi
         origins[f"{section}.{key}"] = name
     base = (path.parent if path else Path()).absolute()
     config = _resolve_paths(msgspec.convert(values, Config), base)
-    check(config)
+    if is_checked:
+        check(config)
     all_keys = (f"{section}.{key}" for section, kind in section_types().items() for key in key_types(kind))
     return ConfigWithOrigins(config, {key: origins.get(key, "default") for key in all_keys})
 
@@ -225,8 +228,17 @@ def check(config: Config) -> None:
     if config.storage.cache_max_bytes and config.s3.bucket:
         raise ConfigError("[storage] cache_max_bytes: expected 0 with s3.bucket, because blobs in S3 are not evicted")
     check_http(config)
+    _check_networks("[outbound] allowed_networks", config.outbound.allowed_networks)
     check_cluster(config)
     check_exposure(config)
+
+
+def _check_networks(key: str, networks: tuple[str, ...]) -> None:
+    for text in networks:
+        try:
+            ipaddress.ip_network(text)
+        except ValueError as error:
+            raise ConfigError(f"{key}: expected an IP address or network, but {error}") from error
 
 
 def check_http(config: Config) -> None:
@@ -235,11 +247,7 @@ def check_http(config: Config) -> None:
     Raises:
         ConfigError: a trusted proxy is not an address or a network, or the PROXY protocol has no trusted proxies.
     """
-    for text in config.http.trusted_proxies:
-        try:
-            ipaddress.ip_network(text)
-        except ValueError as error:
-            raise ConfigError(f"[http] trusted_proxies: expected an IP address or network, but {error}") from error
+    _check_networks("[http] trusted_proxies", config.http.trusted_proxies)
     if config.http.proxy_protocol and not config.http.trusted_proxies:
         raise ConfigError("[http] trusted_proxies: expected a value because http.proxy_protocol is true")
 
@@ -286,22 +294,28 @@ def unreachable_listeners(config: Config) -> Iterator[tuple[str, str]]:
 
 
 def check_exposure(config: Config) -> None:
-    """Require a node without authentication to listen on loopback only, unless that is explicitly waived.
+    """Require a node to listen on loopback only unless it has authentication and TLS, or that is explicitly waived.
 
     Raises:
-        ConfigError: an address is reachable remotely and `listen.allow_unauthenticated` is false.
+        ConfigError: an address is reachable remotely, and the key that allows this is not set.
     """
-    listen = config.listen
-    if config.auth.mode != "none" or listen.allow_unauthenticated:
+    listen, is_open = config.listen, config.auth.mode == "none"
+    if is_open and listen.allow_unauthenticated:
         return
-    actions = {
-        "address": "push and delete images",
-        "admin": "read the node's status and metrics",
-    }
-    for key, action in actions.items():
-        address = getattr(listen, key)
-        if not is_loopback(address):
+    if not is_loopback(listen.address):
+        exposed = f"[listen] address: {listen.address} is reachable from other machines"
+        if is_open:
             raise ConfigError(
-                f'[listen] {key}: {address} is reachable from other machines and auth.mode is "none", so any client '
-                f"could {action}. Listen on 127.0.0.1, or set listen.allow_unauthenticated = true"
+                f'{exposed} and auth.mode is "none", so any client could push and delete images. Set auth.mode = '
+                '"rbac", listen on 127.0.0.1, or set listen.allow_unauthenticated = true'
             )
+        if not (listen.tls_certificate or listen.allow_plaintext):
+            raise ConfigError(
+                f"{exposed} without TLS, so passwords and tokens could be intercepted. Set listen.tls_certificate and "
+                "listen.tls_key, or set listen.allow_plaintext = true if a proxy terminates TLS"
+            )
+    if not (is_loopback(listen.admin) or listen.allow_remote_admin):
+        raise ConfigError(
+            f"[listen] admin: {listen.admin} is reachable from other machines, so any client could read the node's "
+            "status and metrics. Listen on 127.0.0.1, or set listen.allow_remote_admin = true"
+        )

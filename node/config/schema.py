@@ -22,6 +22,7 @@ _ORIGIN = r"https?://(\[[0-9a-f:]+\]|[a-z0-9._-]+)(:[0-9]{1,5})?"
 MemberAddress = Annotated[str, Meta(pattern=_MEMBER)]
 Positive = Annotated[int, Meta(ge=1)]
 Seconds = Annotated[float, Meta(gt=0, le=31_536_000)]
+MAX_SESSION_SECONDS = 90 * 86400
 
 
 class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -84,6 +85,17 @@ class ListenConfig(Section, frozen=True):
             "serves only local clients."
         ),
     ] = False
+    allow_plaintext: Annotated[
+        bool,
+        Meta(
+            description='Whether listen.address may be a non-loopback address without TLS when auth.mode is "rbac". '
+            "Set it only if a proxy terminates TLS, because passwords and tokens are otherwise sent in the clear."
+        ),
+    ] = False
+    allow_remote_admin: Annotated[
+        bool,
+        Meta(description="Whether listen.admin, which has no authentication or TLS, may be a non-loopback address."),
+    ] = False
     tls_certificate: Annotated[
         str,
         Meta(
@@ -115,7 +127,7 @@ class HttpConfig(Section, frozen=True):
         Meta(max_length=256, title="IP addresses or networks, such as 10.0.0.0/8"),
         Meta(
             description="The proxies that may report the address, scheme and host of their clients. Such reports from "
-            "any other address are ignored. The management API does not serve these addresses."
+            "any other address are ignored. Without authentication, the management API does not serve them."
         ),
     ] = ()
     forwarded_headers: Annotated[
@@ -169,9 +181,53 @@ class AuthConfig(Section, frozen=True):
     """Authentication and authorization."""
 
     mode: Annotated[
-        Literal["none"],
-        Meta(description='The authentication mode. With "none", every client may perform every operation.'),
+        Literal["none", "rbac"],
+        Meta(
+            description='With "rbac", clients authenticate, and role bindings decide what they may do. With "none", '
+            "every client may pull, push and delete. Set the same value on every member."
+        ),
     ] = "none"
+    token_seconds: Annotated[
+        int, Meta(ge=1, le=86400), Meta(description="The lifetime of an access token, in seconds.")
+    ] = 900
+    session_seconds: Annotated[
+        int,
+        Meta(ge=1, le=MAX_SESSION_SECONDS),
+        Meta(description="The time, in seconds, after which a user who has a refresh token must log in again."),
+    ] = 30 * 86400
+
+
+class AuditConfig(Section, frozen=True):
+    """The audit files, which record pulls, logins and denials, and the export of all audit records."""
+
+    enabled: Annotated[bool, Meta(description="Whether this node writes audit files under <data_dir>/audit.")] = True
+    max_bytes: Annotated[
+        int, Meta(ge=1024**2), Meta(description="The total size of the audit files above which the oldest are deleted.")
+    ] = 1024**3
+    max_age_seconds: Annotated[
+        Positive, Meta(description="The time, in seconds, after its last record at which an audit file is deleted.")
+    ] = 90 * 86400
+    otlp_endpoint: Annotated[
+        str,
+        Meta(pattern=_URL),
+        Meta(
+            description="The base URL to which audit records are sent as logs, with OTLP over HTTP. If empty, they "
+            "are not sent. Set it on every member."
+        ),
+    ] = ""
+
+
+class OutboundConfig(Section, frozen=True):
+    """Connections to the hosts that resources name, such as identity providers."""
+
+    allowed_networks: Annotated[
+        tuple[str, ...],
+        Meta(max_length=256, title="IP addresses or networks, such as 10.0.0.0/8"),
+        Meta(
+            description="The loopback, private and link-local addresses to which such connections are allowed. Public "
+            "addresses are always allowed."
+        ),
+    ] = ()
 
 
 class LimitsConfig(Section, frozen=True):
@@ -482,6 +538,8 @@ class Config(Section, frozen=True):
     http: HttpConfig = HttpConfig()
     registry: RegistryConfig = RegistryConfig()
     auth: AuthConfig = AuthConfig()
+    audit: AuditConfig = AuditConfig()
+    outbound: OutboundConfig = OutboundConfig()
     limits: LimitsConfig = LimitsConfig()
     storage: StorageConfig = StorageConfig()
     gc: GcConfig = GcConfig()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from node.features.audit import FEATURE as AUDIT
+from node.features.access import FEATURE as ACCESS
 from node.features.backup import FEATURE as BACKUP
 from node.features.blob_safety import FEATURE as BLOB_SAFETY
 from node.features.catalog import FEATURE as CATALOG
@@ -14,6 +16,8 @@ from node.features.replication import FEATURE as REPLICATION
 from node.features.resources import FEATURE as RESOURCES
 
 FEATURES = (
+    ACCESS,
+    AUDIT,
     BACKUP,
     BLOB_SAFETY,
     CATALOG,

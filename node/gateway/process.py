@@ -12,6 +12,9 @@ import socket
 import sqlite3
 import ssl
 from contextlib import AsyncExitStack
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
@@ -26,7 +29,7 @@ from node.api.admin import OK, GatewayStorage, Health, create_admin_app
 from node.api.health import HealthProbe
 from node.api.management.app import ManagementApp, with_management
 from node.api.oci.app import create_app, with_cors
-from node.api.oci.context import RedirectUrlFactory
+from node.api.oci.context import AccessControl, RedirectUrlFactory
 from node.cluster.client import ClusterClient
 from node.cluster.local import LocalMember
 from node.cluster.membership import MemberView
@@ -47,9 +50,10 @@ from node.resources.service import ResourceService
 from node.runtime import malloc
 from node.runtime.alarm import read_alarm
 from node.runtime.identity import IdentityError, NodeIdentity
-from node.runtime.launch import SUPERSEDED_SIGNAL, ProcessSpec
+from node.runtime.launch import SUPERSEDED_SIGNAL, THROTTLE_FILE, ProcessSpec
 from node.storage.base import NodeStore
 from node.storage.factory import apply_store_limits, open_store, open_uploads, url_presigner
+from node.telemetry.audit import AuditLog
 from node.telemetry.logs import configure_logging
 from node.telemetry.requests import RequestObserver
 from replication.stores import StoreError
@@ -76,6 +80,7 @@ class _Opened(NamedTuple):
     cluster: ClusterServices | None
     redirect_url: RedirectUrlFactory | None
     health: HealthProbe
+    access_control: AccessControl
 
 
 async def serve(launch: ProcessSpec) -> None:
@@ -128,7 +133,8 @@ async def _start_servers(
 ) -> list[HttpServer]:
     """Start serving the registry address, the node's Unix socket and, on a member, the peer API."""
     config, upload_proxy = launch.config, opened.cluster.upload_proxy if opened.cluster else None
-    registry = create_app(
+    create_registry_app = partial(
+        create_app,
         opened.registry,
         config=config,
         observe=observer,
@@ -136,6 +142,7 @@ async def _start_servers(
         redirect_url=opened.redirect_url,
         health=opened.health,
     )
+    registry = create_registry_app(access_control=opened.access_control)
     app = with_management(
         with_cors(registry, config.http.cors_origins), ManagementApp(opened.management, OPERATIONS, observer)
     )
@@ -150,7 +157,8 @@ async def _start_servers(
         return [public, local]
     from node.gateway.cluster_wiring import serve_peer_api
 
-    clients = with_management(registry, trusted)
+    members = AccessControl(audit=opened.management.audit)  # The peer listener has authenticated its callers.
+    clients = with_management(create_registry_app(access_control=members), trusted)
     peer = await serve_peer_api(
         launch, opened.registry, opened.cluster, observer, clients, management=opened.management
     )
@@ -209,7 +217,24 @@ async def _open_registry(
     )
     member = (services.local, services.cluster, services.members) if services else _standalone_member(config, blobs)
     management = _management_services(health, views, consistency, proposer, member)
-    return _Opened(registry, management, services, url_presigner(config, blobs), HealthProbe(health, consistency))
+    management, access_control = _control_access(launch, management, consistency, stack, identity)
+    probe = HealthProbe(health, consistency)
+    return _Opened(registry, management, services, url_presigner(config, blobs), probe, access_control)
+
+
+def _control_access(
+    launch: ProcessSpec, services: Services, consistency: Consistency, stack: AsyncExitStack, identity: NodeIdentity
+) -> tuple[Services, AccessControl]:
+    """Add audit and authentication to both APIs, as far as they are configured."""
+    config, issue_token = launch.config, None
+    if config.audit.enabled:
+        services = replace(services, audit=stack.enter_context(contextlib.closing(AuditLog(config, launch.name))))
+    if config.auth.mode != "none":
+        from node.gateway.auth_wiring import with_authentication
+
+        throttle_file = Path(launch.runtime, THROTTLE_FILE)
+        services, issue_token = with_authentication(services, consistency, stack, throttle_file, identity.upload_secret)
+    return services, AccessControl(services.authenticator, issue_token, services.audit)
 
 
 def _management_services(

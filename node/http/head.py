@@ -41,6 +41,8 @@ CONNECT_UNSUPPORTED = Rejection(405, b"Method Not Allowed", "UNSUPPORTED", "the 
 HEADER_TIMEOUT = Rejection(408, b"Request Timeout", "UNSUPPORTED", "timed out waiting for the request headers")
 BODY_TIMEOUT = Rejection(408, b"Request Timeout", "UNSUPPORTED", "the request body stalled or was sent too slowly")
 URL_TOO_LONG = Rejection(414, b"URI Too Long", "UNSUPPORTED", "the request URL is too long")
+# Every invalid OAuth request gets 400 (RFC 6749, section 5.2).
+TOKEN_QUERY_TOO_LONG = Rejection(400, b"Bad Request", "UNSUPPORTED", "the token request has too many scopes")
 HEADERS_TOO_LARGE = Rejection(
     431, b"Request Header Fields Too Large", "UNSUPPORTED", "the request headers are too large or too numerous"
 )
@@ -103,7 +105,7 @@ class RequestHead:
         """Append a piece of the request target."""
         self.url += piece
         if len(self.url) > self._limits.url_bytes:
-            raise RejectionError(URL_TOO_LONG)
+            raise RejectionError(TOKEN_QUERY_TOO_LONG if self.url.startswith(b"/token?") else URL_TOO_LONG)
 
     def add_header(self, name: bytes, value: bytes) -> None:
         """Add a header. Trailers count against the limits but are discarded."""

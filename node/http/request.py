@@ -9,7 +9,7 @@ from urllib.parse import quote, unquote
 
 from consensus.state.commands import Actor
 from consensus.system import entropy
-from node.access import ANONYMOUS, Principal
+from node.access import UNRESTRICTED, Caller
 from node.config.addresses import client_key
 from node.http.errors import ClientClosedRequest, MalformedRequest, TooManyParameters
 from node.http.forwarded import Forwarded
@@ -41,7 +41,7 @@ class Observer(Protocol):
 
 
 class Request:
-    """An HTTP request. `route`, `repository` and `allowed` (the route's methods) are set by routing."""
+    """An HTTP request. Routing sets `route`, `repository`, `allowed` (the route's methods) and `caller`."""
 
     __slots__ = (
         "_parameters",
@@ -51,10 +51,10 @@ class Request:
         "body_read",
         "bytes_in",
         "bytes_out",
+        "caller",
         "headers",
         "method",
         "path",
-        "principal",
         "query",
         "repository",
         "request_id",
@@ -72,7 +72,7 @@ class Request:
         self.path: bytes = scope.get("raw_path") or quote(scope["path"]).encode()
         self.query: bytes = scope["query_string"]
         self.headers: dict[bytes, bytes] = dict(scope["headers"])
-        self.principal: Principal = ANONYMOUS
+        self.caller: Caller = UNRESTRICTED
         self.request_id = get_request_id(self.headers)
         self.route = "unknown"
         self.repository = ""
@@ -145,10 +145,15 @@ class Request:
         return client_key(peer[0]) if peer else ""
 
     @property
+    def address(self) -> str:
+        """The client's IP address, or "" if it has none."""
+        peer = self.scope.get("client")
+        return peer[0] if peer else ""
+
+    @property
     def actor(self) -> Actor:
         """The actor that the events of this request record."""
-        peer = self.scope.get("client")
-        return Actor(self.principal.name or "anonymous", peer[0] if peer else "")
+        return Actor(self.caller.name, self.address)
 
     @property
     def base_url(self) -> str:
@@ -199,7 +204,6 @@ class Request:
 
     def record(self, seconds: float) -> RequestRecord:
         """Return the telemetry record of this finished request."""
-        client = self.scope.get("client")
         return RequestRecord(
             request_id=self.request_id,
             method=self.method,
@@ -209,7 +213,7 @@ class Request:
             bytes_in=self.bytes_in,
             bytes_out=self.bytes_out,
             repository=self.repository,
-            client=client[0] if client else "",
+            client=self.address,
             traceparent=self.header(b"traceparent") or "",
         )
 

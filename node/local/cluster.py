@@ -23,6 +23,7 @@ import sqlite3
 import subprocess
 import sys
 import time
+import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -33,7 +34,7 @@ import msgspec
 from consensus.errors import ConsensusError, InvalidName
 from consensus.model.names import Region
 from consensus.state.view import ReadTxn, StateReader
-from consensus.system import clock
+from consensus.system import atomic_file, clock
 from node.config.addresses import split_address
 from node.config.loader import ConfigError, load
 from node.runtime.alarm import read_alarm
@@ -41,6 +42,7 @@ from node.runtime.alarm import read_alarm
 DEFAULT_REGIONS = "eu,us,ap"
 DEFAULT_BASE_PORT = "5100"
 DEFAULT_DATA = "./.meridian"
+ADMIN = "admin"
 RECORD_FILE = "cluster.json"
 MAX_REGIONS = 32
 LAST_PORT_OFFSET = 300  # Offset of the last of the four port ranges, which are 100 apart.
@@ -76,6 +78,12 @@ class RegionDirectory:
     def name(self) -> str:
         """The name of the region."""
         return self.path.name
+
+    def url(self) -> str:
+        """Return the URL of the registry as of the region's last start, or "" if that is unknown."""
+        with contextlib.suppress(OSError, ValueError, KeyError):
+            return f"http://{tomllib.loads(self.config_file.read_text('utf-8'))['listen']['address']}"
+        return ""
 
     def supervisor_pid(self) -> int | None:
         """Return the pid of the supervisor that is running in this directory, or None."""
@@ -276,7 +284,10 @@ delete_manifests = true
 delete_blobs = true
 
 [auth]
-mode = "none"
+mode = "rbac"
+
+[outbound]
+allowed_networks = ["127.0.0.0/8", "::1/128"]
 
 [supervisor]
 drain_seconds = 10
@@ -389,6 +400,21 @@ class LocalCluster:
                 return region
         known = ", ".join(region.name for region in self.regions)
         raise LocalClusterError(f"unknown region {name!r}; the regions are {known}")
+
+    @property
+    def password_file(self) -> Path:
+        """The file with the password of the user `admin`."""
+        return self.data / "admin-password"
+
+    def admin_password(self) -> str:
+        """Return the password of the user `admin`, or "" if its file is missing or unreadable."""
+        with contextlib.suppress(OSError, ValueError):
+            return self.password_file.read_text("utf-8").rstrip("\r\n")
+        return ""
+
+    def save_admin_password(self, password: str) -> None:
+        """Replace the password file, which only its owner can read."""
+        atomic_file.put(self.password_file, f"{password}\n".encode())
 
     def directories(self) -> list[RegionDirectory]:
         """Return the directory of every region that was ever started here, even if REGIONS no longer lists it."""

@@ -20,7 +20,8 @@ from types import FrameType
 import httpx
 
 from consensus.system import clock, entropy
-from node.local.cluster import LocalCluster, LocalClusterError, LocalRegion, stop, wait_ready
+from node.local import access
+from node.local.cluster import ADMIN, LocalCluster, LocalClusterError, LocalRegion, stop, wait_ready
 from node.local.members import LocalMembership, removed_regions
 from node.local.up import READY_SECONDS, Echo
 
@@ -52,14 +53,15 @@ def run_demo(cluster: LocalCluster, environ: Mapping[str, str], echo: Echo) -> N
         regions = [each for each in cluster.regions if each.directory.supervisor_pid() and each not in removed]
         if not regions:
             echo("No local cluster is running, so the demo starts a temporary one.")
-            regions = stack.enter_context(_temporary_cluster(environ))
+            cluster = stack.enter_context(_temporary_cluster(environ))
+            regions = list(cluster.regions)
         if len(regions) < 2:
             raise LocalClusterError("the demo needs at least two running regions; see `meridian local status`")
         image = _build_image()
         for region in regions:
             verb, transfer = ("Pushed", _push) if region is regions[0] else ("Pulled", _pull)
             started_at = clock.monotonic()
-            with _connect(region) as client:
+            with _connect(region, cluster.admin_password()) as client:
                 transfer(client, image)
             milliseconds = 1000 * (clock.monotonic() - started_at)
             echo(f"{verb} {region.address}/{REPOSITORY}:{TAG} in region {region.name} ({milliseconds:.0f} ms)")
@@ -67,7 +69,7 @@ def run_demo(cluster: LocalCluster, environ: Mapping[str, str], echo: Echo) -> N
 
 
 @contextlib.contextmanager
-def _temporary_cluster(environ: Mapping[str, str]) -> Iterator[list[LocalRegion]]:
+def _temporary_cluster(environ: Mapping[str, str]) -> Iterator[LocalCluster]:
     """Run a cluster in a temporary directory. Its nodes are detached, so a signal must not skip stopping them."""
     with _on_stop_signal(signal.default_int_handler), tempfile.TemporaryDirectory(prefix="meridian-demo-") as directory:
         cluster = LocalCluster.from_environment({**environ, "MERIDIAN_DATA": directory})
@@ -76,7 +78,8 @@ def _temporary_cluster(environ: Mapping[str, str]) -> Iterator[list[LocalRegion]
             for region in cluster.regions:
                 members.start(region, environ)
             wait_ready(dict.fromkeys(cluster.regions, 0), clock.monotonic() + READY_SECONDS)
-            yield list(cluster.regions)
+            access.set_up(cluster, cluster.regions, login_required=access.is_login_required(environ))
+            yield cluster
         finally:
             with _on_stop_signal(signal.SIG_IGN):
                 stop(cluster.directories())
@@ -119,8 +122,11 @@ def _descriptor(media_type: str, content: bytes) -> dict[str, object]:
 
 
 @contextlib.contextmanager
-def _connect(region: LocalRegion) -> Iterator[httpx.Client]:
-    """Yield a client for the demo's repository in `region`. Any failed request raises LocalClusterError."""
+def _connect(region: LocalRegion, password: str) -> Iterator[httpx.Client]:
+    """Yield a client for the demo's repository in `region`. Any failed request raises LocalClusterError.
+
+    The client logs in as `admin` only if the region requires a login.
+    """
 
     def require_success(response: httpx.Response) -> None:
         if not response.is_success:
@@ -134,8 +140,10 @@ def _connect(region: LocalRegion) -> Iterator[httpx.Client]:
             base_url=f"http://{region.address}/v2/{REPOSITORY}/",
             timeout=REQUEST_TIMEOUT_SECONDS,
             trust_env=False,
-            event_hooks={"response": [require_success]},
         ) as client:
+            if client.get(f"http://{region.address}/v2/").status_code == httpx.codes.UNAUTHORIZED:
+                client.auth = (ADMIN, password)
+            client.event_hooks = {"response": [require_success]}
             yield client
     except httpx.HTTPError as error:
         raise LocalClusterError(f"region {region.name}: request to {region.address} failed: {error}") from error

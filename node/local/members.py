@@ -58,7 +58,7 @@ class LocalMembership:
             OSError: the record could not be read or written.
         """
         cluster.data.mkdir(parents=True, exist_ok=True)
-        with _cluster_lock(cluster.data):
+        with cluster_lock(cluster.data):
             old = ClusterRecord.load(cluster.data) or ClusterRecord((), "")
             names = tuple(region.name for region in cluster.regions)
             if names[: len(old.regions)] != old.regions[: len(names)]:
@@ -74,7 +74,7 @@ class LocalMembership:
         """Prepare a region's data directory and start it. See `LocalRegion.start` for the result and the errors."""
         if not self.cluster_id:
             return region.start(environ)
-        with _cluster_lock(self.cluster.data):
+        with cluster_lock(self.cluster.data):
             return region.start(environ, self.prepare(region))
 
     @property
@@ -224,7 +224,7 @@ def _create_ca(cluster: LocalCluster) -> str:
 
 
 @contextlib.contextmanager
-def _cluster_lock(data: Path) -> Iterator[None]:
+def cluster_lock(data: Path) -> Iterator[None]:
     """Hold the lock for changing the cluster's files. Every wait under it is bounded, so there is no timeout."""
     with (data / "cluster.lock").open("ab") as file:
         fcntl.flock(file, fcntl.LOCK_EX)

@@ -19,7 +19,7 @@ from pathlib import Path
 from types import FrameType
 
 from consensus.system import clock
-from consensus.version import MAX_CLUSTER_VERSION
+from node.local import access
 from node.local.cluster import (
     KILL_SECONDS,
     POLL_SECONDS,
@@ -32,7 +32,6 @@ from node.local.cluster import (
 from node.local.members import LocalMembership, removed_regions
 
 READY_SECONDS = 240.0
-UPGRADE_SECONDS = 10.0
 WATCH_SECONDS = 1.0
 LOCK_WAIT_SECONDS = 2.0
 Echo = Callable[[str], None]
@@ -79,8 +78,8 @@ _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 def up(cluster: LocalCluster, environ: Mapping[str, str], echo: Echo) -> None:
     """Run the local cluster in the foreground until a signal or `down`, then stop every region.
 
-    Regions that are already running are adopted, and removed ones are skipped. Once all others are ready, a line that
-    starts with "ready" is printed.
+    Regions that are already running are adopted, and removed ones are skipped. Once all others are ready and access
+    control is set up, a line that starts with "ready" is printed.
 
     Raises:
         LocalClusterError: a region did not become ready. The regions that this call started are stopped first.
@@ -120,7 +119,7 @@ class _Foreground:
 
     def _start(self, environ: Mapping[str, str], started: list[LocalRegion]) -> None:
         started_at = clock.monotonic()
-        is_new = not any((region.data / "state").exists() for region in self._regions)
+        login_required = access.is_login_required(environ)
         log_starts: dict[LocalRegion, int] = {}
         for region in self._regions:
             self._check_signal()
@@ -137,15 +136,8 @@ class _Foreground:
                 f"region {region.name}: removed from the cluster; add it with `meridian local start {region.name}`"
             )
         wait_ready(log_starts, started_at + READY_SECONDS, pause=self._pause)
-        if is_new:  # An existing cluster may hold its version on purpose.
-            self._wait_for_cluster_version()
+        self._echo(access.set_up(self._cluster, self._regions, login_required=login_required, pause=self._pause))
         self._echo(f"ready after {clock.monotonic() - started_at:.1f} s; stop with Ctrl-C or `meridian local down`")
-
-    def _wait_for_cluster_version(self) -> None:
-        """Wait briefly until a new cluster has raised its version, so that the first requests get every feature."""
-        deadline = clock.monotonic() + UPGRADE_SECONDS
-        while min(map(_cluster_version, self._regions)) < MAX_CLUSTER_VERSION and clock.monotonic() < deadline:
-            self._pause()
 
     def _pause(self) -> None:
         self._signals.wait(POLL_SECONDS)
@@ -170,10 +162,6 @@ class _Foreground:
                     last_pids[region.name] = pid
                     advice = f"restart it with `meridian local start {region.name}`"
                     self._echo(f"region {region.name}: " + (f"running, pid {pid}" if pid else f"down; {advice}"))
-
-
-def _cluster_version(region: LocalRegion) -> int:
-    return region.read_state(lambda txn: txn.cluster_version) or 0
 
 
 @contextlib.contextmanager

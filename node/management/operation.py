@@ -30,7 +30,9 @@ class Operation(Generic[Q, R]):
     query string of a GET or DELETE.
 
     Attributes:
-        permission: The action that the caller must be allowed, on the request's `repository` if it has that field.
+        permission: The action that the caller must be allowed, on the path's `repository` if it has one.
+        delegated: An action that also admits a caller who has it on only some repositories. The handler must then use
+            `Services.caller` to limit what it returns or changes.
         errors: The errors that the handler raises, other than those that any request can cause.
         status: The HTTP status of a successful response.
         stream: The handler for clients that accept `text/event-stream`. It returns the chunks of the response.
@@ -45,6 +47,7 @@ class Operation(Generic[Q, R]):
     errors: tuple[type[ManagementError], ...]
     status: int
     stream: EventStream | None
+    delegated: Action | None = None
 
     @property
     def name(self) -> str:
@@ -69,6 +72,7 @@ def operation(
     *errors: type[ManagementError],
     status: int = 200,
     stream: EventStream | None = None,
+    delegated: Action | None = None,
 ) -> Callable[[Callable[[Services, Q], Awaitable[R]]], Operation[Q, R]]:
     """Declare a handler as the operation at `path` below /api/v1, with the types in its annotations.
 
@@ -78,8 +82,7 @@ def operation(
     def declare(handler: Callable[[Services, Q], Awaitable[R]]) -> Operation[Q, R]:
         types = get_type_hints(handler)
         _, request = inspect.signature(handler).parameters
-        return Operation(
-            method, f"{PREFIX}{path}", handler, types[request], types["return"], permission, errors, status, stream
-        )
+        signature = (types[request], types["return"])
+        return Operation(method, f"{PREFIX}{path}", handler, *signature, permission, errors, status, stream, delegated)
 
     return declare

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
+
+from node.access import UNRESTRICTED, Authenticator, Caller, NoAuthentication
+from node.auth.state import StateCache
+from node.telemetry.audit import Auditor, no_audit
 
 if TYPE_CHECKING:
     from consensus.proposer import Proposer
     from consensus.state.view import StateReader
+    from node.auth.login import Logins
     from node.cluster.client import ClusterClient
     from node.cluster.local import LocalMember
     from node.cluster.membership import MemberView
@@ -19,6 +24,10 @@ if TYPE_CHECKING:
     from node.resources.keys import Keyring
     from node.resources.service import ResourceService
     from node.schemas.replication import NodeStatus
+
+
+async def _unrestricted() -> Caller:
+    return UNRESTRICTED
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,6 +42,10 @@ class Services:
         cluster: The client for all members.
         members: The members as of this node's state.
         stopping: Set when the gateway starts to drain, at which point streams must end.
+        access: The compiled state of access control. Get it with `read(access.load)`.
+        logins: The login service, or None without authentication.
+        caller, address: The sender of the request that is being handled, and its IP address.
+        reauthenticate: Returns that caller with its current permissions, or raises AccessDenied. Streams need this.
     """
 
     config: Config
@@ -47,3 +60,10 @@ class Services:
     keyring: Keyring
     node_status: Callable[[], Awaitable[NodeStatus]]
     stopping: asyncio.Event
+    access: StateCache = field(default_factory=StateCache)
+    authenticator: Authenticator = field(default_factory=NoAuthentication)
+    logins: Logins | None = None
+    audit: Auditor = no_audit
+    caller: Caller = UNRESTRICTED
+    address: str = ""
+    reauthenticate: Callable[[], Awaitable[Caller]] = _unrestricted

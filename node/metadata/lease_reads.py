@@ -81,11 +81,13 @@ class ReadOptions:
     """The consistency options of one request, and the traces of the reads that it has made.
 
     `strict` means that the client does not accept stale results. `writes` means that the request modifies data, so it
-    must not act on stale results either.
+    must not act on stale results either. `read_index` is an index that the request's next read may use instead of
+    asking the leader for one, or 0.
     """
 
     strict: bool = False
     writes: bool = False
+    read_index: int = 0
     traces: list[ReadTrace] = field(default_factory=list)
 
     @property
@@ -95,6 +97,19 @@ class ReadOptions:
 
 
 read_options: ContextVar[ReadOptions | None] = ContextVar("read_options", default=None)
+
+
+def reuse_read_index(applied: int) -> None:
+    """Let a read-only request skip its next round trip to the leader, if its last read, at `applied`, made one."""
+    options = read_options.get()
+    if options and not options.writes and options.traces and options.traces[-1].mode is ReadMode.READ_INDEX:
+        options.read_index = applied
+
+
+def is_stale_request() -> bool:
+    """Return whether the current request has made a stale read."""
+    options = read_options.get()
+    return options is not None and any(trace.mode is ReadMode.STALE for trace in options.traces)
 
 
 @dataclass(frozen=True, slots=True)
@@ -254,6 +269,9 @@ class LeaseReader(Generic[S]):
         return _QueryResult(txn.applied, txn.generation, txn.mod_index, value, query_error)
 
     async def _wait_for_read_index(self, limit: _WaitLimit) -> int:
+        if (options := read_options.get()) and options.read_index:
+            index, options.read_index = options.read_index, 0
+            return index
         pending = asyncio.ensure_future(self._coalescer.join())
         try:
             while not pending.done() and not limit.is_reached(clock.boottime(), self._no_leader_seconds()):

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from node.cluster.local import LocalMember
 
 SINGLETON_NAME = "default"
+HIDDEN_FIELD = "_credentials"  # A field of a stored spec that no document can read, and that `apply` preserves.
 
 Secret = Annotated[str, Meta(max_length=16_384, extra_json_schema={"writeOnly": True})]
 """The type of a spec field that is encrypted in the log and never returned. It must be top-level and default to ""."""
@@ -44,7 +45,8 @@ class Review:
     """A proposed change, to which a kind's `review` function adds warnings and notes.
 
     `before` and `after` hold all resources of the kind's `related` kinds, with their secret fields encrypted. The
-    change is committed only if none of those resources has changed in the meantime.
+    change is committed only if none of those resources has changed in the meantime. `is_delegated` is true if the
+    caller lacks the permission manage.
     """
 
     before: ResourceRows
@@ -54,6 +56,7 @@ class Review:
     cluster: ClusterClient
     warnings: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+    is_delegated: bool = False
 
 
 @dataclass(frozen=True)
@@ -106,5 +109,6 @@ class ResourceKind(Generic[S]):
         return f"{self.name}/{name}/{field_name}"
 
     def without_secrets(self, spec: bytes) -> dict[str, Any]:
-        """Decode a stored spec and leave out its secret fields."""
-        return {name: value for name, value in msgspec.json.decode(spec).items() if name not in self.secret_fields}
+        """Decode a stored spec and leave out its secret and hidden fields."""
+        omitted = (*self.secret_fields, HIDDEN_FIELD)
+        return {name: value for name, value in msgspec.json.decode(spec).items() if name not in omitted}

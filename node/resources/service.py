@@ -18,12 +18,13 @@ from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
 from consensus.state.resources import StoredResource, list_resources
 from consensus.state.view import ReadTxn, ResourceRows
 from consensus.system import clock, entropy
+from node.access import UNRESTRICTED, Action, Caller, Forbidden
 from node.cluster.client import ClusterClient
 from node.cluster.local import LocalMember
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, SecretUnavailable, TooLarge
 from node.metadata.background_reads import BackgroundReader
 from node.resources.keys import Keyring
-from node.resources.kinds import ResourceKind, Review
+from node.resources.kinds import HIDDEN_FIELD, ResourceKind, Review
 from node.resources.validation import unknown_kind_message, validate
 from node.schemas.resources import ApplyRequest, ApplyResult, ResourceChange, ResourceDocument
 from node.telemetry.logs import timestamp
@@ -110,17 +111,22 @@ class ResourceService:
             updated_by=stored.actor,
         )
 
-    async def apply(self, request: ApplyRequest, *, path: str = "resources[{}].") -> ApplyResult:
+    async def apply(
+        self, request: ApplyRequest, *, path: str = "resources[{}].", caller: Caller = UNRESTRICTED
+    ) -> ApplyResult:
         """Create or replace the request's resources, and optionally prune others, as one atomic change.
 
         `path` formats the position of a document as the prefix of the fields in errors.
 
         Raises:
+            Forbidden: the caller may not manage one of the resources, either as it is or as it would be.
             InvalidRequest: a document is invalid, or contradicts other resources.
             Conflict: a resource does not have the version that its document states.
             TooLarge: the changes do not fit in one command.
             SecretUnavailable: a secret cannot be encrypted now.
         """
+        if request.prune:
+            caller.authorize(Action.MANAGE)
         if request.prune and not request.owner and request.resources and all(each.owner for each in request.resources):
             message = "every document names an owner, but pruning would delete the resources that have none"
             raise InvalidRequest(Problem(f"{message}; give the owner whose resources to prune", "owner"))
@@ -140,23 +146,28 @@ class ResourceService:
                 break
         if problems:
             raise InvalidRequest(*problems)
-        return await self._change(wanted, request.owner if request.prune else None, dry_run=request.dry_run)
+        return await self._change(wanted, request.owner if request.prune else None, caller, dry_run=request.dry_run)
 
-    async def delete(self, kind: str, name: str, version: int | None, *, dry_run: bool) -> ApplyResult:
+    async def delete(
+        self, kind: str, name: str, version: int | None, *, dry_run: bool, caller: Caller = UNRESTRICTED
+    ) -> ApplyResult:
         """Delete a resource, provided that it has `version` if that is given.
 
         Raises:
+            Forbidden: the caller may not manage the resource.
             NotFound: the kind or the resource does not exist.
             Conflict: the resource has another version.
         """
         document = ResourceDocument(kind=self.find_kind(kind).name, name=name, spec={}, version=version)
-        return await self._change({(document.kind, name): _Wanted(document, None, "")}, None, dry_run=dry_run)
+        return await self._change({(document.kind, name): _Wanted(document, None, "")}, None, caller, dry_run=dry_run)
 
-    async def _change(self, wanted: dict[_Key, _Wanted], prune_owner: str | None, *, dry_run: bool) -> ApplyResult:
+    async def _change(
+        self, wanted: dict[_Key, _Wanted], prune_owner: str | None, caller: Caller, *, dry_run: bool
+    ) -> ApplyResult:
         deadline = clock.monotonic() + RETRY_SECONDS
         while True:
-            plan = await self._plan(wanted, prune_owner, dry_run=dry_run)
-            reviews = await self._review(plan, wanted, dry_run=dry_run)
+            plan = await self._plan(wanted, prune_owner, caller, dry_run=dry_run)
+            reviews = await self._review(plan, wanted, caller, dry_run=dry_run)
             if dry_run or not plan.writes or await self._commit(plan, pruning=prune_owner is not None):
                 return ApplyResult(
                     dry_run=dry_run,
@@ -171,11 +182,14 @@ class ResourceService:
                 raise Conflict("other clients keep changing these resources; nothing was changed, so retry later")
             await asyncio.sleep(entropy.fraction() * MAX_BACKOFF_SECONDS)
 
-    async def _plan(self, wanted: dict[_Key, _Wanted], prune_owner: str | None, *, dry_run: bool) -> _Plan:
+    async def _plan(
+        self, wanted: dict[_Key, _Wanted], prune_owner: str | None, caller: Caller, *, dry_run: bool
+    ) -> _Plan:
         kinds = {*self.kinds} if prune_owner is not None else self._with_related({kind for kind, _ in wanted})
         plan = await self._read(partial(_read_kinds, kinds))
         for key, entry in wanted.items():
             stored, expected = plan.current.get(key), entry.document.version
+            self._authorize(caller, entry, stored)
             if entry.spec is None and stored is None:
                 raise NotFound(f"{key[0]} {key[1]} not found")
             if expected not in (None, stored.version if stored else 0):
@@ -193,6 +207,18 @@ class ResourceService:
                     entry.problem(f"a cluster can have at most {limit} resources of this kind", "kind")
                 )
         return plan
+
+    def _authorize(self, caller: Caller, entry: _Wanted, stored: StoredResource | None) -> None:
+        if caller.allows(Action.MANAGE):
+            return
+        kind, name = entry.document.kind, entry.document.name
+        reason = "" if entry.spec is None else caller.why_not_manage(kind, entry.spec)
+        # The reason must not describe a stored resource, which the caller may not see.
+        is_own = stored and caller.may_manage(kind, self.kinds[kind].without_secrets(stored.spec))
+        if not (reason or is_own) and (stored or entry.spec is None):
+            reason = "it is not one of the robots and role bindings of the repositories that you maintain"
+        if reason:
+            raise Forbidden(f"access denied: {caller.name} may not change {kind} {name}: {reason}")
 
     def _add(self, plan: _Plan, key: _Key, spec: bytes | None, owner: str, changed: tuple[str, ...] = ()) -> None:
         (kind, name), stored = key, plan.current.get(key)
@@ -217,7 +243,7 @@ class ResourceService:
         if entry.spec is None:
             return None, ()
         kind, spec = self.kinds[entry.document.kind], entry.spec
-        old = msgspec.json.decode(stored.spec) if stored and kind.secret_fields else {}
+        old = msgspec.json.decode(stored.spec) if stored else {}
         sealed = {name: value for name, value in spec.items() if name not in kind.secret_fields}
         for name in kind.secret_fields:
             purpose = kind.secret_purpose(entry.document.name, name)
@@ -229,6 +255,8 @@ class ResourceService:
                 sealed[name] = old[name]
             elif name in spec:
                 sealed[name] = "" if dry_run else await self._keyring.encrypt(spec[name], purpose)
+        if HIDDEN_FIELD in old:
+            sealed[HIDDEN_FIELD] = old[HIDDEN_FIELD]
         return msgspec.json.encode(sealed), tuple(
             name for name in kind.secret_fields if sealed.get(name) != old.get(name)
         )
@@ -238,12 +266,13 @@ class ResourceService:
             return await self._keyring.decrypt(encrypted, purpose) == secret
         return False
 
-    async def _review(self, plan: _Plan, wanted: dict[_Key, _Wanted], *, dry_run: bool) -> list[Review]:
+    async def _review(self, plan: _Plan, wanted: dict[_Key, _Wanted], caller: Caller, *, dry_run: bool) -> list[Review]:
         reviews = []
         kinds = (self.kinds[name] for name, _ in plan.writes)
         for function, related in {kind.review: kind.related for kind in kinds if kind.review}.items():
             before, after = plan.rows(related, changed=False), plan.rows(related, changed=True)
-            reviews.append(Review(before, after, dry_run, self._local, self._cluster))
+            is_delegated = not caller.allows(Action.MANAGE)
+            reviews.append(Review(before, after, dry_run, self._local, self._cluster, is_delegated=is_delegated))
             try:
                 await function(reviews[-1])
             except ValueError as error:

@@ -22,6 +22,7 @@ REPLICATOR_SOCKET = "blobs.sock"  # Keep this no longer than the name above: soc
 API_SOCKET = "api.sock"
 SOCKETS = (METADATA_SOCKET, REPLICATOR_SOCKET, API_SOCKET)
 UNSUPPORTED_FILE = "unsupported"
+THROTTLE_FILE = "rate-limits"
 METRICS_DIRECTORY = "metrics"
 # Sent to a gateway that has been replaced by a reload. It stops as on SIGTERM, but the node keeps running.
 SUPERSEDED_SIGNAL = signal.SIGUSR1

@@ -62,6 +62,7 @@ MEMBER_MODULES = (
     "node.gateway.cluster_wiring",
     "node.replicator.process",
 )
+AUTH_MODULES = ("node.gateway.auth_wiring",)
 S3_MODULES = (
     "node.storage.s3.cleanup",
     "node.storage.s3.identity",
@@ -101,7 +102,8 @@ def modules_to_preload(config: Config) -> tuple[str, ...]:
     They must include everything that a process imports lazily, and may depend only on keys that a reload cannot change.
     """
     uses_s3 = config.s3.bucket or any(each.startswith("s3://") for each in config.storage.backup_destinations)
-    return MODULES + (MEMBER_MODULES if config.cluster.members else ()) + (S3_MODULES if uses_s3 else ())
+    modules = MODULES + (MEMBER_MODULES if config.cluster.members else ()) + (S3_MODULES if uses_s3 else ())
+    return modules + (AUTH_MODULES if config.auth.mode != "none" else ())
 
 
 class NodeSupervisor:

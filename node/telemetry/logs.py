@@ -103,20 +103,20 @@ def configure_logging(process: str, telemetry: TelemetryConfig) -> None:
 
 
 class Debounce:
-    """A timer that merges all triggers within 100 ms into a single call of `callback`.
+    """A timer that merges all triggers within `seconds` into a single call of `callback`.
 
     Outside an event loop, each trigger calls `callback` immediately.
     """
 
-    def __init__(self, callback: Callable[[], None]) -> None:
-        self._callback = callback
+    def __init__(self, callback: Callable[[], None], seconds: float = FLUSH_SECONDS) -> None:
+        self._callback, self._seconds = callback, seconds
         self._timer: asyncio.TimerHandle | None = None
 
     def trigger(self) -> None:
         """Schedule the callback, unless it is already scheduled. Call this from one event loop's thread only."""
         if self._timer is None:
             try:
-                self._timer = asyncio.get_running_loop().call_later(FLUSH_SECONDS, self.flush)
+                self._timer = asyncio.get_running_loop().call_later(self._seconds, self.flush)
             except RuntimeError:
                 self._callback()
 

@@ -129,6 +129,9 @@ class Metrics:
         self.bytes_in: Counter = Counter("meridian_http_received_bytes_total", "Bytes received in request bodies.")
         self.bytes_out: Counter = Counter("meridian_http_sent_bytes_total", "Bytes sent in response bodies.")
         self.in_flight: Gauge = gauge("meridian_http_in_flight", "HTTP requests currently being served.", summed=True)
+        self.logins: Counter = Counter(
+            "meridian_logins_total", "Logins, by outcome (succeeded, failed or throttled).", ["outcome"]
+        )
         self.uploads: Gauge = gauge("meridian_uploads_open", "Blob uploads started but not finished.", summed=True)
         self.free_bytes: Gauge = gauge("meridian_store_free_bytes", "Free space on the blob store's disk, in bytes.")
         self.commands: Counter = Counter(
@@ -162,6 +165,7 @@ class Metrics:
         self._add_replication_metrics()
         self._add_storage_metrics()
         self._add_lease_metrics()
+        self._add_audit_metrics()
         self.policy = PolicyMetrics()
 
     def _add_controller_metrics(self) -> None:
@@ -282,6 +286,19 @@ class Metrics:
             "meridian_single_copy_age_seconds",
             "Time since the push of the oldest blob that is recorded in only one store in the cluster.",
             summed=True,
+        )
+
+    def _add_audit_metrics(self) -> None:
+        from prometheus_client import Counter
+
+        self.audit_written: Counter = Counter(
+            "meridian_audit_records_total", "Records written to the audit files, by category.", ["category"]
+        )
+        self.audit_dropped: Counter = Counter(
+            "meridian_audit_dropped_records_total", "Audit records lost because the disk was full, failing or too slow."
+        )
+        self.audit_exported: Counter = Counter(
+            "meridian_audit_exported_records_total", "Audit records and checkpoints that the OTLP collector accepted."
         )
 
     def _add_lease_metrics(self) -> None:

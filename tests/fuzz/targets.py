@@ -15,6 +15,7 @@ from tests.fuzz.codecs import (
     manifest_seeds,
     peer_message_seeds,
 )
+from tests.fuzz.credentials import credential_seeds, fuzz_credentials
 from tests.fuzz.http_requests import HttpFuzzer, http_seeds
 from tests.fuzz.proxies import forwarded_seeds, fuzz_forwarded, fuzz_proxy_header, proxy_header_seeds
 
@@ -51,4 +52,5 @@ TARGETS = {
     "peers": FuzzTarget(lambda: nullcontext(fuzz_peer_message), peer_message_seeds),
     "forwarded": FuzzTarget(lambda: nullcontext(fuzz_forwarded), forwarded_seeds, "for= proto= host= :: ::ffff: 10."),
     "proxy-protocol": FuzzTarget(lambda: nullcontext(fuzz_proxy_header), proxy_header_seeds, "TCP4 TCP6 UNKNOWN"),
+    "credentials": FuzzTarget(lambda: nullcontext(fuzz_credentials), credential_seeds, "Basic eyJ repository: :pull"),
 }

@@ -10,10 +10,12 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
+from argon2 import PasswordHasher
 
 from consensus.model import parts
 from node.storage.filesystem import FilesystemStore
 from replication.fetch import scheduler, transfer
+from tests.support.access import SecuredNode, secured_node
 from tests.support.gateway.cluster import InProcessCluster
 from tests.support.gateway.node import STORE_ID, InProcessNode, in_process_node
 from tests.support.member_certificates import CertificateAuthority
@@ -40,6 +42,19 @@ def data_dir(shared_blobs_dir: Path, tmp_path: Path) -> Path:
 async def node(data_dir: Path) -> AsyncIterator[InProcessNode]:
     """An in-process node with the default configuration."""
     async with in_process_node(data_dir) as node:
+        yield node
+
+
+@pytest.fixture
+def cheap_passwords(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hash passwords with the least effort that Argon2 allows."""
+    monkeypatch.setattr("node.auth.credentials._hasher", lambda: PasswordHasher(1, 8, 1))
+
+
+@pytest.fixture
+async def secured(data_dir: Path, cheap_passwords: None) -> AsyncIterator[SecuredNode]:
+    """An in-process node with authentication, and without any account."""
+    async with secured_node(data_dir) as node:
         yield node
 
 

@@ -1,35 +1,39 @@
-"""Tests for the `Authorizer` and the default access policy."""
+"""Tests for the base class `Caller`, and for the authenticator of nodes without authentication."""
 
 from __future__ import annotations
 
 import pytest
 
-from consensus.model.names import RepositoryName
-from node.access import ANONYMOUS, Action, AllowAllPolicy, Authorizer, Forbidden, Principal, Unauthenticated
+from node.access import ALL_REPOSITORIES, ANONYMOUS, Action, Caller, Forbidden, NoAuthentication, Unauthenticated
 
-APP = RepositoryName("team/app")
-
-
-class PullOnlyPolicy:
-    """A policy that only allows pulls from one repository, by any user."""
-
-    def allows(self, principal: Principal, action: Action, repository: RepositoryName | None) -> bool:
-        return action is Action.PULL and repository == APP
+APP = "team/app"
 
 
-@pytest.mark.parametrize("action", Action)
-@pytest.mark.parametrize("repository", [None, APP])
-def test_allow_all_policy_permits_every_action(action: Action, repository: RepositoryName | None) -> None:
-    access = Authorizer(AllowAllPolicy())
-    access.authorize(ANONYMOUS, action, repository)
-    assert access.allows(Principal("alice"), action, repository)
+class PullOnlyCaller(Caller):
+    """A caller that may only pull from one repository."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def allows(self, action: Action, repositories: str = ALL_REPOSITORIES) -> bool:
+        return action is Action.PULL and repositories == APP
+
+
+@pytest.mark.parametrize("header", [None, b"Bearer invalid"])
+async def test_without_authentication_every_caller_may_do_everything(header: bytes | None) -> None:
+    caller = await NoAuthentication().authenticate(header, "192.0.2.1")
+    assert NoAuthentication().try_authenticate(header, "192.0.2.1") is caller
+    assert caller.name == ANONYMOUS
+    assert all(caller.allows(action) and caller.allows(action, APP) for action in Action)
 
 
 def test_denial_is_unauthenticated_for_anonymous_and_forbidden_for_users() -> None:
-    access = Authorizer(PullOnlyPolicy())
-    access.authorize(ANONYMOUS, Action.PULL, APP)
+    anonymous, alice = PullOnlyCaller(ANONYMOUS), PullOnlyCaller("user:alice")
+    anonymous.authorize(Action.PULL, APP)
     with pytest.raises(Unauthenticated, match="required to push team/app"):
-        access.authorize(ANONYMOUS, Action.PUSH, APP)
-    with pytest.raises(Forbidden, match="do not have permission to list"):
-        access.authorize(Principal("alice"), Action.LIST, None)
-    assert not access.allows(ANONYMOUS, Action.PULL, None)
+        anonymous.authorize(Action.PUSH, APP)
+    with pytest.raises(Forbidden, match=r"user:alice lacks the permission push on team/app$"):
+        alice.authorize(Action.PUSH, APP)
+    with pytest.raises(Forbidden, match=r"user:alice lacks the permission list$"):
+        alice.authorize_registry(Action.LIST)
+    assert not alice.may_manage("Robot", {})

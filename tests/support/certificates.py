@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -15,11 +16,12 @@ from cryptography.x509.oid import NameOID
 from consensus.system import clock
 
 
-def make_certificate(certificate: Path, key: Path, *, name: str = "localhost") -> None:
-    """Write a self-signed certificate for 127.0.0.1 and its private key to the given paths."""
+def make_certificate(certificate: Path, key: Path, *, name: str = "localhost", also: Sequence[str] = ()) -> None:
+    """Write a self-signed certificate for 127.0.0.1 and the addresses in `also`, and its key, to the given paths."""
     private_key = ec.generate_private_key(ec.SECP256R1())
     public_key = private_key.public_key()
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+    addresses = [x509.IPAddress(IPv4Address(each)) for each in ("127.0.0.1", *also)]
     now = datetime.fromtimestamp(clock.wall_ms() / 1000, UTC)
     signed = (
         x509.CertificateBuilder()
@@ -32,7 +34,7 @@ def make_certificate(certificate: Path, key: Path, *, name: str = "localhost") -
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(public_key), critical=False)
         .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-        .add_extension(x509.SubjectAlternativeName([x509.IPAddress(IPv4Address("127.0.0.1"))]), critical=False)
+        .add_extension(x509.SubjectAlternativeName(addresses), critical=False)
         .sign(private_key, hashes.SHA256())
     )
     key.write_bytes(private_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))

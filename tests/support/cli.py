@@ -14,10 +14,12 @@ MERIDIAN = [sys.executable, "-P", "-m", "node.cli"]
 def clean_environment(extra: Mapping[str, str]) -> dict[str, str]:
     """Return this process's environment without the variables that `meridian` reads, plus `extra`.
 
-    The coverage variables are removed too, because tracing slows the child process down.
+    The coverage variables are removed too, because tracing slows the child process down. The developer's saved
+    logins are hidden.
     """
-    excluded_prefixes = ("MERIDIAN_", "REGIONS", "BASE_PORT", "PROMETHEUS_", "COVERAGE_")
-    return {name: value for name, value in os.environ.items() if not name.startswith(excluded_prefixes)} | dict(extra)
+    excluded_prefixes = ("MERIDIAN_", "REGIONS", "BASE_PORT", "AUTH", "PROMETHEUS_", "COVERAGE_")
+    kept = {name: value for name, value in os.environ.items() if not name.startswith(excluded_prefixes)}
+    return kept | {"XDG_CONFIG_HOME": os.devnull} | dict(extra)
 
 
 def meridian(*arguments: str, cwd: Path, **extra: str) -> subprocess.CompletedProcess[str]:

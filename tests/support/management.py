@@ -14,7 +14,7 @@ import httpx
 from consensus.db import files
 from consensus.proposer import Proposer
 from consensus.version import MAX_CLUSTER_VERSION
-from node.access import AccessPolicy
+from node.access import UNRESTRICTED, Caller, NoAuthentication
 from node.api.admin import Health
 from node.api.management.app import ManagementApp, with_management
 from node.cluster.client import ClusterClient
@@ -86,13 +86,13 @@ async def managed_node(
     directory: Path,
     *,
     kinds: Sequence[ResourceKind[Any]] = (),
-    policy: AccessPolicy | None = None,
+    caller: Caller = UNRESTRICTED,
     cluster_version: int = MAX_CLUSTER_VERSION,
     **sections: dict[str, Any],
 ) -> AsyncIterator[ManagedNode]:
     """Run the node `eu-1` in the region `eu`, without controllers, for the duration of the block.
 
-    `kinds` are added to the resource kinds of the product. `policy` applies to the management API only. `sections`
+    `kinds` are added to the resource kinds of the product. `caller` applies to the management API only. `sections`
     overrides keys of the default configuration. The node starts at `cluster_version`, and without any event.
     """
     sections["node"] = {"name": "eu-1", "region": "eu", "data_dir": str(directory), **sections.get("node", {})}
@@ -100,7 +100,7 @@ async def managed_node(
         create_state(directory / "state", CLUSTER_ID, cluster_version)
     async with AsyncExitStack() as stack:
         node = await stack.enter_async_context(
-            in_process_node(directory, policy=None, deadline_seconds=10, cluster_version=cluster_version, **sections)
+            in_process_node(directory, deadline_seconds=10, cluster_version=cluster_version, **sections)
         )
         config, read = node.config, StandaloneConsistency(node.state_reader).read
         proposer: Proposer = node.registry._proposer
@@ -124,9 +124,10 @@ async def managed_node(
             keyring=keyring,
             node_status=Health(gateway_spec(directory), metadata).report,
             stopping=asyncio.Event(),
+            authenticator=NoAuthentication(caller),
         )
-        app = ManagementApp(services, OPERATIONS, node.recorder, policy=policy)
-        socket_app = ManagementApp(services, OPERATIONS, node.recorder, trusted=True, policy=policy)
+        app = ManagementApp(services, OPERATIONS, node.recorder)
+        socket_app = ManagementApp(services, OPERATIONS, node.recorder, trusted=True)
         client = await stack.enter_async_context(api_client(with_management(node.app, app)))
         yield ManagedNode(node, services, keyring, app, socket_app, client)
 

@@ -15,7 +15,7 @@ import httpx
 
 from chaos.harness.cluster import ProcessCluster, can_isolate
 from chaos.harness.images import digest_of
-from chaos.harness.node import SHORT_LOG
+from chaos.harness.node import SHORT_LOG, Settings
 from tests.support.nodes import running_cluster, wait_until_ready
 from tests.support.registries import PLAIN_MEDIA_TYPE
 
@@ -66,9 +66,9 @@ class IsolatedRegions:
 
 
 @contextmanager
-def isolated_regions(directory: Path) -> Iterator[IsolatedRegions]:
+def isolated_regions(directory: Path, extra_settings: Settings | None = None) -> Iterator[IsolatedRegions]:
     """Yield the three regions once they are ready. Their log is short, so a region that was down needs a snapshot."""
-    settings = dict.fromkeys(MEMBERS, SHORT_LOG)
+    settings = {name: {**SHORT_LOG, **(extra_settings or {})} for name in MEMBERS}
     with (
         running_cluster(
             directory, *MEMBERS, gateways=2, settings=settings, relayed=(), isolated=can_isolate()

@@ -1,7 +1,7 @@
 """The management API as an ASGI application on Starlette.
 
-Every request goes through the same steps: check that the caller is local, match an operation, parse the request,
-authorize it, run the handler, and encode the response or the error.
+Every request goes through the same steps: match an operation, authenticate and authorize the caller, parse the request,
+run the handler, and encode the response or the error. Without authentication, only local callers are served.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ import logging
 import sqlite3
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from dataclasses import replace
 from functools import cache, partial
 from typing import Any
 
@@ -25,11 +26,20 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from consensus.errors import DECODE_ERRORS, InvalidCommand, InvalidName, InvalidPolicy, LogError, StateRejected
 from consensus.model.names import RepositoryName
 from consensus.proposer import current_actor
-from consensus.state.commands import Actor
 from consensus.system import clock
-from node.access import AccessDenied, AccessPolicy, AllowAllPolicy, Authorizer
+from node.access import (
+    ALL_REPOSITORIES,
+    ANONYMOUS,
+    AccessDenied,
+    Action,
+    Caller,
+    NoAuthentication,
+    RateLimited,
+    Unauthenticated,
+)
 from node.api.management.guard import require_local
 from node.api.management.openapi import EVENT_STREAM, JSON, openapi_document
+from node.api.oci.access import challenge
 from node.api.oci.consistency import check_consistency, consistency_headers, parse_read_options
 from node.errors import (
     InvalidRequest,
@@ -51,18 +61,24 @@ from node.resources.kinds import schema_of
 from node.resources.validation import explain
 from node.schemas.api import ErrorDetail, ErrorResponse
 from node.telemetry import logs
+from node.telemetry.audit import AuditType
 from replication.stores import StoreError
 
 MAX_BODY_BYTES = 2 * 1024 * 1024
+MAX_PUBLIC_BODY_BYTES = 8 * 1024
 BODY_TIMEOUT_SECONDS = 30.0
 MAX_REQUESTS = 64  # Per gateway and listener, at the same time.
 MAX_STREAMS = 256
-SOCKET_ACTOR = Actor("system:socket")
 
 _REQUEST = "meridian.request"  # The key in the ASGI scope of the request that is used for telemetry.
+_CLEANUP = "meridian.cleanup"  # The key of an ExitStack that is closed when the response has been sent.
 _HEADERS = [(b"cache-control", b"no-store"), (b"x-content-type-options", b"nosniff")]
 
 log = logging.getLogger(__name__)
+
+
+class _SocketOwner(Caller):
+    name = "system:socket"
 
 
 class ManagementApp:
@@ -79,13 +95,14 @@ class ManagementApp:
         observer: http.Observer,
         *,
         trusted: bool = False,
-        policy: AccessPolicy | None = None,
     ) -> None:
         self._services = services
         self._observer = observer
-        self._trusted = trusted
-        self._access = Authorizer(policy or AllowAllPolicy())
-        self._active = Counter[bool]()  # The requests being served, keyed by whether they are streams.
+        self._local_only = not trusted and services.logins is None
+        self._authenticator = NoAuthentication(_SocketOwner()) if trusted else services.authenticator
+        self._active = Counter[
+            tuple[str, str]
+        ]()  # The requests being served, by pool, and by sender or class of senders.
         by_path: dict[str, dict[str, Operation[Any, Any]]] = {}
         for each in operations:
             by_path.setdefault(each.path.replace("{repository}", "{repository:path}"), {})[each.method] = each
@@ -106,7 +123,6 @@ class ManagementApp:
         options = parse_read_options(request)
         logs.request_id.set(request.request_id)
         read_options.set(options)
-        current_actor.set(SOCKET_ACTOR if self._trusted else request.actor)
 
         async def send_with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
@@ -130,41 +146,92 @@ class ManagementApp:
             self._observer(request.record(clock.monotonic() - started_at))
 
     async def _route(self, scope: Scope, receive: Receive, send: Send) -> None:
-        request = Request(scope)
-        is_stream = _wants_stream(request)
-        self._active[is_stream] += 1
+        record: http.Request = scope[_REQUEST]
         try:
-            if not self._trusted:
-                require_local(request)
-            self._check_load(is_stream)
-            check_consistency(scope[_REQUEST])
-            await self._router(scope, receive, send)
+            if self._local_only:
+                require_local(Request(scope))
+            check_consistency(record)
+            with ExitStack() as scope[_CLEANUP]:
+                await self._router(scope, receive, send)
         except Exception as error:
-            if scope[_REQUEST].status:  # The response has started, so the server can only close the connection.
+            if record.status:  # The response has started, so the server can only close the connection.
                 raise
-            await _error_response(error)(scope, receive, send)
-        finally:
-            self._active[is_stream] -= 1
-
-    def _check_load(self, is_stream: bool) -> None:
-        if self._active[is_stream] > (MAX_STREAMS if is_stream else MAX_REQUESTS):
-            raise TooManyRequests(
-                f"too many management {'streams' if is_stream else 'requests'} are open; retry shortly"
-            )
+            response = _error_response(error)
+            if isinstance(error, RateLimited) and error.caller:
+                record.caller = error.caller
+            if isinstance(error, AccessDenied | RateLimited):
+                self._audit(AuditType.REQUEST_DENIED, record, str(error))
+            if isinstance(error, Unauthenticated):
+                base_url = self._services.config.http.external_url.rstrip("/") or record.base_url
+                name, value = challenge(base_url, error=type(error))
+                response.raw_headers.append((name, value + b',scope="registry:api:*"'))
+            await response(scope, receive, send)
 
     async def _run(self, operations: Mapping[str, Operation[Any, Any]], request: Request) -> Response:
         operation = operations["GET" if request.method == "HEAD" else request.method]
         record: http.Request = request.scope[_REQUEST]
         record.route = f"api_{operation.name}"
         is_stream = operation.stream is not None and _wants_stream(request)
-        parsed = await _parse(operation, request, resume=request.headers.get("last-event-id") if is_stream else None)
-        repository = RepositoryName.parse(parsed.repository) if hasattr(parsed, "repository") else None
-        if not self._trusted:
-            self._access.authorize(record.principal, operation.permission, repository)
+        await self._authorize(operation, record, request.path_params.get("repository"))
+        parse = partial(_parse, operation, request, resume=request.headers.get("last-event-id") if is_stream else None)
+        if operation.permission is Action.PUBLIC:  # Anyone can hold back a body, so it must not occupy the pool.
+            parsed = await parse(MAX_PUBLIC_BODY_BYTES)
+            self._admit("logins", record, request.scope[_CLEANUP])
+        else:
+            self._admit("streams" if is_stream else "requests", record, request.scope[_CLEANUP])
+            parsed = await parse(MAX_BODY_BYTES)
+        reauthenticate = partial(self._reauthenticate, operation, record)
+        if operation.has_body and operation.permission is not Action.PUBLIC:
+            record.caller = await reauthenticate()  # A client could hold back the body until it has been revoked.
+        current_actor.set(record.actor)
+        services = replace(self._services, caller=record.caller, address=record.address, reauthenticate=reauthenticate)
         if operation.stream and is_stream:
-            return StreamingResponse(await operation.stream(self._services, parsed), media_type=EVENT_STREAM)
-        result = await operation.handler(self._services, parsed)
+            return StreamingResponse(await operation.stream(services, parsed), media_type=EVENT_STREAM)
+        result = await operation.handler(services, parsed)
+        if operation.method != "GET" and operation.permission is not Action.PUBLIC:
+            self._audit(AuditType.API_CALLED, record, "dry run" if getattr(parsed, "dry_run", False) else "done")
         return Response(msgspec.json.encode(result), operation.status, media_type=JSON)
+
+    async def _authorize(self, operation: Operation[Any, Any], record: http.Request, repository: str | None) -> None:
+        """Set the request's caller and check its permission. Being anonymous is enough only for a public operation."""
+        is_public = operation.permission is Action.PUBLIC
+        header = None if is_public else record.headers.get(b"authorization")
+        record.caller = caller = await self._authenticator.authenticate(header, record.address)
+        if not is_public:
+            caller.authorize(Action.CONNECT)
+            record.repository = "" if repository is None else RepositoryName.parse(repository).value
+            _check_permission(operation, caller, record.repository)
+
+    async def _reauthenticate(self, operation: Operation[Any, Any], record: http.Request) -> Caller:
+        header = record.headers.get(b"authorization")
+        caller = await self._authenticator.authenticate(header, record.address, is_repeat=True)
+        _check_permission(operation, caller, record.repository)
+        return caller
+
+    def _admit(self, pool: str, record: http.Request, cleanup: ExitStack) -> None:
+        """Count the request until `cleanup` is closed.
+
+        With authentication, one sender can fill only half of a pool. Administrators have pools of their own, so that
+        they can always revoke a sender.
+        """
+        caller, limit = record.caller, MAX_STREAMS if pool == "streams" else MAX_REQUESTS
+        limits = {(pool, ""): limit}
+        if self._services.logins:
+            sender = record.client if caller.name == ANONYMOUS else caller.name
+            limits = {(pool, "manage" if caller.allows(Action.MANAGE) else ""): limit, (pool, sender): limit // 2}
+        if any(self._active[key] >= each for key, each in limits.items()):
+            raise TooManyRequests(f"too many management {pool} are open; retry shortly")
+        self._active.update(limits.keys())
+        cleanup.callback(self._active.__isub__, Counter(limits.keys()))
+
+    def _audit(self, type_: AuditType, record: http.Request, outcome: str) -> None:
+        detail = f"{record.method} {record.scope['path']}: {outcome}"
+        self._services.audit(type_, record.caller.name, record.address, record.repository, detail=detail)
+
+
+def _check_permission(operation: Operation[Any, Any], caller: Caller, repository: str) -> None:
+    if not (operation.delegated and caller.allows_some(operation.delegated)):
+        caller.authorize(operation.permission, repository or ALL_REPOSITORIES)
 
 
 def with_management(registry: ASGIApp, management: ASGIApp) -> ASGIApp:
@@ -180,7 +247,7 @@ def _wants_stream(request: Request) -> bool:
     return request.method == "GET" and EVENT_STREAM in request.headers.get("accept", "")
 
 
-async def _parse(operation: Operation[Any, Any], request: Request, *, resume: str | None) -> Any:
+async def _parse(operation: Operation[Any, Any], request: Request, max_bytes: int, *, resume: str | None) -> Any:
     """Build the operation's request from the path and either the body or the query string."""
     fields: dict[str, Any] = {}
     for name, value in request.query_params.multi_items():
@@ -188,7 +255,8 @@ async def _parse(operation: Operation[Any, Any], request: Request, *, resume: st
             raise InvalidRequest(Problem("this operation takes no query parameters; use the JSON body", name[:80]))
         if fields.setdefault(name, value) != value:
             raise InvalidRequest(Problem("the parameter is repeated with different values", name[:80]))
-    fields = await _read_body(request) if operation.has_body else fields | ({"after": resume} if resume else {})
+    fields |= {"after": resume} if resume else {}
+    fields = await _read_body(request, max_bytes) if operation.has_body else fields
     for name, value in request.path_params.items():
         if fields.setdefault(name, value) != value:
             raise InvalidRequest(Problem("the value differs from the one in the path", name))
@@ -198,7 +266,7 @@ async def _parse(operation: Operation[Any, Any], request: Request, *, resume: st
         raise InvalidRequest(explain(error, schema_of(operation.request_type))) from error
 
 
-async def _read_body(request: Request) -> dict[str, Any]:
+async def _read_body(request: Request, max_bytes: int) -> dict[str, Any]:
     # Requiring JSON prevents cross-site request forgery. A web page can send plain text to any address, but sending
     # JSON needs a CORS preflight request, which this server never approves.
     if request.headers.get("content-type", "").partition(";")[0].strip().lower() != JSON:
@@ -208,8 +276,8 @@ async def _read_body(request: Request) -> dict[str, Any]:
         async with asyncio.timeout(BODY_TIMEOUT_SECONDS):
             async for chunk in request.stream():
                 body += chunk
-                if len(body) > MAX_BODY_BYTES:
-                    raise TooLarge(f"the request body exceeds the limit of {MAX_BODY_BYTES} bytes")
+                if len(body) > max_bytes:
+                    raise TooLarge(f"the request body exceeds the limit of {max_bytes} bytes")
         request.scope[_REQUEST].bytes_in = len(body)
         return msgspec.json.decode(body, type=dict[str, Any])
     except TimeoutError as error:
@@ -227,6 +295,10 @@ def _error_response(error: Exception) -> Response:
             status, code, problems = error.status, error.code, error.problems
         case InvalidCommand() | InvalidName() | MalformedRequest():
             status, code = InvalidRequest.status, InvalidRequest.code
+        case Unauthenticated():
+            status, code = 401, "UNAUTHORIZED"
+        case RateLimited():
+            status, code, headers = 429, TooManyRequests.code, {"retry-after": str(error.retry_seconds)}
         case AccessDenied():
             status, code = 403, "DENIED"
         case HTTPException(status_code=404):
@@ -244,5 +316,5 @@ def _error_response(error: Exception) -> Response:
         case _:
             raise error
     details = tuple(ErrorDetail(code=code, message=message, field=field) for message, field in problems)
-    headers |= {"retry-after": "1"} if status in (429, 503) else {}
+    headers = {"retry-after": "1", **headers} if status in (429, 503) else headers
     return Response(msgspec.json.encode(ErrorResponse(errors=details)), status, headers, JSON)

@@ -19,6 +19,10 @@ from node.schemas.resources import ResourceDocument
 JSON, EVENT_STREAM = "application/json", "text/event-stream"
 
 _Json = dict[str, Any]
+_SECURITY_SCHEMES = {
+    "basic": {"type": "http", "scheme": "basic"},
+    "bearer": {"type": "http", "scheme": "bearer", "description": "A token from /token with the scope registry:api:*."},
+}
 
 
 def openapi_document(operations: Sequence[Operation[Any, Any]], kinds: Sequence[ResourceKind[Any]]) -> _Json:
@@ -48,8 +52,12 @@ def openapi_document(operations: Sequence[Operation[Any, Any]], kinds: Sequence[
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
         },
         "servers": [{"url": "/"}],
+        "security": [*({name: []} for name in _SECURITY_SCHEMES), {}],  # A node may run without authentication.
         "paths": paths,
-        "components": {"schemas": {name: schema for name, schema in components.items() if name not in inlined}},
+        "components": {
+            "schemas": {name: schema for name, schema in components.items() if name not in inlined},
+            "securitySchemes": _SECURITY_SCHEMES,
+        },
     }
 
 
@@ -59,7 +67,8 @@ def _describe(operation: Operation[Any, Any], request: _Json, references: dict[A
     errors: list[type[ManagementError]] = [InvalidRequest, NotLocal, TooManyRequests, *operation.errors]
     errors += [NotFound] if in_path else []
     errors += [TooLarge, UnsupportedBody] if operation.has_body else []
-    responses = {status: {JSON: {"schema": references[ErrorResponse]}} for status in (503, *(e.status for e in errors))}
+    statuses = (401, 503, *(each.status for each in errors))
+    responses = {status: {JSON: {"schema": references[ErrorResponse]}} for status in statuses}
     responses[operation.status] = {JSON: {"schema": references[operation.response_type]}}
     if operation.stream:
         responses[operation.status][EVENT_STREAM] = {"schema": {"type": "string"}}
@@ -78,6 +87,8 @@ def _describe(operation: Operation[Any, Any], request: _Json, references: dict[A
             for status, content in sorted(responses.items())
         },
     }
+    if operation.delegated:
+        described["x-delegated-permission"] = operation.delegated.value
     if operation.has_body:
         body = references[operation.request_type]
         if in_path:

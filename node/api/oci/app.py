@@ -16,10 +16,10 @@ from starlette.types import ASGIApp
 from consensus.errors import InvalidName
 from consensus.proposer import current_actor
 from consensus.system import clock
-from node.access import AccessPolicy, AllowAllPolicy, Authorizer
-from node.api.oci import routes
+from node.access import Action
+from node.api.oci import access, routes
 from node.api.oci.consistency import check_consistency, consistency_headers, parse_read_options
-from node.api.oci.context import Context, HealthCheck, RedirectUrlFactory
+from node.api.oci.context import AccessControl, Context, HealthCheck, RedirectUrlFactory
 from node.api.oci.errors import error_response
 from node.api.oci.fast_path import PullFastPath
 from node.api.oci.routes import RouteMatch
@@ -83,7 +83,7 @@ def create_app(
     registry: Registry,
     *,
     config: Config,
-    policy: AccessPolicy | None = None,
+    access_control: AccessControl | None = None,
     observe: Observer | None = None,
     upload_proxy: UploadProxy | None = None,
     redirect_url: RedirectUrlFactory | None = None,
@@ -92,13 +92,13 @@ def create_app(
 ) -> OciApp:
     """Create the ASGI application.
 
-    `policy` defaults to allowing everything, which is the only policy that can be configured so far. `upload_proxy`
-    forwards upload requests to other nodes. `redirect_url` returns a URL from which clients can download a blob without
-    going through this node. `peer_match` replaces the public routes with those of the peer API.
+    `access_control` defaults to allowing everything. `upload_proxy` forwards upload requests to other nodes.
+    `redirect_url` returns a URL from which clients can download a blob without going through this node. `peer_match`
+    replaces the public routes with those of the peer API.
     """
-    access, external_url = Authorizer(policy or AllowAllPolicy()), None if peer_match else config.http.external_url
+    control, external_url = access_control or AccessControl(), None if peer_match else config.http.external_url
     has_cors = bool(config.http.cors_origins)
-    context = Context(registry, access, config.limits, upload_proxy, redirect_url, health, external_url, has_cors)
+    context = Context(registry, control, config.limits, upload_proxy, redirect_url, health, external_url, has_cors)
     return OciApp(context, observe or NullObserver(), peer_match or routes.match)
 
 
@@ -122,12 +122,10 @@ async def _serve(context: Context, observer: Observer, match: Matcher, request: 
     logs.request_id.set(request.request_id)
     options = parse_read_options(request)
     read_options.set(options)
-    if options.writes:
-        current_actor.set(request.actor)
     try:
         response = await _respond(context, match, request)
         if request.route in (routes.UPLOADS.name, routes.UPLOAD.name) and context.external_url is not None:
-            response = with_absolute_location(response, context.external_url.rstrip("/") or _base_url(request))
+            response = with_absolute_location(response, _base_url(context, request))
         if options.traces:
             response.headers = [*response.headers, *consistency_headers(request, options)]
         # An error while sending cannot become a response. It propagates to the server, which logs it and closes the
@@ -142,9 +140,11 @@ async def _serve(context: Context, observer: Observer, match: Matcher, request: 
         observer(request.record(clock.monotonic() - started_at))
 
 
-def _base_url(request: Request) -> str:
+def _base_url(context: Context, request: Request) -> str:
+    if context.external_url:
+        return context.external_url.rstrip("/")
     if FORWARDED not in request.scope and not _FORWARDING_HEADERS.isdisjoint(request.headers):
-        _warn_once_of_untrusted_proxy(request.actor.address)
+        _warn_once_of_untrusted_proxy(request.address)
     return request.base_url
 
 
@@ -160,12 +160,23 @@ async def _respond(context: Context, match: Matcher, request: Request) -> Respon
     except (RouteUnknown, InvalidName) as error:
         redirect = _redirect_to_canonical_path(match, request) if match is routes.match else None  # Not for peers.
         return redirect or error_response(request, error)
+    reference, failure = matched.arguments[-1] if matched.arguments else "", None
     try:
-        return await _dispatch(context, matched, request)
+        response = await _dispatch(context, matched, request)
+        access.audit_transfer(context.access.audit, request, reference, response)
     except ClientClosedRequest:
         raise
     except Exception as error:
-        return error_response(request, error)
+        access.audit_refusal(context.access.audit, request, reference, error)
+        response, failure = error_response(request, error), type(error)
+    # Even a successful version check names the token endpoint, so that a client that has credentials can use them.
+    if response.status == 401 or (matched.route is routes.BASE and context.access.issue_token):
+        action = endpoint.action if (endpoint := matched.route.endpoints.get(request.method)) else None
+        if matched.route is routes.BLOB and request.method == "HEAD":
+            action = Action.PUSH  # This usually starts a push, and the ORAS library for Python gets only one token.
+        header = access.challenge(_base_url(context, request), action, request.repository, failure)
+        response.headers = [*response.headers, header]
+    return response
 
 
 def _redirect_to_canonical_path(match: Matcher, request: Request) -> Response | None:
@@ -188,10 +199,12 @@ async def _dispatch(context: Context, match: RouteMatch, request: Request) -> Re
         return Response(200, ((b"allow", ", ".join((*request.allowed, "OPTIONS")).encode()),))
     if endpoint is None:
         raise MethodNotAllowed(request.method, request.allowed)
-    if endpoint.action:
+    if endpoint.action and endpoint.action is not Action.PUBLIC:
         if reason := context.registry.halt_reason():
             raise StateUnconfirmed(reason)
-        context.access.authorize(request.principal, endpoint.action, match.repository)
+        await access.authorize(context.access.authenticator, request, endpoint.action)
+    if request.method not in ("GET", "HEAD"):
+        current_actor.set(request.actor)
     return await endpoint.handle(context, request, *match.arguments)
 
 

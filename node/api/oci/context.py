@@ -7,15 +7,19 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from consensus.model.names import Digest
-from node.access import Authorizer
+from node.access import Authenticator, NoAuthentication
 from node.api.oci.pagination import LongLists
 from node.api.oci.upload_proxy import UploadProxy
 from node.config.schema import LimitsConfig
 from node.http.errors import ClientLimitExceeded, Overloaded
+from node.http.request import Request
+from node.http.response import Response
 from node.registry.service import Registry
 from node.runtime.fair_share import PerClientUsage
+from node.telemetry.audit import Auditor, no_audit
 
 RedirectUrlFactory = Callable[[Digest], Awaitable[str]]
+TokenEndpoint = Callable[[Request], Awaitable[Response]]
 
 MAX_BUFFERED_BYTES = 128 * 1024 * 1024
 MAX_CLIENT_BYTES = MAX_BUFFERED_BYTES // 4
@@ -62,6 +66,15 @@ class ManifestBuffer:
 
 
 @dataclass(frozen=True, slots=True)
+class AccessControl:
+    """The authentication and the audit of requests. The defaults allow everything, and do not serve /token."""
+
+    authenticator: Authenticator = field(default_factory=NoAuthentication)
+    issue_token: TokenEndpoint | None = None
+    audit: Auditor = no_audit
+
+
+@dataclass(frozen=True, slots=True)
 class Context:
     """The handler dependencies of one gateway process.
 
@@ -72,7 +85,7 @@ class Context:
     """
 
     registry: Registry
-    access: Authorizer
+    access: AccessControl
     limits: LimitsConfig
     upload_proxy: UploadProxy | None = None
     redirect_url: RedirectUrlFactory | None = None

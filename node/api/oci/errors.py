@@ -24,6 +24,8 @@ An exception class that is not listed uses the rule of its nearest base class.
     AccessDenied                node.access
     ├── Unauthenticated         401 UNAUTHORIZED, WWW-Authenticate
     └── Forbidden               403 DENIED
+        └── InsufficientScope   401 UNAUTHORIZED, WWW-Authenticate
+    RateLimited                 node.access; 429 TOOMANYREQUESTS, Retry-After
     RegistryError               node.errors
     ├── RepositoryUnknown       404 NAME_UNKNOWN
     ├── ManifestUnknown         404 MANIFEST_UNKNOWN
@@ -47,6 +49,8 @@ An exception class that is not listed uses the rule of its nearest base class.
     ├── TagConflict             412 DENIED, ETag
     ├── ConditionFailed         412 DENIED, ETag
     ├── OperationDisabled       405 UNSUPPORTED, Allow
+    ├── ManagementError         503 UNAVAILABLE, Retry-After: a login needs a key or provider that is unavailable
+    │   └── InvalidRequest      400 UNSUPPORTED
     ├── OutcomeUnknown          503 UNAVAILABLE, Retry-After
     └── StateUnconfirmed        503 UNAVAILABLE, Retry-After
     RequestError                node.http.errors
@@ -128,6 +132,7 @@ _FULL = ErrorRule(
 _UNEXPECTED = ErrorRule(
     500, "UNKNOWN", 0, "internal server error. Search the node's log for this request ID for details.", logged=True
 )
+_OAUTH_CODES = {401: "invalid_grant", 429: "slow_down", 503: "temporarily_unavailable"}
 _MALFORMED_NAMES = {"digest": ErrorRule(400, "DIGEST_INVALID"), "repository": ErrorRule(400, "NAME_INVALID")}
 
 RULES: dict[type[BaseException], ErrorRule] = {
@@ -156,7 +161,9 @@ RULES: dict[type[BaseException], ErrorRule] = {
         503, "UNAVAILABLE", 2, "a request to another registry node failed. Retry shortly.", logged=True
     ),
     access.Unauthenticated: ErrorRule(401, "UNAUTHORIZED"),
+    access.InsufficientScope: ErrorRule(401, "UNAUTHORIZED"),
     access.AccessDenied: ErrorRule(403, "DENIED"),
+    access.RateLimited: ErrorRule(429, "TOOMANYREQUESTS"),
     errors.RepositoryUnknown: ErrorRule(404, "NAME_UNKNOWN"),
     errors.ManifestUnknown: ErrorRule(404, "MANIFEST_UNKNOWN"),
     errors.BlobUnknown: ErrorRule(404, "BLOB_UNKNOWN"),
@@ -179,6 +186,8 @@ RULES: dict[type[BaseException], ErrorRule] = {
     errors.TagConflict: ErrorRule(412, "DENIED"),
     errors.ConditionFailed: ErrorRule(412, "DENIED"),
     errors.OperationDisabled: ErrorRule(405, "UNSUPPORTED"),
+    errors.ManagementError: ErrorRule(503, "UNAVAILABLE", 2),
+    errors.InvalidRequest: ErrorRule(400, "UNSUPPORTED"),
     errors.OutcomeUnknown: _UNAVAILABLE,
     errors.StateUnconfirmed: ErrorRule(503, "UNAVAILABLE", 2),
     http_errors.RouteUnknown: ErrorRule(404, "UNSUPPORTED"),
@@ -215,7 +224,10 @@ def error_response(request: Request, error: Exception) -> Response:
         entries = [_error(rule, message, {"digest": str(digest)}) for digest in error.missing]
     else:
         entries = [_error(rule, message, _detail(request, error, rule))]
-    return Response(rule.status, _headers(request, error, rule), msgspec.json.encode({"errors": entries}))
+    body: dict[str, Any] = {"errors": entries}
+    if request.route == "token":  # OAuth clients read these fields (RFC 6749, section 5.2).
+        body |= {"error": _OAUTH_CODES.get(rule.status, "invalid_request"), "error_description": message}
+    return Response(rule.status, _headers(request, error, rule), msgspec.json.encode(body))
 
 
 def _error(rule: ErrorRule, message: str, detail: dict[str, Any] | None) -> dict[str, Any]:
@@ -265,8 +277,8 @@ def _headers(request: Request, error: Exception, rule: ErrorRule) -> list[Header
     if rule.retry_seconds:
         headers.append((b"retry-after", b"%d" % rule.retry_seconds))
     match error:
-        case access.Unauthenticated():
-            headers.append((b"www-authenticate", b'Basic realm="meridian", charset="UTF-8"'))
+        case access.RateLimited():
+            headers.append((b"retry-after", b"%d" % error.retry_seconds))
         case errors.UploadOutOfOrder():
             headers += progress_headers(error.progress)
         case errors.TagConflict() | errors.ConditionFailed() if error.current:

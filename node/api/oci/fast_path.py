@@ -7,35 +7,36 @@ never sends an error: any request that cannot succeed immediately is left to the
 from __future__ import annotations
 
 import sqlite3
-from functools import lru_cache
+from functools import lru_cache, partial
 
 from consensus.errors import ConsensusError
 from consensus.model.names import Digest, Reference, RepositoryName, parse_reference
 from consensus.system import clock
-from node.access import ANONYMOUS, Action
+from node.access import Action
 from node.api.oci import routes
 from node.api.oci.blobs import blob_headers, blob_location, content_range
 from node.api.oci.context import Context
 from node.api.oci.manifests import manifest_headers, skips_existing_images
 from node.api.oci.ranges import parse_ranges
+from node.http.batch import Batch
 from node.http.errors import RangeUnsatisfiable, RouteUnknown
 from node.http.head import RequestHead
 from node.http.request import MIN_SENDFILE_BYTES, Observer, get_request_id
 from node.http.response import COMMON_HEADERS, Header
 from node.http.writer import SocketWriter
 from node.storage.reader import FileReader
+from node.telemetry.audit import AuditType
 from node.telemetry.records import RequestRecord
 from replication.stores import StoreError
 
 MAX_FILE_BYTES = 1024 * 1024  # For larger blobs, the application's overhead is negligible.
 
 # Headers that the application evaluates in a pull but this module does not. Any of them disables the fast path.
-_SLOW_PATH_HEADERS = frozenset(
-    b"authorization if-match if-none-match if-range meridian-consistency meridian-explain origin".split()
-)
+_SLOW_PATH_HEADERS = frozenset(b"if-match if-none-match if-range meridian-consistency meridian-explain origin".split())
 _OK, _PARTIAL = b"HTTP/1.1 200 OK\r\n", b"HTTP/1.1 206 Partial Content\r\n"
 
-_Sent = tuple[int, int]  # The status and the body size in bytes.
+_Pull = tuple[routes.Route, RepositoryName, Reference]
+_Sent = tuple[int, int, Digest]  # The status, the body size in bytes, and the digest of the content.
 
 
 class PullFastPath:
@@ -43,10 +44,12 @@ class PullFastPath:
 
     def __init__(self, context: Context, observer: Observer) -> None:
         self._vary_line = b"vary: Origin\r\n" if context.has_cors else b""  # As the CORS middleware adds it.
-        self._access = context.access
+        self._access = context.access.authenticator
+        self._audit = context.access.audit
         self._registry = context.registry
         self._pulls = context.registry.fast_pulls
         self._observer = observer
+        self._records = Batch()
 
     def try_respond(
         self, method: bytes, head: RequestHead, writer: SocketWriter, client: str, date_line: bytes
@@ -61,12 +64,13 @@ class PullFastPath:
         ):
             return False
         route, repository, reference = pull
-        if not self._access.allows(ANONYMOUS, Action.PULL, repository):
-            return False
         request_id = get_request_id(headers)
         head_suffix = b"%bx-request-id: %b\r\n%b\r\n\r\n" % (self._vary_line, request_id.encode(), date_line)
         blob = reference if route is routes.BLOB and isinstance(reference, Digest) else None
         try:
+            caller = self._access.try_authenticate(headers.get(b"authorization"), client)
+            if caller is None or not caller.allows(Action.PULL, repository.value):
+                return False
             if blob:
                 sent = self._blob(repository, blob, headers.get(b"range"), head_suffix, writer)
             else:
@@ -75,24 +79,31 @@ class PullFastPath:
             return False  # Nothing has been sent. The application hits the same error and reports it.
         if sent is None:
             return False
-        self._pulls.record_read()
-        if blob:
-            self._registry.record_pull(repository, blob)
+        self._access.record_request(caller, client)
+        seconds, traceparent = clock.monotonic() - started_at, headers.get(b"traceparent", b"").decode("latin-1")
         record = RequestRecord(
-            request_id=request_id,
-            method=method.decode(),
-            route=route.name,
-            status=sent[0],
-            seconds=clock.monotonic() - started_at,
-            bytes_in=0,
-            bytes_out=sent[1],
-            repository=repository.value,
-            client=client,
-            traceparent=headers.get(b"traceparent", b"").decode("latin-1"),
+            request_id, method.decode(), route.name, sent[0], seconds, 0, sent[1], repository.value, client, traceparent
         )
+        self._records.add(partial(self._record, record, caller.name, pull, sent[2]))
+        return True
+
+    def _record(self, record: RequestRecord, principal: str, pull: _Pull, digest: Digest) -> None:
+        """Add a served pull to the audit files, the metrics and the access log."""
+        route, repository, reference = pull
+        self._audit(
+            AuditType.BLOB_PULLED if route is routes.BLOB else AuditType.MANIFEST_PULLED,
+            principal,
+            record.client,
+            record.repository,
+            tag="" if isinstance(reference, Digest) else reference.value,
+            digest=str(digest),
+            detail="HEAD" if record.method == "HEAD" else "",
+        )
+        self._pulls.record_read()
+        if route is routes.BLOB:
+            self._registry.record_pull(repository, digest)
         self._observer.request_started()
         self._observer(record)
-        return True
 
     def _manifest(
         self,
@@ -111,7 +122,7 @@ class PullFastPath:
         if content is None or len(content) >= MIN_SENDFILE_BYTES:
             return None
         writer.write(lines + head_suffix + content)
-        return 200, len(content)
+        return 200, len(content), view.digest
 
     def _blob(
         self, repository: RepositoryName, digest: Digest, ranges: bytes | None, head_suffix: bytes, writer: SocketWriter
@@ -130,7 +141,7 @@ class PullFastPath:
                 return None
         finally:
             reader.close()
-        return status, count
+        return status, count, digest
 
 
 def _send(writer: SocketWriter, lines: bytes, reader: FileReader, offset: int, count: int) -> bool:
@@ -152,7 +163,7 @@ def _send(writer: SocketWriter, lines: bytes, reader: FileReader, offset: int, c
 
 
 @lru_cache(maxsize=1024)  # The same size as the cache of `routes.match`.
-def _parse_pull(method: bytes, url: bytes) -> tuple[routes.Route, RepositoryName, Reference] | None:
+def _parse_pull(method: bytes, url: bytes) -> _Pull | None:
     """Return the route, repository and reference of a pull, or None for any other request.
 
     The query is ignored because no pull depends on it. containerd uses it to name the upstream registry that it expects

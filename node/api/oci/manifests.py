@@ -9,6 +9,8 @@ from typing import NoReturn
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, Reference, RepositoryName, Tag, parse_media_type, parse_reference
+from node.access import Action
+from node.api.oci.access import reauthorize
 from node.api.oci.context import Context
 from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, require_match
 from node.errors import ContentTooLarge
@@ -76,6 +78,7 @@ async def put_manifest(context: Context, request: Request, repository: Repositor
     media_type = parse_media_type(content_type) if content_type else ""
     content = await _read_body(context, request)
     try:
+        await reauthorize(context.access.authenticator, request, Action.PUSH)
         push = ManifestPush(
             content=content,
             media_type=media_type,

@@ -24,7 +24,7 @@ Handler = Callable[..., Awaitable[Response]]
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """The handler for one method of a route, and the permission that it needs (None for no further check)."""
+    """The handler for one method of a route, and the permission that it needs. Only the peer API may use None."""
 
     action: Action | None
     handle: Handler
@@ -71,8 +71,16 @@ async def get_health(context: Context, request: Request) -> Response:
     return Response(503 if reason else 200, (JSON, (b"cache-control", b"no-store")), msgspec.json.encode(body))
 
 
-ROOT = Route("root", dict.fromkeys(("GET", "HEAD"), Endpoint(None, get_root)))
-HEALTH = Route("health", dict.fromkeys(("GET", "HEAD"), Endpoint(None, get_health)))
+async def get_token(context: Context, request: Request) -> Response:
+    """Issue a token (see `node.api.oci.token`)."""
+    if context.access.issue_token is None:
+        raise RouteUnknown('this node issues no tokens, because its auth.mode is "none"')
+    return await context.access.issue_token(request)
+
+
+ROOT = Route("root", dict.fromkeys(("GET", "HEAD"), Endpoint(Action.PUBLIC, get_root)))
+HEALTH = Route("health", dict.fromkeys(("GET", "HEAD"), Endpoint(Action.PUBLIC, get_health)))
+TOKEN = Route("token", dict.fromkeys(("GET", "POST"), Endpoint(Action.PUBLIC, get_token)))
 BASE = Route("base", dict.fromkeys(("GET", "HEAD"), Endpoint(Action.CONNECT, get_base)))
 CATALOG = Route("catalog", dict.fromkeys(("GET", "HEAD"), Endpoint(Action.LIST, tags.get_catalog)))
 MANIFEST = Route(
@@ -103,10 +111,18 @@ UPLOAD = Route(
         "DELETE": Endpoint(Action.PUSH, uploads.route_to_owner(uploads.delete_upload)),
     },
 )
-TAGS = Route("tags", dict.fromkeys(("GET", "HEAD"), Endpoint(Action.LIST, tags.get_tags)))
+TAGS = Route("tags", dict.fromkeys(("GET", "HEAD"), Endpoint(Action.PULL, tags.get_tags)))
 REFERRERS = Route("referrers", dict.fromkeys(("GET", "HEAD"), Endpoint(Action.PULL, referrers.get_referrers)))
 
-_FIXED_PATHS = {b"/": ROOT, b"*": ROOT, b"/healthz": HEALTH, b"/v2": BASE, b"/v2/": BASE, b"/v2/_catalog": CATALOG}
+_FIXED_PATHS = {
+    b"/": ROOT,
+    b"*": ROOT,
+    b"/healthz": HEALTH,
+    b"/token": TOKEN,
+    b"/v2": BASE,
+    b"/v2/": BASE,
+    b"/v2/_catalog": CATALOG,
+}
 
 
 @lru_cache(maxsize=1024)  # The size also bounds the memory that long paths can use.

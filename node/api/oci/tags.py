@@ -36,18 +36,17 @@ async def get_catalog(context: Context, request: Request) -> Response:
 
     async def listing(after: str | None, limit: int) -> list[str]:
         visible: list[str] = []
-        names = [""] * limit
-        while len(visible) < limit == len(names):
-            names = await context.registry.repositories(after, limit)
-            visible += [name for name in names if _is_visible(context, request, name)]
-            after = names[-1] if names else None
+        batch_size = limit
+        while limit:
+            names = await context.registry.repositories(after, batch_size)
+            visible += [name for name in names if request.caller.allows(Action.LIST, name)]
+            if len(visible) >= limit or len(names) < batch_size:
+                break
+            after, batch_size = names[-1], max(limit, context.limits.page_size)
+            await context.long_lists.wait_for_turn()
         return visible[:limit]
 
     return await _list(context, request, listing, path="/v2/_catalog", key="repositories")
-
-
-def _is_visible(context: Context, request: Request, name: str) -> bool:
-    return context.access.allows(request.principal, Action.LIST, RepositoryName(name))
 
 
 async def _list(

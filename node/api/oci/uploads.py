@@ -5,10 +5,11 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, RepositoryName
-from node.access import Action
+from node.access import ALL_REPOSITORIES, Action
 from node.api.oci.blobs import blob_location
 from node.api.oci.context import Context
 from node.api.oci.ranges import parse_content_range
@@ -16,6 +17,7 @@ from node.errors import ContentTooLarge, UploadProgress
 from node.http.request import Request
 from node.http.response import Header, Response
 from node.registry.upload_ids import with_offset
+from node.telemetry.audit import AuditType
 from replication.stores import DigestMismatch
 
 ALGORITHMS = ("sha256", "sha512")
@@ -144,8 +146,15 @@ async def _mount(context: Context, request: Request, repository: RepositoryName)
         digest, source = Digest.parse(text), RepositoryName.parse(name) if name else None
     except InvalidName:
         return None
-    is_allowed = context.access.allows(request.principal, Action.PULL, source)
-    return digest if is_allowed and await context.registry.mount_blob(repository, digest, source) else None
+    origin = source.value if source else ALL_REPOSITORIES
+    audit = partial(context.access.audit, principal=request.caller.name, address=request.address, digest=str(digest))
+    if not request.caller.allows(Action.PULL, origin):
+        audit(AuditType.REQUEST_DENIED, repository=name, detail=f"mount into {repository}")
+        return None
+    if not await context.registry.mount_blob(repository, digest, source):
+        return None
+    audit(AuditType.BLOB_MOUNTED, repository=name, detail=f"into {repository}")
+    return digest
 
 
 def _first(request: Request, name: str) -> str:

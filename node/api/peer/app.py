@@ -17,7 +17,6 @@ from pathlib import Path
 import msgspec
 
 from consensus.model.names import StoreId
-from node.access import AccessPolicy
 from node.api.oci import blobs, routes
 from node.api.oci.app import OciApp, create_app
 from node.api.oci.context import Context
@@ -70,7 +69,6 @@ def create_peer_app(
     config: Config,
     inventory: Path,
     extra_routes: Mapping[bytes, Route],
-    policy: AccessPolicy | None = None,
     observe: Observer | None = None,
 ) -> OciApp:
     """Create the application for the peer API listener, which has already authenticated the caller.
@@ -96,7 +94,7 @@ def create_peer_app(
         INVENTORY_PATH.encode(): Route("inventory", {"GET": Endpoint(None, get_inventory)}),
         **extra_routes,
     }
-    return create_app(registry, config=config, policy=policy, observe=observe, peer_match=partial(_match, exact))
+    return create_app(registry, config=config, observe=observe, peer_match=partial(_match, exact))
 
 
 def _int_parameter(request: Request, name: str) -> int:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import click
 
 from consensus.system import clock
-from node.cli.client import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, pass_client
+from node.cli.client import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, open_client, pass_client
 from node.cli.main import config_option, find_config
 from node.cli.output import json_option, row_of, show_json, show_table, warn
 from node.config.addresses import reachable_address
@@ -81,7 +81,8 @@ def check(client: ApiClient, timeout: float, as_json: bool) -> None:
 @click.option(
     "--server",
     metavar="MEMBER|URL",
-    help="The member to write to, or the URL of a tunnel to its registry address. By default, any healthy member.",
+    help="The member to write to, or the URL of a tunnel to its registry address. By default, any healthy member. "
+    "A URL needs an administrator's login if the cluster has authentication.",
 )
 @click.option("--replay", is_flag=True, help="Make the missing writes on the cluster, instead of only listing them.")
 @json_option
@@ -163,7 +164,9 @@ async def _connect(
     for member in membership.members if membership else ():
         addresses[member.name] = reachable_address(member, member.peer_address, config.cluster.peer_api_addresses)
     if server and server not in addresses:
-        return await stack.enter_async_context(new_client(base_url=server if "://" in server else f"http://{server}"))
+        with closing(open_client(server)) as api:
+            headers |= api.credentials()
+        return await stack.enter_async_context(new_client(base_url=api.server, verify=api.tls))
     client = await stack.enter_async_context(new_client(verify=client_context(config)()))
     problems = []
     for name in [server] if server else sorted(addresses.keys() - {config.node.name}):

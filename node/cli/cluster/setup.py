@@ -17,7 +17,7 @@ import click
 from node.cli.client import SLOW_TIMEOUT_SECONDS, ApiClient, pass_client
 from node.cli.cluster.recovery import stopped_node
 from node.cli.main import config_option, find_config, serve
-from node.cli.output import json_option, show_json
+from node.cli.output import json_option, show_json, warn
 from node.config.addresses import is_loopback, member_addresses, member_entry, split_address
 from node.config.editing import update_file
 from node.config.loader import ConfigWithOrigins, environment, load_with_origins
@@ -72,6 +72,8 @@ def create(path: Path | None, region: str | None, address: str, name: str | None
     stopped standalone node becomes the first member with all of its data. If the node is a member already, it is only
     started.
 
+    If listen.address is not a loopback address and auth.mode is not set, authentication is turned on, which needs TLS.
+
     \b
     Example:
       meridian cluster create --region eu --address 10.0.0.1
@@ -98,6 +100,10 @@ def create(path: Path | None, region: str | None, address: str, name: str | None
         NodeIdentity.from_config(config)
     click.echo(f"{config.node.name} is a member of the cluster; its configuration is in {path}")
     click.echo("to add members, run `meridian cluster token` while this node is running")
+    if config.auth.mode == "none":
+        click.echo(f'the registry has no authentication; to turn it on, set auth.mode = "rbac" in {path}')
+    else:
+        click.echo(f"to create the first administrator, run `meridian user create NAME --role admin --config {path}`")
     _start(path, no_start)
 
 
@@ -169,6 +175,8 @@ def join(text: str, path: Path | None, no_start: bool, **node: Any) -> None:
     from the cluster, and writes them to the data directory and the configuration file, by default ./meridian.toml. A
     removed member can join again, and keeps its blobs. If the node has joined with TOKEN already, it is only started.
 
+    If the cluster has authentication, the command turns it on for this node too.
+
     \b
     Example:
       meridian cluster join TOKEN --region us --address 10.1.0.1
@@ -226,7 +234,10 @@ def _join(parsed: Token, path: Path, data_dir: Path, settings: dict[str, Any]) -
     address, region = entry.partition("=")[2], settings["node.region"]
     request = JoinRequest(secret=parsed.secret, name=name, region=region, address=address, csr=signing_request(key))
     reply = request_certificate(parsed, ca, request)
-    config = update_file(path, settings | {"cluster.members": [entry, *reply.voters], "cluster.role": reply.role})
+    settings |= {"cluster.members": [entry, *reply.voters], "cluster.role": reply.role}
+    config = update_file(path, settings | ({} if reply.auth_mode == "none" else {"auth.mode": reply.auth_mode}))
+    if config.auth.mode != reply.auth_mode:
+        warn(f'this node has auth.mode "{config.auth.mode}", but the cluster has "{reply.auth_mode}"')
     if identity:
         offline.rejoin(config)
     (data_dir / TLS_DIRECTORY / NEW_CA_FILE).unlink(missing_ok=True)
@@ -236,11 +247,18 @@ def _join(parsed: Token, path: Path, data_dir: Path, settings: dict[str, Any]) -
 
 
 def _load(path: Path | None) -> tuple[Path, ConfigWithOrigins]:
-    """Load the configuration. A missing file is created first, because relative paths are resolved against it."""
+    """Load the configuration. A missing file is created first, because relative paths are resolved against it.
+
+    Authentication is turned on if the registry listens beyond loopback, and the configuration does not decide that.
+    """
     path = find_config(path) or Path("meridian.toml")
     if not path.exists():
         path.parent.mkdir(parents=True, exist_ok=True)
         path.touch()
+    given = load_with_origins(path, environment(), is_checked=False)
+    listen = given.config.listen
+    if given.origins["auth.mode"] == "default" and not (is_loopback(listen.address) or listen.allow_unauthenticated):
+        update_file(path, {"auth.mode": "rbac"})
     return path, load_with_origins(path, environment())
 
 

@@ -92,6 +92,8 @@ def _blob_line(blobs: BlobSafety | None) -> str:
 
 def _summary_lines(result: ClusterStatus) -> Iterator[str]:
     """Yield the lines below the table: the members' problems, then the failures that the cluster can tolerate."""
+    from node.features.cluster.diagnosis import check_access
+
     for member in result.members:
         if member.alarm or member.reason:
             yield f"{member.member}: {member.alarm or member.reason}"
@@ -99,6 +101,7 @@ def _summary_lines(result: ClusterStatus) -> Iterator[str]:
     if failed := [link for link in result.links if link.problem and {link.source, link.target} <= up]:
         yield f"warning: connections between running members fail ({len(failed)}): run `meridian doctor`"
     yield from (f"warning: {warning}" for warning in result.warnings)
+    yield from (f"warning: {each.problem}. {each.fix}" for each in check_access(result))
     voters = [member for member in result.members if member.voter]
     if not result.has_quorum:
         running = sum(_state(member) in {"up", "waiting"} for member in voters)

@@ -1,7 +1,8 @@
 """A backup's copy of the state database. Every function blocks, and opens its own connection.
 
-The copy belongs to no cluster. It has no internal resources, and its only store is the backup, so `blob_locations`
-lists exactly the blobs that the backup holds.
+The copy belongs to no cluster. Of the internal resources, it has only the ids of the secret keys, the users of
+identity providers and the audit checkpoints. Its only store is the backup, so `blob_locations` lists exactly the blobs
+that the backup holds.
 """
 
 from __future__ import annotations
@@ -23,9 +24,13 @@ from consensus.state.cluster import stored_membership
 from consensus.state.resources import list_resources
 from consensus.state.view import ReadTxn
 from consensus.version import INITIAL_CLUSTER_VERSION
+from node.auth.state import EXTERNAL_USER
+from node.features.audit.checkpoints import CHECKPOINT_KIND, SIGNER_KIND
 from node.features.backup.streams import DamagedContent
 from node.resources.keys import KEY_KIND
 from replication.placement.scan import is_allowed
+
+_KEPT_INTERNAL_KINDS = (KEY_KIND, EXTERNAL_USER, CHECKPOINT_KIND, SIGNER_KIND)
 
 _SCHEMA = "SELECT type, name, iif(type = 'trigger', sql, '') FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*'"
 _IMAGES = """
@@ -122,7 +127,7 @@ def detach(path: Path, blobs: Iterable[Digest], store_id: str = "", cluster_id: 
     """Remove everything that describes the old cluster, and record one store that has exactly `blobs`."""
     from node.features.enabled import KINDS
 
-    kept = msgspec.json.encode([KEY_KIND, *(kind.name for kind in KINDS)]).decode()
+    kept = msgspec.json.encode([*_KEPT_INTERNAL_KINDS, *(kind.name for kind in KINDS)]).decode()
     with _open(path) as connection:
         connection.execute("PRAGMA secure_delete = ON")
         connection.execute("BEGIN")

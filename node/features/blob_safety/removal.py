@@ -18,6 +18,7 @@ from consensus.state.commands import RemoveLeaseHolder
 from consensus.state.resources import list_resources
 from consensus.system import clock
 from node.access import Action
+from node.auth import signing_keys
 from node.controllers import ControllerContext
 from node.errors import Conflict, InvalidRequest, MemberUnknown, SecretUnavailable
 from node.features.blob_safety.api import AffectedImage, assess
@@ -117,7 +118,7 @@ async def cancel_removal(services: Services, request: MemberRequest) -> Removal:
 
 
 async def remove_by_force(services: Services, name: str, *, replaced: bool = False) -> Removal:
-    """Declare a member lost: remove it, revoke its certificates, and replace the secret key.
+    """Declare a member lost: remove it, revoke its certificates, and replace the secret and signing keys.
 
     Repeating this for a removed member lists the images again. With `replaced`, the next node that joins under the
     name takes over the member's role.
@@ -147,6 +148,9 @@ async def remove_by_force(services: Services, name: str, *, replaced: bool = Fal
             await services.keyring.rotate()
     except SecretUnavailable:
         warnings.append("the secret key was not replaced, because a member is unreachable: repeat this command later")
+    if await services.read(signing_keys.read_keys):
+        await signing_keys.rotate(services.read, services.proposer, services.keyring, revoke=True)
+        warnings.append("the token signing key was replaced, so users who logged in before must log in again")
     layout = await services.read(partial(read_layout, services.config, await survey(services.cluster)))
     safety = await assess(services.local.read, services.cluster, layout)
     return Removal(name, removed=True, warnings=tuple(warnings), images=safety.images, truncated=safety.truncated)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from functools import partial
+
 from consensus.model.names import Digest, RepositoryName
 from consensus.state import catalog
 from consensus.state.view import ReadTxn
@@ -9,7 +12,7 @@ from node.access import Action
 from node.errors import NotFound
 from node.management.operation import operation
 from node.management.services import Services
-from node.schemas.api import ApiRequest, Limit, NameCursor, NumberCursor, Page, Repository, Time, page_of
+from node.schemas.api import MAX_PAGE_SIZE, ApiRequest, Limit, NameCursor, NumberCursor, Page, Repository, Time, page_of
 from node.schemas.replication import Schema
 from node.telemetry.logs import timestamp
 
@@ -91,10 +94,17 @@ class ManifestSummary(Schema, frozen=True):
     pushed_by: str
 
 
-@operation("GET", "/repositories", Action.LIST)
+@operation("GET", "/repositories", Action.LIST, delegated=Action.LIST)
 async def list_repositories(services: Services, query: RepositoryQuery) -> Page[RepositorySummary]:
-    """List the repositories, sorted by name."""
-    rows = await services.read(lambda txn: catalog.repositories(txn, query.after, query.limit + 1))
+    """List the repositories that the caller may list, sorted by name."""
+    rows, after, batch_size = list[catalog.ListedRepository](), query.after, query.limit + 1
+    while True:
+        batch = await services.read(partial(catalog.repositories, after=after, limit=batch_size))
+        rows += [row for row in batch if services.caller.allows(Action.LIST, row.name)]
+        if len(rows) > query.limit or len(batch) < batch_size:
+            break
+        after, batch_size = batch[-1].name, MAX_PAGE_SIZE
+        await asyncio.sleep(0)
     items = [
         RepositorySummary(
             name=row.name,

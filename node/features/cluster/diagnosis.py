@@ -68,7 +68,7 @@ def check_settings(config: Config) -> Iterator[Finding]:
         yield Finding("error", "settings", problem, fix)
     if config.auth.mode == "none" and not is_loopback(listen.address):
         problem = f"any client that can reach {listen.address} can push and delete images"
-        fix = "Listen on 127.0.0.1 behind a proxy that authenticates clients, or restrict the port with a firewall."
+        fix = 'Set auth.mode = "rbac", and create an administrator with `meridian user create NAME --role admin`.'
         yield Finding("warning", "settings", problem, fix)
     if not config.storage.scrub_bytes_per_second and not config.s3.bucket:
         problem = "scrubbing is off, so corrupt blobs are not found and repaired in the background"
@@ -132,6 +132,21 @@ def check_cluster(status: ClusterStatus, now_ms: int) -> Iterator[Finding]:
         if row.certificate_expires_ms is not None:
             yield from check_member_expiry(row.member, row.certificate_expires_ms - now_ms)
     yield from check_links(status.links, [row.member for row in status.members if row.alarm])
+    yield from check_access(status)
+
+
+def check_access(status: ClusterStatus) -> Iterator[Finding]:
+    """Check that the members agree on authentication, and that there is an administrator."""
+    open_members = [row.member for row in status.members if row.auth_mode == "none"]
+    if open_members and any(row.auth_mode == "rbac" for row in status.members):
+        problem = f'auth.mode is "none" on {", ".join(open_members)}, where clients bypass the role bindings'
+        yield Finding("warning", "access", problem, 'Set auth.mode = "rbac" on every member, and restart it.')
+    if status.needs_administrator:
+        fix = (
+            "On a node, run `meridian user create NAME --role admin`. That does not help if a deny rule has locked the "
+            "administrators out: `meridian auth can-i manage --as user:NAME` names the rule to delete."
+        )
+        yield Finding("warning", "access", "authentication is on, but no account is an administrator", fix)
 
 
 def check_blobs(blobs: BlobSafety) -> Iterator[Finding]:

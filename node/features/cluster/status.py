@@ -16,7 +16,8 @@ from msgspec.structs import replace
 
 from consensus.errors import LogUnavailable, StateRejected
 from consensus.model.members import Member
-from node.access import Action
+from consensus.state.view import ReadTxn
+from node.access import ALL_REPOSITORIES, Action
 from node.cluster import calls
 from node.cluster.client import UnreachableMember
 from node.cluster.local import LocalMember
@@ -45,6 +46,7 @@ class MemberInspection(Schema, frozen=True):
     alarm: str = ""
     certificate_expires_ms: int | None = None
     links: tuple[PortProbe, ...] = ()
+    auth_mode: str = "none"  # Releases before 0.5 send none, and have no authentication.
 
 
 class MemberRow(Schema, frozen=True):
@@ -58,6 +60,7 @@ class MemberRow(Schema, frozen=True):
         blobs_reachable: Whether it has a working peer API connection to and from every other member that responded.
         alarm: The reason why it has halted, and the remedy.
         reason: The reason why it is not up.
+        auth_mode: Its setting `auth.mode`.
     """
 
     member: str
@@ -73,6 +76,7 @@ class MemberRow(Schema, frozen=True):
     certificate_expires_ms: int | None = None
     alarm: str = ""
     reason: str = ""
+    auth_mode: str = ""
 
 
 class ClusterStatus(Schema, frozen=True):
@@ -84,6 +88,7 @@ class ClusterStatus(Schema, frozen=True):
         warnings: The risks in the number and the placement of the voters.
         links: The connections that the responding members have just tried.
         removed: Whether `reported_by` has been removed from the cluster. The other fields are then out of date.
+        needs_administrator: Whether `reported_by` has authentication, and no account has the permission manage.
     """
 
     cluster_id: str
@@ -96,6 +101,7 @@ class ClusterStatus(Schema, frozen=True):
     warnings: tuple[str, ...] = ()
     links: tuple[PortProbe, ...] = ()
     removed: bool = False
+    needs_administrator: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +129,7 @@ async def inspect(inspector: Inspector, request: NoArguments) -> MemberInspectio
         alarm=alarm.message if alarm else "",
         certificate_expires_ms=expires_ms,
         links=await probe_members(config, inspector.members.membership),
+        auth_mode=config.auth.mode,
     )
 
 
@@ -183,7 +190,17 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
         warnings=tuple(voter_warnings(membership)) if membership else (),
         links=links,
         removed=(alarm := read_alarm(config.data)) is not None and alarm.kind == "removed",
+        needs_administrator=is_confirmed and config.auth.mode != "none" and not await _has_administrator(services),
     )
+
+
+async def _has_administrator(services: Services) -> bool:
+    def check(txn: ReadTxn) -> bool:
+        state = services.access.load(txn)
+        usable = (each for each in state.accounts.values() if each.credentials and not each.spec.get("disabled"))
+        return any(state.decide(each, Action.MANAGE, ALL_REPOSITORIES).allowed for each in usable)
+
+    return await services.local.read(check)
 
 
 async def _confirm_quorum(services: Services) -> tuple[bool, str]:
@@ -235,6 +252,7 @@ def member_row(
         certificate_expires_ms=details.certificate_expires_ms if details else None,
         alarm=details.alarm if details else "",
         reason="" if is_up else reason,
+        auth_mode=details.auth_mode if details else "",
     )
 
 

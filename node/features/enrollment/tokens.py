@@ -197,12 +197,16 @@ class JoinRequest(Schema, frozen=True):
 
 
 class JoinReply(Schema, frozen=True):
-    """A new member's PEM certificate, the CAs to trust, the voters as `cluster.members` entries, and its role."""
+    """A new member's PEM certificate, the CAs to trust, the voters as `cluster.members` entries, and its role.
+
+    `auth_mode` is that of the member that replies. Releases before 0.5 send none, and have no authentication.
+    """
 
     certificate: bytes
     trusted: bytes
     voters: tuple[str, ...]
     role: JoinRole
+    auth_mode: str = "none"
 
 
 async def redeem(services: Services, request: JoinRequest) -> JoinReply:
@@ -229,7 +233,8 @@ async def redeem(services: Services, request: JoinRequest) -> JoinReply:
         write = ResourceWrite(KIND, token_id(request.secret), msgspec.json.encode(used))
         if (await services.proposer.propose(WriteResources((write,), {KIND: mod_index}))).status is ResultStatus.DONE:
             voters = tuple(member_entry(each.name, each.raft_address, each.peer_address) for each in membership.voters)
-            return JoinReply(certificate=certificate, trusted=authority.trusted_pem, voters=voters, role=used.role)
+            trusted, mode = authority.trusted_pem, services.config.auth.mode
+            return JoinReply(certificate=certificate, trusted=trusted, voters=voters, role=used.role, auth_mode=mode)
     raise Conflict("too many nodes are joining at once; try again")
 
 

@@ -17,7 +17,7 @@ from consensus.model.names import RepositoryName, Tag
 from consensus.state import events
 from consensus.state.view import ReadTxn
 from consensus.system import clock
-from node.access import Action
+from node.access import ALL_REPOSITORIES, AccessDenied, Action, Caller, RateLimited
 from node.errors import Gone, InvalidRequest, NotFound, Problem, RegistryError
 from node.features.catalog.api import require_repository
 from node.management.operation import operation
@@ -63,7 +63,7 @@ class EventRecord(Schema, frozen=True):
         cursor: The position of the event, which is the same in every region.
         index: The log index of the change. The events of one atomic change have the same index.
         actor: The user or component that made the change.
-        address: The IP address of the client.
+        address: The IP address of the client. It is empty unless the caller has the permission audit, as is `hash`.
         region: The region that received the request.
         digest: The manifest or blob that was pushed or deleted, or the target of the tag that was set or deleted.
         previous: The former target of a tag that was moved or deleted.
@@ -105,21 +105,26 @@ async def stream_events(services: Services, query: EventQuery) -> AsyncIterator[
     """Return the events as server-sent events (HTML Living Standard, section 9.2).
 
     The stream ends when the gateway stops or cannot confirm that its state is current, so that the client reconnects,
-    possibly to another region. An error in the first read is raised here, before the response starts.
+    possibly to another region. It also ends when the caller's credentials expire or are revoked.
+
+    An error in the first read is raised here, before the response starts.
     """
     read_options.set(None)  # Reads without options never return stale results.
-    return _follow(services, query, await services.read(partial(_read_page, query)))
+    return _follow(services, query, await services.read(partial(_read_page, services.caller, query)))
 
 
-@operation("GET", "/events", Action.INSPECT, Gone, stream=stream_events)
+@operation("GET", "/events", Action.INSPECT, Gone, stream=stream_events, delegated=Action.PULL)
 async def list_events(services: Services, query: EventQuery) -> EventPage:
     """List events, oldest first, or follow them as they happen.
 
     With `Accept: text/event-stream` the response is an endless stream of server-sent events. The `id` of each message
     is a cursor, and the `Last-Event-ID` header takes precedence over `after`. Every region has the same events in the
     same order, so a client can resume from its last cursor anywhere.
+
+    A caller sees the events of the repositories that it may pull or audit. The other events need the permission
+    inspect.
     """
-    return await services.read(partial(_read_page, query))
+    return await services.read(partial(_read_page, services.caller, query))
 
 
 @operation("GET", "/repositories/{repository}/tags/{tag}/history", Action.PULL, NotFound)
@@ -134,24 +139,36 @@ async def list_tag_history(services: Services, query: TagHistoryQuery) -> Page[E
             raise NotFound(f"tag {query.repository}:{tag} not found, and it has no history")
         return found
 
-    return page_of([*map(_to_record, await services.read(read))], query.limit, lambda record: record.cursor)
+    records = [_to_record(services.caller, each) for each in await services.read(read)]
+    return page_of(records, query.limit, lambda record: record.cursor)
 
 
-def _read_page(query: EventQuery, txn: ReadTxn) -> EventPage:
+def _read_page(caller: Caller, query: EventQuery, txn: ReadTxn) -> EventPage:
+    sees_all = _is_visible(caller, "") and _is_visible(caller, ALL_REPOSITORIES)
+    is_visible = None if sees_all else partial(_is_visible, caller)
     after = events.latest_cursor(txn) if query.after == LATEST else int(query.after) if query.after else None
     try:
-        batch = events.read_events(txn, after, query.limit, repositories=query.repositories, types=query.types)
+        batch = events.read_events(
+            txn, after, query.limit, repositories=query.repositories, types=query.types, is_visible=is_visible
+        )
     except CursorExpired as error:
         raise Gone(Problem(f"{error}. Start again without a cursor to get the remaining ones.", "after")) from error
     except CursorUnknown as error:
         raise InvalidRequest(Problem(str(error), "after")) from error
     cursor = str(batch.cursor)
-    return EventPage(items=tuple(map(_to_record, batch.events)), next=cursor if batch.more else None, cursor=cursor)
+    items = tuple(_to_record(caller, each) for each in batch.events)
+    return EventPage(items=items, next=cursor if batch.more else None, cursor=cursor)
+
+
+def _is_visible(caller: Caller, repository: str) -> bool:
+    if not repository:
+        return caller.allows(Action.INSPECT)
+    return caller.allows(Action.PULL, repository) or caller.allows(Action.AUDIT, repository)
 
 
 async def _follow(services: Services, query: EventQuery, page: EventPage) -> AsyncIterator[bytes]:
     version: object = None
-    with suppress(RegistryError):  # The client gets the reason when it reconnects.
+    with suppress(RegistryError, AccessDenied, RateLimited):  # The client gets the reason when it reconnects.
         while not services.stopping.is_set():
             messages = [
                 b"id: %b\ndata: %b\n\n" % (each.cursor.encode(), msgspec.json.encode(each)) for each in page.items
@@ -165,17 +182,19 @@ async def _follow(services: Services, query: EventQuery, page: EventPage) -> Asy
                 if services.state.version() != version:
                     break
             version = services.state.version()
-            page = await services.read(partial(_read_page, msgspec.structs.replace(query, after=page.cursor)))
+            query = msgspec.structs.replace(query, after=page.cursor)
+            page = await services.read(partial(_read_page, await services.reauthenticate(), query))
 
 
-def _to_record(event: events.Event) -> EventRecord:
+def _to_record(caller: Caller, event: events.Event) -> EventRecord:
+    may_audit = caller.allows(Action.AUDIT, event.repository or ALL_REPOSITORIES)
     return EventRecord(
         cursor=str(event.cursor),
         index=event.entry,
         time=timestamp(event.time_ms),
         type=event.type,
         actor=event.actor,
-        address=event.address,
+        address=event.address if may_audit else "",
         region=event.region,
         repository=event.repository,
         tag=event.tag,
@@ -183,5 +202,5 @@ def _to_record(event: events.Event) -> EventRecord:
         previous=event.previous,
         resource=event.resource,
         detail=event.detail,
-        hash=event.hash.hex(),
+        hash=event.hash.hex() if may_audit else "",
     )

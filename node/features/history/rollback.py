@@ -89,9 +89,14 @@ class RollbackResult(Schema, frozen=True):
     plan: str
 
 
-@operation("POST", "/rollbacks", Action.MANAGE, NotFound, Conflict, Gone)
+@operation("POST", "/rollbacks", Action.MANAGE, NotFound, Conflict, Gone, delegated=Action.DELETE)
 async def roll_back_tags(services: Services, request: RollbackRequest) -> RollbackResult:
-    """Roll back one tag, or all tags under a glob, as one atomic change."""
+    """Roll back one tag, or all tags under a glob, as one atomic change.
+
+    The caller needs the permissions pull, push and delete on all repositories that can match.
+    """
+    for action in (Action.PULL, Action.PUSH, Action.DELETE):
+        services.caller.authorize(action, request.repositories)
     config = services.config.registry
     await services.read(events.latest_cursor)  # From now on, the local state has every acknowledged change.
     planned = await services.local.read(partial(_plan, request, config))

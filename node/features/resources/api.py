@@ -1,4 +1,7 @@
-"""The REST operations on resources, which are the same for every kind."""
+"""The REST operations on resources, which are the same for every kind.
+
+A maintainer sees and changes only the robots and role bindings of their own repositories.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +80,7 @@ class ResourcePut(ResourceQuery, frozen=True):
     dry_run: DryRun = False
 
 
-@operation("GET", "/kinds", Action.INSPECT)
+@operation("GET", "/kinds", Action.CONNECT)
 async def list_kinds(services: Services, _: ApiRequest) -> Page[KindSummary]:
     """List the kinds of resource that this node supports, with the schemas of their specs."""
     items = tuple(
@@ -87,49 +90,57 @@ async def list_kinds(services: Services, _: ApiRequest) -> Page[KindSummary]:
     return Page(items=items, next=None)
 
 
-@operation("GET", "/resources", Action.INSPECT)
+@operation("GET", "/resources", Action.INSPECT, delegated=Action.GRANT)
 async def list_all_resources(services: Services, query: AllResourcesQuery) -> Page[ResourceDocument]:
     """List the resources of all kinds, sorted by kind and name."""
     return await _page(services, services.resources.kinds, query)
 
 
-@operation("GET", "/resources/{kind}", Action.INSPECT, NotFound)
+@operation("GET", "/resources/{kind}", Action.INSPECT, NotFound, delegated=Action.GRANT)
 async def list_resources(services: Services, query: ResourcesQuery) -> Page[ResourceDocument]:
     """List the resources of one kind, sorted by name."""
     return await _page(services, [services.resources.find_kind(query.kind).name], query)
 
 
-@operation("GET", "/resources/{kind}/{name}", Action.INSPECT, NotFound)
+@operation("GET", "/resources/{kind}/{name}", Action.INSPECT, NotFound, delegated=Action.GRANT)
 async def get_resource(services: Services, query: ResourceQuery) -> ResourceDocument:
     """Get one resource."""
     kind = services.resources.find_kind(query.kind).name
     stored = await services.read(lambda txn: resources.get_resource(txn, kind, query.name))
-    if stored is None:
+    if stored is None or not _is_visible(services, stored):
         raise NotFound(f"{kind} {query.name} not found")
     return services.resources.to_document(stored)
 
 
-@operation("PUT", "/resources/{kind}/{name}", Action.MANAGE, NotFound, Conflict)
+@operation("PUT", "/resources/{kind}/{name}", Action.MANAGE, NotFound, Conflict, delegated=Action.GRANT)
 async def put_resource(services: Services, put: ResourcePut) -> ApplyResult:
     """Create or replace one resource."""
     kind = services.resources.find_kind(put.kind).name
     document = ResourceDocument(kind=kind, name=put.name, spec=put.spec, version=put.version, owner=put.owner)
-    return await services.resources.apply(ApplyRequest(resources=(document,), dry_run=put.dry_run), path="")
+    request = ApplyRequest(resources=(document,), dry_run=put.dry_run)
+    return await services.resources.apply(request, path="", caller=services.caller)
 
 
-@operation("DELETE", "/resources/{kind}/{name}", Action.MANAGE, NotFound, Conflict)
+@operation("DELETE", "/resources/{kind}/{name}", Action.MANAGE, NotFound, Conflict, delegated=Action.GRANT)
 async def delete_resource(services: Services, deletion: ResourceDeletion) -> ApplyResult:
     """Delete one resource."""
-    return await services.resources.delete(deletion.kind, deletion.name, deletion.version, dry_run=deletion.dry_run)
+    return await services.resources.delete(
+        deletion.kind, deletion.name, deletion.version, dry_run=deletion.dry_run, caller=services.caller
+    )
 
 
-@operation("POST", "/apply", Action.MANAGE, Conflict)
+@operation("POST", "/apply", Action.MANAGE, Conflict, delegated=Action.GRANT)
 async def apply_resources(services: Services, request: ApplyRequest) -> ApplyResult:
     """Create, replace and prune several resources as one atomic change.
 
     The response is sent once the change is in effect in every region.
     """
-    return await services.resources.apply(request)
+    return await services.resources.apply(request, caller=services.caller)
+
+
+def _is_visible(services: Services, stored: resources.StoredResource) -> bool:
+    caller, kind = services.caller, services.resources.kinds[stored.kind]
+    return caller.allows(Action.INSPECT) or caller.may_manage(stored.kind, kind.without_secrets(stored.spec))
 
 
 async def _page(services: Services, kinds: Iterable[str], query: AllResourcesQuery) -> Page[ResourceDocument]:
@@ -139,7 +150,10 @@ async def _page(services: Services, kinds: Iterable[str], query: AllResourcesQue
         found: list[resources.StoredResource] = []
         for kind in (each for each in kinds if each >= after_kind):
             after = after_name if kind == after_kind else ""
-            found += resources.list_resources(txn, kind, after, query.limit + 1 - len(found))
+            if services.caller.allows(Action.INSPECT):
+                found += resources.list_resources(txn, kind, after, query.limit + 1 - len(found))
+            else:
+                found += [each for each in resources.list_resources(txn, kind, after) if _is_visible(services, each)]
         return found
 
     stored, limit, size_bytes = await services.read(read), 0, 0

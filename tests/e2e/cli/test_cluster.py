@@ -122,6 +122,16 @@ def test_create_keeps_the_existing_settings_and_can_be_repeated(tmp_path: Path) 
     assert "whose data is not in" in fails(tmp_path, 1, *create)
 
 
+def test_create_turns_on_authentication_beyond_loopback(tmp_path: Path) -> None:
+    path = tmp_path / "meridian.toml"
+    path.write_text('[listen]\naddress = "0.0.0.0:5000"\n')
+    create = ("cluster", "create", "--region", "eu", "--address", "192.0.2.1", "--no-start")
+    assert "Set listen.tls_certificate" in fails(tmp_path, 2, *create)
+    path.write_text(f"{path.read_text()}allow_plaintext = true\n")
+    assert "first administrator" in succeeds(tmp_path, *create)
+    assert load(path, {}).auth.mode == "rbac"
+
+
 @pytest.mark.parametrize(
     ("members", "message"),
     [

@@ -137,6 +137,11 @@ def test_invalid_region_is_reported_in_one_line(tmp_path: Path) -> None:
     assert result.stderr == "meridian: unknown region 'mars'; the regions are eu, us, ap\n"
 
 
+def test_mistyped_auth_does_not_start_an_open_cluster(machine: Machine) -> None:
+    assert "AUTH: expected" in machine.local("up", code=1, AUTH="requried")
+    assert machine.eu.supervisor_pid() is None
+
+
 def test_commands_succeed_when_nothing_is_running(tmp_path: Path) -> None:
     assert meridian("local", "down", cwd=tmp_path).stdout == ""
     assert meridian("local", "stop", "eu", cwd=tmp_path).stdout == "region eu: was not running\n"
@@ -216,6 +221,37 @@ def test_start_and_stop_are_idempotent_and_other_ports_are_not_adopted(machine: 
     assert machine.local("stop", "eu") == "region eu: stopped\n"
     assert not any(map(is_alive, pids))
     assert machine.local("stop", "eu") == "region eu: was not running\n"
+
+
+def test_access_is_set_up_once_and_follows_auth(machine: Machine) -> None:
+    machine.local("start", "eu")
+    password = machine.cluster.admin_password()
+    assert machine.cluster.password_file.stat().st_mode & 0o777 == 0o600
+    (machine.directory / "group.yaml").write_text("{kind: Group, name: devs, spec: {members: []}}")
+    assert machine.cli("apply", "-f", "group.yaml", "--prune") == "Group/devs created\n"
+    with machine.client(1) as client:
+        push_image(client, "v1")
+        assert client.get("/v2/_catalog").is_success
+        assert client.get("/api/v1/events").status_code == 401
+        client.auth = ("admin", password)
+        assert client.get("/api/v1/resources/Group/devs").json()["updated_by"] == "user:admin"
+        client.put("/api/v1/users/admin/password", json={"password": "changed by the user"}).raise_for_status()
+
+        machine.variables["AUTH"] = "required"
+        read_until(machine.up(), "ready")
+        assert client.get("/token", auth=("admin", "changed by the user")).is_success
+        assert client.get("/v2/team/app/manifests/v1", auth=httpx.Auth()).status_code == 401
+    assert "system:socket" in machine.cli("whoami", "--server", f"localhost:{machine.base_port + 1}")
+
+
+@pytest.mark.slow
+def test_commands_use_the_socket_without_a_quorum(three_regions: Machine) -> None:
+    read_until(three_regions.up(), "ready")
+    (three_regions.directory / "all.yaml").write_text(three_regions.cli("export"))
+    assert {line.split()[1] for line in three_regions.cli("apply", "-f", "all.yaml").splitlines()} == {"unchanged"}
+    stop([region.directory for region in three_regions.cluster.regions[1:]])
+    assert "There is no quorum" in three_regions.cli("cluster", "status", code=3)
+    assert "system:socket" in three_regions.cli("whoami")
 
 
 def test_failed_start_prints_the_end_of_the_log(machine: Machine) -> None:

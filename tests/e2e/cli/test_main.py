@@ -160,6 +160,12 @@ def test_config_init_writes_every_key_commented_out(tmp_path: Path) -> None:
     load(file, {})
 
 
+def test_config_init_secures_an_address_beyond_loopback(tmp_path: Path) -> None:
+    assert "user create NAME --role admin" in succeeds(tmp_path, "config", "init", "a.toml", "--listen", "0.0.0.0:443")
+    config = load(tmp_path / "a.toml", {})
+    assert (config.auth.mode, config.listen.tls_key) == ("rbac", str(tmp_path / "registry.key"))
+
+
 def test_config_init_does_not_overwrite_a_file(tmp_path: Path) -> None:
     (tmp_path / "here.toml").write_text("mine")
     assert (

@@ -84,8 +84,10 @@ def test_server_is_selected_by_options_or_environment(region: LocalRegion, tmp_p
     def repositories(*arguments: str, **variables: str) -> object:
         return json.loads(succeeds(tmp_path, "repo", "list", "--json", *arguments, **variables))["repositories"]
 
-    assert repositories("--registry", region.address) == REPOSITORIES
-    assert repositories(MERIDIAN_SERVER=f"http://{region.address}") == REPOSITORIES
+    data = region.directory.path.parent
+    assert repositories("--registry", region.address, MERIDIAN_DATA=str(data)) == REPOSITORIES
+    admin = {"MERIDIAN_USERNAME": "admin", "MERIDIAN_PASSWORD": (data / "admin-password").read_text().strip()}
+    assert repositories(MERIDIAN_SERVER=f"http://{region.address}", **admin) == REPOSITORIES
     # The configured node is reached through its socket, so its registry address does not matter.
     elsewhere = {"MERIDIAN_SERVER": "127.0.0.1:9", "MERIDIAN_LISTEN_ADDRESS": "127.0.0.1:9"}
     credentials = {"MERIDIAN_USERNAME": "admin", "MERIDIAN_PASSWORD": "secret"}
@@ -102,9 +104,10 @@ def test_cluster_version_lists_the_members(region: LocalRegion) -> None:
     assert row.split() == ["eu-1", "eu", RELEASE, str(MAX_CLUSTER_VERSION), "-"]
 
 
-def test_gc_and_lease_status_accept_a_server(region: LocalRegion, tmp_path: Path) -> None:
-    assert "unreferenced blobs: 0, 0 B" in succeeds(tmp_path, "gc", "status", "--server", region.address)
-    assert "standalone" in succeeds(tmp_path, "lease", "status", "--server", region.address)
+def test_gc_and_lease_status_accept_a_server(region: LocalRegion) -> None:
+    directory = region.directory.path.parent.parent  # From here, the CLI finds the password of the local cluster.
+    assert "unreferenced blobs: 0, 0 B" in succeeds(directory, "gc", "status", "--server", region.address)
+    assert "standalone" in succeeds(directory, "lease", "status", "--server", region.address)
 
 
 def test_state_hash_prints_applied_index_and_hash(region: LocalRegion) -> None:
@@ -136,7 +139,9 @@ def test_status_exits_with_3_when_node_is_not_ready(region: LocalRegion) -> None
         config = str(region.directory.config_file)
         eventually(lambda: meridian("status", cwd=region.directory.path, MERIDIAN_CONFIG=config).returncode == 3)
         for arguments in ((), ("--server", region.address)):
-            status = json.loads(run_command(region, "status", "--json", *arguments, code=3))
+            result = meridian("status", "--json", *arguments, cwd=region.directory.path.parent.parent)
+            assert result.returncode == 3, result
+            status = json.loads(result.stdout)
             assert (status["ready"], status["checks"]["metadata"]) == (False, "not responding")
     finally:
         os.kill(metadata, signal.SIGCONT)

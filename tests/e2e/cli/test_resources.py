@@ -27,6 +27,15 @@ SPECS = {
     "UpgradePolicy": {},
     "CopyRule": {"repositories": ["scratch/**"], "copies": 1},
     "BackupSchedule": {"destination": "/mnt/backups", "keep": 3},
+    "User": {"disabled": True},
+    "Robot": {"expires": "2030-01-31T00:00:00Z", "repositories": ["team/**"]},
+    "Group": {"members": ["user:default", "group:corp/devs"]},
+    "Role": {"actions": ["pull", "push"]},
+    "RoleBinding": {"subjects": ["group:default"], "role": "reader", "repositories": ["team/**"]},
+    "RateLimit": {"requests_per_second": 0.5, "per": "address"},
+    "OidcProvider": {"issuer": "https://sso.example.com", "client_id": "meridian"},
+    "LdapProvider": {"url": "ldaps://ldap.example.com", "user_base_dn": "dc=example,dc=com"},
+    "WorkloadIdentity": {"issuer": "https://ci.example.com", "audience": "meridian", "claims": {"sub": ["team/*"]}},
 }
 
 
@@ -61,11 +70,12 @@ def apply(node: NodeProcess, text: str, *arguments: str, code: int = 0) -> subpr
 
 def test_export_applied_to_an_empty_node_exports_the_same(node: NodeProcess, tmp_path: Path) -> None:
     assert {*SPECS} == {kind.name for kind in KINDS}, "add an example of the new kind"
-    node.apply(*({"kind": kind, "name": "default", "spec": spec} for kind, spec in SPECS.items()))
+    names = dict.fromkeys(SPECS, "default") | {"LdapProvider": "directory"}  # Providers need distinct names.
+    node.apply(*({"kind": kind, "name": names[kind], "spec": spec} for kind, spec in SPECS.items()))
     node.apply({"kind": "PrefetchRule", "name": "1e3", "owner": "team", "spec": {"repositories": ["a"]}})
     exported = succeeds(node.directory, "export")
     documents = [*yaml.safe_load_all(exported)]
-    assert {each["kind"]: each["spec"] for each in documents if each["name"] == "default"} == SPECS
+    assert {each["kind"]: each["spec"] for each in documents if each["name"] == names[each["kind"]]} == SPECS
     assert {key for each in documents for key in each} == {"kind", "name", "spec", "owner"}
     with running_node(tmp_path, gateways=1) as empty:
         assert apply(empty, exported).stdout.splitlines() == [f"{name} created" for name in stored(node)]

@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import io
-import shutil
-import subprocess
-import tarfile
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -15,27 +11,22 @@ import pytest
 from chaos.harness.cluster import ProcessCluster, loopback_cluster
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess
 from consensus.model.members import MEMBERSHIP_VERSION
-from consensus.version import RELEASE
+from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 from tests.support.membership.checks import assert_no_quorum, id_of, push_tag, read_tag, readiness, wait_for_voters
 from tests.support.nodes import TEST_SETTINGS, blobs_at, wait_until_ready
 from tests.support.upgrade.load import RegistryLoad, RetryingClient
+from tests.support.upgrade.old_build import extract_release
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(500)]
 
-OLD_RELEASE, OLD_COMMIT = "0.3.0", "f2acceb"
+OLD_RELEASE = "0.3.0"
 MEMBERS = ("eu", "us", "ap")
 
 
 @pytest.fixture(scope="module")
 def old_build(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    command = ["git", "-C", str(Path(__file__).parents[3]), "archive", OLD_COMMIT, "consensus", "replication", "node"]
-    if not shutil.which("git") or (result := subprocess.run(command, capture_output=True, check=False)).returncode:
-        pytest.skip(f"the git history does not have release {OLD_RELEASE}")
-    root = tmp_path_factory.mktemp("old")
-    with tarfile.open(fileobj=io.BytesIO(result.stdout)) as archive:
-        archive.extractall(root)  # noqa: S202
-    return root
+    return extract_release(OLD_RELEASE, tmp_path_factory.mktemp("old"))
 
 
 @pytest.fixture
@@ -77,7 +68,7 @@ def test_rolling_upgrade_records_the_members_and_then_survives_a_wiped_disk(
         assert (versions(cluster), cluster.membership("us")) == ({MEMBERSHIP_VERSION - 1}, None)
         install(None, eu)
         before = wait_for_voters(cluster, *MEMBERS)
-        assert versions(cluster) == {MEMBERSHIP_VERSION}
+        eventually(lambda: versions(cluster) == {MAX_CLUSTER_VERSION})
         load.wait_for_progress()
     assert not load.failures
 

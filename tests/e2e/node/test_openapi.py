@@ -17,12 +17,15 @@ import pytest
 import schemathesis
 from jsonschema import Draft202012Validator
 
+from chaos.harness.access import RBAC, create_user
 from chaos.harness.cluster import ProcessCluster
 from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
 from node.api.management.openapi import openapi_document
+from node.features.access import FEATURE as ACCESS
 from node.features.enabled import KINDS, OPERATIONS
 from node.management.operation import PREFIX
+from tests.support.identity.issuer import CLIENT_ID, running_issuer
 from tests.support.management import document
 from tests.support.nodes import running_node, wait_until_ready
 from tests.support.oci_client import push_blob, push_image
@@ -217,6 +220,13 @@ def check_policy_operations(call: ValidatingClient) -> None:
     call(explain, 400, repository="No", reference="v1")
 
 
+def check_audit_operations(call: ValidatingClient) -> None:
+    checkpoint = call("POST /audit/checkpoints", 200, {})
+    assert call("GET /audit/checkpoints", 200)["checkpoints"] == [checkpoint]
+    assert call("GET /audit/chain?member=eu", 200)["items"]
+    assert call("GET /audit/records?types=tag.set", 200)["items"]
+
+
 def check_membership_operations(call: ValidatingClient, pair: ProcessCluster) -> None:
     """Make eu a learner, and then kill and replace it."""
     for path in ("/cluster/status", "/cluster/blobs", "/backup-schedules"):
@@ -254,6 +264,7 @@ def test_every_operation_of_a_cluster_responds_as_documented(pair: ProcessCluste
         check_cluster_operations(call)
         check_image_operations(call, manifest, layer)
         check_policy_operations(call)
+        check_audit_operations(call)
 
         pair["eu"].kill()
         members = {each["member"]: each for each in call("GET /replication/regions", 200)["members"]}
@@ -269,4 +280,47 @@ def test_every_operation_of_a_cluster_responds_as_documented(pair: ProcessCluste
         pair["eu"].start()
         wait_until_ready(*pair.nodes.values())
         check_membership_operations(call, pair)
-        assert {operation.name for operation in OPERATIONS} - call.succeeded == set()
+        assert {operation.name for operation in OPERATIONS if operation not in ACCESS.operations} <= call.succeeded
+
+
+def check_account_operations(call: ValidatingClient) -> None:
+    """Act as the administrator alice."""
+    assert call("GET /auth/identity", 200)["principal"] == "user:alice"
+    assert call("GET /auth/permission?action=manage", 200)["allowed"]
+    call("GET /auth/permission?action=pull&principal=robot:none", 404)
+    call("POST /apply", 200, {"resources": [document("User", "bob"), document("Robot", "ci")]})
+    call("PUT /users/{name}/password", 200, {"password": "a long password"}, name="bob")
+    call("PUT /users/{name}/password", 400, {"password": "short"}, name="bob")
+    assert [each["name"] for each in call("GET /users", 200)["items"]] == ["alice", "bob"]
+    call("DELETE /users?user=bob", 200)
+    key = call("POST /robots/{name}/keys", 200, {}, name="ci")
+    assert len(call("GET /robots/{name}/keys", 200, name="ci")["items"]) == 1
+    for status in (200, 404):
+        call("DELETE /robots/{name}/keys/{id}", status, name="ci", id=key["id"])
+    for status in (200, 409):
+        call("POST /tokens", status, {"name": "laptop"})
+    assert len(call("GET /tokens", 200)["items"]) == 1
+    call("DELETE /tokens/{name}", 200, name="laptop")
+    call("POST /auth/signing-keys", 200, {})
+    call("POST /auth/logout", 200, {})
+
+
+def test_every_access_control_operation_responds_as_documented(tmp_path: Path) -> None:
+    settings = {**RBAC, "outbound.allowed_networks": ["127.0.0.1"]}
+    with (
+        running_issuer() as issuer,
+        running_node(tmp_path, gateways=1, settings=settings) as node,
+        node.client() as client,
+    ):
+        node.apply(document("OidcProvider", "corp", {"issuer": issuer.url, "client_id": CLIENT_ID}))
+        client.base_url = client.base_url.join(PREFIX)
+        call, login = ValidatingClient(client), {"provider": "corp", "code_challenge": "c" * 43}
+        call("GET /auth/identity", 401)
+        assert call("GET /auth/providers", 200)["items"] == [{"name": "corp", "type": "oidc"}]
+        call("POST /auth/authorizations", 200, login | {"redirect_uri": "http://127.0.0.1/", "state": "state"})
+        call("POST /auth/devices", 200, login)
+        client.auth = create_user(node, "alice", "reader")
+        call("GET /users", 403)
+        client.auth = create_user(node, "alice", "admin")
+        check_account_operations(call)
+    assert {operation.name for operation in ACCESS.operations} <= call.succeeded

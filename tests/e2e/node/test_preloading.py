@@ -9,14 +9,16 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
+from itertools import product
 from pathlib import Path
 
 import pytest
 
+from chaos.harness.access import RBAC, create_user
 from chaos.harness.images import digest_of
 from chaos.harness.node import Settings
 from consensus.system import entropy
-from node.config.schema import ClusterConfig, Config, S3Config
+from node.config.schema import AuthConfig, ClusterConfig, Config, S3Config
 from node.supervisor.supervisor import modules_to_preload
 from tests.support.nodes import running_cluster, running_node
 from tests.support.oci_client import push_image
@@ -51,15 +53,14 @@ os.register_at_fork(after_in_child=start_recording)
 """
 
 
-@pytest.mark.parametrize("store", ["disk", "s3"])
-@pytest.mark.parametrize("kind", ["standalone", "member"])
+@pytest.mark.parametrize(("kind", "store"), [*product(("standalone", "member"), ("disk", "s3")), ("rbac", "disk")])
 def test_forked_processes_load_no_code_from_disk(
     kind: str, store: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     report, directories = tmp_path / "report", tuple(f"{ROOT / package}/" for package in PACKAGES)
     hook = SITECUSTOMIZE.format(report=str(report), packages=PACKAGES, directories=directories)
     (tmp_path / "sitecustomize.py").write_text(hook)
-    extra: Settings = {}
+    extra: Settings = RBAC if kind == "rbac" else {}
     if store == "s3":
         extra = node_settings(settings(request.getfixturevalue("s3_server"), f"{entropy.token_bytes(8).hex()}/"))
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
@@ -69,6 +70,9 @@ def test_forked_processes_load_no_code_from_disk(
         else:
             node = stack.enter_context(running_node(tmp_path, gateways=1, settings=extra))
         with node.client() as client:
+            if kind == "rbac":
+                token = client.get("/token?scope=registry:api:*", auth=create_user(node, "alice", "writer")).json()
+                client.headers["authorization"] = f"Bearer {token['token']}"
             push_image(client, "v1")
             client.get(f"/v2/team/app/blobs/{digest_of(b'v1' * 100)}").raise_for_status()
         for path in ("/metrics", "/status"):
@@ -81,9 +85,10 @@ def test_forked_processes_load_no_code_from_disk(
     assert set(report.read_text().splitlines()) == {"forked"}
 
 
-def test_every_lazy_import_is_preloaded_on_a_member_with_s3() -> None:
+def test_every_lazy_import_is_preloaded_on_a_member_with_s3_and_authentication() -> None:
     """This covers the code paths that the test above does not reach. Such a member can use all of the code."""
-    config = Config(cluster=ClusterConfig(members=("node-1=127.0.0.1:1",)), s3=S3Config(bucket="blobs"))
+    cluster = ClusterConfig(members=("node-1=127.0.0.1:1",))
+    config = Config(cluster=cluster, s3=S3Config(bucket="blobs"), auth=AuthConfig(mode="rbac"))
     program = f"import sys, {', '.join(modules_to_preload(config))}; print(*sys.modules)"
     loaded = set(subprocess.check_output([sys.executable, "-c", program], text=True).split())
     files = [file for name in loaded if (file := _source_file(name))]

@@ -108,7 +108,9 @@ def test_unrelated_environment_variables_are_ignored() -> None:
         ("[limits]\nidle_seconds = inf", "[limits] idle_seconds: expected a number"),
         ("[gc]\ngrace_seconds = inf", "[gc] grace_seconds: expected a number"),
         ("[gc]\ngrace_seconds = nan", "[gc] grace_seconds: expected a number"),
-        ('[auth]\nmode = "closed"', "[auth] mode: expected one of none, got 'closed'"),
+        ('[outbound]\nallowed_networks = ["ldap"]', "[outbound] allowed_networks: expected an IP address or network"),
+        ('[listen]\naddress = "0.0.0.0:5000"\nallow_plaintext = true', 'and auth.mode is "none"'),
+        ('[auth]\nmode = "closed"', "[auth] mode: expected one of none, rbac, got 'closed'"),
         ("[registry]\ndelete_tags = 1", "[registry] delete_tags: expected true or false, got 1"),
         ('[listen]\naddress = "5000"', "[listen] address: expected host:port, got '5000'"),
         ('[listen]\naddress = "127.0.0.1:70000"', "[listen] address: expected a port of at most 65535"),
@@ -180,6 +182,26 @@ def test_relative_paths_are_resolved_against_the_config_file(file: Path) -> None
 def test_allow_unauthenticated_permits_a_public_address(file: Path) -> None:
     config = load(write_config(file, '[listen]\naddress = "0.0.0.0:5000"\nallow_unauthenticated = true\n'), {})
     assert config.listen.address == "0.0.0.0:5000"
+
+
+@pytest.mark.parametrize(
+    ("keys", "error"),
+    [
+        ("", "without TLS"),
+        ("allow_unauthenticated = true", "without TLS"),
+        ("allow_plaintext = true", ""),
+        ('tls_certificate = "a"\ntls_key = "b"', ""),
+        ('allow_plaintext = true\nallow_unauthenticated = true\nadmin = "0.0.0.0:5100"', "allow_remote_admin"),
+        ('allow_plaintext = true\nallow_remote_admin = true\nadmin = "0.0.0.0:5100"', ""),
+    ],
+)
+def test_public_address_with_authentication_needs_tls_or_a_waiver(file: Path, keys: str, error: str) -> None:
+    write_config(file, f'[auth]\nmode = "rbac"\n[listen]\naddress = "0.0.0.0:5000"\n{keys}\n')
+    if error:
+        with pytest.raises(ConfigError, match=error):
+            load(file, {})
+    else:
+        assert load(file, {}).auth.mode == "rbac"
 
 
 def test_exposure_error_and_description_say_that_the_admin_address_is_read_only() -> None:

@@ -25,7 +25,6 @@ from consensus.model.policy import (
 from consensus.state.commands import BlobDescriptor
 from node.replicator import placement, repair
 from tests.support.content import MIB, noise
-from tests.support.fetching import until_idle
 from tests.support.gateway.cluster import REPOSITORY, InProcessCluster, two_regions
 from tests.support.gateway.fake_peer import RangeRequest, fake_peer
 from tests.support.gateway.node import error_code, image
@@ -39,6 +38,7 @@ from tests.support.gateway.replication import (
 )
 from tests.support.http_server import on_uvloop
 from tests.support.registries import Unconfirmed
+from tests.support.replication.fetching import until_idle
 from tests.support.waiting import until
 
 DENY_US = ReplicationPolicy(residency=(ResidencyRule(repositories=("team/*",), regions=("us",)),))

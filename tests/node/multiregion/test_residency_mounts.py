@@ -13,12 +13,12 @@ from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, descriptor_of, dig
 from consensus.model.policy import ReplicationPolicy, ReplicationRule, ResidencyRule
 from consensus.state.commands import BlobDescriptor, Command, CommandResult, MountBlobIfUnchanged
 from tests.support.content import typed_digest
-from tests.support.fetching import until_idle
 from tests.support.gateway.cluster import ClusterNode, InProcessCluster, two_regions
 from tests.support.gateway.node import InProcessNode, image, in_process_node, index
 from tests.support.gateway.policy import replace_policy
 from tests.support.gateway.replication import EMPTY, REPLICATION_PATH, management_client, peer_routes, set_policy
 from tests.support.http_server import on_uvloop
+from tests.support.replication.fetching import until_idle
 
 SECRET = b"the payroll"
 DIGEST = digest_of(SECRET)

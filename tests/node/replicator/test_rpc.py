@@ -30,7 +30,7 @@ from replication.fetch.ratelimit import BandwidthLimiter
 from replication.fetch.sources import BlobRequest, ReplicatorUnavailable
 from replication.stores import BlobDenied, StoreError, StoreFull
 from tests.support.content import noise
-from tests.support.fetching import PIECE, STORE, GatedSource, empty_store
+from tests.support.replication.fetching import PIECE, STORE, GatedSource, empty_store
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("small_parts")

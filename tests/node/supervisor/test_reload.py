@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from node.config.loader import key_types, section_types
-from node.config.schema import Config, GcConfig, ListenConfig, S3Config
+from node.config.schema import AuthConfig, Config, GcConfig, ListenConfig, S3Config
 from node.supervisor.reload import NODE, RESTARTS, ReloadPlan, plan_reload
 
 ROOT = Path(__file__).parents[3]
@@ -39,6 +39,11 @@ def test_keys_that_need_a_node_restart_are_reverted_and_the_others_are_applied()
     assert plan.config == Config(listen=ListenConfig(tls_key="key.pem"), gc=gc)
     assert plan.needs_node_restart == ("listen.address", "listen.raft")
     assert plan.restarts == {"maintenance", "replicator"}
+
+
+def test_authentication_mode_changes_only_with_a_restart() -> None:
+    plan = plan_reload(Config(auth=AuthConfig(mode="rbac")), Config(auth=AuthConfig(token_seconds=60)))
+    assert (plan.config.auth, plan.needs_node_restart) == (AuthConfig(mode="rbac", token_seconds=60), ("auth.mode",))
 
 
 def test_replicator_with_s3_is_always_restarted() -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from node.storage.filesystem import FilesystemStore
-from tests.support.fetching import empty_store
+from tests.support.replication.fetching import empty_store
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from replication.fetch import fetcher as fetcher_module
 from replication.fetch.sources import TooManyTransfers
 from replication.peers.client import BlobStream
 from tests.support.content import noise
-from tests.support.fetching import PIECE, STORE, GatedSource, follow, running_fetcher, transfers, until_idle
+from tests.support.replication.fetching import PIECE, STORE, GatedSource, follow, running_fetcher, transfers, until_idle
 from tests.support.virtual_time import on_virtual_time_with_threads
 from tests.support.waiting import until
 

@@ -16,7 +16,7 @@ from replication.fetch import scheduler
 from replication.fetch.sources import BlobLost, BlobRequest, SourcesUnreachable, TooManyTransfers, TransferCorrupt
 from replication.stores import StoreFailed, StoreUnavailable
 from tests.support.content import noise
-from tests.support.fetching import (
+from tests.support.replication.fetching import (
     OTHER,
     PIECE,
     STORE,

@@ -21,7 +21,7 @@ from replication.fetch.transfer import Transfer
 from replication.peers.client import BlobStream
 from replication.pieces import Pieces
 from tests.support.content import MIB, typed_digest
-from tests.support.fetching import AP, EU, FakeConsumer, ZeroSource, bandwidth_limiter
+from tests.support.replication.fetching import AP, EU, FakeConsumer, ZeroSource, bandwidth_limiter
 from tests.support.virtual_time import on_virtual_time_with_threads
 
 

@@ -18,7 +18,7 @@ from replication.fetch.ratelimit import BORROW_SECONDS, CATCH_UP_SECONDS, UNLIMI
 from replication.fetch.sources import BlobRequest, Priority
 from replication.fetch.transfer import Transfer
 from tests.support.content import MIB, typed_digest
-from tests.support.fetching import AP, EU, FakeConsumer, ZeroSource, bandwidth_limiter
+from tests.support.replication.fetching import AP, EU, FakeConsumer, ZeroSource, bandwidth_limiter
 from tests.support.virtual_time import on_virtual_time, on_virtual_time_with_threads
 
 

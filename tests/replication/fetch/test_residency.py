@@ -6,7 +6,7 @@ from consensus.model.names import Digest
 from node.storage.filesystem import FilesystemStore
 from replication.stores import StoreFailed
 from tests.support.content import noise
-from tests.support.fetching import PIECE, GatedSource, running_fetcher, until_idle
+from tests.support.replication.fetching import PIECE, GatedSource, running_fetcher, until_idle
 from tests.support.virtual_time import on_virtual_time_with_threads
 from tests.support.waiting import until
 

@@ -13,7 +13,7 @@ from replication.fetch import scheduler as scheduler_module
 from replication.fetch.scheduler import FailureCause, RangeRequest, RangeScheduler
 from replication.pieces import Pieces
 from tests.support.content import MIB
-from tests.support.simulated_sources import (
+from tests.support.replication.simulated_sources import (
     FAR,
     LINK_RATE,
     NEAR,

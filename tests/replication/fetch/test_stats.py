@@ -14,7 +14,7 @@ from replication.fetch.fetcher import Fetcher
 from replication.fetch.sources import BlobLost, SourcesUnreachable
 from replication.fetch.stats import FetchStats, RateMeter
 from replication.reports import MAX_FAILURES, MAX_LAG_SAMPLES, RATE_SECONDS, MemberReport, ReplicatorReport
-from tests.support.fetching import OTHER, STORE, GatedSource, follow, running_fetcher, until_idle
+from tests.support.replication.fetching import OTHER, STORE, GatedSource, follow, running_fetcher, until_idle
 from tests.support.virtual_time import on_virtual_time_with_threads
 from tests.support.waiting import until
 

@@ -17,7 +17,7 @@ from node.storage.filesystem import FilesystemStore
 from replication.fetch import fetcher as fetcher_module
 from replication.fetch.sources import BlobRequest
 from replication.peers.client import BlobStream
-from tests.support.fetching import OTHER, STORE, GatedSource, follow, running_fetcher, transfers, until_idle
+from tests.support.replication.fetching import OTHER, STORE, GatedSource, follow, running_fetcher, transfers, until_idle
 from tests.support.virtual_time import on_virtual_time_with_threads
 from tests.support.waiting import until
 

@@ -27,8 +27,9 @@ from consensus.state.commands import RaiseClusterVersion
 from consensus.state.machine import StateMachine
 from consensus.state.view import StateReader
 from consensus.version import MAX_CLUSTER_VERSION
-from node.access import AccessPolicy
+from node.access import UNRESTRICTED, Caller, NoAuthentication
 from node.api.oci.app import OciApp, create_app
+from node.api.oci.context import AccessControl
 from node.config.schema import Config, NodeConfig, StorageConfig
 from node.http.server import HttpServer
 from node.registry.service import Registry
@@ -123,12 +124,14 @@ class InProcessNode:
 async def in_process_node(
     directory: Path,
     *,
-    policy: AccessPolicy | None = None,
+    caller: Caller = UNRESTRICTED,
     deadline_seconds: float = DEFAULT_DEADLINE_SECONDS,
     cluster_version: int = MAX_CLUSTER_VERSION,
     **sections: dict[str, Any],
 ) -> AsyncIterator[InProcessNode]:
     """Run a node for the duration of the block. `sections` overrides keys of the default configuration.
+
+    Every request comes from `caller`.
 
     A write that the log has not accepted within `deadline_seconds` gets a 503. Use a short deadline only in tests that
     stop the log, because any disk is occasionally slow.
@@ -153,7 +156,8 @@ async def in_process_node(
                 upload_ids=upload_ids,
                 config=config,
             )
-            app = create_app(registry, config=config, policy=policy, observe=recorder)
+            access_control = AccessControl(NoAuthentication(caller))
+            app = create_app(registry, config=config, access_control=access_control, observe=recorder)
             transport = httpx.ASGITransport(app=app)
             async with httpx.AsyncClient(transport=transport, base_url="http://registry") as client:
                 yield InProcessNode(

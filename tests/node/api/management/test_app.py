@@ -14,8 +14,7 @@ import msgspec
 import pytest
 
 from consensus.errors import LogFull, LogUnavailable
-from consensus.model.names import RepositoryName
-from node.access import Action, Principal
+from node.access import ALL_REPOSITORIES, Action, Caller
 from node.api.management import app
 from node.errors import StateUnconfirmed
 from node.features.enabled import OPERATIONS
@@ -27,6 +26,7 @@ from tests.support.waiting import until
 JSON_TYPE = {"content-type": "application/json"}
 STREAM = {"accept": "text/event-stream"}
 CONTRADICTION = {"rules": [{"name": "a", "repositories": ["**"], "regions": ["eu"]}], "pull_only": ["eu"]}
+NO_ROLE = (Action.PUBLIC, Action.CONNECT)
 CA = CertificateAuthority.create("").files
 # A valid value for each required field of any operation.
 FIELDS: dict[str, Any] = {
@@ -42,6 +42,14 @@ FIELDS: dict[str, Any] = {
     "policy": {},
     "member": "eu-1",
     "index": 1,
+    "id": "0" * 24,
+    "user": "alice",
+    "password": "a long password",
+    "action": "pull",
+    "provider": "corp",
+    "code_challenge": "c" * 43,
+    "redirect_uri": "http://127.0.0.1/callback",
+    "state": "state",
     "certificate": CA["ca.crt"].decode(),
     "key": CA["ca.key"].decode(),
     "resources": [document("UpgradePolicy", "default")],
@@ -49,14 +57,16 @@ FIELDS: dict[str, Any] = {
 
 
 @dataclass
-class DenyAll:
-    """An access policy that denies everything, and records what it was asked."""
+class UserWithoutRoles(Caller):
+    """A caller that has logged in and may do nothing else. It records the checks that it fails."""
 
-    checks: list[tuple[Action, str | None]] = field(default_factory=list)
+    name: str = "user:nobody"
+    checks: list[tuple[Action, str]] = field(default_factory=list)
 
-    def allows(self, principal: Principal, action: Action, repository: RepositoryName | None) -> bool:
-        self.checks.append((action, str(repository) if repository else None))
-        return False
+    def allows(self, action: Action, repositories: str = ALL_REPOSITORIES) -> bool:
+        if action is not Action.CONNECT:
+            self.checks.append((action, repositories))
+        return action is Action.CONNECT
 
 
 @pytest.fixture
@@ -68,6 +78,8 @@ async def api(data_dir: Path) -> AsyncIterator[ManagedNode]:
 async def call(client: httpx.AsyncClient, operation: Operation[Any, Any], **headers: str) -> httpx.Response:
     """Send a well-formed request for an operation."""
     body = {name: FIELDS[name] for name in operation.request_type.__struct_fields__ if name in FIELDS}
+    if operation.name == "create_personal_token":
+        body["repositories"] = [FIELDS["repositories"]]
     path = operation.path.removeprefix(PREFIX).format(**FIELDS)
     if operation.has_body:
         return await client.request(operation.method, path, json=body, headers=headers)
@@ -77,26 +89,39 @@ async def call(client: httpx.AsyncClient, operation: Operation[Any, Any], **head
 
 
 async def test_every_operation_checks_its_permission_before_it_acts(data_dir: Path) -> None:
-    policy = DenyAll()
-    async with managed_node(data_dir, policy=policy) as api:
+    caller = UserWithoutRoles()
+    async with managed_node(data_dir, caller=caller) as api:
         await api.node.push_image("team/app", "v1")
         api.services.stopping.set()  # A stream that is wrongly allowed then ends, so that the test fails at once.
         applied = api.services.state.applied()
-        for operation in OPERATIONS:
+        for operation in (each for each in OPERATIONS if each.permission not in NO_ROLE):
             for headers in ({}, STREAM):
                 assert problems(await call(api.client, operation, **headers), 403), operation.name
-                repository = "team/app" if "repository" in operation.path_parameters else None
-                assert policy.checks == [(operation.permission, repository)], operation.name
-                policy.checks.clear()
+                repository = "team/app" if "repository" in operation.path_parameters else ALL_REPOSITORIES
+                delegated = [(operation.delegated, ALL_REPOSITORIES)] if operation.delegated else []
+                assert caller.checks == [*delegated, (operation.permission, repository)], operation.name
+                caller.checks.clear()
         assert api.services.state.applied() == applied
         async with api_client(api.socket_app) as client:
             for operation in OPERATIONS:
                 assert (await call(client, operation)).status_code in {operation.status, 404, 409}, operation.name
-        assert policy.checks == []
+        assert caller.checks == []
+
+
+async def test_request_is_authorized_before_it_is_parsed(data_dir: Path) -> None:
+    async with managed_node(data_dir, caller=UserWithoutRoles()) as api:
+        assert problems(await api.client.post("/apply", content=b"not JSON"), 403)
+        assert problems(await api.client.get("/resources?limit=0"), 403)
 
 
 def test_no_operation_that_can_write_needs_only_a_read_permission() -> None:
-    assert {each.permission for each in OPERATIONS if each.method != "GET"} <= {Action.MANAGE, Action.PUSH}
+    writers = [each for each in OPERATIONS if each.method != "GET"]
+    assert {each.permission for each in writers} <= {Action.MANAGE, Action.PUSH, *NO_ROLE}
+    assert {each.delegated for each in writers} <= {None, Action.GRANT, Action.DELETE}
+    assert {each.name for each in writers if each.permission in NO_ROLE} == {
+        *("start_authorization", "start_device_login", "log_out"),  # These concern only the caller's own account.
+        *("set_password", "create_personal_token", "delete_personal_token"),
+    }
 
 
 @pytest.mark.parametrize("path", ["/unknown", "/kinds/", "/resources/a/b/c", "http://localhost/api/v2/kinds"])

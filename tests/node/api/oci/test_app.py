@@ -8,23 +8,22 @@ from typing import Any
 
 import pytest
 
-from consensus.model.names import RepositoryName
-from node.access import Action, Principal
+from node.access import ALL_REPOSITORIES, Action, Caller
 from node.api.oci.app import CLIENT_CLOSED_REQUEST
 from tests.support.gateway.node import InProcessNode, error_code, in_process_node
 
 
-class RaisingPolicy:
-    """A policy that raises an unexpected exception."""
+class RaisingCaller(Caller):
+    """A caller whose access check raises an unexpected exception."""
 
-    def allows(self, principal: Principal, action: Action, repository: RepositoryName | None) -> bool:
+    def allows(self, action: Action, repositories: str = ALL_REPOSITORIES) -> bool:
         raise RuntimeError("secret internal detail")
 
 
-class DenyAllPolicy:
-    """A policy that denies everything."""
+class DeniedCaller(Caller):
+    """An anonymous caller that may do nothing."""
 
-    def allows(self, principal: Principal, action: Action, repository: RepositoryName | None) -> bool:
+    def allows(self, action: Action, repositories: str = ALL_REPOSITORIES) -> bool:
         return False
 
 
@@ -90,7 +89,7 @@ async def test_head_error_response_has_no_body(node: InProcessNode) -> None:
 async def test_unexpected_error_returns_500_with_request_id_and_is_logged_once(
     data_dir: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with in_process_node(data_dir, policy=RaisingPolicy()) as node:
+    async with in_process_node(data_dir, caller=RaisingCaller()) as node:
         response = await node.client.get("/v2/", headers={"x-request-id": "look-for-me"})
     assert (response.status_code, error_code(response)) == (500, "UNKNOWN")
     assert "secret" not in response.text
@@ -102,7 +101,7 @@ async def test_unexpected_error_returns_500_with_request_id_and_is_logged_once(
 
 
 async def test_denied_request_reveals_nothing_about_repository(data_dir: Path) -> None:
-    async with in_process_node(data_dir, policy=DenyAllPolicy()) as node:
+    async with in_process_node(data_dir, caller=DeniedCaller()) as node:
         responses = [
             await node.client.request(method, path)
             for method, path in [
@@ -119,8 +118,8 @@ async def test_denied_request_reveals_nothing_about_repository(data_dir: Path) -
             ]
         ]
     assert {response.status_code for response in responses} == {401}
-    assert {response.headers["www-authenticate"] for response in responses} == {
-        'Basic realm="meridian", charset="UTF-8"'
+    assert {response.headers["www-authenticate"].partition(",scope=")[0] for response in responses} == {
+        'Bearer realm="http://registry/token",service="meridian"'
     }
     assert error_code(responses[0]) == "UNAUTHORIZED"
 

@@ -13,8 +13,7 @@ import httpx
 import pytest
 
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, descriptor_of, digest_of
-from consensus.model.names import RepositoryName
-from node.access import Action, Principal
+from node.access import ALL_REPOSITORIES, Action, Caller
 from node.api.oci import context, manifests
 from node.http.server import HttpServer
 from tests.support.gateway.node import (
@@ -33,11 +32,11 @@ SECRET = b"only in a"
 FOREIGN = "application/vnd.oci.image.layer.nondistributable.v1.tar"
 
 
-class DenySecretPolicy:
-    """A policy that denies all access to repositories under `secret/`."""
+class Outsider(Caller):
+    """An anonymous caller that has no access to repositories under `secret/`."""
 
-    def allows(self, principal: Principal, action: Action, repository: RepositoryName | None) -> bool:
-        return repository is None or not repository.value.startswith("secret/")
+    def allows(self, action: Action, repositories: str = ALL_REPOSITORIES) -> bool:
+        return not repositories.startswith("secret/")
 
 
 # Isolation between repositories
@@ -72,7 +71,7 @@ async def test_denied_repository_is_indistinguishable_from_missing_one(data_dir:
         await node.push_image("secret/there", "v1")
         for name in ("a", "secret/too", "z"):
             await node.push_image(name, "v1")
-    async with in_process_node(data_dir, policy=DenySecretPolicy()) as node:
+    async with in_process_node(data_dir, caller=Outsider()) as node:
         for method, path in (
             ("GET", "tags/list"),
             ("GET", "manifests/v1"),

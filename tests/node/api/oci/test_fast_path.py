@@ -15,10 +15,10 @@ import httpx
 import pytest
 
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST
-from consensus.model.names import Digest, RepositoryName
+from consensus.model.names import Digest
 from consensus.model.policy import ReplicationPolicy, ResidencyRule
 from consensus.system import entropy
-from node.access import Action, Principal
+from node.access import ALL_REPOSITORIES, Action, Caller
 from node.http.request import Receive, Scope, Send
 from node.http.server import HttpServer
 from tests.support.content import noise
@@ -94,6 +94,7 @@ async def test_manifest_pulls_bypass_application(served: FastPathServer) -> None
             sent = ("accept", IMAGE_MANIFEST), ("accept", IMAGE_INDEX), ("traceparent", TRACE)
             assert await served.compare_with_app(path, *sent, method=method) == 200
             assert await served.compare_with_app(path, ("accept", IMAGE_INDEX), method=method) == 200
+            assert await served.compare_with_app(path, ("authorization", "Bearer any"), method=method) == 200
     assert served.app_requests == 0
 
 
@@ -140,26 +141,26 @@ async def test_file_with_wrong_size_is_not_sent(served: FastPathServer) -> None:
 
 
 async def test_every_pull_is_authorized(data_dir: Path) -> None:
-    class SwitchablePolicy:
+    class SwitchableCaller(Caller):
         is_open = True
 
-        def allows(self, principal: Principal, action: Action, repository: RepositoryName | None) -> bool:
+        def allows(self, action: Action, repositories: str = ALL_REPOSITORIES) -> bool:
             return self.is_open
 
-    policy = SwitchablePolicy()
-    async with in_process_node(data_dir, policy=policy) as node, serving(node) as served:
-        policy.is_open = False
+    caller, http = SwitchableCaller(), {"external_url": "http://registry"}  # The challenge contains this URL.
+    async with in_process_node(data_dir, caller=caller, http=http) as node, serving(node) as served:
+        caller.is_open = False
         assert await served.compare_with_app(TAG) == 401
 
 
 async def test_internal_error_is_logged_and_not_reported_as_client_error(
     data_dir: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    class RaisingPolicy:
-        def allows(self, principal: Principal, action: Action, repository: RepositoryName | None) -> bool:
-            return {"a": True}[str(repository)]
+    class RaisingCaller(Caller):
+        def allows(self, action: Action, repositories: str = ALL_REPOSITORIES) -> bool:
+            return {"a": True}[repositories]
 
-    async with in_process_node(data_dir, policy=RaisingPolicy()) as node, serving(node) as served:
+    async with in_process_node(data_dir, caller=RaisingCaller()) as node, serving(node) as served:
         with pytest.raises(httpx.TransportError):
             await served.client.get("/v2/b/manifests/v1")
     assert caplog.messages.count("application_failed") == 1

@@ -18,7 +18,7 @@ import pytest
 
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state.commands import MoveTags, TagMove
-from node.access import Action, Principal
+from node.access import ALL_REPOSITORIES, Action, Caller
 from node.errors import StateUnconfirmed
 from node.http.request import Message
 from node.http.server import HttpServer
@@ -105,11 +105,11 @@ async def test_client_that_stops_reading_holds_little_memory(
     assert node.recorder.finished[-1].status == 499
 
 
-class HideOddRepositories:
-    """A policy that denies access to the repositories whose names end in an odd digit."""
+class EvenRepositoriesOnly(Caller):
+    """A caller that has no access to the repositories whose names end in an odd digit."""
 
-    def allows(self, principal: Principal, action: Action, repository: RepositoryName | None) -> bool:
-        return repository is None or repository.value[-1] not in "13579"
+    def allows(self, action: Action, repositories: str = ALL_REPOSITORIES) -> bool:
+        return repositories[-1] not in "13579"
 
 
 @pytest.mark.parametrize("batch_size", [1, 2, 3])
@@ -119,7 +119,7 @@ async def test_every_combination_of_n_and_last_returns_its_page(data_dir: Path, 
         await create_tags(node, names)
         await asyncio.gather(*(node.push_image(name, "v1") for name in names))
     lists = (PATH, "tags", names), ("/v2/_catalog", "repositories", ["a", "b0", "b2", "b4", "b6", "b8"])
-    async with in_process_node(data_dir, policy=HideOddRepositories(), limits={"page_size": batch_size}) as node:
+    async with in_process_node(data_dir, caller=EvenRepositoriesOnly(), limits={"page_size": batch_size}) as node:
         for (path, key, listed), limit, last in product(lists, (None, *range(13)), ("", "b3", *names)):
             response = await node.client.get(path, params={"n": limit, "last": last})
             rest = [name for name in listed if name > last]

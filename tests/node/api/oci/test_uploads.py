@@ -10,7 +10,7 @@ import pytest
 
 from chaos.harness.images import digest_of
 from consensus.model.names import RepositoryName
-from node.access import Action, Principal
+from node.access import ALL_REPOSITORIES, Action, Caller
 from node.registry import uploads
 from tests.support.gateway.node import InProcessNode, error_code, in_process_node
 
@@ -20,14 +20,14 @@ ONE, TWO, THREE = b"a" * 1000, b"b" * 1000, b"c" * 500
 WHOLE = ONE + TWO + THREE
 
 
-class DenyPullPolicy:
-    """A policy that allows everything except pulling from one repository, or from all repositories at once."""
+class RestrictedCaller(Caller):
+    """A caller that may do everything except pull from one repository, or from all repositories at once."""
 
     def __init__(self, hidden: str) -> None:
-        self._hidden = RepositoryName(hidden)
+        self._hidden = hidden
 
-    def allows(self, principal: Principal, action: Action, repository: RepositoryName | None) -> bool:
-        return not (action is Action.PULL and repository in (None, self._hidden))
+    def allows(self, action: Action, repositories: str = ALL_REPOSITORIES) -> bool:
+        return not (action is Action.PULL and repositories in (ALL_REPOSITORIES, self._hidden))
 
 
 async def patch(node: InProcessNode, location: str, content: bytes, span: str | None = None) -> tuple[int, str]:
@@ -427,7 +427,7 @@ async def test_failed_mount_starts_upload(node: InProcessNode, source: str) -> N
 
 
 async def test_denied_mount_source_is_indistinguishable_from_missing_one(data_dir: Path) -> None:
-    async with in_process_node(data_dir, policy=DenyPullPolicy("secret")) as node:
+    async with in_process_node(data_dir, caller=RestrictedCaller("secret")) as node:
         digest = await node.push_blob("secret", WHOLE)
         hidden = await node.client.post(f"/v2/a/blobs/uploads/?mount={digest}&from=secret")
         anywhere = await node.client.post(f"/v2/a/blobs/uploads/?mount={digest}")

@@ -109,6 +109,7 @@ async def test_restore_has_the_data_but_not_the_old_cluster(registry: Registry) 
     blobs = [registry.push("v1"), registry.upload(b"")]
     KeyFiles(_config(registry.root)).store(KEY)
     registry.put_resource("BackupSchedule", destination="/backups", passphrase=f"{id_of(KEY)}:sealed")
+    registry.put_resource("ExternalUser", subject="the owner of the name")
     registry.put_resource("SomeInternalKind", key="private-to-the-cluster")
     created, encrypted = await registry.create(), registry.archive.cipher is not None
     assert created.manifest.lost_secrets == (() if encrypted else ("BackupSchedule/a/passphrase",))
@@ -123,7 +124,7 @@ async def test_restore_has_the_data_but_not_the_old_cluster(registry: Registry) 
     with closing(StateReader(data / "state")) as reader, reader.snapshot() as txn:
         assert reader.cluster_id == identity.cluster_id == restored.cluster_id != created.manifest.cluster_id
         assert txn.applied == registry.node.state.applied
-        assert txn.rows("SELECT kind FROM resources") == [("BackupSchedule",)]
+        assert txn.rows("SELECT kind FROM resources ORDER BY kind") == [("BackupSchedule",), ("ExternalUser",)]
         assert [txn.blob_locations(each) for each in blobs] == [[identity.store_id]] * 2
     with pytest.raises(BackupError, match="already holds a node's data"):
         await registry.restore()

@@ -127,3 +127,11 @@ def test_cluster_findings() -> None:
     )
     removed = msgspec.structs.replace(status, reported_by="us", removed=True)
     expect(diagnosis.check_cluster(removed, 0), "error: us has halted")
+
+    def with_modes(*modes: str) -> ClusterStatus:
+        members = (msgspec.structs.replace(r, auth_mode=mode) for r, mode in zip(status.members, modes, strict=True))
+        return msgspec.structs.replace(status, members=tuple(members))
+
+    expect(diagnosis.check_access(with_modes("rbac", "none", "")), 'warning: auth.mode is "none" on eu, where')
+    expect(diagnosis.check_access(with_modes("rbac", "rbac", "")))
+    expect(diagnosis.check_access(with_modes("none", "none", "none")))

@@ -1,0 +1,124 @@
+"""The token endpoint of the Docker token flow: GET with Basic credentials, and POST as in OAuth 2.0 (RFC 6749).
+
+See https://distribution.github.io/distribution/spec/auth/token/ and /oauth/. Only nodes with authentication load this.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from urllib.parse import parse_qs
+
+import msgspec
+
+from consensus.system import clock
+from node.access import InvalidCredentials
+from node.auth import tokens
+from node.auth.authenticator import RbacAuthenticator, parse_basic
+from node.auth.principal import Principal
+from node.auth.providers.identity import AuthorizationPending
+from node.auth.state import AccessState
+from node.errors import ContentTooLarge
+from node.http.errors import BodyTimeout, MalformedRequest
+from node.http.request import Request
+from node.http.response import JSON, Response
+from node.metadata.lease_reads import read_options
+from node.telemetry.logs import timestamp
+
+MAX_BODY_BYTES = 64 * 1024
+MAX_FIELDS = 128
+BODY_TIMEOUT_SECONDS = 10.0
+DEVICE_GRANT = "urn:ietf:params:oauth:grant-type:device_code"
+
+_HEADERS = (JSON, (b"cache-control", b"no-store"))
+_GRANT_FIELDS = {
+    "password": ("username", "password"),
+    "refresh_token": ("refresh_token",),
+    "authorization_code": ("provider", "code", "code_verifier", "redirect_uri"),
+    DEVICE_GRANT: ("provider", "device_code", "code_verifier"),
+}
+
+_Form = Mapping[str, list[str]]
+
+
+async def issue_token(auth: RbacAuthenticator, request: Request) -> Response:
+    """Check the request's credentials, if any, and issue a token for the allowed part of the requested scopes."""
+    if options := read_options.get():
+        options.writes = False  # A partitioned region must still issue tokens.
+    form = await _read_form(request) if request.method == "POST" else _parse_form(request.query)
+    scopes, address = tokens.parse_scopes(form.get("scope", ())), request.address
+    grant_type, fields = _grant(request, form)
+    state = await auth.state()
+    try:
+        principal = await _log_in(auth, state, address, grant_type, fields)
+    except AuthorizationPending as pending:
+        return Response(400, _HEADERS, msgspec.json.encode({"error": pending.code}))
+    except InvalidCredentials:
+        auth.count(auth.anonymous(state), address)
+        raise
+    request.caller = principal
+    auth.count(principal, address)
+    is_offline = grant_type != "password" or "true" in form.get("offline_token", ())
+    issued = await auth.logins.issue(
+        principal,
+        scopes,
+        offline=is_offline or "offline" in form.get("access_type", ()),
+        secret=fields.get("password") or fields.get("refresh_token", ""),
+    )
+    body = {
+        "token": issued.access,
+        "access_token": issued.access,
+        "token_type": "Bearer",
+        "expires_in": issued.seconds,
+        "issued_at": timestamp(clock.wall_ms()),
+        "scope": " ".join(map(str, issued.scopes)),
+        **({"refresh_token": issued.refresh} if issued.refresh else {}),
+    }
+    return Response(200, _HEADERS, msgspec.json.encode(body))
+
+
+def _grant(request: Request, form: _Form) -> tuple[str, dict[str, str]]:
+    """Return the grant type and its fields. Basic credentials count as a password grant, and "" is anonymous."""
+    if request.method != "POST":
+        header = request.headers.get(b"authorization")
+        username, password = parse_basic(header) if header else ("", "")
+        return "password" if username or password else "", {"username": username, "password": password}
+    grant_type = form.get("grant_type", [""])[0]
+    if grant_type not in _GRANT_FIELDS:
+        raise MalformedRequest(f"grant_type must be one of {', '.join(_GRANT_FIELDS)}")
+    if missing := [name for name in _GRANT_FIELDS[grant_type] if len(form.get(name, ())) != 1]:
+        raise MalformedRequest(f"this grant type needs exactly one value for {', '.join(missing)}")
+    return grant_type, {name: form[name][0] for name in _GRANT_FIELDS[grant_type]}
+
+
+async def _log_in(
+    auth: RbacAuthenticator, state: AccessState, address: str, grant_type: str, fields: dict[str, str]
+) -> Principal:
+    match grant_type:
+        case "":
+            return auth.anonymous(state)
+        case "password":
+            return await auth.logins.with_basic(state, fields["username"], fields["password"], address)
+        case "refresh_token":
+            return await auth.logins.with_refresh_token(state, fields["refresh_token"], address)
+    return await auth.logins.with_oidc(state, fields.pop("provider"), address, **fields)
+
+
+async def _read_form(request: Request) -> _Form:
+    body = bytearray()
+    try:
+        async with asyncio.timeout(BODY_TIMEOUT_SECONDS):
+            async for chunk in request.chunks():
+                body += chunk
+                if len(body) > MAX_BODY_BYTES:
+                    raise ContentTooLarge("a token request", MAX_BODY_BYTES)
+    except TimeoutError as error:
+        raise BodyTimeout(f"timed out after {BODY_TIMEOUT_SECONDS:.0f} s waiting for the token request") from error
+    return _parse_form(bytes(body))
+
+
+def _parse_form(encoded: bytes) -> _Form:
+    try:
+        return parse_qs(encoded.decode(), max_num_fields=MAX_FIELDS, errors="strict")
+    except ValueError as error:
+        raise MalformedRequest(f"expected at most {MAX_FIELDS} form fields in percent-encoded UTF-8") from error

@@ -1,0 +1,189 @@
+"""The identification of the caller of each request, for `auth.mode = "rbac"`.
+
+Every request reads the access state as linearizably as it reads a tag, so a revocation applies to the very next request
+in every region. Verified headers are cached only for as long as that state stays the same.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Iterator
+from contextlib import suppress
+from hashlib import sha256
+from typing import NamedTuple
+
+from consensus.state.lookup_cache import CachedLookup
+from consensus.state.view import StateReader
+from consensus.system import clock
+from node.access import AccessDenied, Caller, InvalidCredentials, RateLimited
+from node.auth import tokens
+from node.auth.login import Logins
+from node.auth.principal import Login, Principal
+from node.auth.state import AccessState, StateCache
+from node.auth.throttle import Rate, Throttle
+from node.config.addresses import client_key
+from node.errors import StateUnconfirmed
+from node.metadata.consistency import Consistency
+from node.metadata.lease_reads import read_options, reuse_read_index
+
+MAX_CACHED_HEADERS = 8192
+BASIC_CACHE_MS = 60_000  # After this long, Basic credentials are checked again, with their provider if they have one.
+
+_EMPTY_BASIC = b"Basic Og=="  # Some clients send an empty name and password when they have no credentials.
+
+
+class _Verified(NamedTuple):
+    """A verified header. `username` is set if the header has a password."""
+
+    principal: Principal
+    username: str
+
+
+class RbacAuthenticator:
+    """The implementation of `node.access.Authenticator`."""
+
+    def __init__(
+        self, views: StateReader, consistency: Consistency, cache: StateCache, logins: Logins, throttle: Throttle
+    ) -> None:
+        self.logins = logins
+        self._views = views
+        self._consistency = consistency
+        self._cache = cache
+        self._throttle = throttle
+        self._local: tuple[object, CachedLookup[AccessState]] | None = None
+        self._anonymous: Principal | None = None
+        self._headers: dict[bytes, _Verified] = {}  # By their SHA-256, so that no secret stays in memory.
+
+    async def state(self) -> AccessState:
+        """Return the state as of a linearizable read, or a stale one if the request allows that.
+
+        Raises:
+            StateUnconfirmed: neither is possible.
+        """
+        if local := self._consistency.try_fast_read(self._local_state):
+            return local
+        state, applied = await self._consistency.read(lambda txn: (self._cache.load(txn), txn.applied))
+        reuse_read_index(applied)
+        return state
+
+    async def authenticate(
+        self, header: bytes | None, address: str, *, is_blob_pull: bool = False, is_repeat: bool = False
+    ) -> Caller:
+        """Return the caller. If the state cannot be confirmed, only the blobs of public repositories are served."""
+        try:
+            state = await self.state()
+        except StateUnconfirmed as error:
+            options, local = read_options.get(), self._local_state().value
+            if not (is_blob_pull and local and options and not options.never_stale):
+                raise
+            return _Unconfirmed(local, error)
+        try:
+            principal = self._identify(state, header, address) or await self._log_in(state, header or b"", address)
+        except InvalidCredentials:
+            self.count(self.anonymous(state), address)
+            raise
+        if not is_repeat:
+            self.count(principal, address)
+        return principal
+
+    def try_authenticate(self, header: bytes | None, address: str) -> Caller | None:
+        """Return the caller if the state is confirmed, no login is needed and no limit is exceeded."""
+        state = self._consistency.try_fast_read(self._local_state)
+        try:
+            principal = self._identify(state, header, address) if state else None
+        except InvalidCredentials:
+            return None
+        if principal and principal.grants.limits:
+            return None if any(self._throttle.delay(*each) for each in _allowances(principal, address)) else principal
+        return principal
+
+    def record_request(self, caller: Caller, address: str) -> None:
+        """Count a request against the rate limits."""
+        if isinstance(caller, Principal) and caller.grants.limits:
+            for allowance in _allowances(caller, address):
+                self._throttle.charge(*allowance)
+
+    def count(self, principal: Principal, address: str) -> None:
+        """Count a request against the rate limits, or raise RateLimited."""
+        for key, rate in _allowances(principal, address):
+            if seconds := self._throttle.delay(key, rate):
+                raise RateLimited(f"too many requests: RateLimit {key.split()[1]} is exceeded", seconds, principal)
+        self.record_request(principal, address)
+
+    def anonymous(self, state: AccessState) -> Principal:
+        """Return the caller of requests without credentials."""
+        if self._anonymous is None or self._anonymous.state is not state:
+            self._anonymous = Principal(state, Login(), has_credentials=False)
+        return self._anonymous
+
+    def _local_state(self) -> CachedLookup[AccessState]:
+        version = self._views.version()  # Read this first, so that a commit during the load is detected next time.
+        if self._local is None or self._local[0] != version:
+            with self._views.snapshot() as txn:
+                state = self._cache.load(txn)
+            if self._local and self._local[1].value is not state:
+                self._headers.clear()
+            self._local = version, CachedLookup(state, txn.applied, txn.generation, txn.mod_index)
+        return self._local[1]
+
+    def _identify(self, state: AccessState, header: bytes | None, address: str) -> Principal | None:
+        """Return the caller, or None if the header has Basic credentials that must be checked."""
+        if not header or header == _EMPTY_BASIC:
+            return self.anonymous(state)
+        key = sha256(header).digest()
+        cached = self._headers.get(key)
+        if cached and cached.principal.state is state and clock.wall_ms() < cached.principal.expires_ms:
+            needs_check = cached.username and not self.logins.passwords.may_use_cache(cached.username, address)
+            return None if needs_check else cached.principal
+        scheme, _, token = header.partition(b" ")
+        if scheme.lower() != b"bearer":
+            return None
+        principal = Principal(state, *tokens.decode(state, token.strip(), tokens.ACCESS))
+        if principal.expires_ms <= clock.wall_ms():
+            raise InvalidCredentials(f"the credentials of {principal.name} have expired")
+        return self._remember(key, principal)
+
+    async def _log_in(self, state: AccessState, header: bytes, address: str) -> Principal:
+        username, secret = parse_basic(header)
+        principal = await self.logins.with_basic(state, username, secret, address)
+        principal.expires_ms = min(principal.expires_ms, clock.wall_ms() + BASIC_CACHE_MS)
+        assert principal.credential
+        is_user = principal.name.startswith("user:")
+        has_password = is_user and principal.credential.type != "key" and not principal.login.session
+        return self._remember(sha256(header).digest(), principal, username if has_password else "")
+
+    def _remember(self, key: bytes, principal: Principal, username: str = "") -> Principal:
+        if len(self._headers) >= MAX_CACHED_HEADERS:
+            self._headers.clear()
+        self._headers[key] = _Verified(principal, username)
+        return principal
+
+
+class _Unconfirmed(Principal):
+    """An anonymous caller whose denials are reported as `error`, because logging in would not help."""
+
+    def __init__(self, state: AccessState, error: StateUnconfirmed) -> None:
+        super().__init__(state, Login())
+        self._error = error
+
+    def denial(self, action: object, repositories: str) -> AccessDenied:
+        raise self._error
+
+
+def parse_basic(header: bytes) -> tuple[str, str]:
+    """Return the user name and the secret in an Authorization header (RFC 7617), or raise InvalidCredentials."""
+    scheme, _, encoded = header.partition(b" ")
+    with suppress(ValueError):
+        username, secret = base64.b64decode(encoded.strip(), validate=True).decode().split(":", 1)
+        if scheme.lower() == b"basic":
+            return username, secret
+    raise InvalidCredentials(
+        "the Authorization header is malformed, or has a scheme that this endpoint does not accept"
+    )
+
+
+def _allowances(principal: Principal, address: str) -> Iterator[tuple[str, Rate]]:
+    for name, limit in principal.grants.limits:
+        owner = principal.name if principal.account and limit.per == "principal" else client_key(address)
+        key = f"limit {name} {limit.requests_per_second} {limit.burst} {owner}"  # A changed limit starts afresh.
+        yield key, Rate(1 / limit.requests_per_second, limit.burst)

@@ -1,0 +1,144 @@
+"""Passwords, robot keys and personal access tokens, of which the log stores only hashes.
+
+They are kept in a hidden field of their owner's resource, so deleting the owner deletes them. Every token names the
+random id of the credential that it came from, so a new owner with an old name does not revive any token.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, Literal
+
+import msgspec
+
+from consensus.proposer import Proposer
+from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
+from consensus.state.resources import get_resource
+from consensus.system import clock, entropy
+from node.auth.kinds import SINCE, ActionName
+from node.errors import Conflict
+from node.metadata.background_reads import BackgroundReader
+from node.resources.kinds import HIDDEN_FIELD
+from node.runtime import threads
+
+if TYPE_CHECKING:
+    from argon2 import PasswordHasher
+
+KEY_FORMAT = re.compile(r"mrd_(?P<id>[0-9a-f]{24})_[0-9a-f]{64}")
+HASH_THREADS = 2
+WRITE_ATTEMPTS = 20
+
+Spec = dict[str, Any]
+
+
+class Credential(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One way in which a principal can log in. Times are Unix milliseconds.
+
+    Attributes:
+        type: "password", "key" (a robot key or a personal access token), or "external" for a login at a provider.
+        hash: The Argon2id hash of a password, or the SHA-256 of a key.
+        expires_ms: The end of its validity, or 0 if there is none.
+        actions, repositories: The limits of a key. Empty means no limit.
+        ended_sessions: The ids of the sessions that have logged out, with the times at which they would have expired.
+    """
+
+    id: str
+    type: Literal["password", "key", "external"]
+    hash: str = ""
+    name: str = ""
+    created_ms: int = 0
+    expires_ms: int = 0
+    actions: tuple[ActionName, ...] = ()
+    repositories: tuple[str, ...] = ()
+    ended_sessions: dict[str, int] = {}
+
+    def has_expired(self, now_ms: int) -> bool:
+        """Return whether the credential has expired."""
+        return 0 < self.expires_ms <= now_ms
+
+
+def new_id() -> str:
+    """Return a random id for a credential or a session."""
+    return entropy.token_bytes(12).hex()
+
+
+def new_key(**fields: Any) -> tuple[Credential, str]:
+    """Return a new key's credential and its secret, which has 256 random bits and so needs no slow hash."""
+    key_id = new_id()
+    secret = f"mrd_{key_id}_{entropy.token_bytes(32).hex()}"
+    return Credential(id=key_id, type="key", hash=hash_key(secret), created_ms=clock.wall_ms(), **fields), secret
+
+
+def hash_key(secret: str) -> str:
+    """Return the hash under which a key is stored."""
+    return hashlib.sha256(secret.encode()).hexdigest()
+
+
+async def new_password(password: str) -> Credential:
+    """Return the credential for a new password."""
+    hashed = await threads.run(_pool(), partial(_hasher().hash, password))
+    return Credential(id=new_id(), type="password", hash=hashed, created_ms=clock.wall_ms())
+
+
+async def verify_password(credential: Credential | None, password: str) -> bool:
+    """Return whether the password is correct. Without a credential this takes equally long, and returns False."""
+    from argon2.exceptions import VerificationError
+
+    if credential is None:
+        await new_password(password)
+        return False
+    with suppress(VerificationError):
+        return await threads.run(_pool(), partial(_hasher().verify, credential.hash, password))
+    return False
+
+
+def credentials_of(spec: Spec) -> list[Credential]:
+    """Return the credentials in a stored spec."""
+    return msgspec.convert(spec.get(HIDDEN_FIELD, []), list[Credential])
+
+
+def with_credentials(spec: Spec, credentials: list[Credential]) -> Spec:
+    """Return a stored spec with its credentials replaced."""
+    visible = {name: value for name, value in spec.items() if name != HIDDEN_FIELD}
+    return {**visible, HIDDEN_FIELD: msgspec.to_builtins(credentials)}
+
+
+async def update_resource(
+    read: BackgroundReader, proposer: Proposer, kind: str, name: str, change: Callable[[Spec | None], Spec | None]
+) -> None:
+    """Replace a stored spec with the result of `change`, atomically. None stands for a resource that does not exist.
+
+    `change` is called again if the resource changes in the meantime. Its exceptions propagate.
+
+    Raises:
+        Conflict: the cluster version is too low, or the resource keeps changing.
+    """
+    for _ in range(WRITE_ATTEMPTS):
+        version, stored = await read(lambda txn: (txn.cluster_version, get_resource(txn, kind, name)))
+        if version < SINCE:
+            raise Conflict(f"access control needs cluster version {SINCE}; see `meridian cluster version`")
+        spec = change(msgspec.json.decode(stored.spec) if stored else None)
+        encoded = None if spec is None else msgspec.json.encode(spec)
+        write = ResourceWrite(kind, name, encoded, stored.version if stored else 0, stored.owner if stored else "")
+        if (await proposer.propose(WriteResources((write,)))).status is ResultStatus.DONE:
+            return
+        await asyncio.sleep(0.05 * entropy.fraction())
+    raise Conflict(f"other clients keep changing {kind} {name}; nothing was changed, so retry later")
+
+
+@cache
+def _hasher() -> PasswordHasher:
+    from argon2 import PasswordHasher
+
+    return PasswordHasher(time_cost=2, memory_cost=19 * 1024, parallelism=1)  # As OWASP recommends; about 25 ms.
+
+
+@cache
+def _pool() -> ThreadPoolExecutor:
+    return ThreadPoolExecutor(HASH_THREADS, thread_name_prefix="password")

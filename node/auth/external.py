@@ -1,0 +1,162 @@
+"""Logins at identity providers, and the records of their users in the log.
+
+A user's record has the groups that the provider last reported, so requests never depend on the provider. The groups are
+checked again whenever a refresh token is used.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from consensus.errors import LogError
+from consensus.proposer import Proposer
+from consensus.state.resources import StoredResource
+from consensus.system import clock
+from node.access import InvalidCredentials
+from node.auth.credentials import Credential, Spec, credentials_of, new_id, update_resource, with_credentials
+from node.auth.principal import Login
+from node.auth.providers.identity import ExternalIdentity
+from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY, OidcProvider
+from node.auth.providers.ldap import LdapClient
+from node.auth.providers.oidc import OidcClient
+from node.auth.state import EXTERNAL_USER, AccessState, Account
+from node.config.schema import Config
+from node.errors import InvalidRequest, Problem, ProviderUnavailable, RegistryError
+from node.metadata.background_reads import BackgroundReader
+from node.metadata.lease_reads import is_stale_request
+from node.resources.keys import Keyring
+
+OUTAGE_GRACE_MS = 24 * 3600 * 1000  # How long after the last check a login is extended while its provider is down.
+CHECK_RECORD_MS = 3600 * 1000  # A check that finds no change is recorded at most this often.
+UNCHECKED_SESSION_MS = 8 * 3600 * 1000  # The lifetime of an OIDC login that cannot be checked again.
+MAX_GROUPS = 1000
+
+_USERNAME = re.compile(r"[!-9;-~]{1,190}")  # Printable ASCII without spaces and colons.
+_KINDS = {kind.name: kind for kind in (OIDC_PROVIDER, LDAP_PROVIDER, WORKLOAD_IDENTITY)}
+_TOKEN_PURPOSE = "the identity provider's refresh token"  # noqa: S105
+
+
+class NameTaken(InvalidCredentials):
+    """The provider has confirmed the login, but has given the user's name to another account before."""
+
+
+class ExternalLogins:
+    """One gateway's use of the identity providers.
+
+    The methods raise InvalidCredentials if a provider refuses, and ProviderUnavailable if it cannot be asked.
+    """
+
+    def __init__(self, config: Config, read: BackgroundReader, proposer: Proposer, keyring: Keyring) -> None:
+        self.oidc = OidcClient(config)
+        self._ldap = LdapClient(config)
+        self._read = read
+        self._proposer = proposer
+        self._keyring = keyring
+
+    async def close(self) -> None:
+        """Close the connections to the providers."""
+        self._ldap.close()
+        await self.oidc.close()
+
+    async def oidc_provider(self, state: AccessState, name: str) -> Any:
+        """Return the spec of an OIDC provider with its secrets, or raise InvalidRequest if there is none."""
+        stored = state.providers.get(name)
+        if stored is None or stored.kind != OIDC_PROVIDER.name:
+            raise InvalidRequest(Problem("there is no OidcProvider with this name", "provider"))
+        return await self._spec(stored)
+
+    async def with_ldap(self, state: AccessState, provider: StoredResource, username: str, password: str) -> Login:
+        """Check a password with an LDAP provider."""
+        identity = await self._ldap.authenticate(await self._spec(provider), username, password)
+        return await self.record(state, provider.name, identity)
+
+    async def with_workload_token(self, state: AccessState, name: str, token: str) -> tuple[Login, str]:
+        """Check a workload's own token, and return the login and the token's subject."""
+        if name not in state.workloads:
+            raise InvalidCredentials("there is no WorkloadIdentity with this name")
+        rule, account = await self._spec(state.workloads[name]), state.accounts[f"workload:{name}"]
+        subject, expires = await self.oidc.verify_workload(rule, token)
+        return Login(account.name, next(iter(account.credentials)), expires_ms=1000 * expires), subject
+
+    async def record(self, state: AccessState, provider: str, identity: ExternalIdentity) -> Login:
+        """Bring the user's record up to date, and return the login."""
+        name, groups = f"{provider}/{identity.username}", sorted(set(identity.groups))
+        if not _USERNAME.fullmatch(identity.username) or len(groups) > MAX_GROUPS:
+            raise InvalidCredentials(
+                f"a user name must be ASCII without spaces or colons, and a user can have at most {MAX_GROUPS} groups"
+            )
+        account, now_ms = state.accounts.get(f"user:{name}"), clock.wall_ms()
+        fields = {"subject": identity.subject, "groups": groups, "checked_ms": now_ms}
+        credential = account.credential("external") if account else None
+
+        def change(spec: Spec | None) -> Spec:
+            nonlocal credential
+            if spec and spec["subject"] != identity.subject:
+                raise NameTaken(
+                    f"the name {name} belonged to another account at the provider. An administrator can release it "
+                    f"with `meridian user delete {name}`."
+                )
+            credentials = credentials_of(spec) if spec else [Credential(id=new_id(), type="external")]
+            credential = next(each for each in credentials if each.type == "external")
+            return with_credentials(fields, credentials)
+
+        update = partial(update_resource, self._read, self._proposer, EXTERNAL_USER, name, change)
+        if not account or (account.spec["subject"], account.spec["groups"]) != (identity.subject, groups):
+            await update()
+        elif now_ms - account.spec["checked_ms"] > CHECK_RECORD_MS and not is_stale_request():
+            with suppress(LogError, RegistryError):  # The login does not depend on this write.
+                await update()
+        assert credential
+        token = ""
+        if identity.refresh_token:
+            issuer = msgspec.json.decode(state.providers[provider].spec)["issuer"]
+            token = await self._keyring.encrypt(f"{issuer} {identity.refresh_token}", _TOKEN_PURPOSE)
+        login = Login(f"user:{name}", credential.id, provider_token=token)
+        is_unchecked = state.providers[provider].kind == OIDC_PROVIDER.name and not token
+        return login._replace(expires_ms=now_ms + UNCHECKED_SESSION_MS) if is_unchecked else login
+
+    async def recheck(self, state: AccessState, account: Account, login: Login) -> Login:
+        """Ask the provider whether a user still exists, and update the groups. An outage is tolerated for a while."""
+        provider = state.providers[account.provider]
+        try:
+            if provider.kind == LDAP_PROVIDER.name:
+                identity = await self._ldap.lookup(await self._spec(provider), account.resource.partition("/")[2])
+            elif login.provider_token:
+                identity = await self._refresh(await self._spec(provider), login.provider_token)
+            else:
+                return login
+        except ProviderUnavailable:
+            if clock.wall_ms() - account.spec["checked_ms"] > OUTAGE_GRACE_MS:
+                raise
+            return login
+        except InvalidCredentials:
+            await self._end_grace(account)
+            raise
+        if (identity.subject, f"{provider.name}/{identity.username}") != (account.spec["subject"], account.resource):
+            raise InvalidCredentials("the account has changed at the identity provider. Log in again.")
+        current = await self.record(state, provider.name, identity)
+        return login._replace(provider_token=current.provider_token or login.provider_token)
+
+    async def _refresh(self, provider: OidcProvider, encrypted: str) -> ExternalIdentity:
+        issuer, _, token = (await self._keyring.decrypt(encrypted, _TOKEN_PURPOSE)).partition(" ")
+        if issuer != provider.issuer:  # One issuer's token must not be sent to another.
+            raise InvalidCredentials("the identity provider has changed. Log in again.")
+        return await self.oidc.refresh(provider, token)
+
+    async def _end_grace(self, account: Account) -> None:
+        """Keep a user whom the provider has refused from returning in an outage, which a flood of logins can cause."""
+        if account.spec["checked_ms"] and not is_stale_request():
+            update = partial(update_resource, self._read, self._proposer, EXTERNAL_USER, account.resource)
+            with suppress(LogError, RegistryError):
+                await update(lambda spec: spec and {**spec, "checked_ms": 0})
+
+    async def _spec(self, stored: StoredResource) -> Any:
+        kind, spec = _KINDS[stored.kind], msgspec.json.decode(stored.spec)
+        for name in spec.keys() & kind.secret_fields:
+            spec[name] = await self._keyring.decrypt(spec[name], kind.secret_purpose(stored.name, name))
+        return msgspec.convert(spec, kind.spec_type)

@@ -1,0 +1,187 @@
+"""The resource kinds of access control, other than those of the identity providers."""
+
+from __future__ import annotations
+
+from collections import Counter
+from datetime import datetime
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta
+
+from consensus.model.globs import END, RepositoryGlob, ends_in_single_star, is_simple
+from consensus.model.spec import ResourceName, ResourceSpec
+from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
+from node.resources.kinds import ResourceKind, Review
+
+SINCE = 5
+AUTHENTICATED = "authenticated"
+MAX_DELEGATED_COUNT = 8000  # Of the 10,000 resources that a kind can have.
+MAX_NAMESPACE_POINTS = 5000
+
+REPOSITORY_ACTIONS = frozenset({Action.LIST, Action.PULL, Action.PUSH, Action.DELETE, Action.GRANT, Action.AUDIT})
+CLUSTER_ACTIONS = frozenset({Action.INSPECT, Action.MANAGE})
+BUILT_IN_ROLES = {
+    "reader": frozenset({Action.LIST, Action.PULL}),
+    "writer": frozenset({Action.LIST, Action.PULL, Action.PUSH}),
+    "maintainer": REPOSITORY_ACTIONS,
+    "auditor": frozenset({Action.LIST, Action.AUDIT, Action.INSPECT}),
+    "admin": REPOSITORY_ACTIONS | CLUSTER_ACTIONS,
+}
+
+_NAME = "[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
+_MEMBER = rf"(user|robot|workload):{_NAME}|(user|group):{_NAME}/[^\x00-\x1f]{{1,190}}"
+Member = Annotated[str, Meta(pattern=f"^({_MEMBER}){END}", examples=["user:alice", "robot:ci", "group:corp/devs"])]
+Subject = Annotated[
+    str,
+    Meta(
+        pattern=f"^({_MEMBER}|group:{_NAME}|{ANONYMOUS}|{AUTHENTICATED}){END}",
+        examples=["user:alice", "group:devs", "robot:ci", "workload:ci", ANONYMOUS, AUTHENTICATED],
+    ),
+]
+Subjects = Annotated[tuple[Subject, ...], Meta(min_length=1, max_length=256)]
+Repositories = Annotated[tuple[RepositoryGlob, ...], Meta(min_length=1, max_length=64)]
+ActionName = Literal["list", "pull", "push", "delete", "grant", "audit", "inspect", "manage"]
+Description = Annotated[str, Meta(max_length=1000, description="A note for people.")]
+Disabled = Annotated[bool, Meta(description="Whether to refuse all of its credentials and tokens.")]
+
+
+class User(ResourceSpec, frozen=True):
+    """A local user. Set the password with `meridian user set-password`. Deleting the user revokes its tokens."""
+
+    description: Description = ""
+    disabled: Disabled = False
+
+
+class Robot(ResourceSpec, frozen=True):
+    """An account for a program. Create a key with `meridian robot rotate`. Deleting the robot revokes its keys."""
+
+    description: Description = ""
+    disabled: Disabled = False
+    expires: Annotated[
+        Annotated[datetime, Meta(tz=True)] | None, Meta(description="The time from which the robot is refused.")
+    ] = None
+    repositories: Annotated[
+        Repositories,
+        Meta(
+            description="The repositories to which the robot is confined, whatever its role bindings grant. Their "
+            "maintainers can manage the robot."
+        ),
+    ] = (ALL_REPOSITORIES,)
+
+
+class Group(ResourceSpec, frozen=True):
+    """A set of principals, which a role binding names as `group:NAME`."""
+
+    members: Annotated[
+        tuple[Member, ...],
+        Meta(max_length=2000, description="Users, robots, workloads and the groups of identity providers."),
+    ]
+    description: Description = ""
+
+
+class Role(ResourceSpec, frozen=True):
+    """A custom set of actions. The built-in roles are reader, writer, maintainer, auditor and admin."""
+
+    actions: Annotated[tuple[ActionName, ...], Meta(min_length=1, max_length=32, description="The actions.")]
+    description: Description = ""
+
+
+class RoleBinding(ResourceSpec, frozen=True):
+    """A rule that grants or denies the actions of a role on some repositories. A deny rule wins over every grant."""
+
+    subjects: Annotated[Subjects, Meta(description="The principals. A grant to `anonymous` applies to everyone.")]
+    role: Annotated[ResourceName, Meta(description="The name of a built-in or custom role.")]
+    repositories: Annotated[
+        Repositories, Meta(description='Repository globs. The actions inspect and manage apply only with "**".')
+    ]
+    effect: Annotated[Literal["allow", "deny"], Meta(description="Whether to grant or to deny.")] = "allow"
+    description: Description = ""
+
+
+class RateLimit(ResourceSpec, frozen=True):
+    """A limit on the requests that each node accepts. A request over any matching limit gets HTTP 429."""
+
+    requests_per_second: Annotated[float, Meta(ge=0.001, le=1e6, description="The sustained rate.")]
+    burst: Annotated[int, Meta(ge=1, le=1_000_000, description="The number of requests allowed at once.")] = 100
+    subjects: Annotated[Subjects, Meta(description="The principals to limit.")] = (ANONYMOUS, AUTHENTICATED)
+    per: Annotated[
+        Literal["principal", "address"],
+        Meta(description="What has an allowance of its own. Anonymous requests are always counted per address."),
+    ] = "principal"
+
+
+async def review_bindings(review: Review) -> None:
+    """Require every bound role to exist, and warn about changed bindings that may not do what was intended."""
+    _check_quota(review, "RoleBinding")
+    roles = dict(BUILT_IN_ROLES)
+    for _, name, spec in (row for row in review.after if row[0] == "Role"):
+        if name in BUILT_IN_ROLES:
+            raise ValueError(f"Role {name} is built in and cannot be changed; choose another name")
+        roles[name] = frozenset(map(Action, msgspec.json.decode(spec, type=Role).actions))
+    before = set(review.before)
+    for row in (row for row in review.after if row[0] == "RoleBinding"):
+        binding, subject = msgspec.json.decode(row[2], type=RoleBinding), f"RoleBinding {row[1]}"
+        if binding.role not in roles:
+            known = ", ".join(BUILT_IN_ROLES)
+            raise ValueError(f"{subject} needs the role {binding.role}, which would not exist (built in: {known})")
+        if row not in before:
+            review.warnings.extend(f"{subject} {each}" for each in _warnings(binding, roles[binding.role]))
+
+
+async def review_robots(review: Review) -> None:
+    """Enforce the quota of maintainers."""
+    _check_quota(review, "Robot")
+
+
+def _check_quota(review: Review, kind: str) -> None:
+    """Keep maintainers from slowing down every request, and from using up the resources that administrators need."""
+    if not review.is_delegated:
+        return
+    before, after = ([spec for each, _, spec in rows if each == kind] for rows in (review.before, review.after))
+    if len(after) > max(len(before), MAX_DELEGATED_COUNT):
+        raise ValueError(
+            f"the cluster has {len(before)} resources of the kind {kind}; only an administrator can add more"
+        )
+    points = _points(after)
+    for namespace in points - _points(before):
+        if points[namespace] > MAX_NAMESPACE_POINTS:
+            raise ValueError(
+                f"the resources of the kind {kind} in {namespace} would use {points[namespace]} points of the "
+                f"{MAX_NAMESPACE_POINTS} that maintainers may use; delete some, or ask an administrator"
+            )
+
+
+def _points(specs: list[bytes]) -> Counter[str]:
+    """Estimate the cost of resources for each namespace, which is the first segment of a repository's name."""
+    points = Counter[str]()
+    for spec in map(msgspec.json.decode, specs):
+        globs = spec.get("repositories", ())
+        cost = 2 + len(spec.get("subjects", ())) + sum(1 if is_simple(each) else 20 for each in globs)
+        points.update(dict.fromkeys((each.partition("/")[0] for each in globs), cost))
+    return points
+
+
+def _warnings(binding: RoleBinding, actions: frozenset[Action]) -> list[str]:
+    if binding.effect == "deny":
+        narrow = filter(ends_in_single_star, binding.repositories)
+        warnings = [f"does not deny the repositories nested below {g}; use {g}* to include them" for g in narrow]
+        if Action.MANAGE in actions and ALL_REPOSITORIES in binding.repositories:
+            warnings.append("denies manage, so it locks out every administrator among its subjects")
+        return warnings
+    warnings = []
+    if ANONYMOUS in binding.subjects and actions & {Action.PUSH, Action.DELETE}:
+        warnings.append("lets anyone change images without logging in")
+    if actions & CLUSTER_ACTIONS and ALL_REPOSITORIES not in binding.repositories:
+        warnings.append('does not grant inspect or manage, because its repositories do not include "**"')
+    return warnings
+
+
+_BINDINGS: dict[str, Any] = {"since": SINCE, "review": review_bindings, "related": ("Role", "RoleBinding")}
+
+USER = ResourceKind("User", User, since=SINCE)
+ROBOT = ResourceKind("Robot", Robot, since=SINCE, review=review_robots, related=("Robot",))
+GROUP = ResourceKind("Group", Group, since=SINCE)
+ROLE = ResourceKind("Role", Role, max_count=1000, **_BINDINGS)
+ROLE_BINDING = ResourceKind("RoleBinding", RoleBinding, **_BINDINGS)
+RATE_LIMIT = ResourceKind("RateLimit", RateLimit, since=SINCE, max_count=1000)

@@ -1,0 +1,240 @@
+"""The checks of all kinds of credentials, and the issuing of tokens."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import hmac
+import re
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import NamedTuple
+
+from consensus.proposer import Proposer, current_actor
+from consensus.state.commands import Actor
+from consensus.system import clock, entropy
+from node.access import InvalidCredentials, RateLimited
+from node.auth import signing_keys, tokens
+from node.auth.credentials import KEY_FORMAT, Credential, hash_key, new_id, verify_password
+from node.auth.external import ExternalLogins, NameTaken
+from node.auth.passwords import PasswordThrottle
+from node.auth.principal import Login, Principal
+from node.auth.providers.kinds import LDAP_PROVIDER, WORKLOAD_IDENTITY
+from node.auth.state import AccessState, StateCache
+from node.auth.throttle import Rate, Throttle
+from node.config.addresses import client_key
+from node.config.schema import Config
+from node.metadata.background_reads import BackgroundReader
+from node.resources.keys import Keyring
+from node.telemetry import metrics
+from node.telemetry.audit import Auditor, AuditType
+
+MAX_PASSWORD_CHARACTERS = 1024
+PROVIDER_REQUESTS = Rate(seconds=0.2, burst=50)  # The OIDC requests that one address can cause without a login.
+
+_WORKLOAD_PREFIX = "workload+"
+_USERNAME = re.compile(r"([A-Za-z0-9._-]{1,63}/)?[A-Za-z0-9._@+-]{1,190}")
+_WRONG = "the user name or password is wrong"
+
+
+class IssuedTokens(NamedTuple):
+    """An access token with its granted scopes and lifetime, and a refresh token or ""."""
+
+    access: str
+    scopes: tuple[tokens.AccessEntry, ...]
+    seconds: int
+    refresh: str
+
+
+class Logins:
+    """One gateway's login service. `address` is always the client's IP address.
+
+    The methods that log in write an audit record, and raise:
+        InvalidCredentials, RateLimited: the login is refused.
+        RegistryError, LogError: the state, a secret key or an identity provider is unavailable.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        *,
+        read: BackgroundReader,
+        cache: StateCache,
+        proposer: Proposer,
+        keyring: Keyring,
+        throttle: Throttle,
+        audit: Auditor,
+    ) -> None:
+        self.external = ExternalLogins(config, read, proposer, keyring)
+        self.passwords = PasswordThrottle(throttle)
+        self._config = config.auth
+        self._load = partial(read, cache.load)
+        self._create_key = partial(signing_keys.rotate, read, proposer, keyring, only_first=True)
+        self._keyring = keyring
+        self._throttle = throttle
+        self._audit = audit
+        self._salt = entropy.token_bytes(32)
+        self._verified: dict[str, bytes] = {}  # For each user, a salted hash of the last correct password.
+        self._signing_key = ("", "")  # The id and the PEM of the last key that was used.
+        self._key_lock = asyncio.Lock()
+
+    async def with_basic(self, state: AccessState, username: str, secret: str, address: str) -> Principal:
+        """Log in with a password, a key, a workload's token or a refresh token."""
+
+        async def check() -> tuple[Login, str]:
+            if KEY_FORMAT.fullmatch(secret):
+                return await self._check_key(state, secret, username)
+            if _is_own_token(secret, username):
+                return await self._check_refresh_token(state, secret)
+            if username.startswith(_WORKLOAD_PREFIX):
+                name = username.removeprefix(_WORKLOAD_PREFIX)
+                login, subject = await self.external.with_workload_token(state, name, secret)
+                return login, f"workload token of {subject}"
+            verify = partial(self._check_password, state, username, secret)
+            return await self.passwords.check(username, secret, address, verify), "password"
+
+        names = (f"user:{username}", username.replace("+", ":", 1))
+        return await self._attempt(state, check, address, next(filter(state.accounts.__contains__, names), ""))
+
+    async def with_refresh_token(self, state: AccessState, token: str, address: str) -> Principal:
+        """Log in with a refresh token. A key is its own refresh token."""
+        check = self._check_key if KEY_FORMAT.fullmatch(token) else self._check_refresh_token
+        return await self._attempt(state, partial(check, state, token), address)
+
+    async def with_oidc(self, state: AccessState, name: str, address: str, **grant: str) -> Principal:
+        """Log in with the fields of an OIDC authorization code or device code.
+
+        Raises:
+            AuthorizationPending: the user has not approved the device code yet.
+        """
+
+        async def check() -> tuple[Login, str]:
+            provider, oidc = await self.external.oidc_provider(state, name), self.external.oidc
+            redeem = oidc.redeem_device if "device_code" in grant else oidc.redeem_code
+            return await self.external.record(state, name, await redeem(provider, **grant)), "OIDC"
+
+        self.count_provider_request(address)
+        return await self._attempt(state, check, address)
+
+    def count_provider_request(self, address: str) -> None:
+        """Count a request that makes the node contact an OIDC provider, or raise RateLimited."""
+        key = f"provider {client_key(address)}"
+        if seconds := self._throttle.delay(key, PROVIDER_REQUESTS):
+            raise RateLimited("too many single sign-on requests from this address", seconds)
+        self._throttle.charge(key, PROVIDER_REQUESTS)
+
+    async def issue(
+        self, principal: Principal, scopes: Iterable[tokens.AccessEntry], *, offline: bool, secret: str
+    ) -> IssuedTokens:
+        """Issue an access token and, if `offline`, a refresh token. `secret` is what the principal logged in with.
+
+        Raises:
+            SecretUnavailable: the signing key cannot be created or decrypted now.
+        """
+        now_ms, login, account = clock.wall_ms(), principal.login, principal.account
+        key = await self._active_key(principal.state)
+        if account and not login.session:
+            login = login._replace(session=new_id(), expires_ms=self._session_end(principal, now_ms))
+        expires_ms = min(login.expires_ms, now_ms + 1000 * self._config.token_seconds)
+        granted = tokens.grant(principal, scopes)
+        access = tokens.encode(*key, tokens.ACCESS, login._replace(expires_ms=expires_ms, provider_token=""), granted)
+        refresh = ""
+        if offline and principal.credential:
+            # Docker stores a refresh token in place of the secret and never renews it, so it must last as the key does.
+            refresh = secret if principal.credential.type == "key" else tokens.encode(*key, tokens.REFRESH, login)
+        return IssuedTokens(access, granted, expires_ms // 1000 - now_ms // 1000, refresh)
+
+    def _session_end(self, principal: Principal, now_ms: int) -> int:
+        assert principal.account
+        if principal.account.kind == WORKLOAD_IDENTITY.name:
+            return now_ms + 1000 * int(principal.account.spec["session_seconds"])
+        return min(principal.expires_ms, now_ms + 1000 * self._config.session_seconds)
+
+    async def _attempt(
+        self, state: AccessState, check: Callable[[], Awaitable[tuple[Login, str]]], address: str, claimed: str = ""
+    ) -> Principal:
+        """Run a check and record its outcome. An unknown name is not recorded, because it may be a mistyped secret."""
+        current_actor.set(Actor("system:login", address))
+        try:
+            login, method = await check()
+            is_external = "/" in login.principal  # The check may have changed the user's record.
+            principal = _unexpired(Principal(await self._load() if is_external else state, login))
+        except (InvalidCredentials, RateLimited) as error:
+            self._audit(AuditType.LOGIN_FAILED, claimed or "unknown", address, detail=str(error))
+            metrics.metrics().logins.labels("throttled" if isinstance(error, RateLimited) else "failed").inc()
+            raise
+        self._audit(AuditType.LOGIN_SUCCEEDED, principal.name, address, detail=method)
+        metrics.metrics().logins.labels("succeeded").inc()
+        return principal
+
+    async def _check_key(self, state: AccessState, secret: str, username: str | None = None) -> tuple[Login, str]:
+        key_id = secret.split("_")[1]
+        account = state.owners.get(key_id)
+        if not account or not hmac.compare_digest(account.credentials[key_id].hash, hash_key(secret)):
+            raise InvalidCredentials("the key is wrong or has been revoked")
+        if username not in (None, account.login_name, account.login_name.partition("/")[2] or None):
+            raise InvalidCredentials(f"the user name for this key is {account.login_name}")
+        login = Login(account.name, key_id)
+        return await self._recheck(state, login), f"key {key_id}"
+
+    async def _check_refresh_token(self, state: AccessState, token: str) -> tuple[Login, str]:
+        login, _ = tokens.decode(state, token.encode(), tokens.REFRESH)
+        return await self._recheck(state, login), "refresh token"
+
+    async def _recheck(self, state: AccessState, login: Login) -> Login:
+        account = _unexpired(Principal(state, login)).account
+        return await self.external.recheck(state, account, login) if account and account.provider else login
+
+    async def _check_password(self, state: AccessState, username: str, password: str) -> Login:
+        if not _USERNAME.fullmatch(username) or not 0 < len(password) <= MAX_PASSWORD_CHARACTERS:
+            raise InvalidCredentials(_WRONG)
+        account = state.accounts.get(f"user:{username}")
+        credential = account.credential("password") if account else None
+        if await self._is_correct(username, credential, password):
+            assert credential
+            return Login(f"user:{username}", credential.id)
+        provider, _, name = username.rpartition("/")
+        directories = [
+            each for each in state.providers.values() if each.kind == LDAP_PROVIDER.name and provider in ("", each.name)
+        ]
+        if len(directories) != 1 or (account and not provider):
+            raise InvalidCredentials(_WRONG)
+        try:
+            return await self.external.with_ldap(state, directories[0], name, password)
+        except NameTaken:
+            raise
+        except InvalidCredentials as error:  # The message must not show whether the user exists.
+            raise InvalidCredentials(_WRONG) from error
+
+    async def _is_correct(self, username: str, credential: Credential | None, password: str) -> bool:
+        """Verify a local password. Clients log in for every pull, so a correct one is hashed slowly only once."""
+        proof = hmac.digest(self._salt, f"{credential.hash if credential else ''} {password}".encode(), hashlib.sha256)
+        if hmac.compare_digest(self._verified.get(username, b""), proof):
+            return True
+        if is_correct := await verify_password(credential, password):
+            self._verified[username] = proof
+        return is_correct
+
+    async def _active_key(self, state: AccessState) -> tuple[str, str]:
+        if not state.keys:
+            async with self._key_lock:
+                if not (await self._load()).keys:
+                    current_actor.set(Actor("system:login"))
+                    await self._create_key()
+            state = await self._load()
+        key_id, key = next(each for each in state.keys.items() if each[1].private)
+        if self._signing_key[0] == key_id:
+            return self._signing_key
+        self._signing_key = key_id, await self._keyring.decrypt(key.private, signing_keys.PURPOSE)
+        return self._signing_key
+
+
+def _is_own_token(secret: str, username: str) -> bool:
+    """Return whether a password has the form of a JWT, and is not meant for a workload identity."""
+    return secret.startswith("eyJ") and secret.count(".") == 2 and not username.startswith(_WORKLOAD_PREFIX)
+
+
+def _unexpired(principal: Principal) -> Principal:
+    if principal.expires_ms <= clock.wall_ms():
+        raise InvalidCredentials(f"the credentials of {principal.name} have expired")
+    return principal

@@ -1,0 +1,154 @@
+"""The caller of a request on a node with authentication."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+
+from node.access import (
+    ALL_REPOSITORIES,
+    ANONYMOUS,
+    AccessDenied,
+    Action,
+    Caller,
+    Forbidden,
+    InsufficientScope,
+    InvalidCredentials,
+)
+from node.auth.credentials import Credential
+from node.auth.kinds import BUILT_IN_ROLES, REPOSITORY_ACTIONS, ROBOT, ROLE_BINDING
+from node.auth.rules import Decision, Rule
+from node.auth.state import AccessState, Account
+
+NEVER_MS = 1 << 62
+
+# The actions of a token by repository. The key "**" stands for the catalog.
+TokenScope = Mapping[str, frozenset[Action]]
+
+
+class Login(NamedTuple):
+    """Proof of identity: a principal and the id of its credential.
+
+    Attributes:
+        session: The id that the tokens of one login share. It is "" for Basic authentication.
+        expires_ms: The Unix time at which the proof expires.
+        provider_token: The encrypted refresh token of an OIDC provider, or "".
+    """
+
+    principal: str = ANONYMOUS
+    credential: str = ""
+    session: str = ""
+    expires_ms: int = NEVER_MS
+    provider_token: str = ""
+
+
+class Principal(Caller):
+    """A login together with the permissions that it has in `state`. `scope` is None if no token limits them.
+
+    `account` and `credential` are None for an anonymous client. The object must not be used from `expires_ms` on.
+
+    Raises:
+        InvalidCredentials: the login has been revoked.
+    """
+
+    def __init__(
+        self, state: AccessState, login: Login, scope: TokenScope | None = None, *, has_credentials: bool = True
+    ) -> None:
+        self.name, self.has_credentials = login.principal, has_credentials
+        self.state, self.login, self.scope = state, login, scope
+        self.account = account = state.accounts.get(login.principal)
+        self.credential = credential = account.credentials.get(login.credential) if account else None
+        self.expires_ms, self._limits = login.expires_ms, list[Rule]()
+        if self.name != ANONYMOUS:
+            if not account or not credential or account.spec.get("disabled"):
+                raise InvalidCredentials("the credentials have been revoked. Log in again.")
+            if login.session in credential.ended_sessions:
+                raise InvalidCredentials("the session has ended. Log in again.")
+            self.expires_ms = min(filter(None, (login.expires_ms, account.expires_ms, credential.expires_ms)))
+            self._limits = _limits(account, credential)
+        self.grants = state.grants(account)
+
+    def allows(self, action: Action, repositories: str = ALL_REPOSITORIES) -> bool:
+        """Return whether the token, the credential and the role bindings all allow the action."""
+        if not self._in_scope(action, repositories):
+            return False
+        if action is Action.CONNECT:
+            return self.account is not None
+        if self._limits and not all(limit.covers(action, repositories) for limit in self._limits):
+            return False
+        return self.grants.permissions.allows(action, repositories)
+
+    def allows_some(self, action: Action) -> bool:
+        """Return whether the action is granted on at least one repository. A token with a scope never qualifies."""
+        is_limited = self.scope is not None or any(action not in limit.actions for limit in self._limits)
+        return not is_limited and self.grants.permissions.allows_some(action)
+
+    def authorize_registry(self, action: Action) -> None:
+        """Admit anyone to the version check or the catalog, but first challenge a client that sent no credentials.
+
+        A client learns only from a challenge that it can log in, so none is omitted unless a login would add nothing.
+        """
+        if not self.has_credentials:
+            if not self.allows(Action.PUSH if action is Action.CONNECT else action):
+                raise self.denial(action, ALL_REPOSITORIES)
+        elif action is not Action.CONNECT and not self._in_scope(action, ALL_REPOSITORIES):
+            raise self.denial(action, ALL_REPOSITORIES)
+
+    def why_not_manage(self, kind: str, spec: Mapping[str, Any]) -> str:
+        """Return "" if the caller is an administrator, or the resource gives no access that the caller lacks."""
+        if self.allows(Action.MANAGE):
+            return ""
+        if kind == ROBOT.name:
+            needed, repositories = REPOSITORY_ACTIONS, msgspec.convert(spec, ROBOT.spec_type).repositories
+            if ALL_REPOSITORIES in repositories:  # Such a robot could be given cluster-wide actions.
+                return "the robot must be confined to your repositories; add --repository (spec.repositories)"
+        elif kind != ROLE_BINDING.name:
+            return "that needs the permission manage"
+        elif spec.get("effect") == "deny":
+            return "a deny rule needs the permission manage"
+        elif spec["role"] not in self.state.policy.roles:
+            return f"the role {spec['role']} does not exist (built in: {', '.join(BUILT_IN_ROLES)})"
+        else:
+            needed, repositories = self.state.policy.roles[spec["role"]] | {Action.GRANT}, spec["repositories"]
+        for glob in repositories:
+            if missing := sorted(action for action in needed if not self.allows(action, glob)):
+                return f"you can give only access that you have, and you lack {', '.join(missing)} on {glob}"
+        return ""
+
+    def denial(self, action: Action, repositories: str) -> AccessDenied:
+        """Return the error for an action that is not allowed. It does not depend on whether the repository exists."""
+        error = super().denial(action, repositories)
+        if not self.account:
+            return error
+        decision = self.decide(action, repositories)
+        if not decision.allowed and self.grants.permissions.allows(action, repositories):
+            error = Forbidden(f"access denied: {action} on {repositories} is refused, because {decision.reason}")
+        if not self._in_scope(action, repositories) and decision.allowed:
+            return InsufficientScope(f"the token does not cover this request. Request a token that includes {action}.")
+        is_visible = self._in_scope(action, repositories) and self.decide(Action.PULL, repositories).allowed
+        return error if is_visible else InsufficientScope(str(error))
+
+    def decide(self, action: Action, repositories: str) -> Decision:
+        """Explain whether the action is allowed, whatever the scope of the token."""
+        if action is Action.CONNECT:
+            return Decision(self.account is not None, "it needs only a login")
+        for limit in self._limits:
+            if not limit.covers(action, repositories):
+                return Decision(False, f"it is outside the limits of {limit.source}")
+        return self.grants.permissions.decide(action, repositories)
+
+    def _in_scope(self, action: Action, repositories: str) -> bool:
+        return self.scope is None or action in self.scope.get(
+            ALL_REPOSITORIES if action is Action.LIST else repositories, ()
+        )
+
+
+def _limits(account: Account, credential: Credential) -> list[Rule]:
+    limits = [account.confinement] if account.confinement else []
+    if credential.actions or credential.repositories:
+        actions = frozenset(map(Action, credential.actions or Action))
+        source = f"the token {credential.name}" if credential.name else f"the key {credential.id}"
+        limits.append(Rule(source, actions, credential.repositories or (ALL_REPOSITORIES,)))
+    return limits

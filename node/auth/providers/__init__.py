@@ -1,0 +1,1 @@
+"""External identity providers: OpenID Connect, LDAP and the issuers of workload tokens."""

@@ -1,0 +1,42 @@
+"""The result of a login at an external identity provider."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from node.schemas.replication import Schema
+
+
+@dataclass(frozen=True, slots=True)
+class ExternalIdentity:
+    """A user as a provider reports it.
+
+    Attributes:
+        subject: The provider's stable id of the user, which is never given to another user.
+        groups: The names of the user's groups.
+        refresh_token: An OIDC provider's token with which the login can be checked again, or "".
+    """
+
+    subject: str
+    username: str
+    groups: tuple[str, ...]
+    refresh_token: str = field(default="", repr=False)
+
+
+class DeviceAuthorization(Schema, frozen=True):
+    """A device login that waits for the user's approval (RFC 8628, section 3.2). Times are in seconds."""
+
+    device_code: str
+    user_code: str
+    verification_uri: str
+    verification_uri_complete: str
+    expires_in: int
+    interval: int
+
+
+class AuthorizationPending(Exception):
+    """The user has not approved a device login yet. `code` is "authorization_pending" or "slow_down"."""
+
+    def __init__(self, code: str) -> None:
+        super().__init__(code)
+        self.code = code

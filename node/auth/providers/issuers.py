@@ -1,0 +1,163 @@
+"""HTTP requests to OpenID Connect issuers, and the cache of their discovery documents and keys."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Generic, TypeVar
+
+import msgspec
+
+from consensus.system import clock
+from node.auth.providers import breaker
+from node.auth.providers.breaker import CircuitBreaker, unavailable
+from node.auth.providers.claims import Claims, ForeignToken, PublicKeys, import_keys
+from node.auth.providers.kinds import check_https
+from node.errors import ProviderUnavailable
+from node.outbound import Outbound, OutboundError
+
+CACHE_SECONDS = 300.0
+
+T = TypeVar("T")
+
+log = logging.getLogger(__name__)
+
+
+class IssuerMetadata(msgspec.Struct, frozen=True):
+    """An issuer's metadata (OpenID Connect Discovery 1.0, section 3). Workload issuers have no endpoints."""
+
+    issuer: str
+    jwks_uri: str
+    authorization_endpoint: str | None = None
+    device_authorization_endpoint: str | None = None
+    token_endpoint: str | None = None
+    userinfo_endpoint: str | None = None
+    token_endpoint_auth_methods_supported: tuple[str, ...] = ("client_secret_basic",)
+
+
+class _Cached(Generic[T]):
+    """A value that one caller at a time fetches, at most once in `RETRY_SECONDS`. It outlasts failed fetches."""
+
+    def __init__(self, fetch: Callable[[], Awaitable[T]]) -> None:
+        self._fetch = fetch
+        self._lock = asyncio.Lock()
+        self._value: T | None = None
+        self._error = ""
+        self._fetched_at = self._tried_at = float("-inf")
+
+    async def get(self, *, refetch: bool = False) -> T:
+        is_due = clock.monotonic() >= self._fetched_at + CACHE_SECONDS and not self._lock.locked()
+        if self._value is None or refetch or is_due:
+            async with self._lock:
+                if clock.monotonic() >= self._tried_at + breaker.RETRY_SECONDS:
+                    await self._update()
+        if self._value is None or (refetch and self._error):
+            raise ProviderUnavailable(self._error)
+        return self._value
+
+    async def _update(self) -> None:
+        try:
+            self._value = await self._fetch()
+            self._error, self._fetched_at = "", clock.monotonic()
+        except ProviderUnavailable as error:
+            self._error = str(error)
+            log.warning("issuer_fetch_failed", extra={"reason": self._error})
+        self._tried_at = clock.monotonic()
+
+
+class Issuer:
+    """The connection to one issuer. Its methods raise ProviderUnavailable if the issuer is down or misbehaves.
+
+    The keys are `jwks` if that is given. Otherwise they come from `jwks_url` or from discovery.
+    """
+
+    def __init__(
+        self, outbound: Outbound, url: str, ca_certificate: str, *, jwks: str = "", jwks_url: str = "", bearer: str = ""
+    ) -> None:
+        self.url = url
+        self._outbound, self._ca_certificate = outbound, ca_certificate
+        self._jwks, self._jwks_url, self._bearer = jwks, jwks_url, bearer
+        self._breaker = CircuitBreaker()
+        self._discovery = _Cached(self._fetch_discovery)
+        self._keys = _Cached(self._fetch_keys)
+
+    async def discover(self) -> IssuerMetadata:
+        """Return the discovery document."""
+        return await self._discovery.get()
+
+    async def verify(self, text: str, audience: str) -> Claims:
+        """Return the claims of one of the issuer's tokens, or raise InvalidCredentials."""
+        token = ForeignToken(text)
+        keys = await self._keys.get()
+        if not token.candidates(keys):
+            keys = await self._keys.get(refetch=True)
+        return token.verify(keys, issuer=self.url, audience=audience)
+
+    def checked_url(self, name: str, url: str | None) -> str:
+        """Return a URL that the issuer has provided, unless it is missing or unsafe."""
+        if not (url and url.isascii() and url.isprintable()):
+            raise unavailable(self.url, f"it has no {name}")
+        try:
+            check_https(name, url)
+        except ValueError:
+            raise unavailable(self.url, f"its {name} is not an https URL") from None
+        return url
+
+    async def get(self, name: str, url: str | None, bearer: str = "") -> Claims:
+        """Fetch the JSON object at the endpoint `name`."""
+        status, document = await self.send(name, url, {"Authorization": f"Bearer {bearer}"} if bearer else {})
+        if status != 200:
+            raise unavailable(self.url, f"its {name} responded with status {status}")
+        return document
+
+    async def send(
+        self, name: str, url: str | None, headers: dict[str, str], body: bytes | None = None
+    ) -> tuple[int, Claims]:
+        """Send a GET, or a POST if there is a body. Return the status and the JSON object, or else an empty one."""
+        url = self.checked_url(name, url)
+        try:
+            with self._breaker.call(self.url):
+                response = await self._outbound.request(
+                    "GET" if body is None else "POST",
+                    url,
+                    seconds=breaker.TIMEOUT_SECONDS,
+                    headers={"Accept": "application/json, application/jwk-set+json", **headers},
+                    body=body,
+                    ca_certificate=self._ca_certificate,
+                )
+        except OutboundError as error:
+            raise unavailable(self.url, str(error)) from None
+        return response.status, _json_object(response.body)
+
+    def parse(self, name: str, document: Claims, schema: type[T]) -> T:
+        """Convert a response of the endpoint `name`."""
+        try:
+            return msgspec.convert(document, schema)
+        except msgspec.ValidationError as error:  # The message names fields and types, and no values.
+            raise unavailable(self.url, f"the response of its {name} is not valid: {error}") from None
+
+    async def _fetch_discovery(self) -> IssuerMetadata:
+        name, url = "discovery endpoint", f"{self.url.rstrip('/')}/.well-known/openid-configuration"
+        discovery = self.parse(name, await self.get(name, url), IssuerMetadata)
+        if discovery.issuer != self.url:
+            raise unavailable(self.url, f"its discovery document names the issuer {discovery.issuer[:200]!r}")
+        return discovery
+
+    async def _fetch_keys(self) -> PublicKeys:
+        if self._jwks:
+            key_set = _json_object(self._jwks.encode())
+        elif self._jwks_url:
+            key_set = await self.get("jwks_url", self._jwks_url, self._bearer.strip())
+        else:
+            key_set = await self.get("jwks_uri", (await self.discover()).jwks_uri)
+        if not (keys := import_keys(key_set)):
+            raise unavailable(self.url, "its key set has no usable signature key")
+        return keys
+
+
+def _json_object(data: bytes) -> Claims:
+    try:
+        return msgspec.json.decode(data, type=Claims)
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return {}

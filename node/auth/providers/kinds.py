@@ -1,0 +1,191 @@
+"""The resources that configure identity providers. The CLI imports this module, so it must stay free of clients."""
+
+from __future__ import annotations
+
+import ipaddress
+import ssl
+from typing import Annotated
+from urllib.parse import urlsplit
+
+import msgspec
+from msgspec import Meta
+
+from consensus.model.globs import END, literal_prefix
+from consensus.model.spec import ResourceSpec
+from node.resources.kinds import ResourceKind, Secret
+
+_PRINTABLE = f"^[ -~]+{END}"
+_Url = Annotated[str, Meta(max_length=1024, pattern=f"^([!-~]+)?{END}")]
+_Text = Annotated[str, Meta(min_length=1, max_length=255, pattern=_PRINTABLE)]
+_Dn = Annotated[str, Meta(max_length=1024)]
+_Attribute = Annotated[str, Meta(max_length=63, pattern=f"^[A-Za-z][A-Za-z0-9-]*{END}")]
+_Filter = Annotated[str, Meta(max_length=1024, pattern=rf"^\(.+\){END}")]
+_Issuer = Annotated[_Url, Meta(description="The issuer's URL, exactly as in the `iss` claim of its tokens.")]
+_CaCertificate = Annotated[
+    str, Meta(max_length=16_384, description="PEM certificates to trust instead of the system's authorities.")
+]
+
+# Anyone can get a token from these issuers, and controls all of its claims except those that name the owner.
+_OWNER_CLAIMS = {
+    "https://token.actions.githubusercontent.com": (
+        "repository_id",
+        "repository_owner_id",
+        "repository",
+        "repository_owner",
+        "sub",
+    ),
+    "https://gitlab.com": ("project_id", "namespace_id", "project_path", "namespace_path", "sub"),
+}
+
+
+class OidcProvider(ResourceSpec, frozen=True):
+    """An OpenID Connect provider at which people sign in. Its users and groups are named `PROVIDER/NAME`."""
+
+    issuer: _Issuer
+    client_id: Annotated[_Text, Meta(description="The id of the registry's client at the provider.")]
+    client_secret: Annotated[Secret, Meta(description="The client's secret. A public client has none.")] = ""
+    scopes: Annotated[tuple[_Text, ...], Meta(max_length=32, description="The scopes to request besides `openid`.")] = (
+        "profile",
+    )
+    username_claim: Annotated[
+        _Text, Meta(description="The claim with the user's name. Choose one that users cannot edit themselves.")
+    ] = "preferred_username"
+    groups_claim: Annotated[
+        _Text, Meta(description="The claim that lists the user's groups. Write a nested claim as `/outer/inner`.")
+    ] = "groups"
+    ca_certificate: _CaCertificate = ""
+
+    def __post_init__(self) -> None:
+        check_https("issuer", self.issuer)
+        _check_certificates(self.ca_certificate)
+
+
+class LdapProvider(ResourceSpec, frozen=True):
+    """An LDAP directory that checks passwords. Its users and groups are named `PROVIDER/NAME`."""
+
+    url: Annotated[_Url, Meta(description="`ldaps://HOST[:PORT]`, or `ldap://HOST[:PORT]`, which requires StartTLS.")]
+    user_base_dn: Annotated[_Dn, Meta(min_length=1, description="The entry below which users are searched.")]
+    bind_dn: Annotated[_Dn, Meta(description="The account that searches. Without one, searches are anonymous.")] = ""
+    bind_password: Annotated[Secret, Meta(description="The password of `bind_dn`.")] = ""
+    username_attribute: Annotated[
+        _Attribute, Meta(description="The attribute with the user's name. Active Directory uses `sAMAccountName`.")
+    ] = "uid"
+    user_filter: Annotated[
+        _Filter, Meta(description="A filter that users must match. Use it to exclude disabled accounts.")
+    ] = "(objectClass=person)"
+    group_base_dn: Annotated[_Dn, Meta(description="Only the groups below this entry count.")] = ""
+    group_member_attribute: Annotated[
+        _Attribute,
+        Meta(description="`memberOf` reads the user's entry. `member`, `uniqueMember` or `memberUid` searches groups."),
+    ] = "memberOf"
+    ca_certificate: _CaCertificate = ""
+
+    def __post_init__(self) -> None:
+        url = urlsplit(self.url)
+        if url.scheme not in ("ldap", "ldaps") or not url.hostname or url.port == 0 or url.path.strip("/"):
+            raise ValueError("url must have the form ldaps://HOST[:PORT] or ldap://HOST[:PORT]")
+        if "@" in url.netloc:
+            raise ValueError("url must not contain credentials. Use bind_dn and bind_password.")
+        if self.group_member_attribute.lower() != "memberof" and not self.group_base_dn:
+            raise ValueError("group_base_dn is required to search for groups")
+        _check_certificates(self.ca_certificate)
+
+
+class WorkloadIdentity(ResourceSpec, frozen=True):
+    """A rule that lets CI jobs or pods log in with their platform's OIDC token, as the subject `workload:NAME`."""
+
+    issuer: _Issuer
+    audience: Annotated[_Text, Meta(description="A value that `aud` must contain. Use one that only Meridian accepts.")]
+    claims: Annotated[
+        dict[_Text, Annotated[tuple[_Text, ...], Meta(min_length=1, max_length=32)]],
+        Meta(
+            min_length=1,
+            max_length=16,
+            description="Each claim must match one of its globs. Write a nested claim as `/outer/inner` (RFC 6901).",
+        ),
+    ]
+    session_seconds: Annotated[
+        int, Meta(ge=60, le=86_400, description="How long a login lasts, even if the workload's token expires sooner.")
+    ] = 3600
+    jwks: Annotated[
+        str, Meta(max_length=16_384, description="The issuer's public keys as a JSON Web Key Set. Nothing is fetched.")
+    ] = ""
+    jwks_url: Annotated[_Url, Meta(description="The URL of the key set. By default, discovery provides it.")] = ""
+    jwks_bearer_token: Annotated[Secret, Meta(description="A token that is sent to `jwks_url`.")] = ""
+    ca_certificate: _CaCertificate = ""
+
+    def __post_init__(self) -> None:
+        if self.jwks and self.jwks_url:
+            raise ValueError("set either jwks or jwks_url, not both")
+        if self.jwks:
+            _check_public_keys(self.jwks)
+        else:
+            check_https("jwks_url" if self.jwks_url else "issuer", self.jwks_url or self.issuer)
+        _check_certificates(self.ca_certificate)
+        self._check_claims()
+
+    def _check_claims(self) -> None:
+        if owner_claims := _OWNER_CLAIMS.get(self.issuer):
+            if not any(all(map(_names_owner, self.claims.get(claim, ("*",)))) for claim in owner_claims):
+                raise ValueError(
+                    f"anyone can get a token from {self.issuer}, so claims must name the owner without wildcards in "
+                    f"one of {', '.join(owner_claims)}"
+                )
+        elif not any(
+            claim.lstrip("/") not in ("iss", "aud") and all(glob.strip("*?/:") for glob in globs)
+            for claim, globs in self.claims.items()
+        ):
+            raise ValueError("claims would admit every token of the issuer. Restrict a claim such as sub.")
+
+
+def check_https(field: str, value: str) -> None:
+    """Raise ValueError unless the value is an https URL, or an http URL on the loopback interface."""
+    url = urlsplit(value)
+    if not url.hostname or url.port == 0 or "@" in url.netloc or url.fragment:
+        raise ValueError(f"{field} must be a URL with a host, and without credentials or a fragment")
+    if url.scheme != "https" and not (url.scheme == "http" and _is_loopback(url.hostname)):
+        raise ValueError(f"{field} must start with https://, unless its host is a loopback address")
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def _names_owner(glob: str) -> bool:
+    prefix = literal_prefix(glob)
+    return prefix == glob or "/" in prefix
+
+
+def _check_certificates(pem: str) -> None:
+    try:
+        if pem:
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem)
+    except (ssl.SSLError, TypeError, ValueError):
+        raise ValueError("ca_certificate must contain certificates in PEM format") from None
+
+
+class _KeySet(msgspec.Struct):
+    keys: Annotated[list[dict[str, object]], Meta(min_length=1)]
+
+
+def _check_public_keys(jwks: str) -> None:
+    try:
+        keys = msgspec.json.decode(jwks, type=_KeySet).keys
+    except (msgspec.DecodeError, RecursionError):
+        raise ValueError('jwks must be a JSON Web Key Set: {"keys": [...]}') from None
+    if any("d" in key or "k" in key for key in keys):
+        raise ValueError("jwks must contain only public keys")
+
+
+OIDC_PROVIDER = ResourceKind(
+    "OidcProvider", OidcProvider, since=5, max_count=16, secret_scope=("issuer", "client_id", "ca_certificate")
+)
+LDAP_PROVIDER = ResourceKind(
+    "LdapProvider", LdapProvider, since=5, max_count=16, secret_scope=("url", "bind_dn", "ca_certificate")
+)
+WORKLOAD_IDENTITY = ResourceKind(
+    "WorkloadIdentity", WorkloadIdentity, since=5, max_count=1000, secret_scope=("jwks_url", "ca_certificate")
+)

@@ -1,0 +1,221 @@
+"""The LDAP client. Each call opens one TLS connection, searches for the user, and binds as the user (RFC 4513)."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from typing import Any
+from urllib.parse import urlsplit
+
+import ldap3
+from ldap3.core.exceptions import LDAPSocketOpenError
+from ldap3.utils.conv import escape_bytes
+
+from consensus.system import clock
+from node.access import InvalidCredentials
+from node.auth.providers import breaker
+from node.auth.providers.breaker import CircuitBreaker, unavailable
+from node.auth.providers.identity import ExternalIdentity
+from node.auth.providers.kinds import LdapProvider
+from node.config.schema import Config
+from node.errors import ProviderUnavailable
+from node.outbound import Outbound, client_context
+
+_THREADS = 8
+_MAX_INPUT_LENGTH = 1024
+_MAX_RESPONSE_BYTES = 4 << 20
+_START_TLS = "1.3.6.1.4.1.1466.20037"
+_ID_ATTRIBUTES = ("entryUUID", "objectGUID", "nsUniqueId")
+# Directories report locked and disabled accounts with several result codes.
+_REFUSALS = (
+    "invalidCredentials",
+    "inappropriateAuthentication",
+    "insufficientAccessRights",
+    "unwillingToPerform",
+    "constraintViolation",
+    "noSuchObject",
+)
+_REFUSED = "the user name or password is wrong"
+
+
+class LdapClient:
+    """The client of all directories. ldap3 blocks, so it runs in a small pool of threads.
+
+    Its methods raise InvalidCredentials if the directory refuses a user, and ProviderUnavailable if the directory is
+    down or misbehaves.
+    """
+
+    def __init__(self, config: Config) -> None:
+        self._outbound = Outbound(config)
+        self._breaker = CircuitBreaker()
+        self._pool = ThreadPoolExecutor(_THREADS, thread_name_prefix="ldap")
+
+    async def authenticate(self, provider: LdapProvider, username: str, password: str) -> ExternalIdentity:
+        """Check a password, and return the user under the name that the directory has stored."""
+        # A bind without a password is anonymous and succeeds. Some directories end a password at a null byte.
+        if not 0 < len(password) <= _MAX_INPUT_LENGTH or "\0" in password:
+            raise InvalidCredentials(_REFUSED)
+        return await self._call(provider, username, password.encode(errors="replace"))
+
+    async def lookup(self, provider: LdapProvider, username: str) -> ExternalIdentity:
+        """Return the current identity of a user who still matches the provider's filter."""
+        return await self._call(provider, username, None)
+
+    def close(self) -> None:
+        """Stop the threads once their current calls have ended."""
+        self._pool.shutdown(wait=False, cancel_futures=True)
+
+    async def _call(self, provider: LdapProvider, username: str, password: bytes | None) -> ExternalIdentity:
+        if not (0 < len(username) <= _MAX_INPUT_LENGTH and username.isprintable()):
+            raise InvalidCredentials(_REFUSED)
+        with self._breaker.call(provider.url):
+            async with asyncio.timeout(breaker.TIMEOUT_SECONDS):
+                return await asyncio.wrap_future(self._pool.submit(self._identify, provider, username, password))
+
+    def _identify(self, provider: LdapProvider, username: str, password: bytes | None) -> ExternalIdentity:
+        try:
+            with closing(_Directory(provider, self._outbound)) as directory:
+                directory.secure()
+                return directory.identify(username, password)
+        except (InvalidCredentials, ProviderUnavailable, TimeoutError):
+            raise
+        except Exception as error:  # The decoder of ldap3 raises arbitrary exceptions for malformed responses.
+            reason = error.strerror if isinstance(error, OSError) else None
+            raise unavailable(provider.url, reason or f"the request failed with {type(error).__name__}") from None
+
+
+class _BoundedSocket:
+    """A socket that limits the total time and size of its reads. ldap3 limits only the time of each read."""
+
+    def __init__(self, inner: socket.socket) -> None:
+        self.inner = inner
+        self._deadline = clock.monotonic() + breaker.TIMEOUT_SECONDS
+        self._received_bytes = 0
+
+    def recv(self, size: int) -> bytes:
+        if (seconds := self._deadline - clock.monotonic()) <= 0:
+            raise TimeoutError
+        self.inner.settimeout(seconds)
+        data = self.inner.recv(size)
+        self._received_bytes += len(data)
+        if self._received_bytes > _MAX_RESPONSE_BYTES:
+            raise ConnectionAbortedError
+        return data
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.inner, name)
+
+
+class _Directory:
+    """One connection to a directory."""
+
+    def __init__(self, provider: LdapProvider, outbound: Outbound) -> None:
+        self._provider, self._url = provider, urlsplit(provider.url)
+        port = self._url.port or (636 if self._url.scheme == "ldaps" else 389)
+        self._connection = _connect(outbound, self._url.hostname or "", port)
+        self._socket = self._connection.socket = _BoundedSocket(self._connection.socket)
+
+    def close(self) -> None:
+        self._socket.inner.close()
+
+    def secure(self) -> None:
+        """Start TLS and bind as the provider's account. ldap3 would verify the address instead of the host name."""
+        provider = self._provider
+        if self._url.scheme == "ldap":
+            self._connection.extended(_START_TLS)
+            self._check("StartTLS")
+        context = client_context(provider.ca_certificate)
+        self._socket.inner = context.wrap_socket(self._socket.inner, server_hostname=self._url.hostname)
+        if provider.bind_dn:
+            if not provider.bind_password:
+                raise unavailable(provider.url, "bind_dn is set, but bind_password is not")
+            self._connection.rebind(provider.bind_dn, provider.bind_password.encode())
+            self._check("the bind as bind_dn")
+
+    def identify(self, username: str, password: bytes | None) -> ExternalIdentity:
+        """Find the user, and check the password unless it is None."""
+        provider = self._provider
+        condition = f"(&{provider.user_filter}({provider.username_attribute}={escape_bytes(username.encode())}))"
+        wanted = (provider.username_attribute, "memberOf", *_ID_ATTRIBUTES)
+        entries = self._search(provider.user_base_dn, condition, wanted)
+        # An unknown user takes the same round trips as a wrong password.
+        unknown: dict[str, Any] = {"dn": f"cn=unknown-user,{provider.user_base_dn}", "raw_attributes": {}}
+        entry = entries[0] if len(entries) == 1 else unknown
+        attributes = entry["raw_attributes"]
+        names = sorted(name.decode() for name in attributes.get(provider.username_attribute) or ())
+        groups = self._groups(entry, names[0] if names else username)
+        if password is not None:
+            self._connection.rebind(entry["dn"], password if names else b"unknown")
+            if not names or self._connection.result["description"] in _REFUSALS:
+                raise InvalidCredentials(_REFUSED)
+            self._check("the bind as the user")
+        # An entry with several names logs in only under the first, for which the search has shown that it is unique.
+        if not names or (len(names) > 1 and names[0].casefold() != username.casefold()):
+            raise InvalidCredentials(_REFUSED)
+        for name in _ID_ATTRIBUTES:
+            if values := attributes.get(name):
+                return ExternalIdentity(
+                    values[0].hex() if name == "objectGUID" else values[0].decode(), names[0], groups
+                )
+        raise unavailable(provider.url, f"the user's entry has none of the attributes {', '.join(_ID_ATTRIBUTES)}")
+
+    def _groups(self, entry: dict[str, Any], username: str) -> tuple[str, ...]:
+        """Return the value of the first component of each group's DN, which is usually its `cn`."""
+        attribute, base_dn = self._provider.group_member_attribute, self._provider.group_base_dn
+        if attribute.lower() == "memberof":
+            dns = [dn.decode() for dn in entry["raw_attributes"].get("memberOf") or ()]
+        else:
+            member = username if attribute.lower() == "memberuid" else entry["dn"]
+            condition = f"({attribute}={escape_bytes(member.encode())})"
+            dns = [group["dn"] for group in self._search(base_dn, condition, (ldap3.NO_ATTRIBUTES,))]
+        base = _split_dn(base_dn.casefold())
+        below = (dn for dn in dns if not base or _split_dn(dn.casefold())[-len(base) :] == base)
+        return tuple(sorted({_split_dn(dn)[0][1] for dn in below}))
+
+    def _search(self, base_dn: str, condition: str, attributes: tuple[str, ...]) -> list[dict[str, Any]]:
+        self._connection.search(base_dn, condition, dereference_aliases=ldap3.DEREF_NEVER, attributes=list(attributes))
+        self._check(f"the search below {base_dn}")
+        return [entry for entry in self._connection.response if entry["type"] == "searchResEntry"]
+
+    def _check(self, operation: str) -> None:
+        if (result := self._connection.result)["result"] != 0:
+            raise unavailable(self._provider.url, f"{operation} failed with {result['description']}")
+
+
+def _connect(outbound: Outbound, host: str, port: int) -> Any:
+    """Open a connection without TLS to the first address of the host that is allowed and reachable."""
+    addresses = [str(info[4][0]) for info in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)][:4]
+    failure: OSError = ConnectionError()
+    for address in addresses:
+        seconds = breaker.TIMEOUT_SECONDS / len(addresses)
+        server = ldap3.Server(address, port, get_info=ldap3.NONE, connect_timeout=seconds)
+        connection = ldap3.Connection(
+            server, auto_referrals=False, auto_escape=False, check_names=False, read_only=True
+        )
+        try:
+            outbound.check(address)
+            connection.open(read_server_info=False)
+        except PermissionError as error:
+            failure = error
+        except LDAPSocketOpenError:
+            failure = ConnectionError(0, f"cannot connect to {host}:{port}")
+            if connection.socket:
+                connection.socket.close()
+        else:
+            return connection
+    raise failure
+
+
+def _split_dn(dn: str) -> list[tuple[str, str]]:
+    """Split a distinguished name into pairs of attribute and unescaped value (RFC 4514)."""
+
+    def unescape(match: re.Match[bytes]) -> bytes:
+        return bytes.fromhex(match[1].decode()) if len(match[1]) == 2 else match[1]
+
+    pairs = (component.partition(b"=") for component in re.findall(rb"(?:\\.|[^,\\])+", dn.encode()))
+    return [
+        (name.strip().decode(), re.sub(rb"\\([0-9a-fA-F]{2}|.)", unescape, value).decode()) for name, _, value in pairs
+    ]

@@ -1,0 +1,210 @@
+"""The OpenID Connect client: the code flow with PKCE (RFC 7636), the device flow (RFC 8628), and workload tokens."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from functools import lru_cache, partial
+from typing import Annotated, TypeVar
+from urllib.parse import quote_plus, urlencode
+
+import msgspec
+from msgspec import Meta
+
+from node.access import InvalidCredentials
+from node.auth.providers.breaker import unavailable
+from node.auth.providers.claims import MAX_TOKEN_BYTES, Claims, claim_matches, find_claim
+from node.auth.providers.identity import AuthorizationPending, DeviceAuthorization, ExternalIdentity
+from node.auth.providers.issuers import Issuer
+from node.auth.providers.kinds import OidcProvider, WorkloadIdentity
+from node.config.schema import Config
+from node.outbound import Outbound
+
+_DEVICE_GRANT = "urn:ietf:params:oauth:grant-type:device_code"
+# Errors in the registry's own configuration or at the provider. They say nothing about the user.
+_PROVIDER_ERRORS = ("invalid_client", "unauthorized_client", "invalid_scope", "server_error", "temporarily_unavailable")
+_REFUSALS = ("invalid_grant", "invalid_request", "access_denied", "expired_token")
+
+T = TypeVar("T")
+_Code = Annotated[str, Meta(pattern=r"^[ -~]{1,4096}\Z")]
+
+
+class _Tokens(msgspec.Struct):
+    access_token: str
+    id_token: str | None = None
+    refresh_token: str | None = None
+
+
+class _Device(msgspec.Struct):
+    device_code: _Code
+    user_code: _Code
+    verification_uri: str
+    expires_in: Annotated[int, Meta(ge=1, le=86_400)]
+    verification_uri_complete: str | None = None
+    interval: Annotated[int, Meta(ge=0, le=3600)] = 5
+
+
+class OidcClient:
+    """The client of all OpenID Connect issuers. It keeps no state about logins, so any node can finish one.
+
+    Its methods raise InvalidCredentials if the provider or a check refuses a login, and ProviderUnavailable if the
+    provider is down or misbehaves.
+    """
+
+    def __init__(self, config: Config) -> None:
+        self._issuers = lru_cache(maxsize=1024)(partial(Issuer, Outbound(config)))
+
+    async def authorization_url(
+        self, provider: OidcProvider, *, redirect_uri: str, state: str, code_challenge: str
+    ) -> str:
+        """Return the URL at which the user signs in. `code_challenge` uses the method S256."""
+        issuer = self._issuer(provider)
+        url = issuer.checked_url("authorization_endpoint", (await issuer.discover()).authorization_endpoint)
+        query = {"response_type": "code", "redirect_uri": redirect_uri, "state": state, "nonce": _s256(code_challenge)}
+        return f"{url}{'&' if '?' in url else '?'}{_encode(query | _login_parameters(provider, code_challenge))}"
+
+    async def start_device(self, provider: OidcProvider, code_challenge: str) -> DeviceAuthorization:
+        """Start a device login."""
+        form = _login_parameters(provider, code_challenge)
+        device = await self._post(provider, "device_authorization_endpoint", form, _Device)
+        checked = partial(self._issuer(provider).checked_url, "verification_uri")
+        return DeviceAuthorization(
+            device_code=device.device_code,
+            user_code=device.user_code,
+            verification_uri=checked(device.verification_uri),
+            verification_uri_complete=checked(device.verification_uri_complete or device.verification_uri),
+            expires_in=device.expires_in,
+            interval=max(device.interval, 1),
+        )
+
+    async def redeem_code(
+        self, provider: OidcProvider, *, code: str, code_verifier: str, redirect_uri: str
+    ) -> ExternalIdentity:
+        """Finish a login that started at `authorization_url`."""
+        form = {"code": code, "code_verifier": code_verifier, "redirect_uri": redirect_uri}
+        tokens = await self._post(provider, "token_endpoint", {"grant_type": "authorization_code", **form}, _Tokens)
+        claims = await self._verify_id_token(provider, tokens)
+        # The nonce ties the code to the verifier even at a provider that ignores PKCE.
+        if claims.get("nonce") != _s256(_s256(code_verifier)):
+            raise InvalidCredentials("the authorization code belongs to another login")
+        return await self._identify(provider, tokens, claims)
+
+    async def redeem_device(self, provider: OidcProvider, *, device_code: str, code_verifier: str) -> ExternalIdentity:
+        """Finish a device login, or raise AuthorizationPending."""
+        form = {"grant_type": _DEVICE_GRANT, "device_code": device_code, "code_verifier": code_verifier}
+        tokens = await self._post(provider, "token_endpoint", form, _Tokens)
+        return await self._identify(provider, tokens, await self._verify_id_token(provider, tokens))
+
+    async def refresh(self, provider: OidcProvider, refresh_token: str) -> ExternalIdentity:
+        """Return the user's current identity. The caller must check that the subject is still the same."""
+        form = {"grant_type": "refresh_token", "refresh_token": refresh_token}
+        tokens = await self._post(provider, "token_endpoint", form, _Tokens)
+        tokens.refresh_token = tokens.refresh_token or refresh_token
+        claims = await self._verify_id_token(provider, tokens) if tokens.id_token else {}
+        return await self._identify(provider, tokens, claims)
+
+    async def verify_workload(self, rule: WorkloadIdentity, token: str) -> tuple[str, int]:
+        """Check a workload's token against a rule. Return its `sub`, and its `exp` in seconds since the epoch."""
+        issuer = self._issuers(
+            rule.issuer, rule.ca_certificate, jwks=rule.jwks, jwks_url=rule.jwks_url, bearer=rule.jwks_bearer_token
+        )
+        claims = await issuer.verify(token, rule.audience)
+        for name, globs in rule.claims.items():
+            if not claim_matches(find_claim(claims, name), globs):
+                raise InvalidCredentials(f"the token's claim {name} does not match the workload identity")
+        return claims["sub"], int(claims["exp"])
+
+    async def close(self) -> None:
+        """Drop the cached documents. No connection outlives its request."""
+        self._issuers.cache_clear()
+
+    def _issuer(self, provider: OidcProvider) -> Issuer:
+        return self._issuers(provider.issuer, provider.ca_certificate)
+
+    async def _post(self, provider: OidcProvider, endpoint: str, form: dict[str, str], schema: type[T]) -> T:
+        """Send a form with the client's credentials (RFC 6749, sections 2.3.1 and 5.2)."""
+        issuer = self._issuer(provider)
+        discovery = await issuer.discover()
+        headers = {"Content-Type": "application/x-www-form-urlencoded"}
+        if provider.client_secret and "client_secret_basic" in discovery.token_endpoint_auth_methods_supported:
+            credentials = f"{quote_plus(provider.client_id)}:{quote_plus(provider.client_secret)}"
+            headers["Authorization"] = f"Basic {base64.b64encode(credentials.encode()).decode()}"
+        else:
+            form = {**form, "client_id": provider.client_id}
+            form |= {"client_secret": provider.client_secret} if provider.client_secret else {}
+        status, document = await issuer.send(endpoint, getattr(discovery, endpoint), headers, _encode(form).encode())
+        error = document.get("error")
+        if status == 200 and not error:
+            return issuer.parse(endpoint, document, schema)
+        if error in ("authorization_pending", "slow_down") and form.get("grant_type") == _DEVICE_GRANT:
+            raise AuthorizationPending(error)
+        code = f" ({error})" if error in (*_REFUSALS, *_PROVIDER_ERRORS) else ""  # Other text might contain a secret.
+        if error and error not in _PROVIDER_ERRORS and status in (200, 400, 401, 403):
+            raise InvalidCredentials(f"the identity provider refused the login{code}. Log in again.")
+        raise unavailable(issuer.url, f"its {endpoint} responded with status {status}{code}")
+
+    async def _verify_id_token(self, provider: OidcProvider, tokens: _Tokens) -> Claims:
+        """Return the claims of the ID token (OpenID Connect Core 1.0, section 3.1.3.7)."""
+        if not tokens.id_token:
+            raise unavailable(provider.issuer, "it returned no ID token")
+        claims = await self._issuer(provider).verify(tokens.id_token, provider.client_id)
+        is_only_audience = claims["aud"] in (provider.client_id, [provider.client_id])
+        if claims.get("azp", provider.client_id if is_only_audience else None) != provider.client_id:
+            raise InvalidCredentials("the ID token was issued to another client")
+        return claims
+
+    async def _identify(self, provider: OidcProvider, tokens: _Tokens, claims: Claims) -> ExternalIdentity:
+        """Build the identity from the ID token's claims, if any, and take missing ones from the userinfo endpoint."""
+        issuer = self._issuer(provider)
+        url = (await issuer.discover()).userinfo_endpoint
+        is_incomplete = any(
+            find_claim(claims, each) is None for each in (provider.username_claim, provider.groups_claim)
+        )
+        if not claims or (url and is_incomplete):
+            userinfo = await issuer.get("userinfo_endpoint", url, tokens.access_token)
+            subject = userinfo.get("sub")
+            if not (subject and isinstance(subject, str) and subject == claims.get("sub", subject)):
+                raise unavailable(issuer.url, "its userinfo_endpoint did not describe the user")
+            claims = userinfo | claims
+        username, groups = _username(provider, claims), _groups(provider, claims)
+        return ExternalIdentity(claims["sub"], username, groups, tokens.refresh_token or "")
+
+
+def _username(provider: OidcProvider, claims: Claims) -> str:
+    name = find_claim(claims, provider.username_claim)
+    if not (name and isinstance(name, str)):
+        raise InvalidCredentials(f"the identity provider did not send the claim {provider.username_claim}")
+    if provider.username_claim == "email" and claims.get("email_verified", True) not in (True, "true"):
+        raise InvalidCredentials("the identity provider has not verified the email address")
+    return name
+
+
+def _groups(provider: OidcProvider, claims: Claims) -> tuple[str, ...]:
+    """Return the groups. Providers leave the claim out for a user who has none."""
+    groups = find_claim(claims, provider.groups_claim)
+    # Entra ID replaces a long list with a link. Without the groups, the bindings that deny access would not apply.
+    if groups is None and find_claim(claims, f"/_claim_names/{provider.groups_claim}"):
+        raise InvalidCredentials("the user has more groups than the identity provider puts in a token")
+    names = groups if isinstance(groups, list) else [] if groups is None else [groups]
+    if not all(isinstance(name, str) for name in names):
+        raise InvalidCredentials(f"the identity provider's claim {provider.groups_claim} is not a list of names")
+    return tuple(names)
+
+
+def _login_parameters(provider: OidcProvider, code_challenge: str) -> dict[str, str]:
+    return {
+        "client_id": provider.client_id,
+        "scope": " ".join(dict.fromkeys(("openid", *provider.scopes))),
+        "code_challenge": code_challenge,
+        "code_challenge_method": "S256",
+    }
+
+
+def _encode(form: dict[str, str]) -> str:
+    if any(len(value) > MAX_TOKEN_BYTES for value in form.values()):
+        raise InvalidCredentials("a parameter of the login is too long")
+    return urlencode(form, errors="replace")
+
+
+def _s256(text: str) -> str:
+    return base64.urlsafe_b64encode(hashlib.sha256(text.encode(errors="replace")).digest()).rstrip(b"=").decode()

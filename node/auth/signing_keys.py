@@ -1,0 +1,71 @@
+"""The keys that sign tokens. They are stored in the log, with the private part encrypted by the cluster's secret key.
+
+A write is acknowledged only when every region has it, so a new key is accepted everywhere before it signs anything. The
+key that it replaces loses its private part, and verifies tokens until the last of them has expired.
+"""
+
+from __future__ import annotations
+
+import msgspec
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
+
+from consensus.proposer import Proposer
+from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
+from consensus.state.resources import list_resources
+from consensus.state.view import ReadTxn
+from consensus.system import clock
+from node.auth.credentials import WRITE_ATTEMPTS, new_id
+from node.auth.kinds import SINCE
+from node.config.schema import MAX_SESSION_SECONDS
+from node.errors import SecretUnavailable
+from node.metadata.background_reads import BackgroundReader
+from node.resources.keys import Keyring
+
+KIND = "SigningKey"  # An internal kind, which the API does not expose. The name of a resource is the key id.
+PURPOSE = "the token signing key"
+
+
+class SigningKey(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A P-256 key in PEM format. Only the active key has `private`, and only the others have `retired_ms`."""
+
+    public: str
+    created_ms: int
+    private: str = ""
+    retired_ms: int = 0
+
+
+def read_keys(txn: ReadTxn) -> dict[str, SigningKey]:
+    """Return all signing keys by their ids."""
+    return {each.name: msgspec.json.decode(each.spec, type=SigningKey) for each in list_resources(txn, KIND)}
+
+
+async def rotate(
+    read: BackgroundReader, proposer: Proposer, keyring: Keyring, *, revoke: bool = False, only_first: bool = False
+) -> str:
+    """Create a key, make it the active one, and return its id.
+
+    With `revoke`, the other keys are deleted, which invalidates all tokens. With `only_first`, nothing changes and the
+    result is "" if there is a key already.
+
+    Raises:
+        SecretUnavailable: the key cannot be stored now.
+    """
+    if await read(lambda txn: txn.cluster_version) < SINCE:
+        raise SecretUnavailable(f"tokens need cluster version {SINCE}; see `meridian cluster version`")
+    key, key_id, now_ms = ec.generate_private_key(ec.SECP256R1()), new_id(), clock.wall_ms()
+    private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()
+    public = key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
+    created = SigningKey(public, now_ms, await keyring.encrypt(private, PURPOSE))
+    for _ in range(WRITE_ATTEMPTS):
+        keys, mod_index = await read(lambda txn: (read_keys(txn), txn.kind_mod_index(KIND)))
+        if keys and only_first:
+            return ""
+        writes = [ResourceWrite(KIND, key_id, msgspec.json.encode(created))]
+        for name, old in keys.items():
+            retired = SigningKey(old.public, old.created_ms, retired_ms=old.retired_ms or now_ms)
+            is_needed = not revoke and retired.retired_ms + 1000 * MAX_SESSION_SECONDS > now_ms
+            writes.append(ResourceWrite(KIND, name, msgspec.json.encode(retired) if is_needed else None))
+        if (await proposer.propose(WriteResources(tuple(writes), {KIND: mod_index}))).status is ResultStatus.DONE:
+            return key_id
+    raise SecretUnavailable("other clients keep replacing the signing key; retry later")

@@ -1,0 +1,198 @@
+"""The resources of access control, compiled into the form that requests need."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, TypeVar
+
+import msgspec
+
+from consensus.state.resources import StoredResource, list_resources
+from consensus.state.view import ReadTxn
+from consensus.system import clock
+from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
+from node.auth import signing_keys
+from node.auth.credentials import Credential, credentials_of
+from node.auth.kinds import AUTHENTICATED, GROUP, RATE_LIMIT, ROBOT, ROLE, ROLE_BINDING, USER, RateLimit
+from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY
+from node.auth.rules import Decision, Permissions, Policy, Rule
+from node.resources.kinds import HIDDEN_FIELD, ResourceKind
+
+# An internal kind for the users of identity providers. The name of a resource is `<provider>/<username>`.
+EXTERNAL_USER = "ExternalUser"
+_DOCUMENTS = (USER, ROBOT, GROUP, ROLE, ROLE_BINDING, RATE_LIMIT, OIDC_PROVIDER, LDAP_PROVIDER, WORKLOAD_IDENTITY)
+KINDS = (*(kind.name for kind in _DOCUMENTS), EXTERNAL_USER, signing_keys.KIND)
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Account:
+    """A principal that can log in.
+
+    Attributes:
+        name: The principal, such as `user:alice`.
+        kind, spec: The kind and the stored spec of the resource that defines it.
+        expires_ms: The Unix time from which it is refused, or 0.
+        confinement: The most that a robot may do, if it is confined to some repositories.
+    """
+
+    name: str
+    kind: str
+    spec: dict[str, Any]
+    credentials: Mapping[str, Credential]
+    expires_ms: int = 0
+    confinement: Rule | None = None
+
+    @property
+    def resource(self) -> str:
+        """The name of the resource that defines the account."""
+        return self.name.partition(":")[2]
+
+    @property
+    def provider(self) -> str:
+        """The name of the user's identity provider, or "" if it has none."""
+        return self.resource.partition("/")[0] if self.kind == EXTERNAL_USER else ""
+
+    @property
+    def login_name(self) -> str:
+        """The user name for Basic authentication, which cannot contain a colon."""
+        return self.name.removeprefix("user:").replace(":", "+")
+
+    def credential(self, type_: str) -> Credential | None:
+        """Return the first credential of a type."""
+        return next((each for each in self.credentials.values() if each.type == type_), None)
+
+
+@dataclass(frozen=True, slots=True)
+class Grants:
+    """The subjects, the permissions and the rate limits (with their names) that apply to one principal."""
+
+    subjects: frozenset[str]
+    permissions: Permissions
+    limits: tuple[tuple[str, RateLimit], ...]
+
+    @property
+    def groups(self) -> tuple[str, ...]:
+        """The subjects that are groups, sorted."""
+        return tuple(sorted(each for each in self.subjects if each.startswith("group:")))
+
+
+@dataclass(frozen=True, eq=False)
+class AccessState:
+    """The state of access control at one log index.
+
+    `providers` has the OIDC and LDAP providers, `workloads` the workload identities, and `owners` the account of each
+    credential id. `memberships` maps a subject to the local groups that list it.
+    """
+
+    policy: Policy
+    accounts: Mapping[str, Account]
+    owners: Mapping[str, Account]
+    memberships: Mapping[str, list[str]]
+    limits: Mapping[str, RateLimit]
+    providers: Mapping[str, StoredResource]
+    workloads: Mapping[str, StoredResource]
+    keys: Mapping[str, signing_keys.SigningKey]
+    _grants: dict[str, Grants] = field(default_factory=dict)
+
+    def grants(self, account: Account | None) -> Grants:
+        """Return the grants of an account, or of anonymous clients for None."""
+        name = account.name if account else ANONYMOUS
+        if name not in self._grants:
+            subjects = {name}
+            if account:
+                subjects |= {f"group:{account.provider}/{each}" for each in account.spec.get("groups", ())}
+                subjects |= {AUTHENTICATED, *(group for each in subjects for group in self.memberships.get(each, ()))}
+            permissions = self.policy.permissions(subjects) if account else self.policy.anonymous
+            limits = tuple(each for each in self.limits.items() if not subjects.isdisjoint(each[1].subjects))
+            self._grants[name] = Grants(frozenset(subjects), permissions, limits)
+        return self._grants[name]
+
+    def decide(self, account: Account | None, action: Action, repositories: str) -> Decision:
+        """Explain whether an account, or an anonymous client for None, may perform an action."""
+        if account and (account.spec.get("disabled") or 0 < account.expires_ms <= clock.wall_ms()):
+            return Decision(False, f"{account.name} is disabled or has expired")
+        if account and account.confinement and not account.confinement.covers(action, repositories):
+            return Decision(False, f"it is outside the repositories of {account.confinement.source}")
+        return self.grants(account).permissions.decide(action, repositories)
+
+
+class StateCache:
+    """The latest `AccessState` of one state reader. A change compiles only the kinds that it affects."""
+
+    def __init__(self) -> None:
+        self._parts: dict[tuple[str, ...], tuple[tuple[int, int], Any]] = {}
+        self._accounts: dict[str, dict[StoredResource, Account]] = {}
+
+    def load(self, txn: ReadTxn) -> AccessState:
+        """Return the state that the transaction sees. It is the same object for as long as nothing changes."""
+        return self._cached(txn, KINDS, partial(self._build, txn))
+
+    def _build(self, txn: ReadTxn) -> AccessState:
+        def accounts_of(kind: str) -> list[Account]:
+            return self._cached(txn, (kind,), partial(self._load_accounts, txn, kind))
+
+        providers = _stored(txn, OIDC_PROVIDER.name) | _stored(txn, LDAP_PROVIDER.name)
+        accounts = [each for kind in (USER, ROBOT, WORKLOAD_IDENTITY) for each in accounts_of(kind.name)]
+        accounts += [each for each in accounts_of(EXTERNAL_USER) if each.provider in providers]
+        return AccessState(
+            policy=self._cached(
+                txn, (ROLE.name, ROLE_BINDING.name), lambda: Policy(_specs(txn, ROLE), _specs(txn, ROLE_BINDING))
+            ),
+            accounts={each.name: each for each in accounts},
+            owners={credential_id: each for each in accounts for credential_id in each.credentials},
+            memberships=self._cached(txn, (GROUP.name,), partial(_memberships, txn)),
+            limits=_specs(txn, RATE_LIMIT),
+            providers=providers,
+            workloads=_stored(txn, WORKLOAD_IDENTITY.name),
+            keys=signing_keys.read_keys(txn),
+        )
+
+    def _load_accounts(self, txn: ReadTxn, kind: str) -> list[Account]:
+        known = self._accounts.get(kind, {})
+        self._accounts[kind] = {each: known.get(each) or _account(each) for each in list_resources(txn, kind)}
+        return list(self._accounts[kind].values())
+
+    def _cached(self, txn: ReadTxn, kinds: tuple[str, ...], build: Callable[[], T]) -> T:
+        version, cached = (txn.generation, txn.kind_mod_index(*kinds)), self._parts.get(kinds)
+        if cached is None or cached[0] != version:
+            cached = self._parts[kinds] = version, build()
+        result: T = cached[1]
+        return result
+
+
+def _stored(txn: ReadTxn, kind: str) -> dict[str, StoredResource]:
+    return {each.name: each for each in list_resources(txn, kind)}
+
+
+def _specs(txn: ReadTxn, kind: ResourceKind[Any]) -> dict[str, Any]:
+    return {each.name: msgspec.json.decode(each.spec, type=kind.spec_type) for each in list_resources(txn, kind.name)}
+
+
+def _memberships(txn: ReadTxn) -> dict[str, list[str]]:
+    groups = defaultdict(list)
+    for name, group in _specs(txn, GROUP).items():
+        for member in group.members:
+            groups[member].append(f"group:{name}")
+    return groups
+
+
+def _account(stored: StoredResource) -> Account:
+    spec = msgspec.json.decode(stored.spec)
+    if stored.kind == WORKLOAD_IDENTITY.name:  # Any change to the rule ends the sessions that it admitted.
+        credential = Credential(id=f"{stored.name}@{stored.version}", type="external")
+        spec = {"session_seconds": msgspec.convert(spec, WORKLOAD_IDENTITY.spec_type).session_seconds}
+        return Account(f"workload:{stored.name}", stored.kind, spec, {credential.id: credential})
+    credentials = {each.id: each for each in credentials_of(spec)}
+    spec.pop(HIDDEN_FIELD, None)
+    if stored.kind != ROBOT.name:
+        return Account(f"user:{stored.name}", stored.kind, spec, credentials)
+    robot = msgspec.convert(spec, ROBOT.spec_type)
+    expires_ms = max(1, int(1000 * robot.expires.timestamp())) if robot.expires else 0
+    is_confined = ALL_REPOSITORIES not in robot.repositories
+    confinement = Rule(f"Robot {stored.name}", frozenset(Action), robot.repositories) if is_confined else None
+    return Account(f"robot:{stored.name}", stored.kind, spec, credentials, expires_ms, confinement)

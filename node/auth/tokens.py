@@ -1,0 +1,137 @@
+"""Access tokens and refresh tokens, which are JWTs signed with ES256 (RFC 7519, RFC 8725).
+
+A token proves identity and limits scope. It grants nothing by itself, because every request is checked against the
+current role bindings. The scopes are those of the Docker token flow (https://distribution.github.io/distribution/spec/
+auth/scope/), with `registry:api:*` added for a token that is not limited.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import lru_cache
+
+import msgspec
+from joserfc import jws, jwt
+from joserfc.errors import JoseError
+from joserfc.jwk import ECKey
+
+from consensus.errors import InvalidName
+from consensus.model.names import RepositoryName
+from consensus.system import clock
+from node.access import ALL_REPOSITORIES, Action, InvalidCredentials
+from node.auth.principal import Login, Principal, TokenScope
+from node.auth.state import AccessState
+from node.http.errors import MalformedRequest
+
+ISSUER = "meridian"
+ACCESS, REFRESH = "meridian", "meridian-refresh"  # The audiences.
+MAX_TOKEN_BYTES = 16 * 1024
+MAX_SCOPES, MAX_SCOPE_CHARACTERS = 64, 4096
+MAX_CLOCK_SKEW_SECONDS = 60
+
+_ALGORITHM = "ES256"
+_REPOSITORY_ACTIONS = (Action.PULL, Action.PUSH, Action.DELETE)
+_SCOPE = re.compile(r"(?P<type>[a-z]+)(\([a-z]+\))?:(?P<name>.+):(?P<actions>[^:]*)")
+
+
+class AccessEntry(msgspec.Struct, frozen=True):
+    """One granted scope."""
+
+    type: str
+    name: str
+    actions: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return f"{self.type}:{self.name}:{','.join(self.actions)}"
+
+
+CATALOG, API = AccessEntry("registry", "catalog", ("*",)), AccessEntry("registry", "api", ("*",))
+
+
+class _Claims(msgspec.Struct, frozen=True, omit_defaults=True):
+    iss: str
+    aud: str
+    sub: str
+    exp: int
+    nbf: int
+    iat: int
+    access: tuple[AccessEntry, ...]
+    cid: str = ""
+    sid: str = ""
+    ext: str = ""
+
+
+def parse_scopes(values: Iterable[str]) -> list[AccessEntry]:
+    """Parse `scope` parameters, each of which can have several scopes. Scopes of an unknown form are left out.
+
+    Raises:
+        MalformedRequest: there are too many.
+    """
+    scopes = [each for value in values for each in value.replace("+", " ").split()]
+    if len(scopes) > MAX_SCOPES or sum(map(len, scopes)) > MAX_SCOPE_CHARACTERS:
+        raise MalformedRequest(f"too many scopes: the limits are {MAX_SCOPES} and {MAX_SCOPE_CHARACTERS} characters")
+    matches = filter(None, map(_SCOPE.fullmatch, dict.fromkeys(scopes)))
+    return [AccessEntry(each["type"], each["name"], tuple(each["actions"].split(","))) for each in matches]
+
+
+def grant(principal: Principal, requested: Iterable[AccessEntry]) -> tuple[AccessEntry, ...]:
+    """Return the part of the requested scopes that the principal is allowed, which may be empty."""
+    granted = []
+    for entry in requested:
+        if entry in (CATALOG, API):
+            granted.append(entry)
+        elif entry.type == "repository":
+            with suppress(InvalidName):
+                name = RepositoryName.parse(entry.name).value
+                wanted = (each for each in _REPOSITORY_ACTIONS if each in entry.actions or "*" in entry.actions)
+                if actions := tuple(each.value for each in wanted if principal.allows(each, name)):
+                    granted.append(AccessEntry(entry.type, name, actions))
+    return tuple(granted)
+
+
+def encode(key_id: str, private_pem: str, audience: str, login: Login, access: tuple[AccessEntry, ...] = ()) -> str:
+    """Return a token that expires together with `login`."""
+    now, expires = clock.wall_ms() // 1000, login.expires_ms // 1000
+    session = (login.credential, login.session, login.provider_token)
+    claims = msgspec.to_builtins(_Claims(ISSUER, audience, login.principal, expires, now, now, access, *session))
+    return jwt.encode({"alg": _ALGORITHM, "kid": key_id}, claims, _key(private_pem), algorithms=[_ALGORITHM])
+
+
+def decode(state: AccessState, token: bytes, audience: str) -> tuple[Login, TokenScope | None]:
+    """Verify a token, and return its login and its scope. The login may have been revoked since.
+
+    The key is chosen only by its id. Nothing in the token is fetched or used as a key.
+
+    Raises:
+        InvalidCredentials: the token is not valid.
+    """
+    if len(token) > MAX_TOKEN_BYTES:
+        raise InvalidCredentials("the token is too long")
+    try:
+        key_id = jws.extract_compact(token).protected["kid"]
+        verified = jwt.decode(token, _key(state.keys[key_id].public), algorithms=[_ALGORITHM])
+        claims = msgspec.convert(verified.claims, _Claims)
+    except (JoseError, ValueError, TypeError, LookupError, AttributeError, RecursionError) as error:
+        raise InvalidCredentials("the token is invalid, or its key has been revoked. Log in again.") from error
+    if (claims.iss, claims.aud) != (ISSUER, audience):
+        raise InvalidCredentials("the token was issued for another purpose")
+    if not claims.nbf - MAX_CLOCK_SKEW_SECONDS <= clock.wall_ms() / 1000 < claims.exp:
+        raise InvalidCredentials("the token has expired or is not valid yet. Log in again.")
+    return Login(claims.sub, claims.cid, claims.sid, 1000 * claims.exp, claims.ext), _scope(claims.access)
+
+
+def _scope(access: tuple[AccessEntry, ...]) -> TokenScope | None:
+    if API in access:
+        return None
+    scope = {ALL_REPOSITORIES: frozenset({Action.LIST})} if CATALOG in access else {}
+    for entry in (each for each in access if each.type == "repository"):
+        actions = frozenset(each for each in _REPOSITORY_ACTIONS if each in entry.actions)
+        scope[entry.name] = scope.get(entry.name, actions) | actions
+    return scope
+
+
+@lru_cache(maxsize=64)
+def _key(pem: str) -> ECKey:
+    return ECKey.import_key(pem)

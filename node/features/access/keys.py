@@ -1,0 +1,218 @@
+"""Robot keys and personal access tokens. Both are random secrets that are shown once and stored as hashes."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta
+from msgspec.structs import replace
+
+from consensus.model.globs import RepositoryGlob
+from consensus.model.history import DAY_SECONDS
+from consensus.model.spec import ResourceName
+from consensus.state.commands import MAX_TIME_MS
+from consensus.system import clock
+from node.access import Action, Forbidden
+from node.auth.credentials import Credential, new_key
+from node.auth.kinds import ROBOT, ActionName
+from node.auth.principal import Principal
+from node.auth.state import Account
+from node.errors import Conflict, NotFound
+from node.features.access.accounts import AccountChanged, UserName, change_credentials, find_account
+from node.management.operation import operation
+from node.management.services import Services
+from node.schemas.api import ApiRequest, Page, Time
+from node.schemas.replication import Schema
+from node.telemetry.logs import timestamp
+
+MAX_KEYS = 50  # For each robot or user.
+
+KeyId = Annotated[str, Meta(max_length=63, description="The id of the key.")]
+
+
+class RobotQuery(ApiRequest, frozen=True):
+    """A request about one robot."""
+
+    name: ResourceName
+
+
+class RobotKeyRequest(RobotQuery, frozen=True):
+    """A request for a new key. The robot's other keys stay valid for at most `overlap_seconds`."""
+
+    overlap_seconds: Annotated[int, Meta(ge=0, le=366 * DAY_SECONDS)] = DAY_SECONDS
+
+
+class RobotKeyDeletion(RobotQuery, frozen=True):
+    """A request to revoke one key of a robot."""
+
+    id: KeyId
+
+
+class PersonalTokenRequest(ApiRequest, frozen=True):
+    """A request for a token. If `actions` or `repositories` is given, the token can do no more than that."""
+
+    name: ResourceName
+    ttl_seconds: Annotated[int, Meta(ge=1, le=366 * DAY_SECONDS)] = 90 * DAY_SECONDS
+    actions: Annotated[tuple[ActionName, ...], Meta(max_length=32)] = ()
+    repositories: Annotated[tuple[RepositoryGlob, ...], Meta(max_length=16)] = ()
+
+
+class PersonalTokensQuery(ApiRequest, frozen=True):
+    """A request about a user's tokens, by default the caller's own. Those of others need the permission manage."""
+
+    user: UserName = ""
+
+
+class PersonalTokenDeletion(PersonalTokensQuery, frozen=True, kw_only=True):
+    """A request to revoke one token."""
+
+    name: ResourceName
+
+
+class KeySummary(Schema, frozen=True):
+    """A robot key or a personal access token. Only the latter has a name."""
+
+    id: str
+    name: str
+    created: Time
+    expires: Time | None
+    actions: tuple[str, ...]
+    repositories: tuple[str, ...]
+
+
+class NewKey(Schema, frozen=True):
+    """The user name and the secret with which to log in. The secret cannot be shown again."""
+
+    username: str
+    secret: str
+    id: str
+    expires: Time | None
+
+
+@operation("POST", "/robots/{name}/keys", Action.MANAGE, NotFound, Conflict, delegated=Action.GRANT)
+async def create_robot_key(services: Services, request: RobotKeyRequest) -> NewKey:
+    """Create a key for a robot, and let its other keys expire after an overlap.
+
+    Unless the caller has the permission manage, the key is limited to the repositories that the robot has now. A
+    maintainer therefore gains nothing if an administrator later widens the robot or reuses its name.
+    """
+    account = await _find_robot(services, request.name)
+    limit = account.confinement if not services.caller.allows(Action.MANAGE) else None
+    key, secret = new_key(repositories=limit.repositories if limit else ())
+    deadline_ms = key.created_ms + 1000 * request.overlap_seconds
+
+    def rotate(old: list[Credential]) -> list[Credential]:
+        kept = [replace(each, expires_ms=min(each.expires_ms or deadline_ms, deadline_ms)) for each in old]
+        return _with_key(kept, key)
+
+    await change_credentials(services, account, rotate)
+    return _new_key(account, key, secret)
+
+
+@operation("GET", "/robots/{name}/keys", Action.MANAGE, NotFound, delegated=Action.GRANT)
+async def list_robot_keys(services: Services, query: RobotQuery) -> Page[KeySummary]:
+    """List the keys of a robot, oldest first."""
+    return _list_keys(await _find_robot(services, query.name))
+
+
+@operation("DELETE", "/robots/{name}/keys/{id}", Action.MANAGE, NotFound, Conflict, delegated=Action.GRANT)
+async def delete_robot_key(services: Services, deletion: RobotKeyDeletion) -> AccountChanged:
+    """Revoke one key of a robot, together with the tokens that were issued for it."""
+    return await _delete_key(services, await _find_robot(services, deletion.name), deletion.id)
+
+
+@operation("POST", "/tokens", Action.CONNECT, Conflict)
+async def create_personal_token(services: Services, request: PersonalTokenRequest) -> NewKey:
+    """Create a personal access token for the caller, who must have logged in with a password or single sign-on."""
+    account = _own_account(services)
+    expires_ms = clock.wall_ms() + 1000 * request.ttl_seconds
+    key, secret = new_key(
+        name=request.name, expires_ms=expires_ms, actions=request.actions, repositories=request.repositories
+    )
+    await change_credentials(services, account, lambda old: _with_key(old, key))
+    return _new_key(account, key, secret)
+
+
+@operation("GET", "/tokens", Action.CONNECT, NotFound, Conflict)
+async def list_personal_tokens(services: Services, query: PersonalTokensQuery) -> Page[KeySummary]:
+    """List a user's personal access tokens, oldest first."""
+    return _list_keys(await _find_user(services, query.user))
+
+
+@operation("DELETE", "/tokens/{name}", Action.CONNECT, NotFound, Conflict)
+async def delete_personal_token(services: Services, deletion: PersonalTokenDeletion) -> AccountChanged:
+    """Revoke a personal access token, together with the tokens that were issued for it."""
+    return await _delete_key(services, await _find_user(services, deletion.user), deletion.name)
+
+
+async def _find_robot(services: Services, name: str) -> Account:
+    account = await find_account(services, f"robot:{name}")
+    if not services.caller.may_manage(ROBOT.name, account.spec):
+        raise Forbidden(f"access denied: robot {name} is not confined to repositories that you maintain")
+    return account
+
+
+async def _find_user(services: Services, name: str) -> Account:
+    if not name:
+        return _own_account(services)
+    services.caller.authorize(Action.MANAGE)
+    return await find_account(services, f"user:{name}")
+
+
+def _own_account(services: Services) -> Account:
+    """Return the calling user. A token must not create another, because that would escape its limits and its expiry."""
+    caller = services.caller
+    if not (isinstance(caller, Principal) and caller.account and caller.credential):
+        raise Conflict(
+            "personal access tokens belong to a user: run `meridian login`, and do not use the node's socket"
+        )
+    if caller.credential.type == "key" or not caller.name.startswith("user:"):
+        raise Forbidden(
+            "access denied: managing personal access tokens needs a login with a password or single sign-on"
+        )
+    return caller.account
+
+
+def _with_key(credentials: list[Credential], key: Credential) -> list[Credential]:
+    kept = [each for each in credentials if not each.has_expired(key.created_ms)]
+    if key.name and any(each.name == key.name for each in kept):
+        raise Conflict(f"a token named {key.name} exists already; revoke it, or choose another name")
+    if sum(each.type == "key" for each in kept) >= MAX_KEYS:
+        raise Conflict(f"an account can have at most {MAX_KEYS} keys or tokens; revoke some first")
+    return [*kept, key]
+
+
+async def _delete_key(services: Services, account: Account, id_or_name: str) -> AccountChanged:
+    def delete(old: list[Credential]) -> list[Credential]:
+        kept = [each for each in old if each.type != "key" or id_or_name not in (each.id, each.name)]
+        if kept == old:
+            raise NotFound(f"{account.name} has no such key or token")
+        return kept
+
+    await change_credentials(services, account, delete)
+    return AccountChanged(principal=account.name)
+
+
+def _list_keys(account: Account) -> Page[KeySummary]:
+    items = tuple(
+        KeySummary(
+            id=key.id,
+            name=key.name,
+            created=timestamp(key.created_ms),
+            expires=_expiry(account, key),
+            actions=key.actions,
+            repositories=key.repositories,
+        )
+        for key in account.credentials.values()
+        if key.type == "key"
+    )
+    return Page(items=items, next=None)
+
+
+def _new_key(account: Account, key: Credential, secret: str) -> NewKey:
+    return NewKey(username=account.login_name, secret=secret, id=key.id, expires=_expiry(account, key))
+
+
+def _expiry(account: Account, key: Credential) -> str | None:
+    expires_ms = min(filter(None, (account.expires_ms, key.expires_ms)), default=0)
+    return timestamp(min(expires_ms, MAX_TIME_MS)) if expires_ms else None

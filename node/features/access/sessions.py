@@ -1,0 +1,191 @@
+"""The operations around a login: starting single sign-on, showing and explaining permissions, and logging out."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+from msgspec import Meta
+from msgspec.structs import replace
+
+from consensus.model.globs import END, RepositoryGlob
+from consensus.model.spec import ResourceName
+from consensus.system import clock
+from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
+from node.auth.credentials import Credential, new_id
+from node.auth.kinds import CLUSTER_ACTIONS, ROBOT, ActionName
+from node.auth.principal import Principal
+from node.auth.providers.identity import DeviceAuthorization
+from node.auth.providers.kinds import OIDC_PROVIDER
+from node.auth.rules import Decision
+from node.auth.state import Account
+from node.config.schema import MAX_SESSION_SECONDS
+from node.errors import Conflict, NotFound
+from node.features.access.accounts import AccountChanged, change_credentials, find_account
+from node.management.operation import operation
+from node.management.services import Services
+from node.schemas.api import ApiRequest, Page
+from node.schemas.replication import Schema
+
+if TYPE_CHECKING:
+    from node.auth.providers.oidc import OidcClient
+
+MAX_ENDED_SESSIONS = 200  # Beyond this number, a logout ends all of the user's sessions.
+
+
+class CallerIdentity(Schema, frozen=True):
+    """The caller of a request.
+
+    Attributes:
+        username: The name with which the principal logs in, or "" if it is not an account.
+        groups: Its groups, as subjects of role bindings.
+        authentication: Whether the caller logged in. It is false on the node's socket and with auth.mode "none".
+    """
+
+    principal: str
+    username: str
+    groups: tuple[str, ...]
+    authentication: bool
+
+
+class PermissionQuery(ApiRequest, frozen=True):
+    """A question about a permission."""
+
+    action: ActionName
+    repositories: Annotated[RepositoryGlob, Meta(description="A repository or a glob.")] = ALL_REPOSITORIES
+    principal: Annotated[str, Meta(max_length=260, description="Another principal, such as `robot:ci`.")] = ""
+
+
+class PermissionAnswer(Schema, frozen=True):
+    """Whether a principal may perform an action, and the reason."""
+
+    principal: str
+    allowed: bool
+    reason: str
+
+
+class LogoutRequest(ApiRequest, frozen=True):
+    """A request to end the session of the caller's token, or with `everywhere` all sessions of the user."""
+
+    everywhere: bool = False
+
+
+class ProviderSummary(Schema, frozen=True):
+    """An identity provider."""
+
+    name: str
+    type: Literal["oidc", "ldap"]
+
+
+class DeviceLoginRequest(ApiRequest, frozen=True):
+    """A request to start a login. `code_challenge` is the S256 challenge of a secret verifier (RFC 7636)."""
+
+    provider: ResourceName
+    code_challenge: Annotated[str, Meta(pattern=f"^[A-Za-z0-9_-]{{43}}{END}")]
+
+
+class AuthorizationRequest(DeviceLoginRequest, frozen=True):
+    """A request to start a login in a browser. The provider sends the code and `state` to `redirect_uri`."""
+
+    redirect_uri: Annotated[str, Meta(max_length=1024, pattern=f"^https?://[!-~]+{END}")]
+    state: Annotated[str, Meta(pattern=f"^[A-Za-z0-9_-]{{1,256}}{END}")]
+
+
+class AuthorizationUrl(Schema, frozen=True):
+    """The URL to open in a browser."""
+
+    url: str
+
+
+@operation("GET", "/auth/identity", Action.CONNECT)
+async def get_identity(services: Services, _: ApiRequest) -> CallerIdentity:
+    """Get the caller's name and groups."""
+    caller = services.caller
+    if isinstance(caller, Principal) and caller.account:
+        username, groups = caller.account.login_name, caller.grants.groups
+        return CallerIdentity(principal=caller.name, username=username, groups=groups, authentication=True)
+    return CallerIdentity(principal=caller.name, username="", groups=(), authentication=False)
+
+
+@operation("GET", "/auth/permission", Action.CONNECT, NotFound)
+async def check_permission(services: Services, query: PermissionQuery) -> PermissionAnswer:
+    """Decide whether a principal, by default the caller, may perform an action, and explain why.
+
+    Asking about another principal needs the permission inspect, or grant on the repositories. A caller can also ask
+    about any robot that it may manage.
+    """
+    caller, action = services.caller, Action(query.action)
+    repositories = ALL_REPOSITORIES if action in CLUSTER_ACTIONS else query.repositories
+    if query.principal:
+        state = await services.read(services.access.load)
+        account = state.accounts.get(query.principal)
+        is_own_robot = account and account.kind == ROBOT.name and caller.may_manage(ROBOT.name, account.spec)
+        if not is_own_robot and (action in CLUSTER_ACTIONS or not caller.allows(Action.GRANT, repositories)):
+            caller.authorize(Action.INSPECT)
+        account = None if query.principal == ANONYMOUS else await find_account(services, query.principal)
+        decision = state.decide(account, action, repositories)
+    elif isinstance(caller, Principal):
+        decision = caller.decide(action, repositories)
+    else:
+        decision = Decision(True, 'it uses the node\'s socket, or auth.mode is "none"')
+    return PermissionAnswer(principal=query.principal or caller.name, allowed=decision.allowed, reason=decision.reason)
+
+
+@operation("POST", "/auth/logout", Action.CONNECT, Conflict)
+async def log_out(services: Services, request: LogoutRequest) -> AccountChanged:
+    """Revoke the access and refresh tokens of a user's session. Keys and personal access tokens stay valid."""
+    caller, now_ms = services.caller, clock.wall_ms()
+    if isinstance(caller, Principal) and (account := _session_owner(caller)):
+        login = caller.login
+
+        def end(credential: Credential) -> Credential:
+            ended = {session: until for session, until in credential.ended_sessions.items() if until > now_ms}
+            if request.everywhere or len(ended) >= MAX_ENDED_SESSIONS:
+                return replace(credential, id=new_id(), ended_sessions={})
+            ended |= {login.session: now_ms + 1000 * MAX_SESSION_SECONDS} if login.session else {}
+            return replace(credential, ended_sessions=ended)
+
+        await change_credentials(
+            services, account, lambda old: [end(c) if c.id == login.credential else c for c in old]
+        )
+    return AccountChanged(principal=caller.name)
+
+
+@operation("GET", "/auth/providers", Action.PUBLIC)
+async def list_providers(services: Services, _: ApiRequest) -> Page[ProviderSummary]:
+    """List the identity providers at which users can log in."""
+    providers = (await services.read(services.access.load)).providers
+    items = tuple(
+        ProviderSummary(name=name, type="oidc" if stored.kind == OIDC_PROVIDER.name else "ldap")
+        for name, stored in sorted(providers.items())
+    )
+    return Page(items=items, next=None)
+
+
+@operation("POST", "/auth/authorizations", Action.PUBLIC, Conflict)
+async def start_authorization(services: Services, request: AuthorizationRequest) -> AuthorizationUrl:
+    """Start the OIDC code flow. Exchange the resulting code at /token, with the grant type `authorization_code`."""
+    client, provider = await _oidc(services, request.provider)
+    url = await client.authorization_url(
+        provider, redirect_uri=request.redirect_uri, state=request.state, code_challenge=request.code_challenge
+    )
+    return AuthorizationUrl(url=url)
+
+
+@operation("POST", "/auth/devices", Action.PUBLIC, Conflict)
+async def start_device_login(services: Services, request: DeviceLoginRequest) -> DeviceAuthorization:
+    """Start the OIDC device flow (RFC 8628). Poll /token with the resulting device code."""
+    client, provider = await _oidc(services, request.provider)
+    return await client.start_device(provider, request.code_challenge)
+
+
+def _session_owner(caller: Principal) -> Account | None:
+    has_session = caller.credential and caller.credential.type != "key" and caller.name.startswith("user:")
+    return caller.account if has_session else None
+
+
+async def _oidc(services: Services, name: str) -> tuple[OidcClient, Any]:
+    if services.logins is None:
+        raise Conflict('this node has no logins, because its auth.mode is "none"')
+    services.logins.count_provider_request(services.address)
+    external = services.logins.external
+    return external.oidc, await external.oidc_provider(await services.read(services.access.load), name)

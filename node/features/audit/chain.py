@@ -1,0 +1,203 @@
+"""The events as audit records, and the verification of their hash chain.
+
+The rows may have been tampered with, so reading them makes no assumption about their content or about gaps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from itertools import islice
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from consensus.errors import InvalidName
+from consensus.model.names import Digest
+from consensus.state.commands import MAX_TIME_MS
+from consensus.state.events import MAX_CLOCK_SKEW_MS, Event, chain_hash
+from consensus.state.view import ReadTxn
+from consensus.system import clock
+from node.access import Action
+from node.cluster.calls import peer_call
+from node.cluster.client import UnreachableMember
+from node.cluster.local import LocalMember
+from node.errors import ChainBroken, Gone, MemberUnknown, MemberUnreachable, Problem
+from node.features.history.retention import history_policy
+from node.management.operation import operation
+from node.management.services import Services
+from node.schemas.api import ApiRequest, Limit, NumberCursor
+from node.schemas.replication import Schema
+from node.telemetry.audit import AuditRecord
+from node.telemetry.logs import timestamp
+
+MAX_REPLY_BYTES = 192 * 1024  # A reply between members can have 256 KiB.
+MAX_LOOKAHEAD = 100_000  # How many events are searched for one that is not in its place.
+
+_EPOCH = datetime.fromtimestamp(0, UTC)
+_COLUMNS = ", ".join([*Event._fields[:3], *(f"CAST({name} AS BLOB)" for name in Event._fields[3:])])
+
+
+class ChainQuery(ApiRequest, frozen=True):
+    """A request for a part of the hash chain."""
+
+    member: Annotated[str, Meta(max_length=63, description="The member whose copy to read, by default this one.")] = ""
+    after: NumberCursor = ""
+    limit: Limit = 100
+
+
+class ChainPage(Schema, frozen=True):
+    """A part of one member's copy of the hash chain.
+
+    Attributes:
+        items: The events. The first page starts with the anchor, which has the cursor and the hash of the last event
+            that was trimmed, or zeros.
+        anchor: The cursor of the anchor.
+        trimmed: The same cursor, or 0 if the history policy would not have trimmed that event.
+        latest: The cursor of the newest event.
+        applied: The log index that the member has applied.
+    """
+
+    member: str
+    region: str
+    items: tuple[AuditRecord, ...]
+    next: str | None
+    anchor: int
+    trimmed: int
+    latest: int
+    applied: int
+
+
+@peer_call("audit/chain")
+async def audit_chain(local: LocalMember, query: ChainQuery) -> ChainPage:
+    """Return a part of the member's copy of the hash chain."""
+
+    def read(txn: ReadTxn) -> ChainPage:
+        found, items, size_bytes = read_changes(txn, int(query.after or -1), query.limit + 1), [], 0
+        anchor, latest = cursor_range(txn)
+        for record in found[: query.limit]:
+            if size_bytes < MAX_REPLY_BYTES:
+                items.append(as_anchor(record) if record.cursor == anchor else record)
+                size_bytes += len(msgspec.json.encode(record))
+        return ChainPage(
+            member=local.member,
+            region=local.region,
+            items=tuple(items),
+            next=str(items[-1].cursor) if len(found) > len(items) else None,
+            anchor=anchor,
+            trimmed=_trimmed_by_policy(txn),
+            latest=latest,
+            applied=txn.applied,
+        )
+
+    return await local.read(read)
+
+
+@operation("GET", "/audit/chain", Action.AUDIT, Gone)
+async def list_audit_chain(services: Services, query: ChainQuery) -> ChainPage:
+    """List the events exactly as one member stores them, so that their hash chain can be verified."""
+    member = query.member or services.local.member
+    if services.cluster.unknown([member]):
+        raise MemberUnknown([member])
+    (page,) = await services.cluster.call_each([member], audit_chain, query)
+    if isinstance(page, UnreachableMember):
+        raise MemberUnreachable(f"member {member} is unreachable: {page.reason}")
+    if query.after and int(query.after) < page.anchor:
+        raise Gone(Problem(f"the events up to cursor {page.anchor} have been trimmed; start again", "after"))
+    return page
+
+
+def cursor_range(txn: ReadTxn) -> tuple[int, int]:
+    """Return the cursors of the anchor and of the newest event."""
+    ((anchor, latest),) = txn.query("SELECT (SELECT min(cursor) FROM events), (SELECT max(cursor) FROM events)")
+    return anchor or 0, latest or 0
+
+
+def as_anchor(event: AuditRecord) -> AuditRecord:
+    """Return only the cursor and the hash of an event. The rest cannot be verified without the hash before it."""
+    return AuditRecord(timestamp(0), "anchor", cursor=event.cursor, hash=event.hash)
+
+
+def _trimmed_by_policy(txn: ReadTxn) -> int:
+    """Judge the anchor by unsigned data. This reveals only careless tampering, but needs no checkpoint."""
+    (policy, version), latest = history_policy(txn), cursor_range(txn)[1]
+    oldest_ms = clock.wall_ms() - 1000 * policy.event_retention_seconds + MAX_CLOCK_SKEW_MS
+    for cursor, entry, time_ms in txn.query("SELECT cursor, entry, time_ms FROM events ORDER BY cursor LIMIT 1"):
+        # If the policy has changed since that event, an earlier policy may have trimmed it.
+        if version >= entry or time_ms < oldest_ms or cursor <= latest - policy.max_events:
+            return int(cursor)
+    return 0
+
+
+def read_changes(txn: ReadTxn, after: int, limit: int, condition: str = "1", *values: object) -> list[AuditRecord]:
+    """Return up to `limit` rows that follow a cursor and meet an SQL condition. After -1, the first is the anchor."""
+    query = f"SELECT {_COLUMNS} FROM events WHERE cursor > ? AND {condition} ORDER BY cursor LIMIT ?"  # noqa: S608
+    return [_to_record(*row) for row in txn.query(query, after, *values, limit)]
+
+
+def _to_record(cursor: int, index: int, time_ms: int, *columns: bytes) -> AuditRecord:
+    names = ("type", "principal", "address", "region", "repository", "tag", "digest", "previous", "resource", "detail")
+    fields = {
+        name: _digest(value) if value and name in ("digest", "previous") else value.decode(errors="replace")
+        for name, value in zip(names, columns, strict=False)
+    }
+    time = timestamp(min(max(time_ms, 0), MAX_TIME_MS))
+    return AuditRecord(time, cursor=cursor, index=index, hash=columns[-1].hex(), **fields)
+
+
+def _digest(packed: bytes) -> str:
+    with suppress(InvalidName):
+        return str(Digest.from_bytes(packed))
+    return packed.hex()
+
+
+def to_milliseconds(time: datetime) -> int:
+    """Convert a time to Unix milliseconds, within the range that events can have."""
+    return min(max((time - _EPOCH) // timedelta(milliseconds=1), 0), MAX_TIME_MS)
+
+
+def verify_chain(anchor: AuditRecord, events: Iterator[AuditRecord], signed: Mapping[int, str]) -> AuditRecord:
+    """Check the events that follow an anchor, and return the last one, or the anchor if there is none.
+
+    `signed` maps cursors to the hashes that checkpoints state. The caller must check that the chain reaches them.
+
+    Raises:
+        ChainBroken: an event was altered, removed or moved. The message names the first such event.
+    """
+    previous, confirmed = anchor, anchor.cursor
+    if signed.get(anchor.cursor, anchor.hash if anchor.cursor else "0" * 64) != anchor.hash:
+        raise ChainBroken(f"event {anchor.cursor}, with which the chain starts, was altered")
+    for event in events:
+        cursor = previous.cursor + 1
+        if event.cursor != cursor or not _follows(previous, event):
+            raise ChainBroken(_diagnose(previous, event, events))
+        if signed.get(cursor, event.hash) != event.hash:
+            span = f"one of the events {confirmed + 1} to {cursor}" if cursor > confirmed + 1 else f"event {cursor}"
+            raise ChainBroken(f"{span} was altered, and the hashes were recomputed: checkpoint {cursor} differs")
+        previous, confirmed = event, cursor if cursor in signed else confirmed
+    return previous
+
+
+def _diagnose(previous: AuditRecord, found: AuditRecord, rest: Iterator[AuditRecord]) -> str:
+    cursor = previous.cursor + 1
+    if _follows(previous, found):
+        return f"event {cursor} was altered: its cursor is {found.cursor}"
+    if found.cursor < cursor:
+        return f"event {found.cursor} is out of order: it appears after event {previous.cursor}"
+    if any(_follows(previous, later) for later in islice(rest, MAX_LOOKAHEAD)):
+        return f"event {cursor} was reordered: it appears later in the chain"
+    if found.cursor > cursor:
+        return f"event {cursor} is missing: event {found.cursor} follows event {previous.cursor}"
+    return f"event {cursor} was altered: its hash does not match its content and the hash of event {previous.cursor}"
+
+
+def _follows(previous: AuditRecord, event: AuditRecord) -> bool:
+    """Return whether an event has the hash that it would have as the successor of `previous`."""
+    with suppress(ValueError, TypeError):  # A time or a hash is malformed.
+        head = (previous.cursor + 1, event.index, to_milliseconds(datetime.fromisoformat(event.time)), event.type)
+        origin = (event.principal, event.address, event.region)
+        subject = (event.repository, event.tag, event.digest, event.previous, event.resource, event.detail)
+        return chain_hash(bytes.fromhex(previous.hash), (*head, *origin, *subject)).hex() == event.hash
+    return False

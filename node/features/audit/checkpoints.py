@@ -1,0 +1,256 @@
+"""Signed checkpoints of the events' hash chain. Anyone can recompute the hashes, but not the signatures.
+
+Checkpoints and their keys are resources of internal kinds. Storing a checkpoint therefore creates one event, which is
+not a reason for another checkpoint.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+
+import msgspec
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+
+from consensus.db.files import read_meta
+from consensus.errors import DECODE_ERRORS
+from consensus.proposer import Proposer
+from consensus.state.cluster import stored_membership
+from consensus.state.commands import ResourceWrite, WriteResources
+from consensus.state.events import MAX_CLOCK_SKEW_MS, event_times
+from consensus.state.resources import StoredResource, list_resources
+from consensus.state.view import ReadTxn
+from consensus.system import clock, entropy
+from node.access import Action
+from node.controllers import Controller, ControllerContext
+from node.errors import ChainBroken, Conflict, SecretUnavailable
+from node.features.audit.chain import cursor_range, read_changes, to_milliseconds, verify_chain
+from node.features.audit.files import SINCE
+from node.features.history import retention
+from node.management.operation import operation
+from node.management.services import Services
+from node.metadata.background_reads import BackgroundReader
+from node.metadata.outcomes import propose
+from node.resources.keys import KEY_KIND, Keyring
+from node.schemas.api import ApiRequest, Time
+from node.schemas.replication import Schema
+from node.telemetry.audit import AuditRecord
+from node.telemetry.logs import timestamp
+
+CHECKPOINT_KIND = "AuditCheckpoint"  # The names are numbers. A new checkpoint replaces the oldest once all are in use.
+SIGNER_KIND = "AuditKey"  # The name is the public key, and the spec is the encrypted private key. None is ever deleted.
+MAX_CHECKPOINTS = 256
+INTERVAL_SECONDS = 60.0
+BATCH_SIZE = 10_000
+
+
+class AuditCheckpoint(Schema, frozen=True):
+    """A signed statement that the event at `cursor` has this `hash`, and of how far the events may be trimmed.
+
+    Attributes:
+        trimmed: The cursor of the last event that had been trimmed.
+        oldest: The earliest time among the events that are trimmed next.
+        max_events: The history policy's limit on the number of events.
+        retention_seconds: The history policy's limit on their age.
+        key: The Ed25519 public key, in hexadecimal.
+        signature: The signature of "meridian-audit-checkpoint" and the fields before `key`, joined by newlines, in
+            base64.
+    """
+
+    cluster_id: str
+    cursor: int
+    hash: str
+    time: Time
+    trimmed: int
+    oldest: Time
+    max_events: int
+    retention_seconds: int
+    key: str
+    signature: str = ""
+
+    def signed_text(self) -> bytes:
+        """Return the text that the signature covers."""
+        return "\n".join(map(str, ("meridian-audit-checkpoint", *msgspec.structs.astuple(self)[:-2]))).encode()
+
+
+class AuditCheckpoints(Schema, frozen=True):
+    """The recent checkpoints, oldest first, and what else is needed to verify the hash chain.
+
+    Attributes:
+        keys: The public keys that the cluster has ever used.
+        latest: The cursor of the newest event.
+        index: The log index at which this was read.
+        members: The members, each of which has a copy of the chain. The first is the one that responded.
+    """
+
+    checkpoints: tuple[AuditCheckpoint, ...]
+    keys: tuple[str, ...]
+    latest: int
+    index: int
+    members: tuple[str, ...]
+
+
+@operation("GET", "/audit/checkpoints", Action.AUDIT, Conflict)
+async def list_checkpoints(services: Services, _: ApiRequest) -> AuditCheckpoints:
+    """List the signed checkpoints of the events, and their public keys."""
+
+    def read(txn: ReadTxn) -> AuditCheckpoints:
+        checkpoints = stored_checkpoints(txn)
+        return AuditCheckpoints(
+            checkpoints=tuple(checkpoints.values()),
+            keys=tuple(each.name for each in _by_age(txn, SIGNER_KIND)),
+            # Each checkpoint is followed by the event that stored it.
+            latest=max([cursor_range(txn)[1], *(each.cursor + 1 for each in checkpoints.values())]),
+            index=txn.applied,
+            members=(services.local.member, *services.cluster.others),
+        )
+
+    return await services.read(read)
+
+
+@operation("POST", "/audit/checkpoints", Action.MANAGE, Conflict)
+async def create_checkpoint(services: Services, _: ApiRequest) -> AuditCheckpoint:
+    """Sign a checkpoint of the events, or return the newest one if nothing has changed since."""
+    if await services.read(lambda txn: txn.cluster_version) < SINCE:
+        raise Conflict(f"checkpoints need cluster version {SINCE}; upgrade every member first")
+    return await sign_checkpoint(services.local.read, services.proposer, services.keyring)
+
+
+async def sign_checkpoint(read: BackgroundReader, proposer: Proposer, keyring: Keyring) -> AuditCheckpoint:
+    """Verify the events since the newest checkpoint, and sign and store another one if there are any.
+
+    Raises:
+        ChainBroken: the chain has been tampered with, which a new signature would conceal.
+        SecretUnavailable: a key is needed, and a member is unreachable.
+    """
+    stored, (_, latest) = await read(lambda txn: (stored_checkpoints(txn), cursor_range(txn)))
+    newest = [*stored.values()][-1:]
+    if newest and latest == newest[0].cursor + 1:
+        return newest[0]
+    private = await _private_key(read, proposer, keyring)
+    keys, (anchor, latest) = await read(lambda txn: (_by_age(txn, SIGNER_KIND), cursor_range(txn)))
+    signed = signed_hashes(newest, [each.name for each in keys])
+    cursor = max([anchor, *signed])
+    while cursor < (head := await read(partial(_verify_batch, cursor, signed))).cursor < latest:
+        cursor = head.cursor
+    checkpoint = await read(partial(_unsigned_checkpoint, head, _public(private)))
+    signature = base64.b64encode(private.sign(checkpoint.signed_text())).decode()
+    checkpoint = msgspec.structs.replace(checkpoint, signature=signature)
+    name = str(len(stored)) if len(stored) < MAX_CHECKPOINTS else next(iter(stored))
+    await propose(proposer, WriteResources((ResourceWrite(CHECKPOINT_KIND, name, msgspec.json.encode(checkpoint)),)))
+    return checkpoint
+
+
+def signed_hashes(checkpoints: Sequence[AuditCheckpoint], keys: Collection[str]) -> dict[int, str]:
+    """Return the hashes that checkpoints state, keyed by cursor.
+
+    Raises:
+        ChainBroken: a checkpoint was not signed with one of the public keys, or contradicts another.
+    """
+    hashes: dict[int, str] = {}
+    for each in checkpoints:
+        if each.key not in keys:
+            raise ChainBroken(f"checkpoint {each.cursor} names the key {each.key!r}, which is not trusted")
+        try:
+            key = Ed25519PublicKey.from_public_bytes(bytes.fromhex(each.key))
+            key.verify(base64.b64decode(each.signature), each.signed_text())
+        except (InvalidSignature, ValueError) as error:
+            raise ChainBroken(f"checkpoint {each.cursor} was altered: its signature is invalid") from error
+        if hashes.setdefault(each.cursor, each.hash) != each.hash:
+            raise ChainBroken(f"two checkpoints of event {each.cursor} state different hashes")
+    return hashes
+
+
+def verify_trimming(checkpoints: Sequence[AuditCheckpoint], anchor: int, last: int, policy_change: int) -> None:
+    """Check that the history policy which verified checkpoints state allows trimming up to the cursor `anchor`.
+
+    `last` is the cursor of the newest event, and `policy_change` that of the newest change to the policy, or 0.
+
+    Raises:
+        ChainBroken: the policy would have kept the event at `anchor`.
+    """
+    earlier = [each for each in checkpoints if each.trimmed < anchor]
+    # The anchor's own time cannot be verified, but it is no earlier than any of these.
+    times = [each.time if each.cursor < anchor else each.oldest for each in earlier]
+    earliest_ms = max((to_milliseconds(datetime.fromisoformat(time)) for time in times), default=0)
+    max_age_ms = clock.wall_ms() - earliest_ms + MAX_CLOCK_SKEW_MS
+    for each in earlier:
+        is_policy_current = each.cursor >= max(anchor, policy_change)  # A trimmed event may have changed it too.
+        if is_policy_current and last - anchor < each.max_events and max_age_ms < 1000 * each.retention_seconds:
+            raise ChainBroken(
+                f"the start of the chain is missing: the history policy in checkpoint {each.cursor} does not allow "
+                f"trimming the events {each.trimmed + 1} to {anchor}"
+            )
+
+
+def stored_checkpoints(txn: ReadTxn) -> dict[str, AuditCheckpoint]:
+    """Return the checkpoints, oldest first, keyed by resource name. Raises ChainBroken if one is malformed."""
+    try:
+        return {row.name: msgspec.json.decode(row.spec, type=AuditCheckpoint) for row in _by_age(txn, CHECKPOINT_KIND)}
+    except DECODE_ERRORS as error:
+        raise ChainBroken(f"a checkpoint was altered: {error}") from error
+
+
+def _unsigned_checkpoint(head: AuditRecord, key: str, txn: ReadTxn) -> AuditCheckpoint:
+    (policy, _), (anchor, _), now_ms = retention.history_policy(txn), cursor_range(txn), clock.wall_ms()
+    oldest_ms = min([now_ms, *(time_ms for _, time_ms in event_times(txn, anchor, retention.BATCH_SIZE))])
+    return AuditCheckpoint(
+        cluster_id=_cluster_id(txn),
+        cursor=head.cursor,
+        hash=head.hash,
+        time=timestamp(now_ms),
+        trimmed=anchor,
+        oldest=timestamp(max(oldest_ms, 0)),
+        max_events=policy.max_events,
+        retention_seconds=policy.event_retention_seconds,
+        key=key,
+    )
+
+
+def _verify_batch(cursor: int, signed: dict[int, str], txn: ReadTxn) -> AuditRecord:
+    cursor = max(cursor, cursor_range(txn)[0])  # Events may have been trimmed in the meantime.
+    events = iter(read_changes(txn, cursor - 1, BATCH_SIZE))
+    if (first := next(events, None)) is None or first.cursor != cursor:
+        raise ChainBroken(f"event {cursor} is missing")
+    return verify_chain(first, events, signed)
+
+
+async def _private_key(read: BackgroundReader, proposer: Proposer, keyring: Keyring) -> Ed25519PrivateKey:
+    """Return the newest key, or a new one if the secret key has changed, as it does when a member is removed."""
+    signers, secret_keys = await read(lambda txn: (_by_age(txn, SIGNER_KIND), _by_age(txn, KEY_KIND)))
+    sealed = msgspec.json.decode(signers[-1].spec)["private"] if signers else ""
+    if secret_keys and sealed.startswith(f"{secret_keys[-1].name}:"):
+        with suppress(SecretUnavailable):  # If the secret key has been lost, so has this key.
+            seed = await keyring.decrypt(sealed, f"{SIGNER_KIND}/{signers[-1].name}")
+            return Ed25519PrivateKey.from_private_bytes(bytes.fromhex(seed))
+    private = Ed25519PrivateKey.from_private_bytes(entropy.token_bytes(32))
+    sealed = await keyring.encrypt(private.private_bytes_raw().hex(), f"{SIGNER_KIND}/{_public(private)}")
+    spec = msgspec.json.encode({"private": sealed})
+    await propose(proposer, WriteResources((ResourceWrite(SIGNER_KIND, _public(private), spec),)))
+    return private
+
+
+def _public(private: Ed25519PrivateKey) -> str:
+    return private.public_key().public_bytes_raw().hex()
+
+
+def _by_age(txn: ReadTxn, kind: str) -> list[StoredResource]:
+    return sorted(list_resources(txn, kind), key=lambda each: each.version)
+
+
+def _cluster_id(txn: ReadTxn) -> str:
+    return (txn.inspect(stored_membership) or txn.inspect(read_meta)).cluster_id
+
+
+async def sign_periodically(context: ControllerContext) -> None:
+    """Sign a checkpoint after changes, if the cluster has authentication."""
+    if context.config.auth.mode == "rbac":
+        async for _ in context.every(INTERVAL_SECONDS):
+            await sign_checkpoint(context.read, context.proposer, context.keyring)
+
+
+CONTROLLER = Controller("audit-checkpoints", sign_periodically, since=SINCE)

@@ -1,0 +1,108 @@
+"""Connections to hosts that resources name, such as identity providers.
+
+A resource must not make the node reach services that trust its network position. Only public addresses and those in
+`outbound.allowed_networks` are allowed. The check applies to the address of each socket, so DNS cannot get around it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import socket
+import ssl
+from collections.abc import Mapping
+from functools import lru_cache
+from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address, ip_network
+from typing import Any, NamedTuple
+
+import aiohttp
+
+from node.config.schema import Config
+
+_NAT64 = IPv6Network("64:ff9b::/96")
+_GLOBAL_UNICAST = IPv6Network("2000::/3")
+
+
+class OutboundError(Exception):
+    """A request was refused or has failed. The message contains nothing from the request or response but the host."""
+
+
+class OutboundResponse(NamedTuple):
+    """The status and the complete body of a response."""
+
+    status: int
+    body: bytes
+
+
+@lru_cache(maxsize=64)
+def client_context(ca_certificate: str) -> ssl.SSLContext:
+    """Return a TLS context that verifies host names, and trusts the given PEM certificates or else the system's."""
+    return ssl.create_default_context(cadata=ca_certificate or None)
+
+
+class Outbound:
+    """The guard for outbound connections, with an HTTP client that uses it."""
+
+    def __init__(self, config: Config) -> None:
+        self._allowed = [ip_network(network) for network in config.outbound.allowed_networks]
+
+    def check(self, text: str) -> None:
+        """Raise PermissionError unless the node may connect to the IP address."""
+        address = _unwrap(ip_address(text))
+        is_public = address.is_global and not address.is_multicast
+        if is_public and (address.version == 4 or address in _GLOBAL_UNICAST):
+            return
+        if not any(address in network for network in self._allowed):
+            reason = f"{address} is not a public address. To allow it, add it to outbound.allowed_networks"
+            raise PermissionError(errno.EACCES, reason)
+
+    async def request(
+        self,
+        method: str,
+        url: str,
+        *,
+        seconds: float,
+        headers: Mapping[str, str],
+        body: bytes | None = None,
+        ca_certificate: str = "",
+        max_bytes: int = 1 << 20,
+    ) -> OutboundResponse:
+        """Send a request on a new connection. A redirect is returned, not followed.
+
+        Raises:
+            OutboundError: the address is not allowed, the exchange failed, or the body exceeds `max_bytes`.
+            TimeoutError: the response was not complete after `seconds`.
+        """
+        connector = aiohttp.TCPConnector(socket_factory=self._open_socket, ssl=client_context(ca_certificate))
+        headers = {"Accept-Encoding": "identity", **headers}
+        try:
+            async with (
+                aiohttp.ClientSession(connector=connector, auto_decompress=False) as session,
+                asyncio.timeout(seconds),
+                session.request(method, url, headers=headers, data=body, allow_redirects=False) as response,
+            ):
+                content = bytearray()
+                async for chunk in response.content.iter_any():
+                    content += chunk
+                    if len(content) > max_bytes:
+                        raise OutboundError(f"the response is larger than {max_bytes} bytes")
+                return OutboundResponse(response.status, bytes(content))
+        except aiohttp.ClientConnectorError as error:
+            reason = error.os_error.strerror or type(error.os_error).__name__
+            raise OutboundError(f"cannot connect to {error.host}:{error.port}: {reason}") from None
+        except (aiohttp.ClientError, aiohttp.http.HttpProcessingError, ValueError) as error:
+            raise OutboundError(f"the request failed with {type(error).__name__}") from None
+
+    def _open_socket(self, address_info: tuple[Any, ...]) -> socket.socket:
+        family, kind, protocol, _, address = address_info
+        self.check(address[0])
+        return socket.socket(family, kind, protocol)
+
+
+def _unwrap(address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:
+    """Return the IPv4 address that an IPv6 address stands for, or else the address itself."""
+    if isinstance(address, IPv4Address):
+        return address
+    if address in _NAT64:
+        return IPv4Address(address.packed[-4:])
+    return address.ipv4_mapped or address.sixtofour or address

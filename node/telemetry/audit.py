@@ -1,0 +1,251 @@
+"""The node's audit files, which record the requests that do not go through the log: pulls, logins and denials.
+
+Each category of record has a directory of JSON lines files and its own share of `audit.max_bytes`, so a flood in one
+category cannot displace the others. A file is named after the time of its creation. All gateways append to the newest
+file while they hold a lock on the directory. The files are not synced, so a power loss can lose the latest records.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+from collections import Counter, defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from enum import StrEnum
+from pathlib import Path
+from typing import Protocol
+
+import msgspec
+
+from consensus.system import clock
+from node.access import ANONYMOUS
+from node.config.schema import Config
+from node.schemas.api import Time
+from node.schemas.replication import Schema
+from node.telemetry.logs import Debounce, timestamp
+from node.telemetry.metrics import metrics
+
+AUDIT_DIRECTORY = "audit"
+CATEGORIES = {  # The values are shares.
+    "access": 0.15,
+    "denials": 0.1,
+    "pushes": 0.1,
+    "failed-logins": 0.05,
+    "anonymous": 0.05,
+    "anonymous-pulls": 0.15,
+    "pulls": 0.4,
+}
+LIMITED_CATEGORIES = frozenset({"access", "denials"})  # Any account can cause these records.
+MAX_RECORDS_PER_WINDOW = 1000  # Per type and principal, in those categories.
+WINDOW_SECONDS = 60.0
+FILES_PER_CATEGORY = 32
+MAX_FILE_AGE_MS = 86_400_000  # A quiet node also starts new files, so that its old records can expire.
+MAX_TEXT = 255  # Characters per field.
+MAX_QUEUED_RECORDS = 50_000
+
+
+class AuditType(StrEnum):
+    """The kinds of record in the audit files."""
+
+    MANIFEST_PULLED = "manifest.pulled"
+    BLOB_PULLED = "blob.pulled"
+    BLOB_PUSHED = "blob.pushed"
+    BLOB_MOUNTED = "blob.mounted"
+    LOGIN_SUCCEEDED = "login.succeeded"
+    LOGIN_FAILED = "login.failed"
+    REQUEST_DENIED = "request.denied"
+    API_CALLED = "api.called"
+
+
+class Auditor(Protocol):
+    """A function that records one request. It never blocks or raises, and any text may come from a client."""
+
+    def __call__(
+        self,
+        type_: AuditType,
+        principal: str,
+        address: str,
+        repository: str = "",
+        *,
+        tag: str = "",
+        digest: str = "",
+        detail: str = "",
+    ) -> None:
+        """Record the request."""
+
+
+def no_audit(type_: AuditType, principal: str, address: str, repository: str = "", **fields: str) -> None:
+    """Record nothing."""
+
+
+class AuditRecord(Schema, frozen=True, omit_defaults=True, gc=False):
+    """A request from a member's audit files, or a change from the log. Fields that do not apply are omitted.
+
+    Attributes:
+        member: The member that served the request.
+        id: The unique id of a request.
+        cursor: The position of a change among the events. `previous`, `resource`, `index` and `hash` are the event's.
+    """
+
+    time: Time
+    type: str
+    principal: str = ""
+    address: str = ""
+    region: str = ""
+    member: str = ""
+    repository: str = ""
+    tag: str = ""
+    digest: str = ""
+    detail: str = ""
+    id: str = ""
+    previous: str = ""
+    resource: str = ""
+    cursor: int = 0
+    index: int = 0
+    hash: str = ""
+
+
+def _category(type_: AuditType, *, is_anonymous: bool) -> str:
+    if type_ in (AuditType.MANIFEST_PULLED, AuditType.BLOB_PULLED):
+        return "anonymous-pulls" if is_anonymous else "pulls"
+    if type_ is AuditType.LOGIN_FAILED:
+        return "failed-logins"
+    if is_anonymous:
+        return "anonymous"
+    if type_ in (AuditType.BLOB_PUSHED, AuditType.BLOB_MOUNTED):
+        return "pushes"
+    return "denials" if type_ is AuditType.REQUEST_DENIED else "access"
+
+
+_OF_ANONYMOUS, _OF_OTHERS = ({each: _category(each, is_anonymous=flag) for each in AuditType} for flag in (True, False))
+
+
+class AuditLog:
+    """The `Auditor` that writes the audit files. Call it from one event loop's thread only.
+
+    Records are buffered for 100 ms, and then written by a thread, so that a slow disk does not delay requests. Records
+    that cannot be written are dropped and counted. A principal's records beyond MAX_RECORDS_PER_WINDOW are replaced by
+    one that states their number.
+    """
+
+    def __init__(self, config: Config, process_name: str) -> None:
+        self._config, self._region, self._member = config, config.node.region, config.node.name
+        self._metrics = metrics()
+        self._buffers: defaultdict[str, list[AuditRecord]] = defaultdict(list)
+        self._debounce = Debounce(self._submit)
+        self._counts: Counter[tuple[AuditType, str]] = Counter()
+        self._window = Debounce(self._end_window, WINDOW_SECONDS)
+        self._writer = ThreadPoolExecutor(1, thread_name_prefix=f"{process_name}-audit")
+        self._submitted = self._finished = 0  # Numbers of records. Only the writer changes the second.
+
+    def __call__(
+        self,
+        type_: AuditType,
+        principal: str,
+        address: str,
+        repository: str = "",
+        *,
+        tag: str = "",
+        digest: str = "",
+        detail: str = "",
+    ) -> None:
+        """Record a request."""
+        if len(principal) + len(address) + len(repository) + len(tag) + len(digest) + len(detail) > MAX_TEXT:
+            fields = (principal, address, repository, tag, digest, detail)
+            principal, address, repository, tag, digest, detail = [text[:MAX_TEXT] for text in fields]
+        category = (_OF_ANONYMOUS if principal == ANONYMOUS else _OF_OTHERS)[type_]
+        if category in LIMITED_CATEGORIES:
+            self._counts[type_, principal] += 1
+            if self._counts[type_, principal] > MAX_RECORDS_PER_WINDOW:
+                return
+            self._window.trigger()
+        time, region, member = timestamp(clock.wall_ms()), self._region, self._member
+        record = AuditRecord(time, type_, principal, address, region, member, repository, tag, digest, detail)
+        self._buffers[category].append(record)
+        self._debounce.trigger()
+
+    def close(self) -> None:
+        """Write the buffered records, and wait for the writer."""
+        self._window.flush()
+        self._debounce.flush()
+        self._writer.shutdown()
+
+    def _end_window(self) -> None:
+        for (type_, principal), count in self._counts.items():
+            if count > MAX_RECORDS_PER_WINDOW:
+                time, detail = timestamp(clock.wall_ms()), f"omitted records: {count - MAX_RECORDS_PER_WINDOW}"
+                record = AuditRecord(time, type_, principal, region=self._region, member=self._member, detail=detail)
+                self._buffers[_OF_OTHERS[type_]].append(record)
+                self._debounce.trigger()
+        self._counts.clear()
+
+    def _submit(self) -> None:
+        while self._buffers:
+            category, records = self._buffers.popitem()
+            if self._submitted - self._finished < MAX_QUEUED_RECORDS:
+                with suppress(RuntimeError):  # The log has been closed.
+                    self._writer.submit(self._write, category, records)
+                    self._submitted += len(records)
+                    continue
+            self._metrics.audit_dropped.inc(len(records))
+
+    def _write(self, category: str, records: list[AuditRecord]) -> None:
+        written = 0
+        with suppress(OSError):
+            written = _append(self._config, category, _encode(records))
+        self._finished += len(records)
+        self._metrics.audit_written.labels(category).inc(written)
+        self._metrics.audit_dropped.inc(len(records) - written)
+
+
+def audit_files(directory: Path) -> list[Path]:
+    """Return the files of a category, oldest first."""
+    with suppress(FileNotFoundError):
+        return [directory / name for name in sorted(os.listdir(directory)) if name.removesuffix(".jsonl").isdecimal()]
+    return []
+
+
+def _encode(records: list[AuditRecord]) -> bytes:
+    try:
+        return msgspec.json.Encoder().encode_lines(records)
+    except UnicodeEncodeError:  # A client has sent a lone surrogate.
+        fields = (msgspec.structs.astuple(record) for record in records)
+        cleaned = ([v.encode(errors="replace").decode() if isinstance(v, str) else v for v in row] for row in fields)
+        return _encode([AuditRecord(*row) for row in cleaned])  # type: ignore[arg-type]
+
+
+def _append(config: Config, category: str, lines: bytes) -> int:
+    """Append lines to the files of a category, and return how many of them were written completely."""
+    directory = config.data / AUDIT_DIRECTORY / category
+    if not directory.is_dir():
+        for each in (directory.parent, directory):
+            each.mkdir(mode=0o700, exist_ok=True)
+    lock = os.open(directory, os.O_RDONLY)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        descriptor = os.open(_current_file(config, directory), os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
+        with open(descriptor, "ab", buffering=0) as file:
+            if file.tell() and os.pread(descriptor, 1, file.tell() - 1) != b"\n":
+                file.write(b"\n")  # An earlier write was cut short.
+            return lines.count(b"\n", 0, file.write(lines))
+    finally:
+        os.close(lock)
+
+
+def _current_file(config: Config, directory: Path) -> Path:
+    """Return the file to append to. If it is a new one, first delete the oldest files to make room for it."""
+    files, now_ms = audit_files(directory), clock.wall_ms()
+    budget = config.audit.max_bytes * CATEGORIES[directory.name]
+    file_bytes, newest_ms = budget / FILES_PER_CATEGORY, int(files[-1].stem) if files else 0
+    # A file from before the last boot may have lost records that were exported, so its offsets must not be used again.
+    if now_ms - newest_ms < min(MAX_FILE_AGE_MS, 1000 * clock.boottime()) and files[-1].stat().st_size < file_bytes:
+        return files[-1]
+    sizes = [file.stat().st_size for file in files]
+    if shutil.disk_usage(directory).free < config.storage.min_free_bytes:
+        budget = min(budget, max(sum(sizes), 3 * file_bytes))  # The log needs the remaining space, so stop growing.
+    while files and sum(sizes) + file_bytes > budget:
+        files.pop(0).unlink(missing_ok=True)
+        del sizes[0]
+    return directory / f"{max(now_ms, newest_ms + 1):015d}.jsonl"

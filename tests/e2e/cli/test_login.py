@@ -1,0 +1,79 @@
+"""The way from a new node with TLS to a push by a client that uses the credential helper, and to a second member."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from chaos.harness.node import NodeProcess
+from chaos.harness.ports import free_addresses
+from node.config.loader import load
+from tests.clients.layouts import Layout
+from tests.clients.security import TLS_HOST, Certificate, Security
+from tests.clients.workspace import TOOLS, Workspace
+from tests.support.certificates import make_certificate
+from tests.support.cli import meridian, succeeds
+from tests.support.waiting import eventually
+
+PASSWORD = "the password of alice"
+
+
+def member_options(region: str) -> list[str]:
+    raft, peer_api = free_addresses(2)
+    return ["--region", region, "--address", f"{raft}/{peer_api.rpartition(':')[2]}", "--no-start"]
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
+    """The first member of a cluster with TLS and authentication."""
+    directory = tmp_path_factory.mktemp("eu")
+    certificate = Certificate(directory / "tls.crt", directory / "tls.key")
+    make_certificate(certificate.path, certificate.key, also=[TLS_HOST])
+    first = NodeProcess(directory, {"node.gateways": 1, **certificate.node_settings})
+    assert "meridian user create" in succeeds(directory, "cluster", "create", *member_options("eu"))
+    try:
+        first.start_and_wait()
+        eventually(first.is_upgraded)
+        yield first
+    finally:
+        first.kill()
+
+
+def test_real_clients_use_the_login_of_the_first_administrator(node: NodeProcess, tmp_path: Path) -> None:
+    certificate = Certificate(node.directory / "tls.crt", node.directory / "tls.key")
+    host = node.address.replace("127.0.0.1", TLS_HOST)
+    path = os.pathsep.join((str(Path(sys.executable).parent), str(TOOLS), os.environ["PATH"]))
+    security = Security(certificate, ("", ""), ("", ""))
+    home = Workspace(tmp_path / "home", host, {"PATH": path, "REGISTRY_AUTH_FILE": ""}, security)
+    home.store_credentials(None)
+    images = Layout(tmp_path / "images")
+    digest = images.tag("v1", images.add_image(seed="login"))
+
+    warning, config = "no account is an administrator", f"--config={node.config_file}"
+    assert warning in home.run("meridian", "cluster", "status", config)
+    home.run("meridian", "user", "create", "alice", "--role=admin", "--password-stdin", config, stdin=PASSWORD)
+    login = ("login", host, "--username=alice", "--password-stdin", "--docker", f"--ca={certificate.path}")
+    home.run("meridian", *login, stdin=PASSWORD)
+    # Without SSL_CERT_FILE, the command has only the CA that the login has saved.
+    assert warning not in succeeds(tmp_path, "cluster", "status", XDG_CONFIG_HOME=home.environment["XDG_CONFIG_HOME"])
+
+    home.run("skopeo", "copy", f"oci:{tmp_path / 'images'}:v1", f"docker://{host}/team/app:v1")
+    assert home.run("crane", "digest", f"{host}/team/app:v1") == digest
+    home.run("crane", "auth", "logout", host)
+    assert "UNAUTHORIZED" in home.run_unchecked("crane", "ls", f"{host}/team/app").stderr
+    home.run(*home.login_command("crane", "alice"), stdin=PASSWORD)
+    assert home.run("crane", "ls", f"{host}/team/app") == "v1"
+    assert not [file for file in home.directory.rglob("*.json") if PASSWORD in file.read_text()]
+
+
+def test_joining_node_gets_the_authentication_of_the_cluster(node: NodeProcess, tmp_path: Path) -> None:
+    token = succeeds(node.directory, "cluster", "token").strip()
+    join = ("cluster", "join", token, *member_options("us"))
+    refused = meridian(*join, cwd=tmp_path, MERIDIAN_AUTH_MODE="none")
+    assert (refused.returncode, "MERIDIAN_AUTH_MODE overrides auth.mode" in refused.stderr) == (2, True)
+    succeeds(tmp_path, *join)
+    assert load(tmp_path / "meridian.toml", {}).auth.mode == "rbac"

@@ -1,0 +1,167 @@
+"""Every route is tried with every built-in role, with no role and with no credentials.
+
+The routes come from the product's tables. The expectations are written here, so a new route fails until it is added.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import httpx
+from starlette.routing import Route as StarletteRoute
+
+from node.access import Action
+from node.api.management.app import ManagementApp
+from node.api.oci import routes
+from node.auth.kinds import BUILT_IN_ROLES
+from node.features.enabled import OPERATIONS
+from node.management.operation import Operation
+from tests.support.access import SecuredNode, Sender, headers_of
+
+ROLES = ("reader", "writer", "maintainer", "auditor", "admin")
+ALL, OWN, OTHER = "**", "team/**", "other/**"  # Every request is about the repository team/app.
+DIGEST = "sha256:" + "1" * 64
+
+
+class Client(NamedTuple):
+    role: str
+    repositories: str = ""
+
+
+def holders(roles: str, *repositories: str) -> set[Client]:
+    return {Client(role, glob) for role in roles.split() for glob in repositories}
+
+
+NO_CREDENTIALS, ANONYMOUS_TOKEN, NO_ROLE = Client("no credentials"), Client("anonymous token"), Client("no role")
+BOUND = holders(" ".join(ROLES), ALL, OWN, OTHER)
+LOGGED_IN = BOUND | {NO_ROLE}
+EVERYONE = LOGGED_IN | {NO_CREDENTIALS, ANONYMOUS_TOKEN}
+PULLERS = holders("reader writer maintainer admin", ALL, OWN)
+PUSHERS = holders("writer maintainer admin", ALL, OWN)
+DELETERS = holders("maintainer admin", ALL, OWN)
+MAINTAINERS = holders("maintainer admin", ALL, OWN, OTHER)  # The handlers limit them to their repositories.
+INSPECTORS = holders("auditor admin", ALL)
+ADMINS = holders("admin", ALL)
+
+# The path and the admitted clients of each method, by the name of the route.
+REGISTRY_ROUTES: dict[str, tuple[str, dict[str, set[Client]]]] = {
+    "root": ("/", {"GET HEAD": EVERYONE}),
+    "health": ("/healthz", {"GET HEAD": EVERYONE}),
+    "token": ("/token", {"GET POST": EVERYONE}),
+    "base": ("/v2/", {"GET HEAD": EVERYONE - {NO_CREDENTIALS}}),
+    "catalog": ("/v2/_catalog", {"GET HEAD": EVERYONE - {NO_CREDENTIALS}}),  # It lists only what the caller may see.
+    "manifest": ("/v2/team/app/manifests/absent", {"GET HEAD": PULLERS, "PUT": PUSHERS, "DELETE": DELETERS}),
+    "blob": (f"/v2/team/app/blobs/{DIGEST}", {"GET HEAD": PULLERS, "DELETE": DELETERS}),
+    "uploads": ("/v2/team/app/blobs/uploads/?digest=malformed", {"POST": PUSHERS}),
+    "upload": ("/v2/team/app/blobs/uploads/absent", {"GET HEAD PATCH PUT DELETE": PUSHERS}),
+    "tags": ("/v2/team/app/tags/list", {"GET HEAD": PULLERS}),
+    "referrers": (f"/v2/team/app/referrers/{DIGEST}", {"GET HEAD": PULLERS}),
+}
+
+_OPERATION_GROUPS = {
+    "list_providers start_authorization start_device_login": EVERYONE,
+    """get_identity check_permission log_out list_kinds set_password
+       create_personal_token list_personal_tokens delete_personal_token""": LOGGED_IN,
+    "list_repositories": BOUND,
+    "list_tags list_manifests list_tag_history get_image explain_replication_policy": PULLERS,
+    "fetch_image": PUSHERS,
+    "list_events": holders("reader writer maintainer admin", ALL, OWN, OTHER) | INSPECTORS,
+    "list_audit_records": holders("maintainer auditor admin", ALL, OWN, OTHER),
+    "list_audit_chain list_checkpoints": holders("maintainer auditor admin", ALL),
+    "list_all_resources list_resources get_resource": MAINTAINERS | INSPECTORS,
+    """put_resource delete_resource apply_resources roll_back_tags
+       create_robot_key list_robot_keys delete_robot_key""": MAINTAINERS,
+    """list_users list_backup_schedules get_blob_safety get_removal get_status get_cluster_status get_leases
+       get_cluster_version get_check get_ca get_gc_status get_replication get_cluster_replication get_blob
+       get_replication_policy""": INSPECTORS,
+    """delete_user rotate_signing_key create_checkpoint remove_member cancel_removal move_leader update_member
+       start_check create_tokens replace_member import_ca rotate_ca plan_replication_policy""": ADMINS,
+}
+MANAGEMENT_OPERATIONS = {name: clients for names, clients in _OPERATION_GROUPS.items() for name in names.split()}
+OPENAPI_PATH = "/api/v1/openapi.json"  # The only route that is not an operation. It is public.
+
+
+async def create_clients(node: SecuredNode, *scopes: str) -> list[tuple[Client, Sender]]:
+    """Return each client with its Basic credentials, and again with a token for the scopes."""
+    assert set(ROLES) == set(BUILT_IN_ROLES)
+    clients: list[tuple[Client, Sender]] = []
+    for number, client in enumerate(sorted(LOGGED_IN)):
+        clients.append((client, await node.robot(f"r{number}", *(client if client in BOUND else ()))))
+    clients += [(client, await node.bearer(basic, *scopes)) for client, basic in clients if isinstance(basic, tuple)]
+    return [*clients, (NO_CREDENTIALS, None), (ANONYMOUS_TOKEN, await node.bearer(None, *scopes))]
+
+
+async def test_every_registry_route_admits_exactly_the_expected_clients(secured: SecuredNode) -> None:
+    table = {route.name: route for route in vars(routes).values() if isinstance(route, routes.Route)}
+    assert {route.name for route in routes._FIXED_PATHS.values()} <= table.keys() == REGISTRY_ROUTES.keys()
+    clients = await create_clients(secured, "repository:team/app:*", "registry:catalog:*")
+    for name, route in table.items():
+        path, groups = REGISTRY_ROUTES[name]
+        expected = {method: admitted for methods, admitted in groups.items() for method in methods.split()}
+        assert routes.match(path.partition("?")[0].encode()).route is route
+        assert expected.keys() == route.endpoints.keys(), name
+        for method, endpoint in route.endpoints.items():
+            assert isinstance(endpoint.action, Action), f"{method} {name} declares no permission"
+            assert (endpoint.action is Action.PUBLIC) == (expected[method] == EVERYONE), (method, name)
+            for client, sender in clients:
+                if route is routes.TOKEN and isinstance(sender, dict):
+                    continue  # A token cannot be exchanged for another.
+                response = await secured.client.request(method, path, headers=headers_of(sender))
+                status = response.status_code
+                assert status < 500
+                assert (status not in (401, 403)) == (client in expected[method]), (method, name, client, status)
+                assert status != 401 or response.headers["www-authenticate"].startswith("Bearer realm=")
+                assert status != 403 or client in PULLERS, "only a client that can see a repository gets a 403"
+
+
+def without_effect(operation: Operation[Any, Any]) -> Operation[Any, Any]:
+    """Return the operation with a handler that accepts any request and does nothing."""
+
+    async def handler(*_: object) -> dict[str, str]:
+        return {"handled": operation.name}
+
+    return replace(operation, handler=handler, request_type=dict)
+
+
+async def test_every_operation_admits_exactly_the_expected_clients(secured: SecuredNode) -> None:
+    assert sorted(each.name for each in OPERATIONS) == sorted(MANAGEMENT_OPERATIONS)
+    clients = await create_clients(secured, "registry:api:*")
+    app = ManagementApp(secured.services, [*map(without_effect, OPERATIONS)], secured.admin.node.recorder)
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://registry") as api:
+        for operation in OPERATIONS:
+            expected = MANAGEMENT_OPERATIONS[operation.name]
+            assert isinstance(operation.permission, Action), f"{operation.name} declares no permission"
+            assert (operation.permission is Action.PUBLIC) == (expected == EVERYONE), operation.name
+            path = re.sub(r"\{\w+\}", "x", operation.path.replace("{repository}", "team/app"))
+            for client, sender in clients:
+                if isinstance(sender, tuple) and client.repositories in (OWN, OTHER):
+                    continue  # Their tokens are enough, and the test stays short.
+                response = await api.request(operation.method, path, headers=headers_of(sender), json={})
+                status = operation.status if client in expected else 403 if client in LOGGED_IN else 401
+                assert response.status_code == status, (operation.name, client, response.text)
+                assert client not in expected or response.json() == {"handled": operation.name}
+
+
+async def test_the_router_has_no_other_routes(secured: SecuredNode) -> None:
+    app = ManagementApp(secured.services, OPERATIONS, secured.admin.node.recorder)
+    served = set()
+    for route in app._router.routes:
+        assert isinstance(route, StarletteRoute)
+        assert route.methods
+        served |= {(method, route.path_format) for method in route.methods}
+    declared = {(each.method, each.path) for each in OPERATIONS} | {("GET", OPENAPI_PATH)}
+    assert served == declared | {("HEAD", path) for method, path in declared if method == "GET"}
+    for path in (each.path for each in OPERATIONS if each.method == "GET"):
+        response = await secured.client.head(re.sub(r"\{\w+\}", "x", path))
+        assert response.status_code == (200 if path == "/api/v1/auth/providers" else 401), path
+
+
+async def test_a_registry_token_cannot_call_any_operation(secured: SecuredNode) -> None:
+    token = await secured.bearer(await secured.robot("root", "admin"), "repository:x:*", "registry:catalog:*")
+    for operation in (each for each in OPERATIONS if MANAGEMENT_OPERATIONS[each.name] != EVERYONE):
+        response = await secured.client.request(
+            operation.method, re.sub(r"\{\w+\}", "x", operation.path), headers=token
+        )
+        assert response.status_code == 403, operation.name

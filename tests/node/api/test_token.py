@@ -1,0 +1,123 @@
+"""The token flow as clients perform it, and Basic authentication."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+import pytest
+
+from chaos.harness.access import binding
+from node.telemetry.audit import AuditType
+from tests.support.access import SecuredNode, advance_wall_clock, headers_of
+
+CHALLENGE = 'Bearer realm="http://registry/token",service="meridian"'
+
+
+async def test_docker_logs_in_and_then_uses_its_refresh_token(secured: SecuredNode) -> None:
+    await secured.admin.node.push_image("a", "v1")
+    ping = await secured.client.get("/v2/")
+    assert (ping.status_code, ping.headers["www-authenticate"]) == (401, CHALLENGE)
+    assert not secured.audited
+    for credentials in (await secured.user("alice", "reader"), await secured.robot("ci", "reader")):
+        query = {"account": credentials[0], "client_id": "docker", "offline_token": "true", "service": "meridian"}
+        login = await secured.client.get("/token", params=query, auth=credentials)
+        body = login.json()
+        assert login.headers["cache-control"] == "no-store"
+        assert (body["access_token"], body["expires_in"], body["scope"]) == (body["token"], 900, "")
+        assert datetime.fromisoformat(body["issued_at"]).tzinfo
+        token = {"authorization": f"Bearer {body['token']}"}
+        assert (await secured.client.get("/v2/", headers=token)).status_code == 200
+        assert await secured.pull("a", token) == 401
+        refreshed = (await secured.refresh(body["refresh_token"], "repository:a:pull")).json()
+        assert await secured.pull("a", {"authorization": f"bearer {refreshed['access_token']}"}) == 200
+        assert await secured.pull("a", (credentials[0], body["refresh_token"])) == 200  # As a credential helper does.
+        assert "refresh_token" not in (await secured.client.get("/token", auth=credentials)).json()
+
+
+async def test_containerd_posts_a_password_after_a_challenge(secured: SecuredNode) -> None:
+    name, password = await secured.user("alice", "writer")
+    head = await secured.client.head("/v2/a/manifests/v1")
+    assert (head.status_code, head.headers["www-authenticate"]) == (401, f'{CHALLENGE},scope="repository:a:pull"')
+    form = {"grant_type": "password", "username": name, "password": password, "client_id": "containerd-client"}
+    scopes = ["repository:a:pull repository:b:pull,push", "repository:a:pull", "repository:a:push"]
+    body = (await secured.client.post("/token", data={**form, "scope": scopes, "access_type": "offline"})).json()
+    assert body["scope"] == "repository:a:pull repository:b:pull,push repository:a:push"
+    assert (await secured.refresh(body["refresh_token"])).status_code == 200
+    token = {"authorization": f"Bearer {body['access_token']}"}
+    assert (await secured.client.post("/v2/a/blobs/uploads/", headers=token)).status_code == 202
+    probe = await secured.client.get(f"/v2/a/referrers/sha256:{'0' * 64}", headers=token)
+    assert (probe.status_code, probe.json()["manifests"]) == (200, [])
+    for change, status, code in (
+        ({"password": "wrong"}, 401, "invalid_grant"),
+        ({"password": [password, password]}, 400, "invalid_request"),
+        ({"grant_type": "client_credentials"}, 400, "invalid_request"),
+    ):
+        response = await secured.client.post("/token", data={**form, **change})
+        assert (response.status_code, response.json()["error"]) == (status, code)
+
+
+async def test_a_token_has_the_intersection_of_the_requested_and_the_allowed(secured: SecuredNode) -> None:
+    robot = await secured.robot("ci", "writer", "team/**")
+    await secured.admin.apply(binding("deny", "robot:ci", "writer", "team/secret", effect="deny"))
+    for requested, granted in {
+        "repository:team/a:pull": "repository:team/a:pull",
+        "repository:team/a:delete,push,pull,grant,manage": "repository:team/a:pull,push",
+        "repository:team/a:*": "repository:team/a:pull,push",
+        "repository(plugin):team/a:pull": "repository:team/a:pull",
+        "repository:other:pull+repository:team/a:push": "repository:team/a:push",
+        "registry:catalog:*": "registry:catalog:*",
+        "repository:team/secret:pull repository:team/**:pull repository:**:* repository:team/a:": "",
+        "repository:host:5000/team/a:pull registry:other:* unknown": "",
+    }.items():
+        response = await secured.client.get("/token", params={"scope": requested}, auth=robot)
+        assert response.json()["scope"] == granted, requested
+    most = await secured.bearer(robot, *(f"repository:team/{number:043}:*" for number in range(64)))
+    assert await secured.pull(f"team/{63:043}", most) == 404
+
+
+async def test_anonymous_pulls_work_beside_authenticated_pushes(secured: SecuredNode) -> None:
+    for name in ("public/a", "private"):
+        await secured.admin.node.push_image(name, "v1")
+    robot = await secured.robot("ci", "writer", "public/**")
+    await secured.admin.apply(binding("public", "anonymous", "reader", "public/**"))
+    token = await secured.bearer(None, "repository:public/a:pull,push", "repository:private:pull")
+    for sender in (None, token, ("", ""), await secured.robot("other")):
+        assert [await secured.pull(name, sender) for name in ("public/a", "private")] == [200, 401]
+        push = await secured.client.post("/v2/public/a/blobs/uploads/", headers=headers_of(sender))
+        assert push.status_code == (403 if isinstance(sender, tuple) and sender[0] else 401)
+    assert (await secured.client.get("/v2/")).status_code == 401  # Otherwise clients would not send credentials.
+    assert (await secured.client.post("/v2/public/a/blobs/uploads/", auth=robot)).status_code == 202
+    assert await secured.pull("public/a", (robot[0], "wrong")) == 401
+    assert "refresh_token" not in (await secured.client.get("/token?offline_token=true")).json()
+
+
+async def test_tokens_and_sessions_expire_and_cannot_be_extended(
+    secured: SecuredNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await secured.admin.node.push_image("a", "v1")
+    token, refresh_token = await secured.log_in(await secured.user("alice", "reader"))
+    assert await secured.pull("a", token) == 200
+    advance_wall_clock(monkeypatch, 901)
+    assert await secured.pull("a", token) == 401
+    advance_wall_clock(monkeypatch, 29 * 86400)
+    renewed = (await secured.refresh(refresh_token)).json()["refresh_token"]
+    assert await secured.pull("a", ("alice", renewed)) == 200
+    advance_wall_clock(monkeypatch, 86400)
+    for each in (refresh_token, renewed):
+        assert (await secured.refresh(each)).status_code == await secured.pull("a", ("alice", each)) == 401
+
+
+async def test_logins_pulls_and_denials_are_audited(secured: SecuredNode) -> None:
+    digest, robot = await secured.admin.node.push_image("a", "v1"), await secured.robot("ci", "reader", "a")
+    token = await secured.bearer(robot, "repository:a:pull")
+    statuses = [await secured.pull(*each) for each in (("a", token), ("b", token), ("a", (robot[0], "wrong")))]
+    assert statuses == [200, 401, 401]
+    assert [(each.type, each.principal, each.repository) for each in secured.audited] == [
+        (AuditType.LOGIN_SUCCEEDED, "robot:ci", ""),
+        (AuditType.MANIFEST_PULLED, "robot:ci", "a"),
+        (AuditType.REQUEST_DENIED, "robot:ci", "b"),
+        (AuditType.LOGIN_FAILED, "robot:ci", ""),
+        (AuditType.REQUEST_DENIED, "anonymous", "a"),
+    ]
+    assert {each.address for each in secured.audited} == {"192.0.2.1"}
+    assert secured.audited[1].fields == {"tag": "v1", "digest": digest, "detail": ""}

@@ -1,0 +1,195 @@
+"""Tests the login flows of the OpenID Connect client against a provider on loopback."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+from typing import Any
+from urllib.parse import parse_qsl, urlsplit
+
+import pytest
+from msgspec.structs import replace
+
+from node.access import InvalidCredentials
+from node.auth.providers import breaker
+from node.auth.providers.identity import AuthorizationPending, ExternalIdentity
+from node.auth.providers.kinds import OidcProvider
+from node.auth.providers.oidc import OidcClient
+from node.config.schema import Config
+from node.errors import ProviderUnavailable
+from tests.support.identity.issuer import CLIENT_ID, DISCOVERY, FakeIssuer
+from tests.support.waiting import until
+
+# RFC 7636, appendix B.
+VERIFIER, CHALLENGE = "dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk", "E9Melhoa2OwvFrEMTJguCHaoeK1t8URWbuGJSstw-cM"
+CALLBACK = "http://127.0.0.1:1/callback"
+ALICE = ExternalIdentity("id-1", "alice", ("devs",), "refresh")
+
+
+@pytest.fixture
+def provider(issuer: FakeIssuer) -> OidcProvider:
+    return OidcProvider(issuer=issuer.url, client_id=CLIENT_ID, client_secret="top:secret")
+
+
+async def test_code_flow(client: OidcClient, issuer: FakeIssuer, provider: OidcProvider) -> None:
+    url = await client.authorization_url(provider, redirect_uri=CALLBACK, state="a&b", code_challenge=CHALLENGE)
+    expected = {"state": "a&b", "scope": "openid profile", "code_challenge": CHALLENGE, "code_challenge_method": "S256"}
+    assert dict(parse_qsl(urlsplit(url).query)).items() >= expected.items()
+    code = issuer.sign_in(url)
+    assert await client.redeem_code(provider, code=code, code_verifier=VERIFIER, redirect_uri=CALLBACK) == ALICE
+    assert [request.path for request in issuer.requests] == [DISCOVERY, "/token", "/keys"]
+    assert issuer.requests[1].authorization == f"Basic {base64.b64encode(b'meridian:top%3Asecret').decode()}"
+    assert issuer.requests[1].form["code_verifier"] == VERIFIER
+    with pytest.raises(InvalidCredentials, match="another login"):
+        await client.redeem_code(provider, code=code, code_verifier="\ud800", redirect_uri=CALLBACK)
+    with pytest.raises(InvalidCredentials, match="too long"):
+        await client.redeem_code(provider, code="x" * 10**6, code_verifier=VERIFIER, redirect_uri=CALLBACK)
+
+
+async def test_device_flow(client: OidcClient, issuer: FakeIssuer, provider: OidcProvider) -> None:
+    device = await client.start_device(provider, CHALLENGE)
+    assert (device.user_code, device.verification_uri_complete, device.interval) == ("ABCD", issuer.url, 5)
+    assert issuer.requests[-1].form["code_challenge"] == CHALLENGE
+    for code in ("authorization_pending", "slow_down"):
+        issuer.responses["/token"] = (400, {"error": code})
+        with pytest.raises(AuthorizationPending) as pending:
+            await client.redeem_device(provider, device_code=device.device_code, code_verifier=VERIFIER)
+        assert pending.value.code == code
+    issuer.responses.clear()
+    assert await client.redeem_device(provider, device_code=device.device_code, code_verifier=VERIFIER) == ALICE
+
+
+@pytest.mark.parametrize("change", [{"verification_uri": "file:///etc/passwd"}, {"user_code": "\x1b[2J"}])
+async def test_device_response_must_be_safe_to_show_and_open(
+    client: OidcClient, issuer: FakeIssuer, provider: OidcProvider, change: dict[str, str]
+) -> None:
+    device = {"device_code": "device", "user_code": "ABCD", "verification_uri": issuer.url, "expires_in": 600}
+    issuer.responses["/device"] = (200, device | change)
+    with pytest.raises(ProviderUnavailable, match=next(iter(change))):
+        await client.start_device(provider, CHALLENGE)
+
+
+@pytest.mark.parametrize("secret", ["", "secret"])
+async def test_client_credentials_in_the_form(
+    client: OidcClient, issuer: FakeIssuer, provider: OidcProvider, secret: str
+) -> None:
+    issuer.discovery["token_endpoint_auth_methods_supported"] = ["client_secret_post"]
+    await client.refresh(replace(provider, client_secret=secret), "old")
+    _, authorization, form = issuer.requests[1]
+    assert (authorization, form["client_id"], form.get("client_secret", "")) == (None, CLIENT_ID, secret)
+
+
+async def test_refresh_reports_the_current_groups(
+    client: OidcClient, issuer: FakeIssuer, provider: OidcProvider
+) -> None:
+    issuer.claims |= {"groups": None, "realm": {"roles": ["nested"]}}
+    assert (await client.refresh(provider, "old")).groups == ()
+    assert (await client.refresh(replace(provider, groups_claim="/realm/roles"), "old")).groups == ("nested",)
+    issuer.responses["/userinfo"] = (200, {"sub": "id-2", "preferred_username": "bob", "groups": "ops"})
+    with pytest.raises(ProviderUnavailable, match="did not describe the user"):
+        await client.refresh(provider, "old")
+    issuer.responses["/token"] = (200, {"access_token": "access"})
+    assert await client.refresh(provider, "old") == ExternalIdentity("id-2", "bob", ("ops",), "old")
+    assert issuer.requests[-1].authorization == "Bearer access"
+
+
+@pytest.mark.parametrize(
+    ("claims", "reason"),
+    [
+        ({"azp": "other"}, "another client"),
+        ({"aud": [CLIENT_ID, "other"]}, "another client"),
+        ({"aud": "other", "azp": CLIENT_ID}, "another audience"),
+        ({"email": None}, "did not send the claim email"),
+        ({"email_verified": False}, "not verified"),
+        ({"groups": [{"name": "devs"}]}, "not a list of names"),
+        ({"groups": None, "_claim_names": {"groups": "src1"}}, "more groups"),
+    ],
+)
+async def test_refused_id_tokens(
+    client: OidcClient, issuer: FakeIssuer, provider: OidcProvider, claims: dict[str, Any], reason: str
+) -> None:
+    issuer.claims |= {"email": "alice@example.com", **claims}
+    with pytest.raises(InvalidCredentials, match=reason):
+        await client.refresh(replace(provider, username_claim="email"), "old")
+
+
+@pytest.mark.parametrize(
+    ("status", "body", "expected"),
+    [
+        (400, {"error": "invalid_grant", "error_description": "top:secret"}, InvalidCredentials),
+        (400, {"error": "top:secret"}, InvalidCredentials),
+        (400, {"error": "authorization_pending"}, InvalidCredentials),
+        (401, {"error": "invalid_client"}, ProviderUnavailable),
+        (500, {"error": ["top:secret"]}, ProviderUnavailable),
+        (403, b"<html>top:secret", ProviderUnavailable),
+        (307, {}, ProviderUnavailable),
+        (200, {"access_token": ["top:secret"]}, ProviderUnavailable),
+        (200, {"access_token": "top:secret\r\nHost: other"}, ProviderUnavailable),
+        pytest.param(200, b'{"a":' + b"[" * 100_000, ProviderUnavailable, id="deep"),
+        (200, b'{"\xff": 1}', ProviderUnavailable),
+    ],
+)
+async def test_token_endpoint_errors(
+    client: OidcClient, issuer: FakeIssuer, provider: OidcProvider, status: int, body: object, expected: type[Exception]
+) -> None:
+    issuer.responses["/token"] = (status, body)
+    with pytest.raises(expected) as error:
+        await client.refresh(provider, "old")
+    assert "secret" not in str(error.value)
+    assert [request.path for request in issuer.requests] == [DISCOVERY, "/token"]
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ({"issuer": "https://other.example"}, "names the issuer"),
+        ({"token_endpoint": None}, "has no token_endpoint"),
+        ({"token_endpoint": "http://192.0.2.1/token"}, "not an https URL"),
+        ({"token_endpoint": "https://[/token"}, "not an https URL"),
+        ({"token_endpoint": "https://127.0.0.2/token"}, "outbound.allowed_networks"),
+    ],
+)
+async def test_unsafe_discovery_documents(
+    client: OidcClient, issuer: FakeIssuer, provider: OidcProvider, change: dict[str, Any], reason: str
+) -> None:
+    issuer.discovery |= change
+    with pytest.raises(ProviderUnavailable, match=reason):
+        await client.refresh(provider, "old")
+
+
+async def test_loopback_is_refused_by_default(issuer: FakeIssuer, provider: OidcProvider) -> None:
+    with pytest.raises(ProviderUnavailable, match=r"outbound\.allowed_networks"):
+        await OidcClient(Config()).refresh(provider, "old")
+    assert not issuer.requests
+
+
+async def test_logins_fail_at_once_after_a_timeout_until_a_probe_succeeds(
+    client: OidcClient, issuer: FakeIssuer, provider: OidcProvider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await client.refresh(provider, "old")
+    issuer.responding.clear()
+    monkeypatch.setattr(breaker, "TIMEOUT_SECONDS", 0.01)
+    with pytest.raises(ProviderUnavailable, match="did not respond"):
+        await client.refresh(provider, "old")
+    monkeypatch.setattr(breaker, "TIMEOUT_SECONDS", 60)
+    with pytest.raises(ProviderUnavailable, match="recent request timed out"):
+        await client.refresh(provider, "old")
+
+    monkeypatch.setattr(breaker, "RETRY_SECONDS", 0)
+    probe = asyncio.create_task(client.refresh(provider, "probe"))
+    await until(lambda: any(request.form.get("refresh_token") == "probe" for request in issuer.requests))
+    with pytest.raises(ProviderUnavailable, match="recent request timed out"):
+        await client.refresh(provider, "old")
+    issuer.responding.set()
+    assert await probe == ALICE
+    assert await asyncio.gather(*(client.refresh(provider, each) for each in "ab")) == [ALICE, ALICE]
+
+
+async def test_concurrent_calls_are_limited(
+    client: OidcClient, provider: OidcProvider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await client.refresh(provider, "old")
+    monkeypatch.setattr(breaker, "MAX_CALLS", 2)
+    results = await asyncio.gather(*(client.refresh(provider, "old") for _ in range(3)), return_exceptions=True)
+    assert results[:2] == [ALICE, ALICE]
+    assert "too many logins" in str(results[2])

@@ -1,0 +1,73 @@
+"""Decisions about globs are sound, and a deny rule wins."""
+
+from __future__ import annotations
+
+import itertools
+
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from consensus.model import globs
+from node.access import Action
+from node.auth.kinds import Role, RoleBinding
+from node.auth.rules import Policy, Rule
+
+SEGMENTS = ("a", "b", "ab")
+NAMES = ["/".join(parts) for depth in (1, 2, 3) for parts in itertools.product(SEGMENTS, repeat=depth)]
+GLOBS = st.lists(
+    st.sampled_from((*SEGMENTS, "*", "**", "***", "?", "a*", "a**", "**b", "a?")), min_size=1, max_size=3
+).map("/".join)
+
+
+@settings(max_examples=200)
+@given(st.lists(GLOBS, min_size=1, max_size=2), GLOBS)
+@example(["a/*"], "a/**")
+@example(["a/**"], "a**")
+@example(["a/**"], "a/**/b")
+@example(["a/*"], "a/?")
+@example(["**/b"], "a/**")
+@example(["a/b"], "**/a/b")
+def test_covers_and_overlaps_are_sound(repositories: list[str], target: str) -> None:
+    rule = Rule("", frozenset({Action.PULL}), tuple(repositories))
+    applies = [globs.matches(rule.repositories, name) for name in NAMES if globs.matches((target,), name)]
+    covers, overlaps = rule.covers(Action.PULL, target), rule.overlaps(Action.PULL, target)
+    assert all(applies) or not covers
+    assert overlaps or not any(applies)
+    if globs.literal_prefix(target) == target:
+        assert covers == overlaps == globs.matches(rule.repositories, target)
+    assert not rule.covers(Action.PUSH, target)
+    assert not rule.overlaps(Action.PUSH, target)
+
+
+def test_decisions() -> None:
+    bindings = {
+        "team": RoleBinding(("group:devs",), "admin", ("team/**",)),
+        "everything": RoleBinding(("user:root",), "admin", ("**",)),
+        "protected": RoleBinding(("authenticated",), "deleter", ("team/prod",), "deny"),
+        "public": RoleBinding(("anonymous",), "admin", ("public/**",)),
+        "not-public": RoleBinding(("anonymous",), "reader", ("public/draft", "team/**"), "deny"),
+        "banned": RoleBinding(("user:eve",), "admin", ("**",), "deny"),
+    }
+    policy = Policy({"deleter": Role(("delete",))}, bindings)
+    for subject, action, target, allowed in (
+        ("group:devs", Action.DELETE, "team/a", True),
+        ("group:devs", Action.PULL, "team/a/**", True),
+        ("group:devs", Action.PULL, "team", False),
+        ("group:devs", Action.PULL, "team**", False),
+        ("group:devs", Action.DELETE, "team/prod", False),
+        ("group:devs", Action.DELETE, "team/**", False),
+        ("group:devs", Action.MANAGE, "team/**", False),
+        ("group:devs", Action.PULL, "public/a", True),
+        ("group:devs", Action.PULL, "public/draft", False),
+        ("group:devs", Action.GRANT, "public/a", False),
+        ("user:root", Action.MANAGE, "**", True),
+        ("user:root", Action.DELETE, "team/prod", False),
+        ("user:eve", Action.PULL, "public/a", False),
+    ):
+        assert policy.permissions({subject, "authenticated"}).allows(action, target) == allowed, (
+            subject,
+            action,
+            target,
+        )
+    granted = {action for action in Action if policy.anonymous.allows(action, "public/a")}
+    assert granted == {Action.LIST, Action.PULL, Action.PUSH, Action.DELETE}

@@ -1,0 +1,102 @@
+"""The controllers that rotate the signing key and delete the users of deleted identity providers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from consensus.state.resources import list_resources
+from node.auth import signing_keys
+from node.auth.providers.identity import ExternalIdentity
+from node.auth.state import EXTERNAL_USER
+from node.controllers import Controller, ControllerContext
+from node.features.access import accounts, signing
+from tests.support.access import SecuredNode, advance_wall_clock, secured_node
+from tests.support.management import Json, document
+from tests.support.waiting import until
+
+
+@pytest.fixture
+async def rbac(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[SecuredNode]:
+    monkeypatch.setattr(signing, "INTERVAL_SECONDS", 0.002)
+    monkeypatch.setattr(accounts, "CLEANUP_BATCH_SIZE", 1)
+    async with secured_node(data_dir, auth={"mode": "rbac"}) as node:
+        yield node
+
+
+@asynccontextmanager
+async def running(node: SecuredNode, controller: Controller) -> AsyncIterator[None]:
+    services = node.services
+    context = ControllerContext(
+        config=services.config,
+        read=services.read,
+        metadata=services.metadata,
+        proposer=services.proposer,
+        cluster=services.cluster,
+        keyring=services.keyring,
+        is_clock_in_sync=lambda: asyncio.sleep(0, True),
+        name=controller.name,
+    )
+    task = asyncio.ensure_future(controller.run(context))
+    try:
+        yield
+    finally:
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await task
+
+
+async def test_the_signing_key_is_created_and_replaced(
+    rbac: SecuredNode, data_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seen: list[str] = []
+
+    async def has_new_key() -> bool:
+        keys = await rbac.services.read(signing_keys.read_keys)
+        new = [name for name, key in keys.items() if key.private and name not in seen]
+        seen.extend(new)
+        return bool(new)
+
+    async with running(rbac, signing.CONTROLLER):
+        await until(has_new_key)
+        for days in (31, 91):
+            advance_wall_clock(monkeypatch, days * 86400)
+            await until(has_new_key)
+        for path in (data_dir / "keys").iterdir():  # The secret key is lost.
+            path.unlink()
+        await until(has_new_key)
+    keys = await rbac.services.read(signing_keys.read_keys)
+    assert [bool(keys[name].private) for name in seen[1:]] == [False, False, True]
+    assert seen[0] not in keys
+    assert await rbac.bearer(None)
+
+
+def provider(name: str) -> Json:
+    return document("OidcProvider", name, {"issuer": "https://idp.example", "client_id": "meridian"})
+
+
+async def test_the_users_of_a_deleted_provider_are_deleted(rbac: SecuredNode) -> None:
+    async def log_in(provider_name: str, user: str) -> None:
+        assert rbac.services.logins
+        state = await rbac.services.read(rbac.services.access.load)
+        await rbac.services.logins.external.record(state, provider_name, ExternalIdentity(user, user, ()))
+
+    async def only_current_users_remain() -> bool:
+        users = await rbac.services.read(lambda txn: list_resources(txn, EXTERNAL_USER))
+        return [each.name for each in users] == ["corp/new", "corp2/a"]
+
+    await rbac.admin.apply(provider("corp"), provider("corp2"))
+    for names in (("corp", "a"), ("corp", "b"), ("corp2", "a")):
+        await log_in(*names)
+    (await rbac.admin.client.delete("/resources/OidcProvider/corp")).raise_for_status()
+    assert [each["name"] for each in await rbac.admin.items("/users")] == ["corp2/a"]
+    await rbac.admin.apply(provider("corp"))
+    await log_in("corp", "new")
+    async with running(rbac, accounts.CONTROLLER):
+        await until(only_current_users_remain)
+    same_name = document("LdapProvider", "corp", {"url": "ldaps://ldap.example", "user_base_dn": "dc=example"})
+    assert "cannot have the same name" in (await rbac.admin.try_apply(same_name)).text

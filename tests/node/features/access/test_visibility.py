@@ -1,0 +1,74 @@
+"""Lists and events show only the repositories that the caller may see, and their cursors reveal no others."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from chaos.harness.access import binding
+from tests.support.access import SecuredNode, headers_of, secured_node
+
+
+async def test_pages_of_repositories_skip_hidden_names(data_dir: Path) -> None:
+    visible = ["a/seen", "c/seen", "d/seen", "e/seen"]
+    async with secured_node(data_dir, limits={"page_size": 2}) as node:
+        for name in (*visible, "a/hidden", "b/1", "b/2", "b/3", "b/seen", "z/1", "z/2"):
+            await node.admin.node.push_image(name, "v1")
+        robot = await node.robot("ci", "reader", "*/seen")
+        await node.admin.apply(binding("deny", "robot:ci", "reader", "b/**", effect="deny"))
+        token = await node.bearer(robot, "registry:catalog:*")
+        for size in (1, 2, 3, 4, 5):
+            expected = [visible[start : start + size] for start in range(0, len(visible), size)]
+            url, after = f"/v2/_catalog?n={size}", ""
+            for page in expected:
+                catalog = await node.client.get(url, headers=token)
+                listed = (await node.call(robot, "GET", "/repositories", limit=size, after=after)).json()
+                assert catalog.json()["repositories"] == [each["name"] for each in listed["items"]] == page
+                url, after = catalog.links.get("next", {}).get("url", ""), listed["next"]
+                assert (bool(url), after) == ((False, None) if page is expected[-1] else (True, page[-1]))
+        assert (await node.client.get("/v2/_catalog", headers=token)).json()["repositories"] == visible
+        hidden, absent = [await node.client.get(f"/v2/_catalog?n=1&last=b/{n}", headers=token) for n in ("1", "9")]
+        assert (hidden.text, hidden.links) == (absent.text, absent.links)
+        for sender in (await node.robot("no-role"), await node.bearer(None, "registry:catalog:*")):
+            assert (await node.client.get("/v2/_catalog", headers=headers_of(sender))).json()["repositories"] == []
+
+
+async def test_events_of_hidden_repositories_are_left_out(secured: SecuredNode) -> None:
+    reader, lead = (
+        await secured.robot("reader", "reader", "team/**"),
+        await secured.robot("lead", "maintainer", "team/**"),
+    )
+    for name in ("hidden", "team/a", "hidden", "team/b", "hidden"):
+        await secured.admin.node.push_image(name, "v1", str(len(secured.admin.node.recorder.finished)))
+    everything = await secured.admin.items("/events")
+    expected = [each for each in everything if each["repository"].startswith("team/")]
+    assert (await secured.call(lead, "GET", "/events")).json()["items"] == expected
+    redacted = [{**each, "address": "", "hash": ""} for each in expected]
+    pages = [(await secured.call(reader, "GET", "/events", limit=1)).json()]
+    while pages[-1]["next"]:
+        pages.append((await secured.call(reader, "GET", "/events", limit=1, after=pages[-1]["next"])).json())
+    assert [each for page in pages for each in page["items"]] == redacted != expected
+    probes = [{"repositories": "hidden"}, {"repositories": "h*"}, {"repositories": "absent"}, {"types": "resource.*"}]
+    for probe in probes:
+        page = (await secured.call(reader, "GET", "/events", limit=1, **probe)).json()
+        assert page == {"items": [], "next": None, "cursor": everything[-1]["cursor"]}, probe
+
+
+async def test_a_stream_follows_changes_of_permissions(secured: SecuredNode) -> None:
+    robot, node = await secured.robot("ci", "reader", "a", "b"), secured.admin.node
+    headers = {**await secured.bearer(robot, "registry:api:*"), "accept": "text/event-stream"}
+    async with (
+        secured.real_server() as server,
+        server.client.stream("GET", "/api/v1/events?types=tag.*", headers=headers) as response,
+    ):
+        events = (json.loads(line[5:]) async for line in response.aiter_lines() if line.startswith("data:"))
+        for name in ("hidden", "a"):
+            await node.push_image(name, "v1")
+        assert (await anext(events))["repository"] == "a"
+        await secured.admin.apply(binding("robot-ci", "robot:ci", "reader", "b"))
+        for name in ("a", "b"):
+            await node.push_image(name, "v2")
+        assert (await anext(events))["repository"] == "b"
+        (await secured.admin.client.delete("/resources/Robot/ci")).raise_for_status()
+        await node.push_image("b", "v3")
+        assert [each async for each in events] == []

@@ -1,0 +1,24 @@
+"""Extracts an earlier release of Meridian from the git history, for the tests of upgrades."""
+
+from __future__ import annotations
+
+import io
+import shutil
+import subprocess
+import tarfile
+from pathlib import Path
+
+import pytest
+
+COMMITS = {"0.3.0": "f2acceb", "0.4.0": "9ef01b3"}
+
+
+def extract_release(release: str, root: Path) -> Path:
+    """Create the source tree of a release in `root`, and return `root`. Skip the test if git does not have it."""
+    command = ["git", "-C", str(Path(__file__).parents[3]), "archive", COMMITS[release]]
+    command += ["consensus", "replication", "node"]
+    if not shutil.which("git") or (result := subprocess.run(command, capture_output=True, check=False)).returncode:
+        pytest.skip(f"the git history does not have release {release}")
+    with tarfile.open(fileobj=io.BytesIO(result.stdout)) as archive:
+        archive.extractall(root)  # noqa: S202
+    return root

@@ -26,6 +26,7 @@ from multidict import CIMultiDict
 from yarl import URL
 
 from chaos.harness.ports import free_ports
+from tests.clients.security import TLS_HOST, Certificate
 from tests.support.regions import isolated_regions
 
 HOP_BY_HOP = {"connection", "keep-alive", "transfer-encoding", "te", "trailer", "upgrade", "expect", "host"}
@@ -42,7 +43,8 @@ class ProxyStats:
 
 
 class _Proxy:
-    def __init__(self, regions: Sequence[str], stats: ProxyStats, seed: int) -> None:
+    def __init__(self, regions: Sequence[str], stats: ProxyStats, seed: int, certificate: Certificate | None) -> None:
+        self._certificate = certificate
         self._regions = regions
         self._stats = stats
         self._rng = Random(seed)
@@ -50,15 +52,16 @@ class _Proxy:
 
     async def serve(self, started: threading.Event, stop: asyncio.Event) -> None:
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=5, sock_read=120)
-        connector = aiohttp.TCPConnector(limit=0)
+        tls = self._certificate
+        connector = aiohttp.TCPConnector(limit=0, ssl=tls.client_context() if tls else True)
         skipped = ("User-Agent", "Accept", "Accept-Encoding", "Content-Type")
         async with aiohttp.ClientSession(
             timeout=timeout, connector=connector, auto_decompress=False, skip_auto_headers=skipped, trust_env=False
         ) as self._session:
             runner = web.ServerRunner(web.Server(self._forward), access_log=None)
             await runner.setup()
-            host, _, port = self._stats.address.rpartition(":")
-            await web.TCPSite(runner, host, int(port)).start()
+            port = self._stats.address.rpartition(":")[2]
+            await web.TCPSite(runner, "127.0.0.1", int(port), ssl_context=tls.server_context() if tls else None).start()
             started.set()
             await stop.wait()
             await runner.cleanup()
@@ -75,7 +78,7 @@ class _Proxy:
         )
         headers["Host"] = self._stats.address
         body = request.content.iter_chunked(CHUNK_BYTES) if request.body_exists else None
-        url = URL(f"http://{region}{request.raw_path}", encoded=True)
+        url = URL(f"{request.scheme}://{region}{request.raw_path}", encoded=True)
         async with self._session.request(
             request.method, url, headers=headers, data=body, allow_redirects=False
         ) as upstream:
@@ -94,15 +97,19 @@ class _Proxy:
 
 
 @contextmanager
-def region_switching_proxy(regions: Sequence[str], *, seed: int = 1) -> Iterator[ProxyStats]:
-    """Run the proxy in a background thread, in front of the regions at these host:port addresses."""
-    stats = ProxyStats(f"127.0.0.1:{free_ports(1)[0]}")
+def region_switching_proxy(
+    regions: Sequence[str], *, seed: int = 1, certificate: Certificate | None = None
+) -> Iterator[ProxyStats]:
+    """Run the proxy in a background thread, in front of the regions at these host:port addresses.
+
+    With `certificate`, both the proxy and the regions use TLS.
+    """
+    stats = ProxyStats(f"{TLS_HOST if certificate else '127.0.0.1'}:{free_ports(1)[0]}")
     started = threading.Event()
     loop = asyncio.new_event_loop()
     stop = asyncio.Event()
-    thread = threading.Thread(
-        target=loop.run_until_complete, args=(_Proxy(regions, stats, seed).serve(started, stop),), daemon=True
-    )
+    proxy = _Proxy(regions, stats, seed, certificate)
+    thread = threading.Thread(target=loop.run_until_complete, args=(proxy.serve(started, stop),), daemon=True)
     thread.start()
     try:
         assert started.wait(60)

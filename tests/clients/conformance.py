@@ -15,6 +15,7 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 from bench.harness.servers import meridian
+from tests.clients.security import Security
 
 PROGRAM = Path(sys.prefix) / "tools/bin/conformance"
 RESULTS = Path("build/conformance")
@@ -38,10 +39,10 @@ class ConformanceResult:
         return self.tests > 0 and self.failures == self.errors == 0
 
 
-def run_conformance(registry: str, results: Path) -> ConformanceResult:
+def run_conformance(registry: str, results: Path, security: Security | None = None) -> ConformanceResult:
     """Run the suite with its defaults for OCI 1.1 against `registry` (host:port), and parse its report.
 
-    The suite writes its report files to `results`.
+    The suite writes its report files to `results`. With `security`, it uses TLS and the robot's credentials.
     """
     results.mkdir(parents=True, exist_ok=True)
     junit = results / "junit.xml"
@@ -55,6 +56,9 @@ def run_conformance(registry: str, results: Path) -> ConformanceResult:
         "OCI_RESULTS_DIR": str(results.absolute()),
         "OCI_LOG": "error",
     }
+    if security:
+        environment |= {"OCI_TLS": "enabled", "SSL_CERT_FILE": str(security.certificate.path)}
+        environment["OCI_USERNAME"], environment["OCI_PASSWORD"] = security.robot
     process = subprocess.run(
         [PROGRAM],
         cwd=results,

@@ -1,8 +1,8 @@
 """Fixtures for the tests that run real registry clients.
 
 Each test gets its own home directory and repository. It runs against two real registries, which must behave the same
-for every client: a single node, and three regions behind a proxy that sends each request to a different region than the
-previous one.
+for every client: a single node without TLS or authentication, and three regions that require both, behind a proxy that
+sends each request to a different region than the previous one.
 
 Set `MERIDIAN_TEST_REGISTRY=host:port` to run the same tests against a registry that is already running.
 """
@@ -17,12 +17,15 @@ from pathlib import Path
 import pytest
 
 from bench.harness.servers import RunningServer, meridian
+from chaos.harness.access import create_robot, create_user
 from consensus.system import entropy
 from tests.clients.bouncing import ProxyStats, region_switching_proxy
 from tests.clients.containerd import ctr as ctr
 from tests.clients.inspection import RegistryInspector
 from tests.clients.layouts import Layout
+from tests.clients.security import TLS_HOST, Certificate, Security
 from tests.clients.workspace import Workspace
+from tests.support.certificates import make_certificate
 from tests.support.regions import IsolatedRegions, isolated_regions
 
 REGISTRIES = ["given"] if "MERIDIAN_TEST_REGISTRY" in os.environ else ["node", "regions"]
@@ -42,16 +45,35 @@ def single_node(single_server: RunningServer) -> str:
 
 
 @pytest.fixture(scope="module")
-def regions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[IsolatedRegions]:
+def certificate(tmp_path_factory: pytest.TempPathFactory) -> Certificate | None:
+    """The certificate of the regions. A file overrides this with None for regions without TLS or authentication."""
+    directory = tmp_path_factory.mktemp("certificate")
+    make_certificate(directory / "tls.crt", directory / "tls.key", also=[TLS_HOST])
+    return Certificate(directory / "tls.crt", directory / "tls.key")
+
+
+@pytest.fixture(scope="module")
+def regions(tmp_path_factory: pytest.TempPathFactory, certificate: Certificate | None) -> Iterator[IsolatedRegions]:
     """Three regions. The tests of a file share them, so a test must not stop or reconfigure them."""
-    with isolated_regions(tmp_path_factory.mktemp("regions")) as regions:
+    with isolated_regions(
+        tmp_path_factory.mktemp("regions"), certificate.node_settings if certificate else {}
+    ) as regions:
         yield regions
 
 
 @pytest.fixture(scope="module")
-def proxy(regions: IsolatedRegions) -> Iterator[ProxyStats]:
+def regions_security(regions: IsolatedRegions, certificate: Certificate | None) -> Security | None:
+    """The certificate and the accounts of the three regions."""
+    if certificate is None:
+        return None
+    node = regions.nodes[0]
+    return Security(certificate, create_robot(node, "ci", "maintainer"), create_user(node, "alice", "maintainer"))
+
+
+@pytest.fixture(scope="module")
+def proxy(regions: IsolatedRegions, certificate: Certificate | None) -> Iterator[ProxyStats]:
     """The region-switching proxy in front of the three regions."""
-    with region_switching_proxy([node.address for node in regions.nodes]) as stats:
+    with region_switching_proxy([node.address for node in regions.nodes], certificate=certificate) as stats:
         yield stats
     assert len(stats.requests) == 3 or not stats.requests  # There are no requests if every test was skipped.
 
@@ -70,6 +92,13 @@ def registry(request: pytest.FixtureRequest) -> Iterator[str]:
         earlier_failures = len(stats.failures)
         yield stats.address
         assert not stats.failures[earlier_failures:]
+
+
+@pytest.fixture
+def security(request: pytest.FixtureRequest, registry: str) -> Security | None:
+    """The certificate and the accounts of the registry under test, or None if it needs neither."""
+    is_regions = request.node.callspec.params["registry"] == "regions"
+    return request.getfixturevalue("regions_security") if is_regions else None
 
 
 @pytest.fixture
@@ -93,15 +122,15 @@ def images(tmp_path_factory: pytest.TempPathFactory) -> Layout:
 
 
 @pytest.fixture
-def workspace(tmp_path: Path, registry: str) -> Workspace:
+def workspace(tmp_path: Path, registry: str, security: Security | None) -> Workspace:
     """A home directory for the clients that one test runs."""
-    return Workspace(tmp_path / "home", registry)
+    return Workspace(tmp_path / "home", registry, security=security)
 
 
 @pytest.fixture
-def inspector(registry: str) -> RegistryInspector:
-    """A helper that reads the registry over plain HTTP."""
-    return RegistryInspector(registry)
+def inspector(registry: str, security: Security | None) -> RegistryInspector:
+    """A helper that reads the registry directly."""
+    return RegistryInspector(registry, security)
 
 
 @pytest.fixture

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import json
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
@@ -45,6 +47,9 @@ def ctr(workspace: Workspace) -> Iterator[Ctr]:
             )
 
         def call(*arguments: str | Path) -> str:
+            if workspace.security and "--plain-http" in arguments:
+                position = arguments.index("--plain-http")
+                arguments = (*arguments[:position], *login_options(workspace), *arguments[position + 1 :])
             result = workspace.run_unchecked("ctr", "--address", f"{directory}/c.sock", "--namespace=test", *arguments)
             assert result.returncode == 0, result.stderr
             return result.stdout + result.stderr
@@ -55,6 +60,12 @@ def ctr(workspace: Workspace) -> Iterator[Ctr]:
         finally:
             daemon.terminate()
             daemon.wait(timeout=START_TIMEOUT_SECONDS)
+
+
+def login_options(workspace: Workspace) -> list[str]:
+    """Return the options that pass the workspace's stored credentials, which ctr does not read itself."""
+    stored = json.loads((workspace.directory / "auth.json").read_text())["auths"].values()
+    return [f"--user={base64.b64decode(each['auth']).decode()}" for each in stored]
 
 
 def wait_until_started(daemon: subprocess.Popen[bytes], workspace: Workspace, directory: str) -> None:

@@ -1,4 +1,4 @@
-"""Reads a registry over plain HTTP, so that tests can check what a client did without trusting another client."""
+"""Reads a registry with plain requests, so that tests can check what a client did without trusting another client."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import httpx
 from chaos.harness.client import NO_TLS
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, digest_of
 from tests.clients.layouts import DOCKER_LIST, DOCKER_MANIFEST, children_of
+from tests.clients.security import Security
 
 ACCEPT = ", ".join([IMAGE_INDEX, IMAGE_MANIFEST, DOCKER_LIST, DOCKER_MANIFEST])
 
@@ -18,11 +19,21 @@ class RegistryInspector:
     """A reader of the registry at host:port that verifies the responses."""
 
     registry: str
+    security: Security | None = None
+
+    def client(self) -> httpx.Client:
+        """Return a new client for the paths under /v2/, which uses Basic authentication if that is needed."""
+        scheme, tls, auth = "http", NO_TLS, None
+        if self.security:
+            scheme, tls, auth = "https", self.security.certificate.client_context(), self.security.robot
+        return httpx.Client(
+            base_url=f"{scheme}://{self.registry}/v2/", auth=auth, trust_env=False, timeout=60, verify=tls
+        )
 
     def request(self, method: str, path: str) -> httpx.Response:
         """Send one request for a path under /v2/."""
-        with httpx.Client(trust_env=False, timeout=30, verify=NO_TLS) as client:
-            return client.request(method, f"http://{self.registry}/v2/{path}", headers={"Accept": ACCEPT})
+        with self.client() as client:
+            return client.request(method, path, headers={"Accept": ACCEPT})
 
     def exists(self, path: str) -> bool:
         """Return whether a HEAD request finds `path`. Any status other than 200 or 404 fails the test."""

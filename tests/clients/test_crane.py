@@ -6,10 +6,8 @@ import tarfile
 from functools import partial
 from pathlib import Path
 
-import httpx
 import pytest
 
-from chaos.harness.client import NO_TLS
 from chaos.harness.images import IMAGE_INDEX, build_index
 from tests.clients.inspection import RegistryInspector
 from tests.clients.layouts import Layout, children_of, only_digest
@@ -23,6 +21,11 @@ def target(workspace: Workspace, repository: str) -> str:
 
 
 @pytest.fixture
+def login(workspace: Workspace) -> None:
+    workspace.log_in("crane")
+
+
+@pytest.fixture
 def index_digest(workspace: Workspace, images: Layout, target: str, tmp_path: Path) -> str:
     """The digest of a multi-platform image that has been pushed as `v1`."""
     layout = Layout(tmp_path / "multi")
@@ -32,6 +35,7 @@ def index_digest(workspace: Workspace, images: Layout, target: str, tmp_path: Pa
     return digest
 
 
+@pytest.mark.usefixtures("login")
 def test_push_and_pull_of_all_platforms(
     workspace: Workspace, inspector: RegistryInspector, images: Layout, repository: str, target: str, index_digest: str
 ) -> None:
@@ -69,8 +73,9 @@ def test_ls_lists_more_than_a_thousand_tags(
     workspace: Workspace, inspector: RegistryInspector, images: Layout, repository: str, target: str, index_digest: str
 ) -> None:
     names = [f"r{n:04}" for n in range(1001)]
-    with httpx.Client(headers={"Content-Type": IMAGE_INDEX}, trust_env=False, timeout=60, verify=NO_TLS) as client:
-        url = f"http://{workspace.registry}/v2/{repository}/manifests/{index_digest}"
+    with inspector.client() as client:
+        client.headers["Content-Type"] = IMAGE_INDEX
+        url = f"{repository}/manifests/{index_digest}"
         for first in range(0, len(names), 100):
             tags = {"tag": names[first : first + 100]}
             retry_on_503(partial(client.put, url, params=tags, content=images.content(index_digest))).raise_for_status()

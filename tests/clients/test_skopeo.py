@@ -30,6 +30,7 @@ def test_pulled_image_is_identical_to_pushed_image(
     workspace: Workspace, images: Layout, inspector: RegistryInspector, repository: str, target: str, tmp_path: Path
 ) -> None:
     digest = images.tags["single"]["digest"]
+    workspace.log_in("skopeo")
     copy(workspace, f"oci:{images.directory}:single", f"{target}:v1")
     assert inspector.tree(repository, "v1") == images.tree(digest)
 

@@ -1,4 +1,4 @@
-"""Runs skopeo against three regions.
+"""Runs skopeo directly against three regions, over TLS.
 
 An image pushed to one region must be available from the others immediately, by tag and by digest, and no region may
 return a stale tag. MERIDIAN_IMAGES sets the number of images. A soak test uses 100.
@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.clients.layouts import Layout, only_digest
+from tests.clients.security import Security
 from tests.clients.workspace import Workspace
 from tests.support.regions import AP, EU, US, IsolatedRegions
 
@@ -27,8 +28,13 @@ def repository_urls(regions: IsolatedRegions) -> list[str]:
 
 
 @pytest.fixture
-def skopeo(tmp_path: Path) -> Workspace:
-    return Workspace(tmp_path / "home", "127.0.0.1:1")
+def skopeo(tmp_path: Path, regions: IsolatedRegions, regions_security: Security) -> Workspace:
+    """A workspace in which skopeo has logged in to every region."""
+    workspace = Workspace(tmp_path / "home", "127.0.0.1:1", security=regions_security)
+    username, secret = regions_security.robot
+    for region in regions.nodes:
+        workspace.run("skopeo", "login", f"--username={username}", "--password-stdin", region.address, stdin=secret)
+    return workspace
 
 
 def copy(skopeo: Workspace, source: str, target: str, *options: str) -> None:

@@ -14,6 +14,11 @@ from tests.support.content import MIB
 from tests.support.gateway.uploads import next_url, resend, unfinished_request
 
 
+@pytest.fixture(scope="module")
+def certificate() -> None:
+    """Run the regions without TLS or authentication, because some requests are written directly to a socket."""
+
+
 @pytest.fixture
 def client(registry: str) -> Iterator[httpx.Client]:
     with httpx.Client(base_url=f"http://{registry}/v2/retries", timeout=60, trust_env=False, verify=NO_TLS) as client:

@@ -6,6 +6,7 @@ from tests.clients.workspace import Workspace
 
 def test_push_and_pull_of_a_chart(workspace: Workspace, inspector: RegistryInspector, repository: str) -> None:
     target = f"oci://{workspace.registry}/{repository}"
+    workspace.log_in("helm")
     workspace.run("helm", "create", "app")
     for version in ("1.9.0", "1.10.0+build.7"):
         workspace.run("helm", "package", f"--version={version}", "app")

@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
 from bench.harness.servers import running
 from chaos.harness.images import descriptor_of, digest_of
 from chaos.harness.node import KILL_ON_PARENT_EXIT
@@ -22,6 +24,11 @@ from tests.clients.workspace import Workspace, find_program
 from tests.support.content import noise
 
 MODEL_BYTES = int(os.environ.get("MERIDIAN_MODEL_BYTES", "1000000"))
+
+
+@pytest.fixture(scope="module")
+def certificate() -> None:
+    """Run the regions without authentication, because ollama can log in only with its own kind of key."""
 
 
 @contextmanager

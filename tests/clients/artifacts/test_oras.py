@@ -23,6 +23,11 @@ def target(workspace: Workspace, repository: str) -> str:
 
 
 @pytest.fixture
+def login(workspace: Workspace) -> None:
+    assert "Login Succeeded" in workspace.log_in("oras")
+
+
+@pytest.fixture
 def artifact(workspace: Workspace, target: str) -> dict[str, bytes]:
     """The names and contents of two files that have been pushed, with annotations, as the artifact `v1`."""
     files = {"data.bin": noise(2_000_000, "oras"), "notes.txt": b"some notes\n"}
@@ -34,6 +39,7 @@ def artifact(workspace: Workspace, target: str) -> dict[str, bytes]:
     return files
 
 
+@pytest.mark.usefixtures("login")
 def test_push_and_pull(
     workspace: Workspace, inspector: RegistryInspector, repository: str, target: str, artifact: dict[str, bytes]
 ) -> None:
@@ -146,8 +152,3 @@ def test_backup_and_restore(
     workspace.run("oras", "backup", PLAIN_HTTP, "--output=saved", f"{target}:v1")
     workspace.run("oras", "restore", PLAIN_HTTP, "--input=saved", f"{target}/restored:v1")
     assert inspector.tree(f"{repository}/restored", "v1") == inspector.tree(repository, "v1")
-
-
-def test_login(workspace: Workspace) -> None:
-    login = ("oras", "login", PLAIN_HTTP, "--username=someone", "--password-stdin", workspace.registry)
-    assert "Login Succeeded" in workspace.run(*login, stdin="secret")

@@ -9,13 +9,17 @@ from tests.clients.inspection import RegistryInspector
 from tests.clients.workspace import Workspace
 from tests.support.content import noise
 
-# The library runs in a separate process, because it reads credentials from the current home directory.
+# The library runs in a separate process, because it reads credentials from the current home directory. It uses
+# Basic authentication, because its token back end keeps a token for pulls even when a 401 asks for another scope.
 PROGRAM = """
-import sys
+import os, sys
 from oras.client import OrasClient
 
 registry, action, target, *arguments = sys.argv[1:]
-client = OrasClient(hostname=registry, insecure=True)
+certificate = os.environ.get("SSL_CERT_FILE")
+backend = "basic" if action == "delete" else "token"  # The library does not ask for a token with a wider scope.
+client = OrasClient(hostname=registry, insecure=not certificate, tls_verify=certificate or True, auth_backend=backend)
+client.auth.load_configs(client.get_container(target))
 if action == "push":
     client.push(target=target, files=arguments, manifest_annotations={"made": "by python"}, quiet=True)
 elif action == "push-chunked":

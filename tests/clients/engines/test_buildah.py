@@ -32,6 +32,7 @@ def test_build_push_and_create_container_from_image(
     workspace: Workspace, inspector: RegistryInspector, repository: str, target: str
 ) -> None:
     build(workspace, "built", "amd64")
+    workspace.log_in("buildah")
     workspace.run("buildah", "push", "--tls-verify=false", "--digestfile=pushed", "built", f"docker://{target}:v1")
     assert inspector.digest(repository, "v1") == (workspace.directory / "pushed").read_text()
 

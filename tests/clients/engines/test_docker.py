@@ -32,8 +32,10 @@ def platform_images(
 
 
 def test_login_and_logout(workspace: Workspace) -> None:
-    login = ("docker", "login", "--username=someone", "--password-stdin", workspace.registry)
-    assert "Login Succeeded" in workspace.run(*login, stdin="secret")
+    if workspace.security:
+        refusal = workspace.run_unchecked(*workspace.login_command("docker", workspace.security.user[0]), stdin="wrong")
+        assert (refusal.returncode, "the user name or password is wrong" in refusal.stderr) == (1, True), refusal
+    assert "Login Succeeded" in workspace.log_in("docker")
     config = json.loads((workspace.directory / ".docker/config.json").read_text())
     assert workspace.registry in config["auths"]
     workspace.run("docker", "logout", workspace.registry)
@@ -43,6 +45,7 @@ def test_create_and_push_manifest_list(
     workspace: Workspace, inspector: RegistryInspector, repository: str, target: str, platform_images: list[str]
 ) -> None:
     name = f"{target}:both"
+    workspace.log_in("docker")  # With authentication, Docker stores a refresh token in place of the password.
     workspace.run("docker", "manifest", "create", "--insecure", name, *platform_images)
     workspace.run("docker", "manifest", "annotate", "--variant=v8", name, platform_images[1])
     pushed = workspace.run("docker", "manifest", "push", "--insecure", "--purge", name)

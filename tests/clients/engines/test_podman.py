@@ -29,9 +29,10 @@ def target(workspace: Workspace, repository: str) -> str:
     return f"{workspace.registry}/{repository}"
 
 
-def test_push_pull_and_push_again(
+def test_login_push_pull_push_again_and_logout(
     workspace: Workspace, images: Layout, inspector: RegistryInspector, repository: str, target: str
 ) -> None:
+    assert "Login Succeeded" in workspace.log_in("podman")
     workspace.run("podman", "pull", "--quiet", f"oci:{images.directory}:single")
     image = workspace.run("podman", "images", "--quiet", "--no-trunc")
     workspace.run("podman", "push", "--tls-verify=false", "--digestfile=pushed", image, f"docker://{target}:v1")
@@ -47,6 +48,7 @@ def test_push_pull_and_push_again(
     workspace.run("podman", "tag", f"{target}:v1", f"{target}:v2")
     workspace.run("podman", "push", "--tls-verify=false", f"{target}:v2")
     assert set(inspector.tags(repository)) == {"v1", "v2"}
+    workspace.run("podman", "logout", workspace.registry)
 
 
 def test_pulled_image_has_the_files_of_its_platform(
@@ -75,12 +77,6 @@ def test_manifest_list_is_pushed_with_its_images(
     assert set(children_of(index)) == set(children_of(images.content(images.tags["multi"]["digest"])))
     output = workspace.run("podman", "search", "--list-tags", "--tls-verify=false", target)
     assert "both" in output
-
-
-def test_login_and_logout(workspace: Workspace) -> None:
-    login = ("podman", "login", "--tls-verify=false", "--username=someone", "--password-stdin", workspace.registry)
-    assert "Login Succeeded" in workspace.run(*login, stdin="secret")
-    workspace.run("podman", "logout", workspace.registry)
 
 
 def blob_bytes_served(access_logs: list[Path], repository: str) -> int:

@@ -11,12 +11,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from bench.harness import goals, memory, plot, report, rounds
-from bench.harness.cases import BenchmarkCase, all_cases
+from bench.harness.cases import TLS, BenchmarkCase, all_cases
 from bench.harness.load import MB, SyntheticBlob
 from bench.harness.servers import (
     DOCKER_REGISTRY,
     MERIDIAN,
     PRODUCTS,
+    TLS_PRODUCTS,
     ServerFailed,
     ServerMissing,
     ServerSpec,
@@ -46,29 +47,32 @@ def main() -> int:
     work_dir = Path("build/bench").absolute()
     work_dir.mkdir(parents=True, exist_ok=True)
     try:
-        products = installed_products()
-        memory_products = [
-            product for product in products if product.is_registry and options.only in "memory" and not options.quick
-        ]
+        installed, has_memory_test = installed_products(), options.only in "memory" and not options.quick
+        memory_products = [each for each in installed if has_memory_test and each.is_registry and not each.has_tls]
+        products = [each for each in installed if each in memory_products or any(case.supports(each) for case in cases)]
         print(f"estimated time: {estimated_duration(products, cases, memory_products, options.rounds)}", flush=True)
         report_data = measure(work_dir, products, cases, memory_products, options.rounds)
     except (ServerMissing, ServerFailed) as error:
         print(error, file=sys.stderr)
         return 2
-    write_results(report_data, report.RESULTS_DIR if is_full_run(options) else work_dir)
+    page = report.TLS_PAGE if options.only == TLS else report.PAGE
+    write_results(report_data, report.RESULTS_DIR if is_full_run(options) else work_dir, page)
     (work_dir / "results.json").write_text(report.format_json(report_data))
     return 1 if report_data.results.failures else 0
 
 
 def parse_args(arguments: Sequence[str]) -> argparse.Namespace:
     """Parse the command line into the options `quick`, `only` and `rounds`."""
-    full_duration = estimated_duration(PRODUCTS, all_cases(), PRODUCTS[:-1], ROUNDS)
+    full_duration = estimated_duration(PRODUCTS + TLS_PRODUCTS, all_cases(), PRODUCTS[:-1], ROUNDS)
     parser = argparse.ArgumentParser(prog="python -m bench", description=f"{__doc__} A full run takes {full_duration}.")
     parser.add_argument(
         "--quick", action="store_true", help="run one round of the cases that have a goal, and skip the memory test"
     )
     parser.add_argument(
-        "--only", default="", metavar="WORD", help="run only the cases whose name contains WORD, or the 'memory' test"
+        "--only",
+        default="",
+        metavar="WORD",
+        help=f"run only the cases whose name contains WORD ('{TLS}' for the headline cases), or the 'memory' test",
     )
     parser.add_argument("--rounds", type=int, help=f"number of times to run each case (default {ROUNDS})")
     options = parser.parse_args(arguments)
@@ -77,11 +81,11 @@ def parse_args(arguments: Sequence[str]) -> argparse.Namespace:
 
 
 def is_full_run(options: argparse.Namespace) -> bool:
-    """Return whether this is a full run, whose results replace the committed ones.
+    """Return whether this is a full run of all cases or of the TLS cases, whose results replace the committed ones.
 
     All other runs write their results to build/bench.
     """
-    return not options.quick and not options.only and options.rounds >= ROUNDS
+    return not options.quick and options.only in ("", TLS) and options.rounds >= ROUNDS
 
 
 def installed_products() -> list[ServerSpec]:
@@ -90,9 +94,9 @@ def installed_products() -> list[ServerSpec]:
     Raises:
         ServerMissing: one of the programs that every run needs is not installed.
     """
-    for name in (MERIDIAN.program, DOCKER_REGISTRY.program, "wrk", "skopeo"):
+    for name in (MERIDIAN.program, DOCKER_REGISTRY.program, "wrk", "skopeo", "openssl"):
         program(name)
-    return [product for product in PRODUCTS if product.installed]
+    return [product for product in PRODUCTS + TLS_PRODUCTS if product.installed]
 
 
 def estimated_duration(
@@ -152,11 +156,11 @@ def measure_memory(work_dir: Path, products: Sequence[ServerSpec]) -> list[memor
     return usages
 
 
-def write_results(report_data: report.ComparisonReport, directory: Path) -> None:
+def write_results(report_data: report.ComparisonReport, directory: Path, name: str) -> None:
     """Write the comparison page and its plot to `directory`."""
-    page = directory / report.PAGE
-    page.write_text(report.format_page(report_data))
-    (directory / report.PLOT).write_text(plot.render_svg(report_data.results, report_data.cases))
+    page = directory / f"{name}.md"
+    page.write_text(report.format_page(report_data, name))
+    page.with_suffix(".svg").write_text(plot.render_svg(report_data.results, report_data.cases))
     print(f"wrote {page}")
 
 

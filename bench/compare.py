@@ -66,7 +66,8 @@ def main() -> int:
 
     Return the exit status: 1 if a load failed, or 2 if a server is not installed or does not run.
     """
-    cases_with_goals = [case for case in all_cases() if case.name in {goal.case for goal in goals.GOALS}]
+    plain_cases = [case for case in all_cases() if case.supports(MERIDIAN)]  # Older revisions have no authentication.
+    cases_with_goals = [case for case in plain_cases if case.name in {goal.case for goal in goals.GOALS}]
     estimated_minutes = rounds.expected_seconds([MERIDIAN] * 2, cases_with_goals, ROUNDS) / 60
     parser = argparse.ArgumentParser(
         prog="python -m bench.compare", description=f"{__doc__} It takes about {estimated_minutes:.0f} minutes."
@@ -79,7 +80,7 @@ def main() -> int:
         "--rounds", type=int, default=ROUNDS, help=f"number of times to run each case (default {ROUNDS})"
     )
     options = parser.parse_args()
-    cases = [case for case in all_cases() if options.only in case.name] if options.only else cases_with_goals
+    cases = [case for case in plain_cases if options.only in case.name] if options.only else cases_with_goals
     work_dir = Path("build/bench").absolute()
     work_dir.mkdir(parents=True, exist_ok=True)
     try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import hashlib
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
@@ -22,6 +23,8 @@ MANIFEST_CLIENTS = (1, 16, 64)
 BLOB_SIZES = (4 * KB, 200 * KB, MB, 100 * MB, 1000 * MB)
 # The duration of a load, by response size. Loads with smaller responses run for 1 second.
 DURATION_BY_SIZE = {100 * MB: 2.0, 1000 * MB: 4.0}
+TLS = "TLS"  # The first word in the name of every case that uses TLS and a token.
+TLS_CLIENTS, TLS_SECONDS = 16, 3.0
 
 
 @dataclass(frozen=True)
@@ -40,9 +43,14 @@ class BenchmarkCase:
     supports_file_server: bool = True  # Whether a static file server can run this case too.
     written_bytes: int = 0  # The bytes written to each server in each round.
 
+    @property
+    def has_tls(self) -> bool:
+        """Whether the case runs on the servers with TLS and authentication, instead of the plain ones."""
+        return self.name.startswith(TLS)
+
     def supports(self, product: ServerSpec) -> bool:
         """Return whether the server can run this case."""
-        return self.supports_file_server or product.is_registry
+        return self.has_tls == product.has_tls and (self.supports_file_server or product.is_registry)
 
 
 @dataclass(frozen=True)
@@ -82,7 +90,62 @@ def measure(case: BenchmarkCase, server: RunningServer, round_number: int) -> Me
 
 def all_cases() -> list[BenchmarkCase]:
     """Return every case, with the reads first."""
-    return [*manifest_cases(), *blob_cases(), tag_list_case(), *push_cases()]
+    return [*tls_cases(), *manifest_cases(), *blob_cases(), tag_list_case(), *push_cases()]
+
+
+def tls_cases() -> Iterator[BenchmarkCase]:
+    """Yield the headline cases, which pull over TLS with a bearer token."""
+    yield tls_case("manifest by tag", lambda: f"manifests/{TAG}", len(dataset.image_manifest()), dataset.store_image)
+    for size_bytes in (200 * KB, 100 * MB):
+        store = functools.partial(dataset.store_blob, size_bytes=size_bytes)
+        yield tls_case(f"{format_size(size_bytes)} blob", functools.partial(blob_path, size_bytes), size_bytes, store)
+
+
+def tls_case(
+    name: str, path: Callable[[], str], size_bytes: int, store: Callable[[RunningServer], None]
+) -> BenchmarkCase:
+    """Return a case that reads one path, whose content has `size_bytes`, and that checks the responses.
+
+    wrk reports only a status of 400 or above, because inspecting each response would slow it down. The number of bytes
+    that it received shows that the other responses carried the content.
+    """
+    read = read_load(path, TLS_CLIENTS, seconds=TLS_SECONDS, threads=2 if size_bytes >= MB else 1)
+
+    def prepare(server: RunningServer) -> None:
+        store(server)
+        check_access(server, f"/v2/{REPOSITORY}/{path()}")
+
+    def run(server: RunningServer, round_number: int) -> LoadResult:
+        result = read(server, round_number)
+        if result.bytes < result.requests * size_bytes:
+            raise load.LoadFailed(f"{result.requests} responses had only {result.bytes} bytes")
+        return result
+
+    unit = "req/s" if size_bytes < 100 * KB else "MB/s"
+    return BenchmarkCase(f"{TLS} {name} x{TLS_CLIENTS}", unit, run, prepare, TLS_SECONDS)
+
+
+def check_access(server: RunningServer, path: str) -> None:
+    """Check that a GET returns 200 and the right content, and 401 if the server's token is missing or altered.
+
+    Raises:
+        LoadFailed: a response is different.
+    """
+    with closing(load.connect_to(server)) as connection:
+        connection.request("GET", path, headers={"Accept": IMAGE_MANIFEST})
+        response = connection.getresponse()
+        digest = f"sha256:{hashlib.sha256(response.read()).hexdigest()}"
+    if (response.status, response.headers["Docker-Content-Digest"]) != (200, digest):
+        raise load.LoadFailed(f"{path} returned status {response.status} and content with the digest {digest}")
+    for token in ("", server.token[:-10] + "A" * 10) if server.token else ():
+        with closing(load.connect_to(replace(server, token=token))) as connection:
+            connection.request("GET", path, headers={"Accept": IMAGE_MANIFEST})
+            load.expect(connection.getresponse(), 401)
+
+
+def blob_path(size_bytes: int) -> str:
+    """Return the path of the test blob of this size, relative to the repository."""
+    return f"blobs/{dataset.blob(size_bytes).digest}"
 
 
 def manifest_cases() -> Iterator[BenchmarkCase]:
@@ -115,7 +178,7 @@ def blob_case(size_bytes: int, length_bytes: int, clients: int) -> BenchmarkCase
         f"{name_prefix}{format_size(size_bytes)} blob x{clients}",
         "req/s" if length_bytes < 100 * KB else "MB/s",
         read_load(
-            lambda: f"blobs/{dataset.blob(size_bytes).digest}",
+            lambda: blob_path(size_bytes),
             clients,
             seconds=seconds,
             extra_script=ranges,
@@ -135,8 +198,8 @@ def read_load(
     """
 
     def run(server: RunningServer, _: int) -> LoadResult:
-        url = f"http://{server.address}/v2/{REPOSITORY}/{path()}"
-        headers = [f"Accept: {IMAGE_MANIFEST}"]
+        url = f"{server.url}/v2/{REPOSITORY}/{path()}"
+        headers = [f"Accept: {IMAGE_MANIFEST}", *([f"Authorization: Bearer {server.token}"] if server.token else [])]
         return load.get(
             url, connections=clients, seconds=seconds, headers=headers, extra_script=extra_script, threads=threads
         )

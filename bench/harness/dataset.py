@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
-from bench.harness import load
+from bench.harness import credentials, load
 from bench.harness.load import KB, MB, SyntheticBlob
 from bench.harness.servers import RunningServer
 from chaos.harness.images import (
@@ -21,7 +21,7 @@ from chaos.harness.images import (
     write_layout_index,
 )
 
-REPOSITORY, TAG = "bench/image", "v1"
+REPOSITORY, TAG = credentials.REPOSITORY, "v1"
 TAGS_REPOSITORY, TAG_COUNT = "bench/tags", 10_000
 TAGGING_CLIENTS = 16
 
@@ -44,7 +44,7 @@ def store_blob(server: RunningServer, size_bytes: int, repository: str = REPOSIT
         if not file.exists():
             file.write_bytes(content.to_bytes())
         return
-    with closing(load.connect(server.address)) as connection:
+    with closing(load.connect_to(server)) as connection:
         if not load.has_blob(connection, repository, content):
             load.upload(connection, repository, content)
 
@@ -57,7 +57,7 @@ def store_image(server: RunningServer) -> None:
         for name in (TAG, digest_of(image_manifest())):
             (_static_directory(server, "manifests") / name).write_bytes(image_manifest())
         return
-    with closing(load.connect(server.address)) as connection:
+    with closing(load.connect_to(server)) as connection:
         load.put_manifest(connection, REPOSITORY, TAG, image_manifest(), IMAGE_MANIFEST)
 
 
@@ -73,7 +73,7 @@ def store_tags(server: RunningServer) -> None:
     store_blob(server, 4 * KB, TAGS_REPOSITORY)
 
     def put(batch: list[str]) -> None:
-        with closing(load.connect(server.address)) as connection:
+        with closing(load.connect_to(server)) as connection:
             for tag in batch:
                 load.put_manifest(connection, TAGS_REPOSITORY, tag, _manifest(blob(4 * KB), layers), IMAGE_MANIFEST)
 

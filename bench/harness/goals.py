@@ -33,6 +33,14 @@ class Goal:
 
 
 GOALS = (
+    Goal("TLS manifest by tag x16", "olareg", 1),
+    Goal("TLS manifest by tag x16", "zot", 2),
+    Goal("TLS manifest by tag x16", "distribution", 2),
+    *(
+        Goal(f"TLS {size} blob x16", registry, 1)
+        for size in ("200 KB", "100 MB")
+        for registry in ("olareg", "zot", "distribution")
+    ),
     Goal("manifest by tag x16", "docker-registry", 15),
     Goal("manifest by digest x16", "docker-registry", 15),
     Goal("4 KB blob x16", "docker-registry", 20),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import json
+import os
 import socket
 import subprocess
 import tempfile
@@ -12,15 +13,28 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
-from http.client import HTTPConnection, HTTPResponse
+from http.client import HTTPConnection, HTTPResponse, HTTPSConnection
+from pathlib import Path
 from urllib.parse import urlsplit
 
-from bench.harness.servers import program
+from bench.harness.servers import RunningServer, program, unverified_tls
 from consensus.system import clock
 
 KB, MB = 1000, 1_000_000
 BLOCK_BYTES = 1 << 20
 RANDOM_BLOCK = hashlib.shake_256(b"bench").digest(BLOCK_BYTES)
+# An OpenSSL configuration that makes wrk offer the cipher that clients written in Go choose, so that every server uses
+# the same one.
+WRK_TLS_CONFIG = """
+openssl_conf = init
+[init]
+ssl_conf = ssl
+[ssl]
+system_default = defaults
+[defaults]
+MinProtocol = TLSv1.3
+Ciphersuites = TLS_AES_128_GCM_SHA256
+"""
 SUMMARY_SCRIPT = """
 done = function(summary, latency, requests)
   local e = summary.errors
@@ -120,15 +134,17 @@ def get(
     Raises:
         LoadFailed: wrk could not run, or a response was broken or had a status of 400 or above.
     """
-    script = SUMMARY_SCRIPT + extra_script
-    with tempfile.NamedTemporaryFile("w", suffix=".lua") as file:
-        file.write(script)
-        file.flush()
+    with tempfile.TemporaryDirectory() as directory:
+        script, tls_config = Path(directory, "script.lua"), Path(directory, "openssl.cnf")
+        script.write_text(SUMMARY_SCRIPT + extra_script)
+        tls_config.write_text(WRK_TLS_CONFIG)
         options = [f"-t{min(threads, connections)}", f"-c{connections}", f"-d{max(1, round(seconds))}s"]
-        options += ["--timeout=30s", "-s", file.name]
+        options += ["--timeout=30s", "-s", str(script)]
         options += [part for header in headers for part in ("-H", header)]
-        command = [program("wrk"), *options, url]
-        process = subprocess.run(command, capture_output=True, text=True, timeout=seconds + 90, check=False)
+        command, environment = [program("wrk"), *options, url], {**os.environ, "OPENSSL_CONF": str(tls_config)}
+        process = subprocess.run(
+            command, env=environment, capture_output=True, text=True, timeout=seconds + 90, check=False
+        )
     line = next((line for line in process.stdout.splitlines() if line.startswith("@")), None)
     if line is None:
         raise LoadFailed(f"wrk printed no summary for {url}: {process.stdout}{process.stderr}")
@@ -188,6 +204,26 @@ def connect(address: str) -> HTTPConnection:
     connection = HTTPConnection(host, int(port), timeout=300)
     connection.connect()
     connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return connection
+
+
+class _TlsConnection(HTTPSConnection):
+    """A connection that sends `token`, if it is set, with every request."""
+
+    token = ""
+
+    def putrequest(self, method: str, url: str, skip_host: bool = False, skip_accept_encoding: bool = False) -> None:
+        super().putrequest(method, url, skip_host, skip_accept_encoding)
+        if self.token:
+            self.putheader("Authorization", f"Bearer {self.token}")
+
+
+def connect_to(server: RunningServer) -> HTTPConnection:
+    """Return a keep-alive connection to the server, with TLS and its token if it requires them."""
+    if not server.product.has_tls:
+        return connect(server.address)
+    connection = _TlsConnection(server.address, timeout=300, context=unverified_tls())
+    connection.token = server.token
     return connection
 
 

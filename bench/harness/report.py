@@ -15,15 +15,25 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from bench.harness.cases import BenchmarkCase, Measurement
+from bench.harness.credentials import BINDINGS
 from bench.harness.goals import GB, GOALS, MERIDIAN_NAME, cost, median_speed, ratio, ratio_to_fastest
 from bench.harness.load import MB
 from bench.harness.memory import MAX_GROWTH_BYTES, MemoryUse
 from bench.harness.rounds import RoundResults
-from bench.harness.servers import PRODUCTS
+from bench.harness.servers import PRODUCTS, TLS_PRODUCTS
 
 RESULTS_DIR = Path("bench/results")
-PAGE, PLOT = "comparison.md", "comparison.svg"
+PAGE, TLS_PAGE = "comparison", "tls"  # Each page is NAME.md, and its plot is NAME.svg.
 LINE_WIDTH = 120
+_TLS_NOTES = f"""The TLS cases use TLS 1.3 with AES-128-GCM, and a bearer token in every request. Meridian has
+{BINDINGS:,} role bindings, a robot's token, and its audit and access logs turned on. zot and distribution use their own
+token authentication, with an RS256 token that was signed in advance. olareg uses TLS without authentication.
+"""
+_PLAIN_NOTES = """In the cases without TLS, each server runs with its default settings and no authentication. nginx
+serves the same bytes as static files, which shows the limit of the machine. Meridian fsyncs all pushed data before it
+responds, but some registries do not. For every registry, the time of a push therefore includes syncing any remaining
+data to disk.
+"""
 
 
 @dataclass(frozen=True)
@@ -91,22 +101,24 @@ def format_json(report: ComparisonReport) -> str:
     return json.dumps(document, indent=1) + "\n"
 
 
-def format_page(report: ComparisonReport) -> str:
-    """Format the results as a Markdown page."""
-    parts = [_introduction(report), _goals(report), _speed(report), _latency(report), _cost(report), _memory(report)]
-    return _wrap("\n".join(part for part in [*parts, _failures(report)] if part))
+def format_page(report: ComparisonReport, name: str = PAGE) -> str:
+    """Format the results as the Markdown page with this name."""
+    parts = [_introduction(report, name), _goals(report), _speed(report), _latency(report), _cost(report)]
+    return _wrap("\n".join(part for part in [*parts, _memory(report), _failures(report)] if part))
 
 
-def _introduction(report: ComparisonReport) -> str:
-    machine = report.machine
+def _introduction(report: ComparisonReport, page: str) -> str:
+    machine, kinds = report.machine, {case.has_tls for case in report.cases}
+    expected = TLS_PRODUCTS if kinds == {True} else PRODUCTS
     facts = [
         f"{machine.processor}, {machine.cores} cores, {machine.memory_bytes / GB:.0f} GB of memory",
         f"load average {machine.load_average:.1f} before the run",
         f"Linux {machine.kernel}, Python {machine.python}",
         f"raw disk speed (write and fsync 1 GB): {machine.disk_bytes_second / MB:.0f} MB/s",
         *(f"{name}: {version}" for name, version in report.results.versions.items()),
-        *(f"{product.name}: not installed" for product in PRODUCTS if product.name not in report.servers),
+        *(f"{product.name}: not installed" for product in expected if product.name not in report.servers),
     ]
+    notes = "\n".join(_TLS_NOTES if has_tls else _PLAIN_NOTES for has_tls in sorted(kinds, reverse=True))
     return f"""# Meridian compared with other registries
 
 `{report.command}`, {report.date}. All servers run at the same time on one machine. They are put under load one at a
@@ -115,11 +127,8 @@ skopeo and a Python client) share the cores with the servers, so treat differenc
 concurrent clients.
 
 {_bullet_list(facts)}
-Each server runs with its default settings. nginx serves the same bytes as static files, which shows the limit of the
-machine. Meridian fsyncs all pushed data before it responds, but some registries do not. For every registry, the time of
-a push therefore includes syncing any remaining data to disk.
-
-![Speed compared with other registries]({PLOT})
+{notes}
+![Speed compared with other registries]({page}.svg)
 """
 
 

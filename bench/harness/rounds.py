@@ -21,6 +21,7 @@ from bench.harness.servers import RunningServer, ServerSpec, start
 
 CASE_OVERHEAD_SECONDS = 0.3  # The overhead of each case: syncing the disk and starting the load.
 PREPARE_SECONDS = 30  # The time to prepare one server, including the repository with many tags.
+TLS_PREPARE_SECONDS = 5
 DATASET_BYTES = 1_200_000_000  # The size of the data that each server stores for the read cases.
 SPARE_BYTES = 5_000_000_000
 
@@ -47,7 +48,8 @@ def expected_seconds(products: Sequence[ServerSpec], cases: Sequence[BenchmarkCa
     round_seconds = sum(
         case.seconds + CASE_OVERHEAD_SECONDS for product in products for case in cases if case.supports(product)
     )
-    return len(products) * PREPARE_SECONDS + rounds * round_seconds
+    prepare_seconds = sum(TLS_PREPARE_SECONDS if product.has_tls else PREPARE_SECONDS for product in products)
+    return prepare_seconds + rounds * round_seconds
 
 
 def run(work_dir: Path, products: Sequence[ServerSpec], cases: Sequence[BenchmarkCase], rounds: int) -> RoundResults:
@@ -59,7 +61,7 @@ def run(work_dir: Path, products: Sequence[ServerSpec], cases: Sequence[Benchmar
         ServerMissing: a server is not installed.
         ServerFailed: a server did not start, or exited early.
     """
-    registries = sum(product.is_registry for product in products)
+    registries = sum(product.is_registry and not product.has_tls for product in products)
     require_space(
         work_dir, len(products) * DATASET_BYTES + rounds * registries * sum(case.written_bytes for case in cases)
     )
@@ -67,15 +69,15 @@ def run(work_dir: Path, products: Sequence[ServerSpec], cases: Sequence[Benchmar
     with scratch_directory(work_dir) as directory, ExitStack() as stack:
         servers = []
         for product in products:
-            (directory / product.name).mkdir()
-            servers.append(stack.enter_context(start(product, directory / product.name)))
+            own_directory = directory / f"{product.name}{'-tls' if product.has_tls else ''}"
+            own_directory.mkdir()
+            servers.append(stack.enter_context(start(product, own_directory)))
             results.versions[product.name] = servers[-1].version
         for round_number in range(rounds):
-            offset = round_number % len(servers)
             for case in cases:
-                for server in (
-                    candidate for candidate in servers[offset:] + servers[:offset] if case.supports(candidate.product)
-                ):
+                eligible = [server for server in servers if case.supports(server.product)]
+                offset = round_number % max(1, len(eligible))
+                for server in eligible[offset:] + eligible[:offset]:
                     run_case(results, case, server, round_number)
     return results
 

@@ -1,7 +1,8 @@
 """Definitions of the servers under test, and the code that starts them.
 
 A server listens on free loopback ports and keeps its data in a given directory. Each one runs with its default
-settings, except that garbage collection is delayed so that it does not delete the benchmark's blobs.
+settings, except that garbage collection is delayed so that it does not delete the benchmark's blobs. Some also
+have a variant with TLS and bearer tokens.
 """
 
 from __future__ import annotations
@@ -10,22 +11,25 @@ import os
 import re
 import shlex
 import shutil
+import ssl
 import subprocess
 import sys
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from string import Template
 
+from bench.harness import credentials
 from chaos.harness.ports import free_ports
 from consensus.system import clock
 
 START_SECONDS = 120.0
 STOP_SECONDS = 40.0
+TLS_READY_URL = "https://127.0.0.1:$port/v2/"
 # The virtual environment's bin directory. .ci/install-clients installs programs in tools/bin next to it.
 VENV_BIN = Path(sys.executable).parent
 PATH = os.pathsep.join(
@@ -51,6 +55,9 @@ class ServerSpec:
     uses_oci_layout: bool = False  # Whether each repository is stored as an OCI image layout in $directory/data.
     environment: Mapping[str, str] = field(default_factory=dict)
     version_pattern: str = r"\d+\.\d+\.\d+[^\s,]*"
+    has_tls: bool = False  # Whether it uses the files that `credentials.write_keys` writes to $directory.
+    # Returns the bearer token that the started server requires. The default is the token of `credentials.write_keys`.
+    log_in: Callable[[RunningServer], str] = lambda server: server.token
 
     @property
     def installed(self) -> bool:
@@ -78,7 +85,8 @@ storage:
   filesystem: {rootdirectory: $directory/data}
   cache: {blobdescriptor: inmemory}
   delete: {enabled: true}
-http: {addr: "127.0.0.1:$port"}
+http:
+  addr: "127.0.0.1:$port"
 """
 DOCKER_REGISTRY = ServerSpec(
     name="docker-registry",
@@ -148,6 +156,50 @@ http {
 )
 PRODUCTS = (MERIDIAN, DOCKER_REGISTRY, DISTRIBUTION_3, OLAREG, ZOT, NGINX)
 
+MERIDIAN_TLS = replace(
+    MERIDIAN,
+    has_tls=True,
+    log_in=lambda server: credentials.log_in_to_meridian(server.directory / "data", server.address),
+    config=f"""{MERIDIAN.config}
+tls_certificate = "$directory/tls.crt"
+tls_key = "$directory/tls.key"
+[auth]
+mode = "rbac"
+token_seconds = {credentials.TOKEN_SECONDS}
+[audit]
+enabled = true
+""",
+)
+DISTRIBUTION_3_TLS = replace(
+    DISTRIBUTION_3,
+    has_tls=True,
+    ready_url=TLS_READY_URL,
+    config=f"""{DISTRIBUTION}  tls: {{certificate: $directory/tls.crt, key: $directory/tls.key}}
+auth:
+  token: {{realm: "https://127.0.0.1/token", service: bench, issuer: bench, jwks: $directory/jwks.json}}
+""",
+)
+# olareg runs without authentication, which makes it the harder one to match.
+OLAREG_TLS = replace(
+    OLAREG,
+    has_tls=True,
+    ready_url=TLS_READY_URL,
+    log_in=lambda _: "",
+    serve_args=f"{OLAREG.serve_args} --tls-cert $directory/tls.crt --tls-key $directory/tls.key",
+)
+ZOT_TLS = replace(
+    ZOT,
+    has_tls=True,
+    ready_url=TLS_READY_URL,
+    config="""
+{"storage": {"rootDirectory": "$directory/data", "gcDelay": "24h"},
+ "http": {"address": "127.0.0.1", "port": "$port",
+          "tls": {"cert": "$directory/tls.crt", "key": "$directory/tls.key"},
+          "auth": {"bearer": {"realm": "https://127.0.0.1/token", "service": "bench", "cert": "$directory/jwks.json"}}}}
+""",
+)
+TLS_PRODUCTS = (MERIDIAN_TLS, DISTRIBUTION_3_TLS, OLAREG_TLS, ZOT_TLS)
+
 
 class ServerMissing(Exception):
     """A required program is not installed."""
@@ -162,7 +214,7 @@ class RunningServer:
     """A running server.
 
     `address` is `host:port`. `pid` is the ancestor of all of the server's processes. `directory` holds its data and
-    log.
+    log. `token` is the bearer token that it requires, if any.
     """
 
     product: ServerSpec
@@ -170,6 +222,12 @@ class RunningServer:
     address: str
     pid: int
     directory: Path
+    token: str = ""
+
+    @property
+    def url(self) -> str:
+        """The server's scheme and address."""
+        return f"{'https' if self.product.has_tls else 'http'}://{self.address}"
 
     @property
     def name(self) -> str:
@@ -218,9 +276,18 @@ def start(product: ServerSpec, directory: Path) -> Iterator[RunningServer]:
 
     (directory / "data").mkdir(exist_ok=True)
     (directory / "config").write_text(expand(product.config))
+    token = credentials.write_keys(directory) if product.has_tls else ""
     command = [executable, *shlex.split(expand(product.serve_args))]
     with running(command, directory, expand(product.ready_url), environment) as pid:
-        yield RunningServer(product, version(product), f"127.0.0.1:{port}", pid, directory)
+        server = RunningServer(product, version(product), f"127.0.0.1:{port}", pid, directory, token)
+        yield replace(server, token=product.log_in(server))
+
+
+def unverified_tls() -> ssl.SSLContext:
+    """Return a client context that accepts the servers' self-signed certificates."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context
 
 
 @contextmanager
@@ -261,12 +328,16 @@ def running(
 
 def _wait_until_ready(process: subprocess.Popen[bytes], directory: Path, ready_url: str) -> None:
     deadline = clock.monotonic() + START_SECONDS
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    handlers = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=unverified_tls())
+    opener = urllib.request.build_opener(*handlers)
     while True:
         try:
             with opener.open(ready_url, timeout=1):
                 return
-        except (urllib.error.URLError, OSError):
+        except OSError as error:
+            if isinstance(error, urllib.error.HTTPError) and error.code == 401:
+                error.close()
+                return
             if process.poll() is not None or clock.monotonic() > deadline:
                 raise ServerFailed(_log_tail(directory)) from None
             time.sleep(0.05)

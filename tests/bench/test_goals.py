@@ -5,13 +5,20 @@ import pytest
 from bench.harness import goals
 from bench.harness.cases import all_cases
 from bench.harness.goals import GOALS, Goal
-from bench.harness.servers import PRODUCTS
+from bench.harness.servers import PRODUCTS, TLS_PRODUCTS
 from tests.support.bench_results import round_results
 
 
 def test_every_goal_names_a_known_case_and_server() -> None:
     assert {goal.case for goal in GOALS} <= {case.name for case in all_cases()}
     assert {goal.against for goal in GOALS} <= {product.name for product in PRODUCTS}
+
+
+def test_every_goal_can_be_measured_on_both_servers() -> None:
+    cases = {case.name: case for case in all_cases()}
+    for goal in GOALS:
+        eligible = [product.name for product in PRODUCTS + TLS_PRODUCTS if cases[goal.case].supports(product)]
+        assert eligible.count("meridian") == eligible.count(goal.against) == 1
 
 
 def test_case_names_are_unique() -> None:

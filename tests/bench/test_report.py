@@ -61,7 +61,15 @@ def test_bar_lengths_are_proportional_to_values() -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "is_full"), [([], True), (["--rounds", "7"], True), (["--rounds", "1"], False), (["--quick"], False)]
+    ("arguments", "is_full"),
+    [
+        ([], True),
+        (["--rounds", "7"], True),
+        (["--rounds", "1"], False),
+        (["--quick"], False),
+        (["--only", "TLS"], True),
+        (["--only", "blob"], False),
+    ],
 )
 def test_only_a_full_run_replaces_the_committed_results(arguments: list[str], is_full: bool) -> None:
     assert is_full_run(parse_args(arguments)) == is_full

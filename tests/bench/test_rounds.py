@@ -1,6 +1,7 @@
 """Tests that run the benchmark harness against real servers."""
 
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -8,7 +9,7 @@ import pytest
 from bench.harness import cases, dataset, load, rounds
 from bench.harness.cases import BenchmarkCase
 from bench.harness.load import LoadFailed, LoadResult
-from bench.harness.servers import MERIDIAN, NGINX, RunningServer, ServerMissing, meridian, program
+from bench.harness.servers import MERIDIAN, MERIDIAN_TLS, NGINX, RunningServer, ServerMissing, meridian, program, start
 from chaos.harness.images import IMAGE_MANIFEST
 
 
@@ -46,6 +47,24 @@ def test_round_continues_after_a_failed_load(tmp_path: Path) -> None:
     assert all(measurement.value > 0 for measurement in results.measurements)
     assert results.failures == ["broken, meridian: 500"]
     assert list(results.versions) == ["meridian", "nginx"]
+
+
+@pytest.mark.chaos
+def test_tls_case_needs_a_server_that_checks_the_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    try:
+        program("wrk")
+    except ServerMissing as error:
+        pytest.skip(str(error))
+    monkeypatch.setattr(cases, "TLS_SECONDS", 1)
+    case = next(cases.tls_cases())
+    with start(MERIDIAN_TLS, tmp_path) as server:
+        case.prepare(server)
+        assert case.run(server, 0).requests > 0
+        with pytest.raises(LoadFailed, match="status 401"):
+            cases.check_access(replace(server, token=""), f"/v2/{dataset.REPOSITORY}/manifests/{dataset.TAG}")
+        monkeypatch.setattr(load, "connect_to", lambda _, connect=load.connect_to: connect(server))
+        with pytest.raises(LoadFailed, match="expected status 401, got 200"):
+            case.prepare(server)
 
 
 @pytest.mark.chaos

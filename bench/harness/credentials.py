@@ -1,0 +1,84 @@
+"""The certificates and bearer tokens of the servers that use TLS and authentication."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import time
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import httpx
+from joserfc import jwt
+from joserfc.jwk import RSAKey
+
+from chaos.harness.access import binding
+from chaos.harness.client import NO_TLS
+from consensus.db.files import read_meta
+from consensus.db.reader import open_reader
+from consensus.system import clock
+from consensus.version import MAX_CLUSTER_VERSION
+from node.config.schema import Config, NodeConfig
+from node.runtime.launch import API_SOCKET
+from node.supervisor.resources import runtime_directory
+
+REPOSITORY = "bench/image"  # The repository that the tokens can pull from and push to.
+BINDINGS = 1000
+TOKEN_SECONDS = 86400
+_ROBOT = "bench"
+
+
+def write_keys(directory: Path) -> str:
+    """Write tls.crt, tls.key and jwks.json, and return a token that the key in jwks.json has signed.
+
+    The token stands for one from the external token server that zot and distribution need. They verify its signature in
+    every request, so it uses the cheapest form that they accept: RS256, with a key id and no certificate chain.
+    """
+    options = "-x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=bench -out tls.crt -keyout tls.key"
+    subprocess.run(["openssl", "req", *options.split()], cwd=directory, check=True, capture_output=True)
+    key, now = RSAKey.generate_key(2048, {"kid": "bench"}), clock.wall_ms() // 1000
+    (directory / "jwks.json").write_text(json.dumps({"keys": [key.as_dict(private=False)]}))
+    access = [{"type": "repository", "name": REPOSITORY, "actions": ["pull", "push"]}]
+    claims = {"iss": "bench", "aud": "bench", "sub": _ROBOT, "nbf": now, "exp": now + TOKEN_SECONDS, "access": access}
+    return jwt.encode({"alg": "RS256", "kid": "bench"}, claims, key)
+
+
+def log_in_to_meridian(data_dir: Path, address: str) -> str:
+    """Create a robot and `BINDINGS` role bindings, and return a token that the node has issued to the robot.
+
+    Raises:
+        httpx.HTTPError: the node refused a request.
+    """
+    _wait_for_cluster_version(data_dir)
+    api_socket = runtime_directory(Config(node=NodeConfig(data_dir=str(data_dir)))) / API_SOCKET
+    transport = httpx.HTTPTransport(uds=str(api_socket), verify=NO_TLS)
+    with httpx.Client(transport=transport, base_url="http://localhost/api/v1", timeout=60, trust_env=False) as api:
+        resources = [{"kind": "Robot", "name": _ROBOT, "spec": {}}, *map(_binding, range(BINDINGS))]
+        for first in range(0, len(resources), 100):
+            _json(api.post("/apply", json={"resources": resources[first : first + 100]}))
+        key = _json(api.post(f"/robots/{_ROBOT}/keys", json={}))["secret"]
+    url = f"https://{address}/token?scope=repository:{REPOSITORY}:pull,push"
+    response = httpx.get(url, auth=(f"robot+{_ROBOT}", key), verify=False, timeout=60, trust_env=False)
+    return str(_json(response)["token"])
+
+
+def _wait_for_cluster_version(data_dir: Path) -> None:
+    """Wait until a new node has raised its cluster version, which it does just after it has become ready."""
+    deadline = clock.monotonic() + 60
+    with closing(open_reader(data_dir / "state")) as connection:
+        while read_meta(connection).cluster_version < MAX_CLUSTER_VERSION and clock.monotonic() < deadline:
+            time.sleep(0.05)
+
+
+def _json(response: httpx.Response) -> Any:
+    if not response.is_success:
+        raise httpx.HTTPError(f"{response.url.path} returned status {response.status_code}: {response.text[:500]}")
+    return response.json()
+
+
+def _binding(number: int) -> dict[str, object]:
+    """Return a binding. One in ten names the robot, and half of those deny. Only the last one covers `REPOSITORY`."""
+    subject = f"robot:{_ROBOT}" if number % 10 == 9 else f"group:team-{number}"
+    glob = "bench/**" if number == BINDINGS - 1 else f"team-{number}/**"
+    return binding(f"binding-{number}", subject, "writer", glob, effect="deny" if number % 20 == 9 else "allow")

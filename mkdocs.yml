@@ -50,10 +50,21 @@ nav:
       - Replace a member: how-to/replace-a-member.md
       - Change a member's address: how-to/change-a-members-address.md
       - Manage certificates: how-to/manage-certificates.md
+      - Turn on authentication: how-to/turn-on-authentication.md
+      - Log in: how-to/log-in.md
+      - Grant access: how-to/grant-access.md
+      - Robots and personal access tokens: how-to/robots-and-personal-access-tokens.md
+      - Set up single sign-on: how-to/set-up-single-sign-on.md
+      - Use an LDAP directory: how-to/use-an-ldap-directory.md
+      - Log in from GitHub Actions: how-to/log-in-from-github-actions.md
+      - Log in from GitLab CI: how-to/log-in-from-gitlab-ci.md
+      - Log in from Kubernetes: how-to/log-in-from-kubernetes.md
+      - Limit request rates: how-to/limit-request-rates.md
       - Push and pull: how-to/push-and-pull.md
       - Upgrade a cluster: how-to/upgrade.md
       - Manage resources: how-to/manage-resources.md
       - Follow events: how-to/follow-events.md
+      - Audit a cluster: how-to/audit.md
       - Roll back tags: how-to/roll-back-tags.md
       - Move the leader: how-to/move-the-leader.md
       - Run behind a load balancer: how-to/run-behind-a-load-balancer.md
@@ -76,6 +87,7 @@ nav:
       - Resources: reference/resources.md
       - Replication policy: reference/replication-policy.md
       - Events: reference/events.md
+      - Audit records: reference/audit.md
       - HTTP API: reference/http-api.md
       - Differences from Distribution: reference/differences-from-distribution.md
       - Management API: reference/management-api.md
@@ -90,6 +102,7 @@ nav:
       - Replication: explanation/replication.md
       - Storage: explanation/storage.md
       - Management: explanation/management.md
+      - Access control: explanation/access-control.md
       - Upgrades: explanation/upgrades.md
       - Denial-of-service protection: explanation/dos-protection.md
   - Development:
@@ -134,3 +147,8 @@ nav:
           - decisions/0034-accept-what-is-unambiguous.md
           - decisions/0035-trusted-proxies.md
           - decisions/0036-membership-in-the-log.md
+          - decisions/0037-permissions-per-request.md
+          - decisions/0038-credentials-in-their-owner.md
+          - decisions/0039-a-key-is-its-own-refresh-token.md
+          - decisions/0040-external-groups-in-the-log.md
+          - decisions/0041-login-throttling.md

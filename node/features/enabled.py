@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from node.features.audit import FEATURE as AUDIT
 from node.features.access import FEATURE as ACCESS
+from node.features.audit import FEATURE as AUDIT
 from node.features.backup import FEATURE as BACKUP
 from node.features.blob_safety import FEATURE as BLOB_SAFETY
 from node.features.catalog import FEATURE as CATALOG

@@ -100,7 +100,9 @@ async def managed_node(
         create_state(directory / "state", CLUSTER_ID, cluster_version)
     async with AsyncExitStack() as stack:
         node = await stack.enter_async_context(
-            in_process_node(directory, deadline_seconds=10, cluster_version=cluster_version, **sections)
+            in_process_node(
+                directory, caller=UNRESTRICTED, deadline_seconds=10, cluster_version=cluster_version, **sections
+            )
         )
         config, read = node.config, StandaloneConsistency(node.state_reader).read
         proposer: Proposer = node.registry._proposer

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from functools import partial
+from typing import Any
 
 import pytest
 
@@ -56,7 +57,7 @@ def changes(state: Timeline, command: Command) -> list[tuple[str, ...]]:
     return [tuple(filter(None, (each.type, *each[7:13]))) for each in created]
 
 
-def read(state: Timeline, after: int | None, limit: int = 100, **filters: str) -> EventBatch:
+def read(state: Timeline, after: int | None, limit: int = 100, **filters: Any) -> EventBatch:
     return state.read(lambda txn: events.read_events(txn, after, limit, **filters))
 
 

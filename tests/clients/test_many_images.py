@@ -26,6 +26,7 @@ def make_image(directory: Path, seed: str) -> tuple[str, str]:
     return f"oci:{directory}:it", images.tag("it", images.add_image(seed=seed))
 
 
+@pytest.mark.slow
 def test_skopeo_pushes_and_pulls_many_images(workspace: Workspace, repository: str, tmp_path: Path) -> None:
     for number in range(2 * IMAGES):
         source, digest = make_image(tmp_path / f"{number}", f"{repository}/{number}")

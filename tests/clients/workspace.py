@@ -49,7 +49,9 @@ LOGIN_COMMANDS = {
 
 def find_program(program: str) -> str:
     """Return the path of a client program. If it is not installed, skip the test and name the program."""
-    path = shutil.which(program, path=f"{TOOLS}{os.pathsep}{os.environ['PATH']}")
+    path = shutil.which(
+        program, path=os.pathsep.join((str(TOOLS), os.environ["PATH"], str(Path(sys.executable).parent)))
+    )
     if path is None:
         pytest.skip(f"{program} is not installed")
     return path

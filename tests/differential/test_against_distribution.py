@@ -51,6 +51,7 @@ def test_page_and_rules_have_the_same_entries() -> None:
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.slow
 def test_one_node_differs_exactly_as_documented(distribution: str, tmp_path: Path) -> None:
     rng = Random(SEED)
     cases = [*single_cases(), *paired_cases(rng, 2000)] if SEED else [*sampled_cases(rng), *paired_cases(rng, 150)]

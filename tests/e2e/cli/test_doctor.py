@@ -50,6 +50,7 @@ def status_with(node: NodeProcess, tolerated_failures: int) -> dict[str, Any] | 
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.slow
 def test_status_and_doctor_follow_a_cluster_as_it_breaks(cluster: ProcessCluster) -> None:
     eu, us, ap = cluster.nodes.values()
     status = eventually(lambda: status_with(eu, 1))

@@ -326,6 +326,7 @@ def test_three_regions_restart_one_at_a_time_after_a_crash(three_regions: Machin
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.slow
 def test_standalone_region_grows_into_a_cluster_with_its_data(machine: Machine) -> None:
     machine.local("start", "eu")
     with machine.client(1) as client:

@@ -173,7 +173,7 @@ def test_config_init_does_not_overwrite_a_file(tmp_path: Path) -> None:
         == "here.toml already exists; remove it or choose another path"
     )
     assert (tmp_path / "here.toml").read_text() == "mine"
-    assert "No such file or directory" in fails(tmp_path, 1, "config", "init", "nowhere/x.toml")
+    assert "the directory nowhere does not exist" in fails(tmp_path, 1, "config", "init", "nowhere/x.toml")
 
 
 def test_config_check_describes_each_key_and_its_origin(tmp_path: Path) -> None:

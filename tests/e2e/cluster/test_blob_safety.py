@@ -122,6 +122,7 @@ def test_lost_region_keeps_copied_images_and_others_are_repaired_by_a_push(tmp_p
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.slow
 def test_removal_of_the_leader_moves_its_blobs_first(tmp_path: Path) -> None:
     with running_cluster(tmp_path, *MEMBERS, gateways=1, relayed=()) as cluster, runbook("remove-a-member.md") as book:
         us, eu, ap = (cluster[name] for name in MEMBERS)

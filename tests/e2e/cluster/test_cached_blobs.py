@@ -78,6 +78,7 @@ def test_cached_copy_is_found_before_it_was_advertised(members: ThreeMembers) ->
         wait_until_ready(members["eu"])
 
 
+@pytest.mark.slow
 def test_pull_fails_over_to_cached_copy_mid_transfer(members: ThreeMembers) -> None:
     content = os.urandom(SIZE)
     digest = members.push(content)

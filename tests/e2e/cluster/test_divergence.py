@@ -97,6 +97,7 @@ def check(node: NodeProcess) -> tuple[int, dict[str, str]]:
     return result.returncode, {each["member"]: each["status"] for each in json.loads(result.stdout)["members"]}
 
 
+@pytest.mark.slow
 def test_writes_lost_by_a_block_level_rollback_are_detected_and_salvaged(cluster: ProcessCluster) -> None:
     eu, us, ap = cluster.nodes.values()
     asyncio.run(cluster.move_leader("eu"))

@@ -209,6 +209,8 @@ def restore(
     create` can then grow it into a cluster. If the command is interrupted, the node refuses to start. Run the command
     again to continue.
 
+    A node with cluster.ca_key becomes the first member of its configured cluster, which needs a new cluster.id.
+
     \b
     Example:
       meridian backup restore /mnt/backups/meridian --config /etc/meridian/meridian.toml
@@ -228,7 +230,8 @@ def restore(
     else:
         click.echo(f"restored {_summary(manifest)}")
         _show_each("must be pushed again", missing)
-        click.echo(f"{config.data} now holds a standalone node of the new cluster {cluster_id}; start it")
+        kind = "the first member" if config.cluster.members else "a standalone node"
+        click.echo(f"{config.data} now holds {kind} of the new cluster {cluster_id}; start it")
     _warn_about_secrets(manifest, "must be applied again")
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ from node.config.loader import (
     environment,
     key_types,
     load_with_origins,
+    read_initial_password,
     section_types,
     unreachable_listeners,
 )
@@ -55,6 +57,8 @@ def check(path: Path | None, as_json: bool) -> None:
     """
     config_file = find_config(path)
     traced = load_with_origins(config_file, environment())
+    if not os.path.exists(traced.config.data / "state"):  # noqa: PTH110 - Path.exists raises if access is denied.
+        read_initial_password(traced.config)  # A node that has data starts without the file.
     if problems := [*map(". ".join, unreachable_listeners(traced.config)), *check_credentials(traced.config)]:
         raise ConfigError("; ".join(problems))
     if as_json:

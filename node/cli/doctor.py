@@ -79,7 +79,8 @@ def _check_cluster(client: ApiClient) -> Iterator[Finding]:
 
 
 def _check_stopped_member(config: Config) -> Iterator[Finding]:
-    if config.cluster.members and not credentials.check_credentials(config):
+    has_certificate = credentials.credential_paths(config).certificate.exists()
+    if config.cluster.members and has_certificate and not credentials.check_credentials(config):
         remaining_ms = credentials.certificate_expiry(config).timestamp() * 1000 - clock.wall_ms()
         yield from diagnosis.check_member_expiry(config.node.name, remaining_ms)
         with closing(MemberView(config)) as members:

@@ -21,7 +21,7 @@ from typing import Any, get_type_hints
 import msgspec
 
 from node.config.addresses import is_loopback, split_address
-from node.config.schema import Config, Section
+from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS, Config, Section
 
 # These helpers derive the accepted values of a key from its type annotation.
 
@@ -75,8 +75,9 @@ class ConfigError(Exception):
 _PATH_KEYS = {
     "node": ("data_dir", "runtime_dir"),
     "listen": ("tls_certificate", "tls_key"),
-    "cluster": ("ca", "certificate", "key"),
-    "s3": ("credentials",),
+    "cluster": ("ca", "certificate", "key", "ca_key"),
+    "auth": ("initial_admin_password_file",),
+    "s3": ("credentials", "cloudfront_key"),
 }
 _VARIABLE = re.compile(r"MERIDIAN_([A-Z0-9]+)_([A-Z0-9_]+)")
 # Kubernetes sets variables of this form for a Service named, for example, `meridian-node`. They are not settings.
@@ -227,10 +228,35 @@ def check(config: Config) -> None:
         raise ConfigError("[wal] segment_bytes: expected at most retain_bytes")
     if config.storage.cache_max_bytes and config.s3.bucket:
         raise ConfigError("[storage] cache_max_bytes: expected 0 with s3.bucket, because blobs in S3 are not evicted")
+    s3 = config.s3
+    if (s3.cloudfront_key_id or s3.cloudfront_key) and not all(
+        (s3.cloudfront_key_id, s3.cloudfront_key, s3.public_endpoint)
+    ):
+        raise ConfigError("[s3] cloudfront_key_id, cloudfront_key and public_endpoint: expected all three")
     check_http(config)
     _check_networks("[outbound] allowed_networks", config.outbound.allowed_networks)
     check_cluster(config)
     check_exposure(config)
+
+
+def read_initial_password(config: Config) -> str:
+    """Return the first line of `auth.initial_admin_password_file`, or "" if that key is not set.
+
+    Raises:
+        ConfigError: the file is unreadable, or the password is too short or too long.
+    """
+    if not (path := config.auth.initial_admin_password_file):
+        return ""
+    try:
+        password = Path(path).read_text("utf-8-sig").partition("\n")[0]
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigError(f"[auth] initial_admin_password_file: cannot read {path}: {error}") from error
+    if not MIN_PASSWORD_CHARACTERS <= len(password) <= MAX_PASSWORD_CHARACTERS:
+        raise ConfigError(
+            f"[auth] initial_admin_password_file: expected a password of {MIN_PASSWORD_CHARACTERS} to "
+            f"{MAX_PASSWORD_CHARACTERS} characters on the first line of {path}"
+        )
+    return password
 
 
 def _check_networks(key: str, networks: tuple[str, ...]) -> None:
@@ -275,6 +301,8 @@ def check_cluster(config: Config) -> None:
     if cluster.bootstrap and cluster.bootstrap not in addresses:
         raise ConfigError(f"[cluster] bootstrap: expected a name from cluster.members, got {cluster.bootstrap!r}")
     is_preissued = bool(cluster.ca or cluster.certificate or cluster.key)
+    if is_preissued and cluster.ca_key:
+        raise ConfigError("[cluster] ca_key: expected either this key, or ca, certificate and key")
     missing = [
         key for key in ("id", *(("ca", "certificate", "key") if is_preissued else ())) if not getattr(cluster, key)
     ]

@@ -23,6 +23,7 @@ MemberAddress = Annotated[str, Meta(pattern=_MEMBER)]
 Positive = Annotated[int, Meta(ge=1)]
 Seconds = Annotated[float, Meta(gt=0, le=31_536_000)]
 MAX_SESSION_SECONDS = 90 * 86400
+MIN_PASSWORD_CHARACTERS, MAX_PASSWORD_CHARACTERS = 12, 1024
 
 
 class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -195,6 +196,13 @@ class AuthConfig(Section, frozen=True):
         Meta(ge=1, le=MAX_SESSION_SECONDS),
         Meta(description="The time, in seconds, after which a user who has a refresh token must log in again."),
     ] = 30 * 86400
+    initial_admin_password_file: Annotated[
+        str,
+        Meta(
+            description="The path of a file with a password. If the cluster has never had a user, its leader creates "
+            "the administrator `admin` with this password. Changing the file later changes nothing."
+        ),
+    ] = ""
 
 
 class AuditConfig(Section, frozen=True):
@@ -393,6 +401,16 @@ class S3Config(Section, frozen=True):
             "redirected. If empty, s3.endpoint is used."
         ),
     ] = ""
+    cloudfront_key_id: Annotated[
+        str,
+        Meta(pattern=r"^[A-Za-z0-9]{0,64}\Z"),
+        Meta(
+            description="The id of a CloudFront public key. If set, redirects are signed URLs for s3.public_endpoint."
+        ),
+    ] = ""
+    cloudfront_key: Annotated[
+        str, Meta(description="The path of a PEM file with the RSA private key for s3.cloudfront_key_id.")
+    ] = ""
 
 
 class WalConfig(Section, frozen=True):
@@ -460,6 +478,13 @@ class ClusterConfig(Section, frozen=True):
         ),
     ] = ""
     key: Annotated[str, Meta(description="The path of a PEM file with the private key for cluster.certificate.")] = ""
+    ca_key: Annotated[
+        str,
+        Meta(
+            description="The path of a PEM file with a private key that all members share, in place of the three keys "
+            "above. The node issues its own certificate with the first key in the file, and trusts all of them."
+        ),
+    ] = ""
     congestion_control: Annotated[
         str,
         Meta(pattern=r"^[a-z0-9_-]{0,15}\Z"),

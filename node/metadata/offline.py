@@ -9,7 +9,7 @@ from __future__ import annotations
 import shutil
 import sqlite3
 from collections.abc import Iterable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -26,6 +26,7 @@ from consensus.system import clock, disk, entropy
 from consensus.system.directories import make_directory
 from node.config.schema import Config
 from node.metadata.engines import configured_member
+from node.pki.credentials import MEMBER_FILE, TLS_DIRECTORY
 from node.runtime.alarm import ALARM_FILE
 from node.runtime.data_swap import swap_entries
 from node.runtime.identity import NodeIdentity
@@ -66,9 +67,15 @@ def new_cluster(config: Config, identity: NodeIdentity) -> Iterator[tuple[Path, 
 def rejoin(config: Config) -> None:
     """Set the log and the state aside, so that the node replaces its own member when it starts.
 
+    With `cluster.ca_key`, the certificate is deleted, because it may have been revoked. The node issues a new one.
+
     Raises:
         OSError: a disk operation failed.
     """
+    if config.cluster.ca_key:
+        with suppress(FileNotFoundError):
+            (config.data / TLS_DIRECTORY / MEMBER_FILE).unlink()
+            disk.sync_directory(config.data / TLS_DIRECTORY)
     with swap_entries(config.data, _HISTORY):
         pass
 

@@ -40,6 +40,7 @@ from node.pki.certificates import cluster_id_of, utc_now
 CA_VALIDITY_DAYS = 3650
 MEMBER_VALIDITY_DAYS = 730
 RENEWED_VALIDITY_DAYS = 90  # For the certificates that the cluster issues and renews.
+RENEW_BEFORE = timedelta(days=RENEWED_VALIDITY_DAYS // 2)
 CA_CERTIFICATE, CA_KEY = "ca.crt", "ca.key"
 CERTIFICATE, KEY = "node.crt", "node.key"
 
@@ -80,12 +81,12 @@ class CertificateAuthority:
     key: ec.EllipticCurvePrivateKey = field(repr=False)
 
     @classmethod
-    def create(cls, cluster_id: str = "") -> Self:
-        """Create a CA that is valid for ten years, by default with a new cluster id."""
-        cluster_id = cluster_id or entropy.token_bytes(16).hex()
-        key = generate_key()
+    def create(cls, cluster_id: str = "", key: ec.EllipticCurvePrivateKey | None = None) -> Self:
+        """Create a CA that is valid for ten years, by default with a new cluster id and a new key."""
+        cluster_id, key = cluster_id or entropy.token_bytes(16).hex(), key or generate_key()
         # During a rotation, two CAs are trusted. TLS libraries look them up by name, so their names must differ.
-        name = _name(f"Meridian cluster authority {entropy.token_bytes(4).hex()}", cluster_id)
+        key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest[:4].hex()
+        name = _name(f"Meridian cluster authority {key_id}", cluster_id)
         builder = _builder(name, name, key.public_key(), utc_now() - _SKEW, utc_now() + timedelta(CA_VALIDITY_DAYS))
         certificate = (
             builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)

@@ -47,7 +47,12 @@ RESTARTS: Mapping[str, Mapping[str, frozenset[str]]] = {
         "sparse_indexes": NO_EXTRA,
         "max_staleness_seconds": NO_EXTRA,
     },
-    "auth": {"mode": NODE, "token_seconds": NO_EXTRA, "session_seconds": NO_EXTRA},
+    "auth": {
+        "mode": NODE,
+        "token_seconds": NO_EXTRA,
+        "session_seconds": NO_EXTRA,
+        "initial_admin_password_file": NO_EXTRA,
+    },
     "audit": {"enabled": NO_EXTRA, "max_bytes": NO_EXTRA, "max_age_seconds": NO_EXTRA, "otlp_endpoint": NO_EXTRA},
     "outbound": {"allowed_networks": NO_EXTRA},
     "limits": {
@@ -86,6 +91,8 @@ RESTARTS: Mapping[str, Mapping[str, frozenset[str]]] = {
         "kms_key": REPLICATOR,
         "redirects": NO_EXTRA,
         "public_endpoint": REPLICATOR,
+        "cloudfront_key_id": REPLICATOR,
+        "cloudfront_key": REPLICATOR,
     },
     "wal": {"segment_bytes": METADATA, "retain_bytes": METADATA},
     "cluster": {
@@ -97,6 +104,7 @@ RESTARTS: Mapping[str, Mapping[str, frozenset[str]]] = {
         "ca": NODE,
         "certificate": NODE,
         "key": NODE,
+        "ca_key": NODE,
         "congestion_control": NODE,
     },
     "supervisor": {
@@ -108,7 +116,7 @@ RESTARTS: Mapping[str, Mapping[str, frozenset[str]]] = {
     "telemetry": {
         "log_level": METADATA | REPLICATOR,
         "access_log": NO_EXTRA,
-        "otlp_endpoint": NO_EXTRA,
+        "otlp_endpoint": REPLICATOR,
         "trace_ratio": NO_EXTRA,
     },
 }

@@ -5,6 +5,7 @@ supervisor serves no requests and imports neither gRPC nor any HTTP code. If it 
 little as possible.
 
 - Start: the node exits if it cannot become able to serve (`node.supervisor.startup`).
+- systemd is told that the node is ready once it can serve (`node.supervisor.systemd`).
 - While no gateway is up, connections are refused (`node.supervisor.refusal`).
 - SIGTERM or SIGINT: the gateways stop accepting connections and finish the requests in flight. The other processes then
   stop, and finally the supervisor exits.
@@ -34,6 +35,7 @@ from node.pki import credentials
 from node.pki.tls import TlsConfigError, load_tls_context
 from node.runtime.identity import IdentityError
 from node.runtime.launch import METRICS_DIRECTORY, SUPERSEDED_SIGNAL, ProcessSpec
+from node.supervisor import systemd
 from node.supervisor.children import Supervised
 from node.supervisor.forkserver import ForkServer, Program
 from node.supervisor.refusal import Refuser
@@ -82,8 +84,10 @@ def run(config: Config, config_path: Path | None) -> int:
     try:
         load_tls_context(config.listen)
         with acquire_resources(config) as resources:
+            if not resources.has_data:
+                loader.read_initial_password(config)
             if config.cluster.members:
-                credentials.read_files(config)
+                credentials.prepare_credentials(config)
             variables = metrics.prepare_metrics(resources.runtime / METRICS_DIRECTORY)
             environment = {**loader.environment(), **variables, **_GRPC_ENVIRONMENT}
             reason = asyncio.run(NodeSupervisor(config, config_path, resources, environment).serve())
@@ -155,9 +159,11 @@ class NodeSupervisor:
 
     async def _stop_if_start_fails(self) -> None:
         has_data, started_at = self._resources.has_data, clock.monotonic()
+        systemd.notify("STATUS=Starting, or waiting to join the cluster")
         while not self._stopping.is_set():
             metadata, gateways = self._metadata.history, [gateway.history for gateway in self._gateways]
             if can_serve(metadata, gateways, has_data=has_data):
+                systemd.notify("READY=1", "STATUS=Serving")
                 return
             timed_out = clock.monotonic() - started_at > self._config.supervisor.start_timeout_seconds
             self._start_failure = start_failure(metadata, gateways, has_data=has_data, timed_out=timed_out)
@@ -245,6 +251,7 @@ class NodeSupervisor:
 
     async def _drain(self) -> None:
         log.info("node_draining")
+        systemd.notify("STOPPING=1", "STATUS=Finishing the requests in flight")
         for gateway in self._gateways:
             gateway.disable_restart()
         while self._refusers:

@@ -18,6 +18,7 @@ from node.cli.client import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, pass_clie
 from node.cli.output import json_option, row_of, show_json, show_table, warn
 from node.cli.replication import parse_duration
 from node.config.loader import environment
+from node.config.schema import MIN_PASSWORD_CHARACTERS
 from node.errors import Conflict, InvalidRequest, NotFound
 from node.features.access import accounts, keys, sessions
 from node.features.resources import api
@@ -110,8 +111,8 @@ def _new_password(client: ApiClient, *, from_stdin: bool) -> str:
     if not client.login:  # A saved login to an http URL was made with --allow-plaintext.
         client.require_encryption()
     password = read_password("New password", from_stdin=from_stdin, confirm=True)
-    if len(password) < accounts.MIN_PASSWORD_CHARACTERS:
-        raise click.UsageError(f"a password must have at least {accounts.MIN_PASSWORD_CHARACTERS} characters")
+    if len(password) < MIN_PASSWORD_CHARACTERS:
+        raise click.UsageError(f"a password must have at least {MIN_PASSWORD_CHARACTERS} characters")
     return password
 
 

@@ -69,6 +69,8 @@ def rejoin(path: Path | None, yes: bool) -> None:
     its certificate. When it starts, it replaces its old member and receives the metadata from the others, which must
     have a quorum without it. The old log and state are kept in previous/ in the data directory.
 
+    A node with cluster.ca_key issues a new certificate, so it can also rejoin after it has been removed.
+
     \b
     Example:
       meridian cluster rejoin --config /etc/meridian/meridian.toml
@@ -143,7 +145,10 @@ def recover(path: Path | None, yes: bool) -> None:
             raise click.ClickException("the name does not match; nothing was changed")
     click.echo(f"{config.node.name} is now the only member of a new cluster. Start it, then:")
     click.echo("  meridian cluster blobs     lists the images whose layers only the other members had")
-    click.echo("  meridian cluster token     adds members again")
+    if config.cluster.ca_key:
+        click.echo("  meridian cluster rejoin    on each of the other nodes lets it join again")
+    else:
+        click.echo("  meridian cluster token     adds members again")
 
 
 def _other_members(config: Config, state: StateMachine) -> list[Member]:

@@ -96,10 +96,14 @@ def create(path: Path | None, region: str | None, address: str, name: str | None
             config = update_file(path, settings | {"cluster.id": identity.cluster_id})
             with offline.new_cluster(config, identity) as (staging, state):
                 revoked = former.revoked.get(config.node.name, 0) if (former := state.membership()) else 0
-                create_credentials(staging, identity.cluster_id, config.node.name, revoked)
+                if not config.cluster.ca_key:
+                    create_credentials(staging, identity.cluster_id, config.node.name, revoked)
         NodeIdentity.from_config(config)
     click.echo(f"{config.node.name} is a member of the cluster; its configuration is in {path}")
-    click.echo("to add members, run `meridian cluster token` while this node is running")
+    if config.cluster.ca_key:
+        click.echo(f'to add members, start nodes with the same cluster.ca_key and cluster.id = "{config.cluster.id}"')
+    else:
+        click.echo("to add members, run `meridian cluster token` while this node is running")
     if config.auth.mode == "none":
         click.echo(f'the registry has no authentication; to turn it on, set auth.mode = "rbac" in {path}')
     else:

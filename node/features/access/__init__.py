@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from node.auth import kinds
 from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY
-from node.features.access import accounts, keys, sessions, signing
+from node.features.access import accounts, first_admin, keys, sessions, signing
 from node.management.feature import Feature
 
 _PROVIDERS = (OIDC_PROVIDER, LDAP_PROVIDER)
@@ -23,7 +23,7 @@ FEATURE = Feature(
             for kind in _PROVIDERS
         ),
     ),
-    controllers=(signing.CONTROLLER, accounts.CONTROLLER),
+    controllers=(signing.CONTROLLER, accounts.CONTROLLER, first_admin.CONTROLLER),
     operations=(
         sessions.get_identity,
         sessions.check_permission,

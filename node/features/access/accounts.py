@@ -18,6 +18,7 @@ from node.auth.kinds import SINCE
 from node.auth.principal import Principal
 from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER
 from node.auth.state import EXTERNAL_USER, Account
+from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS
 from node.controllers import Controller, ControllerContext
 from node.errors import Conflict, NotFound
 from node.management.operation import operation
@@ -26,7 +27,6 @@ from node.resources.kinds import Review
 from node.schemas.api import ApiRequest, Limit, NameCursor, Page, page_of
 from node.schemas.replication import Schema
 
-MIN_PASSWORD_CHARACTERS = 12
 CLEANUP_BATCH_SIZE = 500
 
 UserName = Annotated[str, Meta(max_length=255, description="`NAME` for a local user, or else `PROVIDER/NAME`.")]
@@ -50,7 +50,9 @@ class PasswordChange(ApiRequest, frozen=True):
 
     name: ResourceName
     password: Annotated[
-        str, Meta(min_length=MIN_PASSWORD_CHARACTERS, max_length=1024, extra_json_schema={"writeOnly": True})
+        str,
+        Meta(min_length=MIN_PASSWORD_CHARACTERS, max_length=MAX_PASSWORD_CHARACTERS),
+        Meta(extra_json_schema={"writeOnly": True}),
     ]
 
 

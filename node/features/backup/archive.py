@@ -53,10 +53,12 @@ class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
 
     `blobs` and `size_bytes` count what the backup holds. It lacks `unavailable_blobs`, which no member could supply,
     and `denied_blobs`, which a residency rule kept out. `lost_secrets` names the secrets whose key is not in `keys`.
+    `configured_id` is the value of `cluster.id`, which differs from `cluster_id` after a bootstrap or a recovery.
     """
 
     id: str
     cluster_id: str
+    configured_id: str = ""
     schedule: str = ""
     index: Annotated[int, Meta(ge=0, le=2**62)]
     state_digest: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]

@@ -82,6 +82,7 @@ async def create_backup(
             manifest = BackupManifest(
                 id=backup_id,
                 cluster_id=cluster_id,
+                configured_id=config.cluster.id,
                 schedule=schedule,
                 index=index,
                 state_digest=state_digest,

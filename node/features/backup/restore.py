@@ -1,5 +1,8 @@
 """Restoring a backup into an empty data directory, as a standalone node of a new cluster.
 
+A node with `cluster.ca_key` becomes the first member of the configured cluster instead, because a deployment that
+generates its configuration cannot adopt a random cluster id.
+
 The node refuses to start while it has `RESTORE_DIRECTORY` and no identity. The blobs are restored first. The identity,
 the state, the log and the keys then appear in one step.
 """
@@ -13,6 +16,8 @@ from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from consensus.db import files
 from consensus.log.wal import Wal
 from consensus.model.names import Digest
@@ -23,6 +28,7 @@ from node.features.backup import state
 from node.features.backup.archive import BackupArchive, BackupManifest
 from node.features.backup.create import all_images
 from node.features.backup.streams import BackupError, Chunks, DamagedContent, ShowProgress, for_each_blob, write_file
+from node.metadata import offline
 from node.resources.keys import id_of
 from node.runtime.data_swap import swap_entries
 from node.runtime.identity import RESTORE_DIRECTORY, NodeIdentity
@@ -44,9 +50,9 @@ def begin_restore(config: Config) -> NodeIdentity:
     """Mark a locked data directory as being restored, and return the new identity, which is the same on every attempt.
 
     Raises:
-        BackupError: the node is configured as a cluster member, or has data.
+        BackupError: the node is configured as a cluster member without `cluster.ca_key`, or has data.
     """
-    if config.cluster.members:
+    if config.cluster.members and not config.cluster.ca_key:
         raise BackupError(
             "a restore makes a standalone node: remove the [cluster] section from the configuration, restore, and "
             "then run `meridian cluster create`"
@@ -58,7 +64,8 @@ def begin_restore(config: Config) -> NodeIdentity:
     make_directory(marker)
     for leftover in marker.glob("meridian-backup-*"):
         shutil.rmtree(leftover)
-    return NodeIdentity.load_or_create(marker)
+    identity = NodeIdentity.load_or_create(marker)
+    return replace(identity, cluster_id=config.cluster.id) if config.cluster.members else identity
 
 
 async def choose_backup(archive: BackupArchive, backup_id: str = "") -> BackupManifest:
@@ -82,6 +89,8 @@ async def restore_backup(
         OSError, StoreError, sqlite3.Error: the destination or the node's store failed.
     """
     identity, marker = begin_restore(config), config.data / RESTORE_DIRECTORY
+    if identity.cluster_id in (manifest.cluster_id, manifest.configured_id):  # A new id protects the old buckets.
+        raise BackupError(f"a restore makes a new cluster, but cluster.id is that of backup {manifest.id}: change it")
     async with AsyncExitStack() as stack:
         path = await stack.enter_async_context(archive.fetch_state(manifest, marker))
         linked, sizes = state.blob_sizes(path, "links"), state.blob_sizes(path, "blob_locations")
@@ -106,6 +115,9 @@ async def restore_backup(
         images = missing_images("their files are damaged or missing, as `meridian backup verify` shows")
         state.detach(path, sizes, store.store_id, identity.cluster_id)
         _install(config.data, identity, manifest, path)
+    if config.cluster.members:
+        with offline.new_cluster(config, identity):
+            pass
     shutil.rmtree(marker)
     return RestoredBackup(manifest, identity.cluster_id, images)
 

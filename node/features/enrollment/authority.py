@@ -137,6 +137,11 @@ async def _find_authority(services: Services) -> Authority | None:
     config = services.config
     if not config.cluster.members:
         raise Conflict("this node is standalone: stop it and run `meridian cluster create`")
+    if config.cluster.ca_key:
+        raise Conflict(
+            "this cluster uses cluster.ca_key, so it has no join tokens and keeps no CA: to add or replace a member, "
+            "start a node with the same key and an empty data directory. See docs/how-to/manage-certificates.md"
+        )
     try:
         async with asyncio.timeout(NEW_CA_SECONDS):
             while new_ca_file(config).exists():  # noqa: ASYNC110

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from dataclasses import dataclass
-from datetime import timedelta
 
 from cryptography import x509
 
@@ -23,14 +22,13 @@ from node.errors import RegistryError
 from node.features.enrollment.authority import KIND, Authority, StoredCa, get_authority, new_ca_file, store_authority
 from node.metadata.background_reads import BackgroundReader
 from node.metadata.rpc import MetadataClient
-from node.pki import credentials
-from node.pki.ca import RENEWED_VALIDITY_DAYS, CertificateAuthority, CertificateAuthorityError
+from node.pki import credentials, shared_key
+from node.pki.ca import RENEW_BEFORE, RENEWED_VALIDITY_DAYS, CertificateAuthority, CertificateAuthorityError
 from node.pki.certificates import MemberCertificate, utc_now
 from node.pki.reloading import TlsConfigError
 from node.resources.keys import KEY_KIND, Keyring
 from node.telemetry import metrics
 
-RENEW_BEFORE = timedelta(days=RENEWED_VALIDITY_DAYS // 2)
 POLL_SECONDS = 0.5
 CHECK_SECONDS = 30.0  # The interval between checks while nothing changes, and the longest retry delay.
 
@@ -74,7 +72,9 @@ class Renewal:
         """Update the files if necessary, and return whether this member has all secret keys."""
         has_all_keys = await self.keyring.fetch_missing()
         try:
-            if not new_ca_file(self.config).exists():
+            if self.config.cluster.ca_key:
+                await asyncio.to_thread(shared_key.update_certificate, self.config)
+            elif not new_ca_file(self.config).exists():
                 await self._follow_authority()
             elif await self.read(lambda txn: txn.cluster_version) >= MEMBERSHIP_VERSION:
                 await self._store_new_ca()

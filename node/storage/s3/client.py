@@ -29,6 +29,7 @@ from botocore import handlers
 from botocore.exceptions import BotoCoreError, ClientError
 
 from node.config.schema import S3Config
+from node.storage.s3.cloudfront import CloudFront
 from node.telemetry import metrics
 from replication.stores import InvalidStore, StoreFailed, StoreUnavailable
 
@@ -76,6 +77,7 @@ class S3Connection:
         self._closing = False
         self._client: Any = None
         self._public_client: Any = None  # Signs URLs for the endpoint at which clients reach the bucket.
+        self._cloudfront: CloudFront | None = None
 
     @classmethod
     def open(cls, settings: S3Config) -> S3Connection:
@@ -180,6 +182,8 @@ class S3Connection:
         Raises:
             StoreFailed: signing failed.
         """
+        if self._cloudfront:
+            return self._cloudfront.sign_url(key, seconds)
         try:
             parameters = {"Bucket": self.settings.bucket, "Key": key}
             url: str = await self._public_client.generate_presigned_url(
@@ -193,7 +197,9 @@ class S3Connection:
         try:
             self._client = await self._create_client(self.settings.endpoint)
             self._public_client = self._client
-            if self.settings.public_endpoint:
+            if self.settings.cloudfront_key_id:
+                self._cloudfront = CloudFront(self.settings)
+            elif self.settings.public_endpoint:
                 self._public_client = await self._create_client(self.settings.public_endpoint)
         except (BotoCoreError, ValueError) as error:
             raise StoreFailed(f"invalid [s3] settings: {error}") from error

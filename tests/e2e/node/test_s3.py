@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -9,10 +10,13 @@ from pathlib import Path
 import httpx
 import msgspec
 import pytest
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import padding, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from bench.harness.s3_server import SeaweedServer
 from chaos.harness.images import digest_of
-from consensus.system import entropy
+from consensus.system import clock, entropy
 from node.config.schema import S3Config
 from tests.support.content import MIB
 from tests.support.gateway.byte_ranges import check_parts, range_header, range_sets
@@ -156,6 +160,25 @@ def test_pulls_are_redirected_to_the_bucket_when_enabled(tmp_path: Path, s3_conf
         assert (followed.status_code, followed.content) == (206, b"234")
         assert client.head(f"/v2/team/app/blobs/{digest}").status_code == 200
         assert pull(client, digest_of(b"absent")).status_code == 404
+
+
+def test_cloudfront_redirect_is_signed_with_a_canned_policy(tmp_path: Path, s3_config: S3Config) -> None:
+    key, file = rsa.generate_private_key(65537, 2048), tmp_path / "cloudfront.pem"
+    cdn = {"s3.redirects": True, "s3.public_endpoint": "https://cdn.example/"}
+    cdn |= {"s3.cloudfront_key_id": "K2JCJMDEHXQW5F", "s3.cloudfront_key": file.name}
+    file.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()))
+    with running_node(tmp_path, gateways=1, settings={**node_settings(s3_config), **cdn}) as node, node.client() as api:
+        location = pull(api, push_blob(api, b"content")).headers["location"]
+    resource, query = location.partition("?")[0], httpx.URL(location).params
+    assert resource.startswith(f"https://cdn.example/{s3_config.prefix}bytes/")
+    assert (sorted(query), query["Key-Pair-Id"]) == (["Expires", "Key-Pair-Id", "Signature"], "K2JCJMDEHXQW5F")
+    assert 900 < int(query["Expires"]) - clock.wall_ms() / 1000 <= 1200
+    # The policy and the encoding are from "Create a signed URL using a canned policy" in CloudFront's developer guide.
+    policy = '{"Statement":[{"Resource":"URL","Condition":{"DateLessThan":{"AWS:EpochTime":TIME}}}]}'
+    policy = policy.replace("TIME", query["Expires"]).replace("URL", resource)
+    assert not set(query["Signature"]) & set("+=/")
+    signature = base64.b64decode(query["Signature"].translate(str.maketrans("-_~", "+=/")), validate=True)
+    key.public_key().verify(signature, policy.encode(), padding.PKCS1v15(), hashes.SHA1())  # noqa: S303
 
 
 def test_several_ranges_and_ollama_are_served_without_a_redirect(tmp_path: Path, s3_config: S3Config) -> None:

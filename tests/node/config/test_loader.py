@@ -20,6 +20,7 @@ from node.config.loader import (
     key_types,
     load,
     load_with_origins,
+    read_initial_password,
     section_types,
 )
 from node.config.schema import Config, HttpConfig
@@ -102,6 +103,10 @@ def test_unrelated_environment_variables_are_ignored() -> None:
         ('[node]\nregion = "eu\\n"', "[node] region: expected a string matching"),
         ('[node]\ngateways = "2"', "[node] gateways: expected a whole number at least 0 and at most 256, got '2'"),
         ('[node]\ndata_dir = "a\\u0000b"', "[node] data_dir: expected a UTF-8 path without NUL"),
+        ('[s3]\ncloudfront_key_id = "K1"\ncloudfront_key = "k"', "and public_endpoint: expected all three"),
+        ('[s3]\ncloudfront_key = "k"\npublic_endpoint = "https://cdn"', "and public_endpoint: expected all three"),
+        ('[node]\nname = "a"\n[cluster]\nmembers = ["a=h:1"]\nca_key = "k"', "[cluster] id: expected a value"),
+        ('[node]\nname = "a"\n[cluster]\nmembers = ["a=h:1"]\nca_key = "k"\nca = "c"', "ca_key: expected either"),
         ("[node]\ngateways = 257", "expected a whole number at least 0 and at most 256"),
         ("[supervisor]\ndrain_seconds = 30", "[supervisor] drain_seconds: expected a number above 0 and below 30"),
         ("[supervisor]\ndrain_seconds = nan", "[supervisor] drain_seconds: expected a number"),
@@ -160,6 +165,17 @@ def test_directory_name_that_is_not_utf_8_is_rejected(tmp_path: Path) -> None:
     directory.mkdir()
     with pytest.raises(ConfigError, match=r"\[node\] data_dir: expected a UTF-8 path"):
         load(write_config(directory / "meridian.toml", "[node]"), {})
+
+
+def test_initial_password_is_the_first_line_of_its_file(file: Path) -> None:
+    config = load(write_config(file, '[auth]\ninitial_admin_password_file = "password"'), {})
+    for start, end in (("", ""), ("", "\n"), ("", "\r\nsecond line"), ("\ufeff", "\r\n")):
+        (file.parent / "password").write_bytes(f"{start} a long password {end}".encode())
+        assert read_initial_password(config) == " a long password "
+    for content in (b"", b"eleven char\r\n", b"x" * 1025, b"\xff" * 20):
+        (file.parent / "password").write_bytes(content)
+        with pytest.raises(ConfigError, match=r"\[auth\] initial_admin_password_file: "):
+            read_initial_password(config)
 
 
 def test_missing_or_binary_file_is_rejected(file: Path) -> None:

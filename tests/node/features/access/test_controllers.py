@@ -1,4 +1,4 @@
-"""The controllers that rotate the signing key and delete the users of deleted identity providers."""
+"""The controllers that create the first administrator, rotate the signing key and delete external users."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from node.auth import signing_keys
 from node.auth.providers.identity import ExternalIdentity
 from node.auth.state import EXTERNAL_USER
 from node.controllers import Controller, ControllerContext
-from node.features.access import accounts, signing
+from node.features.access import accounts, first_admin, signing
 from tests.support.access import SecuredNode, advance_wall_clock, secured_node
 from tests.support.management import Json, document
 from tests.support.waiting import until
@@ -29,7 +29,7 @@ async def rbac(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 
 
 @asynccontextmanager
-async def running(node: SecuredNode, controller: Controller) -> AsyncIterator[None]:
+async def running(node: SecuredNode, controller: Controller) -> AsyncIterator[asyncio.Future[None]]:
     services = node.services
     context = ControllerContext(
         config=services.config,
@@ -43,11 +43,24 @@ async def running(node: SecuredNode, controller: Controller) -> AsyncIterator[No
     )
     task = asyncio.ensure_future(controller.run(context))
     try:
-        yield
+        yield task
     finally:
         task.cancel()
         with suppress(asyncio.CancelledError):
             await task
+
+
+async def test_the_first_admin_can_log_in_and_stays_deleted(data_dir: Path, tmp_path: Path) -> None:
+    (tmp_path / "password").write_text("a long password\n")
+    auth = {"mode": "rbac", "initial_admin_password_file": str(tmp_path / "password")}
+    async with secured_node(data_dir, auth=auth) as node, running(node, first_admin.CONTROLLER) as finished:
+        await finished
+        session, _ = await node.log_in(("admin", "a long password"))
+        (await node.call(session, "DELETE", "/resources/RoleBinding/user-admin")).raise_for_status()
+        (await node.admin.client.delete("/resources/User/admin")).raise_for_status()
+    async with secured_node(data_dir, auth=auth) as node, running(node, first_admin.CONTROLLER) as finished:
+        await finished
+        assert await node.services.read(lambda txn: list_resources(txn, "User")) == []
 
 
 async def test_the_signing_key_is_created_and_replaced(

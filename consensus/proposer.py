@@ -14,6 +14,7 @@ from typing import Protocol
 
 from consensus.errors import LogFull, LogPartitioned, LogUnavailable
 from consensus.state.commands import SYSTEM, Actor, Command, CommandResult, ResultReason
+from consensus.system import tracing
 
 DEFAULT_DEADLINE_SECONDS = 10.0
 MAX_IN_FLIGHT = 1024
@@ -76,6 +77,10 @@ class Proposer:
             LogUnavailable: no result was received before the deadline.
             LogPartitioned: there is no quorum. This is raised immediately.
         """
+        with tracing.child_span(f"commit {type(command).__name__}", tracing.traceparent()):
+            return await self._propose(command)
+
+    async def _propose(self, command: Command) -> CommandResult:
         try:
             async with asyncio.timeout(self._deadline_seconds), self._slots:
                 for _ in range(_MAX_SESSIONS):

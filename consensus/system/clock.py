@@ -14,6 +14,11 @@ def wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
+def wall_ns() -> int:
+    """Return the nanoseconds since the epoch, for the timestamps of trace spans."""
+    return time.time_ns()
+
+
 def monotonic() -> float:
     """Return the seconds on a monotonic clock, for durations and deadlines within one boot."""
     return time.monotonic()

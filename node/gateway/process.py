@@ -35,6 +35,7 @@ from node.cluster.local import LocalMember
 from node.cluster.membership import MemberView
 from node.config.schema import Config, LimitsConfig
 from node.features.enabled import KINDS, OPERATIONS
+from node.gateway.initial_metrics import initialize_metrics
 from node.http.forwarded import TrustedProxies
 from node.http.server import HttpServer
 from node.management.services import Services
@@ -56,6 +57,7 @@ from node.storage.factory import apply_store_limits, open_store, open_uploads, u
 from node.telemetry.audit import AuditLog
 from node.telemetry.logs import configure_logging
 from node.telemetry.requests import RequestObserver
+from node.telemetry.tracing import export_spans
 from replication.stores import StoreError
 
 if TYPE_CHECKING:
@@ -99,11 +101,13 @@ async def serve(launch: ProcessSpec) -> None:
     async with AsyncExitStack() as stack:
         metadata = MetadataClient(launch.metadata_socket)
         stack.push_async_callback(metadata.close)
+        initialize_metrics(config)
         health = Health(launch, metadata)
         admin = HttpServer(create_admin_app(health), ADMIN_LIMITS)
         await admin.start(socket.socket(fileno=launch.admin_descriptor))
         stack.push_async_callback(admin.drain, ADMIN_DRAIN_SECONDS)
         launch.report_started()
+        stack.enter_context(export_spans(launch.name, config))
         observer = RequestObserver(launch.name, config.telemetry)
         stack.callback(observer.close)
         opened = await _open_registry(launch, health, metadata, stack, stopping, observer=observer)

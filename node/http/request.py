@@ -8,7 +8,7 @@ from typing import Any, Protocol
 from urllib.parse import quote, unquote
 
 from consensus.state.commands import Actor
-from consensus.system import entropy
+from consensus.system import entropy, tracing
 from node.access import UNRESTRICTED, Caller
 from node.config.addresses import client_key
 from node.http.errors import ClientClosedRequest, MalformedRequest, TooManyParameters
@@ -60,6 +60,7 @@ class Request:
         "request_id",
         "route",
         "scope",
+        "span",
         "status",
     )
 
@@ -77,6 +78,7 @@ class Request:
         self.route = "unknown"
         self.repository = ""
         self.allowed: Collection[str] = ()
+        self.span: tracing.Span | None = None
         self.status = 0
         self.bytes_in = 0
         self.bytes_out = 0
@@ -202,6 +204,11 @@ class Request:
         await self.send({"type": "http.response.body", "body": content, "more_body": more})
         self.bytes_out += len(content)
 
+    def start_span(self, *, may_start_trace: bool = True) -> None:
+        """Decide whether the request is sampled, and make its span, or the absence of one, current in this task."""
+        self.span = tracing.sample(self.headers.get(b"traceparent"), may_start_trace=may_start_trace)
+        tracing.current_span.set(self.span)
+
     def record(self, seconds: float) -> RequestRecord:
         """Return the telemetry record of this finished request."""
         return RequestRecord(
@@ -214,7 +221,7 @@ class Request:
             bytes_out=self.bytes_out,
             repository=self.repository,
             client=self.address,
-            traceparent=self.header(b"traceparent") or "",
+            span=self.span,
         )
 
 

@@ -25,6 +25,7 @@ from node.controllers import ControllerContext, run_controllers
 from node.features.divergence.compare import compare_periodically
 from node.features.enabled import CONTROLLERS
 from node.features.enrollment.renewal import Renewal
+from node.maintenance.certificate_expiry import report_certificate_expiry
 from node.maintenance.clock_skew import ClockSkewCheck
 from node.maintenance.gc import run_gc
 from node.maintenance.residency import ResidencyEnforcer
@@ -69,6 +70,7 @@ async def serve(launch: ProcessSpec) -> None:
         metadata = MetadataClient(launch.metadata_socket)
         stack.push_async_callback(metadata.close)
         work: dict[str, Work] = {"upload purge": partial(run_upload_purge, uploads, config)}
+        work["certificate expiry"] = partial(report_certificate_expiry, config.listen)
         work |= _metadata_jobs(launch, blobs, metadata, stack)
         for purpose, job in work.items():
             await stack.enter_async_context(_in_background(run_with_restarts(job, purpose)))

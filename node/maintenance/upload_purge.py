@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import shutil
 from collections.abc import Awaitable, Callable
 
 from consensus.system import clock, disk
@@ -46,6 +47,8 @@ async def run_upload_purge(uploads: UploadStore, config: Config) -> None:
                     log.info("uploads_expired", extra={"uploads": purged})
             metrics.metrics().uploads.set((await uploads.count()).total())
             metrics.metrics().free_bytes.set(disk.free_bytes(config.data))
+            metrics.metrics().size_bytes.set(shutil.disk_usage(config.data).total)
+            metrics.metrics().min_free_bytes.set(config.storage.min_free_bytes)
         except (StoreError, OSError) as error:
             log.warning("maintenance_failed", extra={"reason": str(error)})
         await asyncio.sleep(min(POLL_SECONDS, interval_seconds))

@@ -40,6 +40,7 @@ from node.storage.filesystem import FilesystemStore
 from node.storage.uploads import FilesystemUploads
 from node.telemetry import metrics
 from node.telemetry.logs import configure_logging
+from node.telemetry.tracing import export_spans
 from replication.durability.upload_mirror import ThrottledUploads, UploadMirror
 from replication.fetch.fetcher import ChainedWorkSource, Fetcher
 from replication.fetch.ratelimit import BandwidthLimiter
@@ -209,6 +210,7 @@ async def serve(spec: ProcessSpec) -> None:
     if not await wait_until_initialized(config, stopping):
         return
     async with AsyncExitStack() as stack:
+        stack.enter_context(export_spans(spec.name, config))
         blobs = await open_store(config, identity, stack)
         await stack.enter_async_context(run_replicator(spec, blobs, stopping.set))
         spec.report_ready()

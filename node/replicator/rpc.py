@@ -363,6 +363,7 @@ def _encode(blob_request: BlobRequest) -> tuple[object, ...]:
         blob_request.parts,
         blob_request.pushed_ms,
         int(blob_request.priority),
+        blob_request.traceparent,
     )
 
 
@@ -373,10 +374,10 @@ def _decode(blob: Any) -> BlobRequest:
         InvalidCommand: the request is malformed.
     """
     try:
-        name, size_bytes, sources, parts, pushed_ms, priority = blob
+        name, size_bytes, sources, parts, pushed_ms, priority, traceparent = blob
         sources = tuple(StoreId(source) for source in sources)
         blob_request = BlobRequest(
-            Digest.parse(name), int(size_bytes), sources, bytes(parts), int(pushed_ms), Priority(priority)
+            Digest.parse(name), int(size_bytes), sources, bytes(parts), int(pushed_ms), Priority(priority), traceparent
         )
         if not valid_part_digests(blob_request.parts, blob_request.size_bytes):
             raise InvalidCommand("invalid blob request: the part digests do not match the blob's size")

@@ -2,7 +2,8 @@
 
 Every metric is declared in `Metrics`. Each process keeps its values in files in a shared directory, so that any process
 can serve the metrics of the whole node. A label value is never a repository, a digest or anything else that a client
-chooses.
+chooses. A counter or histogram with labels also needs an entry in `node.gateway.initial_metrics`, which creates its
+series at zero.
 
 Gateways record requests through `node.telemetry.requests`. Log lines are formatted in `node.telemetry.logs`, and spans
 are created in `node.telemetry.tracing`.
@@ -13,10 +14,12 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import logging
+import math
 import os
 import struct
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from functools import cache
+from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -104,6 +107,8 @@ class PolicyMetrics:
         for rule, rate in (dict.fromkeys(self._reported_rules, 0.0) | burn_rates).items():
             self.burn_rate.labels(rule).set(rate)
         self._reported_rules = burn_rates.keys()
+        for rule, outcome in product(burn_rates, ("on_time", "late")):
+            self.images.labels(rule, outcome)  # The series starts at 0.
         for (rule, is_late), count in slo_tracker.totals.items():
             self.images.labels(rule, "late" if is_late else "on_time").inc(count)
         slo_tracker.totals.clear()
@@ -133,7 +138,6 @@ class Metrics:
             "meridian_logins_total", "Logins, by outcome (succeeded, failed or throttled).", ["outcome"]
         )
         self.uploads: Gauge = gauge("meridian_uploads_open", "Blob uploads started but not finished.", summed=True)
-        self.free_bytes: Gauge = gauge("meridian_store_free_bytes", "Free space on the blob store's disk, in bytes.")
         self.commands: Counter = Counter(
             "meridian_commands_total",
             "Commands proposed through this node and applied, by command and status.",
@@ -161,6 +165,7 @@ class Metrics:
         self.restarts: Counter = Counter(
             "meridian_process_restarts_total", "Processes restarted by the supervisor, by process type.", ["process"]
         )
+        self._add_node_metrics()
         self._add_controller_metrics()
         self._add_replication_metrics()
         self._add_storage_metrics()
@@ -168,14 +173,35 @@ class Metrics:
         self._add_audit_metrics()
         self.policy = PolicyMetrics()
 
-    def _add_controller_metrics(self) -> None:
-        from prometheus_client import Counter, Gauge
+    def collectors(self) -> list[Any]:
+        """Return all declared metrics."""
+        return [each for group in (self, self.policy) for each in vars(group).values() if hasattr(each, "describe")]
 
-        self.alarm: Gauge = Gauge(
+    def _add_node_metrics(self) -> None:
+        self.build_info: Gauge = _gauge(
+            "meridian_build_info", "Always 1. The labels identify the node.", "release", "node", "region", "cluster_id"
+        )
+        self.free_bytes: Gauge = _gauge("meridian_store_free_bytes", "Free space on the blob store's disk, in bytes.")
+        self.size_bytes: Gauge = _gauge("meridian_store_size_bytes", "Size of the blob store's disk, in bytes.")
+        self.min_free_bytes: Gauge = _gauge(
+            "meridian_store_min_free_bytes", "The free space below which uploads are rejected, in bytes."
+        )
+        self.tls_expiry: Gauge = _gauge(
+            "meridian_registry_certificate_expiry_timestamp_seconds",
+            "The Unix time at which the chain in listen.tls_certificate expires. Absent without TLS.",
+        )
+
+    def _add_controller_metrics(self) -> None:
+        from prometheus_client import Counter
+
+        self.alarm: Gauge = _gauge(
             "meridian_alarm",
             "1 while this member has halted, by kind: copied, rolled_back, diverged, state_mismatch or removed.",
-            ["kind"],
-            multiprocess_mode="livemostrecent",
+            "kind",
+            summed=True,
+        )
+        self.peer_reachable: Gauge = _gauge(
+            "meridian_peer_reachable", "1 if another member answered this node's last peer API probe, else 0.", "member"
         )
         self.members: Gauge = _gauge("meridian_members", "Members of the cluster, according to this node's log.")
         self.voters: Gauge = _gauge("meridian_voters", "Voters of the cluster, according to this node's log.")
@@ -188,7 +214,7 @@ class Metrics:
         )
         self.certificate_expiry: Gauge = _gauge(
             "meridian_certificate_expiry_timestamp_seconds",
-            "The Unix time at which this member's certificate or its CA expires. 0 on a standalone node.",
+            "The Unix time at which this member's certificate or its CA expires. Absent on a standalone node.",
         )
         self.cluster_version: Gauge = _gauge("meridian_cluster_version", "The cluster version in this node's state.")
         self.controller_failures: Counter = Counter(
@@ -197,11 +223,16 @@ class Metrics:
         self.backup_failures: Counter = Counter(
             "meridian_backup_failures_total", "Scheduled backups that failed or lack unavailable blobs.", ["schedule"]
         )
-        self.backup_last_success: Gauge = Gauge(
+        self.backup_last_success: Gauge = _gauge(
             "meridian_backup_last_success_timestamp_seconds",
-            "Unix time at which a schedule's last successful backup began, or 0. Only the leader updates it.",
-            ["schedule"],
-            multiprocess_mode="livemostrecent",
+            "Unix time at which a schedule's last successful backup began, or 0. Only the leader reports it.",
+            "schedule",
+        )
+        self.backup_interval: Gauge = _gauge(
+            "meridian_backup_interval_seconds", "On the leader, the time between a schedule's backups.", "schedule"
+        )
+        self.backup_failed: Gauge = _gauge(
+            "meridian_backup_last_run_failed", "On the leader, 1 if a schedule's last run failed, else 0.", "schedule"
         )
         self.controller_missed_events: Counter = Counter(
             "meridian_controller_missed_events_total",
@@ -277,6 +308,10 @@ class Metrics:
             "that only removed or unreachable members have.",
             summed=True,
         )
+        self.copy_timeouts: Counter = Counter(
+            "meridian_copy_timeouts_total",
+            "On the leader, times that a blob did not get a required further copy within two minutes. It is retried.",
+        )
         self.single_copy_bytes: Gauge = _gauge(
             "meridian_single_copy_bytes",
             "Bytes of the blobs that are recorded in only one store. Every member reports the whole cluster.",
@@ -340,10 +375,10 @@ class Metrics:
         )
 
 
-def _gauge(name: str, help_text: str, *, summed: bool = False) -> Gauge:
+def _gauge(name: str, help_text: str, *labels: str, summed: bool = False) -> Gauge:
     from prometheus_client import Gauge
 
-    return Gauge(name, help_text, multiprocess_mode="livesum" if summed else "livemostrecent")
+    return Gauge(name, help_text, labels, multiprocess_mode="livesum" if summed else "livemostrecent")
 
 
 @cache
@@ -362,6 +397,16 @@ def metrics() -> Metrics:
             logging.getLogger(__name__).warning("metrics_not_shared", extra={"error": str(error)})
             loader.export(_DIRECTORY_VARIABLE, None)
     return Metrics()
+
+
+def replace_series(gauge: Gauge, values: Mapping[str, float]) -> None:
+    """Set a gauge that has one label to `values`, and remove its other series.
+
+    The shared files cannot delete a series. It is therefore set to NaN, which `render_metrics` leaves out.
+    """
+    previous = [label for family in gauge.collect() for sample in family.samples for label in sample.labels.values()]
+    for label, value in {**dict.fromkeys(previous, math.nan), **values}.items():
+        gauge.labels(label).set(value)
 
 
 def observe_transfer(record: TransferRecord) -> None:
@@ -439,7 +484,11 @@ def render_metrics() -> tuple[bytes, str]:
         def collect(self) -> Any:
             with _locked(directory, fcntl.LOCK_SH):
                 files = [str(file) for file in directory.glob("*.db") if _has_values(file)]
-                return MultiProcessCollector.merge(files)  # type: ignore[no-untyped-call]
+                merged = MultiProcessCollector.merge(files)  # type: ignore[no-untyped-call]
+            for family in merged:
+                family.samples = [sample for sample in family.samples if not math.isnan(sample.value)]
+            declared = (family for collector in metrics().collectors() for family in collector.describe())
+            return {family.name: family for family in (*declared, *merged)}.values()  # Includes those without series.
 
     registry = CollectorRegistry()
     registry.register(SharedCollector())

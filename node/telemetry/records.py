@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Protocol
 
+from consensus.system.tracing import Span
+
 
 class ReadRecord(Protocol):
     """A finished metadata read."""
@@ -35,4 +37,4 @@ class RequestRecord:
     bytes_out: int
     repository: str  # "" if the request has none. Used only in the access log.
     client: str  # The client's address.
-    traceparent: str  # The value of the `traceparent` header, or "" if it is absent.
+    span: Span | None = None  # None unless the request is sampled. The observer ends it.

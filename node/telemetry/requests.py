@@ -11,7 +11,7 @@ from node.config.schema import TelemetryConfig
 from node.telemetry.logs import AccessLog, Debounce, timestamp
 from node.telemetry.metrics import metrics
 from node.telemetry.records import ReadRecord, RequestRecord
-from node.telemetry.tracing import RequestTracer
+from node.telemetry.tracing import end_request_span
 
 if TYPE_CHECKING:
     from prometheus_client import Histogram
@@ -34,7 +34,6 @@ class RequestObserver:
         self._process = process
         self._metrics = metrics()
         self._access_log = AccessLog(descriptor) if telemetry.access_log else None
-        self._tracing = _start_tracing(process, telemetry)
         self._debounce = Debounce(self._publish)
         self._in_flight = 0
         self._durations: defaultdict[tuple[str, str, int], list[float]] = defaultdict(list)  # Durations in seconds.
@@ -55,7 +54,7 @@ class RequestObserver:
         self._bytes_in += record.bytes_in
         self._bytes_out += record.bytes_out
         self._debounce.trigger()
-        trace_id = self._tracing.record(record) if self._tracing else ""
+        trace_id = end_request_span(record.span, record) if record.span else ""
         if self._access_log and (record.route not in POLLED_ROUTES or record.status >= 400):
             self._access_log.write(self._access_log_line(record, trace_id))
 
@@ -67,12 +66,10 @@ class RequestObserver:
         self._debounce.trigger()
 
     def close(self) -> None:
-        """Flush pending metrics, log lines and spans. This can block for a few seconds if tracing is enabled."""
+        """Flush pending metrics and log lines."""
         self._debounce.flush()
         if self._access_log:
             self._access_log.flush()
-        if self._tracing:
-            self._tracing.close()
 
     def _publish(self) -> None:
         self._metrics.in_flight.set(self._in_flight)
@@ -106,12 +103,6 @@ class RequestObserver:
         if trace_id:
             line["trace_id"] = trace_id
         return line
-
-
-def _start_tracing(process: str, telemetry: TelemetryConfig) -> RequestTracer | None:
-    if not telemetry.otlp_endpoint:
-        return None
-    return RequestTracer(process, telemetry.otlp_endpoint, telemetry.trace_ratio)
 
 
 def _observe_all(histogram: Histogram, values: list[float]) -> None:

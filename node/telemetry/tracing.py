@@ -1,69 +1,93 @@
-"""OpenTelemetry tracing: one span per sampled request, exported with OTLP over HTTP.
+"""The export of trace spans with OTLP over HTTP, and the spans of requests. See `consensus.system.tracing`.
 
-A request with a `traceparent` header (W3C Trace Context) inherits its caller's sampling decision, and a configured
-fraction of the other requests is sampled. The span is created after the request has finished, so that unsampled
-requests cost nothing while they run.
-
-OpenTelemetry is slow to import, so it is imported only when a tracer is created.
+OpenTelemetry is slow to import, so it is imported only if tracing is enabled.
 """
 
 from __future__ import annotations
 
-from consensus.system import clock
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from consensus.system import tracing
+from consensus.version import RELEASE
+from node.config.schema import Config
 from node.telemetry.records import RequestRecord
 
 EXPORT_SECONDS = 5.0
+FLUSH_SECONDS = 1.0  # How long a process that is stopping waits for the collector.
 QUEUE_SPANS = 2048
 
 
-class RequestTracer:
-    """A span exporter with its own thread and a bounded queue. Spans are dropped when the queue is full."""
+def end_request_span(span: tracing.Span, request: RequestRecord) -> str:
+    """Export the span of a finished request, and return its trace id."""
+    span.name, span.is_request = f"{request.method} {request.route}", True
+    span.error = str(request.status) if request.status >= 500 else ""
+    span.attributes = {
+        "http.request.method": request.method,
+        "http.route": request.route,
+        "http.response.status_code": request.status,
+        "meridian.request_id": request.request_id,
+        "meridian.repository": request.repository,
+    }
+    span.end(request.seconds)
+    return span.trace_id
 
-    def __init__(self, process: str, endpoint: str, ratio: float) -> None:
-        from opentelemetry import trace
-        from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
-        from opentelemetry.sdk.resources import Resource
-        from opentelemetry.sdk.trace import TracerProvider
-        from opentelemetry.sdk.trace.export import BatchSpanProcessor
-        from opentelemetry.sdk.trace.sampling import ParentBased, TraceIdRatioBased
-        from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-        exporter = OTLPSpanExporter(endpoint=endpoint.rstrip("/") + "/v1/traces", timeout=EXPORT_SECONDS)
-        self._provider = TracerProvider(
-            sampler=ParentBased(TraceIdRatioBased(ratio)),
-            resource=Resource.create({"service.name": "meridian", "service.instance.id": process}),
-            shutdown_on_exit=False,
+@contextmanager
+def export_spans(process: str, config: Config) -> Iterator[None]:
+    """Enable tracing in this process for the duration of the block, if `telemetry.otlp_endpoint` is set.
+
+    A thread sends the spans from a bounded queue. The oldest are dropped when the queue is full.
+    """
+    if not config.telemetry.otlp_endpoint:
+        yield
+        return
+    from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+    from opentelemetry.sdk.resources import Resource
+    from opentelemetry.sdk.trace import ReadableSpan
+    from opentelemetry.sdk.trace.export import BatchSpanProcessor
+    from opentelemetry.sdk.util.instrumentation import InstrumentationScope
+    from opentelemetry.trace import SpanContext, SpanKind, Status, StatusCode, TraceFlags
+
+    exporter = OTLPSpanExporter(config.telemetry.otlp_endpoint.rstrip("/") + "/v1/traces", timeout=EXPORT_SECONDS)
+    processor = BatchSpanProcessor(exporter, max_queue_size=QUEUE_SPANS)
+    resource, scope = Resource.create(_resource_attributes(process, config)), InstrumentationScope("meridian")
+
+    def context(trace_id: str, span_id: str) -> SpanContext:
+        return SpanContext(int(trace_id, 16), int(span_id, 16), False, TraceFlags(TraceFlags.SAMPLED))
+
+    def export(span: tracing.Span) -> None:
+        processor.on_end(
+            ReadableSpan(
+                span.name,
+                context(span.trace_id, span.span_id),
+                parent=context(span.trace_id, span.parent_id) if span.parent_id else None,
+                resource=resource,
+                attributes=span.attributes | ({"error.type": span.error} if span.error else {}),
+                kind=SpanKind.SERVER if span.is_request else SpanKind.INTERNAL,
+                status=Status(StatusCode.ERROR if span.error else StatusCode.UNSET),
+                start_time=span.start_ns,
+                end_time=span.end_ns,
+                instrumentation_scope=scope,
+            )
         )
-        self._provider.add_span_processor(BatchSpanProcessor(exporter, max_queue_size=QUEUE_SPANS))
-        self._tracer = self._provider.get_tracer("meridian")
-        self._span_kind = trace.SpanKind.SERVER
-        self._propagator = TraceContextTextMapPropagator()
 
-    def record(self, request: RequestRecord) -> str:
-        """Create the span for a finished request. Return its hexadecimal trace id, or "" if it is not sampled."""
-        parent = self._propagator.extract({"traceparent": request.traceparent})
-        end_ns = clock.wall_ms() * 1_000_000
-        span = self._tracer.start_span(
-            f"{request.method} {request.route}",
-            context=parent,
-            kind=self._span_kind,
-            start_time=end_ns - int(request.seconds * 1_000_000_000),
-        )
-        if not span.is_recording():
-            return ""
-        span.set_attributes(
-            {
-                "http.request.method": request.method,
-                "http.route": request.route,
-                "http.response.status_code": request.status,
-                "meridian.request_id": request.request_id,
-                "meridian.repository": request.repository,
-            }
-        )
-        span.end(end_ns)
-        return f"{span.get_span_context().trace_id:032x}"
+    tracing.settings.export, tracing.settings.ratio = export, config.telemetry.trace_ratio
+    try:
+        yield
+    finally:
+        tracing.settings.export = None
+        flush = threading.Thread(target=processor.shutdown, daemon=True)  # The library would wait for up to 30 s.
+        flush.start()
+        flush.join(FLUSH_SECONDS)
 
-    def close(self) -> None:
-        """Export the queued spans and shut down. This blocks for at most a few seconds."""
-        self._provider.force_flush(int(EXPORT_SECONDS * 1000))
-        self._provider.shutdown()
+
+def _resource_attributes(process: str, config: Config) -> dict[str, str]:
+    return {
+        "service.name": "meridian",
+        "service.version": RELEASE,
+        "service.instance.id": f"{config.node.name}/{process}",
+        "cloud.region": config.node.region,
+        "host.name": config.node.name,
+    }

@@ -25,7 +25,7 @@ from itertools import filterfalse
 from typing import Protocol, Self
 
 from consensus.model.names import Digest, StoreId
-from consensus.system import clock
+from consensus.system import clock, tracing
 from replication.fetch import ledbat
 from replication.fetch.progress import Subscription
 from replication.fetch.ratelimit import PASSTHROUGH_CONSUMER, UNLIMITED, BandwidthLimiter
@@ -100,6 +100,7 @@ _FAILURE_OUTCOMES = {
     StoreUnavailable: "store_unavailable",
     StoreError: "store_failed",
 }
+OUTCOMES = ("stored", "passthrough", "suspended", "failed", *_FAILURE_OUTCOMES.values())  # Of a `TransferRecord`.
 
 
 def failure_outcome(error: TransferError | StoreError) -> str:
@@ -462,7 +463,12 @@ class Fetcher:
     async def _run(self, transfer: Transfer, after: Collection[asyncio.Task[None]]) -> None:
         started_at = clock.monotonic()
         try:
-            await transfer.run(self._blobs, self._downloads, after)
+            with tracing.child_span("fetch blob", transfer.blob_request.traceparent) as span:
+                try:
+                    await transfer.run(self._blobs, self._downloads, after)
+                finally:
+                    if span:
+                        _describe(span, transfer)
         finally:
             self._remove(transfer)
             self._planned.discard(transfer)
@@ -496,6 +502,15 @@ class Fetcher:
         if not failure:
             self._stats.record_stored(digest, lag_seconds)
         self._observe(TransferRecord(outcome, seconds, transfer.received_bytes, source_errors, lag_seconds))
+
+
+def _describe(span: tracing.Span, transfer: Transfer) -> None:
+    span.error = failure_outcome(transfer.failure) if transfer.failure and not transfer.suspended else ""
+    span.attributes = {
+        "meridian.blob.digest": str(transfer.blob_request.digest),
+        "meridian.blob.size_bytes": transfer.blob_request.size_bytes,
+        "meridian.blob.received_bytes": transfer.received_bytes,
+    }
 
 
 def _is_slow(transfer: Transfer) -> bool:

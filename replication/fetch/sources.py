@@ -14,11 +14,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import Protocol
 
 from consensus.model.names import Digest, StoreId
+from consensus.system import tracing
 from replication.fetch.verify import PartDigests
 from replication.peers.directory import PeerProtocolError
 
@@ -142,6 +143,7 @@ class BlobRequest:
     """A request to fetch a blob that is recorded in the metadata.
 
     `sources` lists the other stores that have the blob. `priority` applies while no reader is waiting for it.
+    `traceparent` names the span in which the request was created. A transfer belongs to the trace that started it.
     """
 
     digest: Digest
@@ -150,6 +152,7 @@ class BlobRequest:
     parts: bytes = b""  # The packed part digests, as in BlobDescriptor.
     pushed_ms: int = 0  # The time of the push, or 0 if unknown.
     priority: Priority = Priority.PREFETCH
+    traceparent: str = field(default_factory=tracing.traceparent, compare=False)
 
     @property
     def part_digests(self) -> PartDigests | None:

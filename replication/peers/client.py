@@ -23,7 +23,7 @@ from yarl import URL
 
 from consensus.errors import DECODE_ERRORS
 from consensus.model.names import Digest, StoreId
-from consensus.system import clock
+from consensus.system import clock, tracing
 from replication.peers.directory import (
     PeerBlobDenied,
     PeerBlobNotFound,
@@ -314,6 +314,8 @@ class PeerClient:
         url = URL(f"https://{address}{target}", encoded=True)
         name = f"{member}.{self._cluster_id}.meridian"
         options["ssl"] = self._tls() if callable(self._tls) else self._tls
+        if traceparent := tracing.traceparent():
+            options["headers"] = [*options.get("headers", ()), ("traceparent", traceparent)]
         with self._translate_errors(member):
             response = await self._session.request(method, url, server_hostname=name, allow_redirects=False, **options)
         try:

@@ -16,7 +16,9 @@ from cryptography.x509.oid import NameOID
 from consensus.system import clock
 
 
-def make_certificate(certificate: Path, key: Path, *, name: str = "localhost", also: Sequence[str] = ()) -> None:
+def make_certificate(
+    certificate: Path, key: Path, *, name: str = "localhost", also: Sequence[str] = (), days: int = 2
+) -> None:
     """Write a self-signed certificate for 127.0.0.1 and the addresses in `also`, and its key, to the given paths."""
     private_key = ec.generate_private_key(ec.SECP256R1())
     public_key = private_key.public_key()
@@ -30,7 +32,7 @@ def make_certificate(certificate: Path, key: Path, *, name: str = "localhost", a
         .public_key(public_key)
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - timedelta(minutes=1))
-        .not_valid_after(now + timedelta(days=2))
+        .not_valid_after(now + timedelta(days=days))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(public_key), critical=False)
         .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)

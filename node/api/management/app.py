@@ -138,6 +138,7 @@ class ManagementApp:
             await request.send(message)
 
         self._observer.request_started()
+        request.start_span()
         try:
             with suppress(ClientClosedRequest, ClientDisconnect):
                 await self._route({**scope, "app": self, _REQUEST: request}, receive, send_with_headers)

@@ -119,6 +119,7 @@ def with_cors(app: ASGIApp, origins: Sequence[str]) -> ASGIApp:
 async def _serve(context: Context, observer: Observer, match: Matcher, request: Request) -> None:
     started_at = clock.monotonic()
     observer.request_started()
+    request.start_span(may_start_trace=match is routes.match)  # A peer has made the sampling decision already.
     logs.request_id.set(request.request_id)
     options = parse_read_options(request)
     read_options.set(options)

@@ -11,7 +11,7 @@ from functools import lru_cache, partial
 
 from consensus.errors import ConsensusError
 from consensus.model.names import Digest, Reference, RepositoryName, parse_reference
-from consensus.system import clock
+from consensus.system import clock, tracing
 from node.access import Action
 from node.api.oci import routes
 from node.api.oci.blobs import blob_headers, blob_location, content_range
@@ -80,9 +80,12 @@ class PullFastPath:
         if sent is None:
             return False
         self._access.record_request(caller, client)
-        seconds, traceparent = clock.monotonic() - started_at, headers.get(b"traceparent", b"").decode("latin-1")
+        seconds, span = (
+            clock.monotonic() - started_at,
+            tracing.sample(headers.get(b"traceparent"), may_start_trace=True),
+        )
         record = RequestRecord(
-            request_id, method.decode(), route.name, sent[0], seconds, 0, sent[1], repository.value, client, traceparent
+            request_id, method.decode(), route.name, sent[0], seconds, 0, sent[1], repository.value, client, span
         )
         self._records.add(partial(self._record, record, caller.name, pull, sent[2]))
         return True

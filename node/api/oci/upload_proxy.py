@@ -25,7 +25,7 @@ STALL_SECONDS = 45.0  # Longer than a client may pause, so reaching it means tha
 RESPONSE_TIMEOUT_SECONDS = 20.0
 COMMIT_TIMEOUT_SECONDS = 120.0  # Completing an upload may require reading and syncing many gigabytes.
 
-_REQUEST_HEADERS = ("content-type", "content-length", "content-range", "authorization", "traceparent")
+_REQUEST_HEADERS = ("content-type", "content-length", "content-range", "authorization")
 _RESPONSE_HEADERS = frozenset(
     {"allow", "content-type", "docker-content-digest", "docker-upload-uuid", "location", "range", "retry-after"}
     | {"www-authenticate", "oci-chunk-min-length"}

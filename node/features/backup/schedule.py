@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sqlite3
+from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Annotated
 
@@ -103,9 +104,16 @@ async def list_backup_schedules(services: Services, _: ApiRequest) -> ScheduleSt
 
 async def run_schedules(context: ControllerContext) -> None:
     """Run each schedule when it is due, one at a time."""
+    try:
+        await _run_when_due(context)
+    finally:
+        _report(())  # The next leader reports the schedules.
+
+
+async def _run_when_due(context: ControllerContext) -> None:
     while True:
-        for stored, previous in await context.read(_schedules):
-            metrics.metrics().backup_last_success.labels(stored.name).set(previous.last_success_ms / 1000)
+        _report(schedules := await context.read(_schedules))
+        for stored, previous in schedules:
             if stored.version != previous.version or clock.wall_ms() >= previous.next_run_ms:
                 status = msgspec.json.encode(await _run(context, stored, previous))
                 await context.propose(WriteResources((ResourceWrite(STATUS_KIND, stored.name, status),)))
@@ -113,6 +121,16 @@ async def run_schedules(context: ControllerContext) -> None:
         for name in await context.read(_obsolete_statuses):
             await context.propose(WriteResources((ResourceWrite(STATUS_KIND, name, None),)))
         await asyncio.sleep(POLL_SECONDS)
+
+
+def _report(schedules: Sequence[tuple[StoredResource, ScheduleStatus]]) -> None:
+    gauges, statuses = metrics.metrics(), [status for _, status in schedules]
+    specs = {stored.name: msgspec.json.decode(stored.spec, type=BackupSchedule) for stored, _ in schedules}
+    metrics.replace_series(gauges.backup_interval, {name: spec.interval_seconds for name, spec in specs.items()})
+    metrics.replace_series(gauges.backup_last_success, {each.name: each.last_success_ms / 1000 for each in statuses})
+    metrics.replace_series(gauges.backup_failed, {each.name: bool(each.error) for each in statuses})
+    for name in specs:
+        gauges.backup_failures.labels(name)  # The series starts at 0.
 
 
 async def _run(context: ControllerContext, stored: StoredResource, previous: ScheduleStatus) -> ScheduleStatus:

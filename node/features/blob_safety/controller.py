@@ -46,10 +46,12 @@ async def keep_blobs_safe(context: ControllerContext) -> None:
 
 
 async def report_blobs(context: ControllerContext) -> None:
-    """Set the gauges of the blobs that are at risk, until cancelled. A standalone node has nothing to report."""
+    """Set the gauges of the reachable members and of the blobs at risk, until cancelled. Only a member has any."""
     gauges, lost = metrics.metrics(), 0
     while context.config.cluster.members:
         replies = await survey(context.cluster)
+        reachable = {name: reply is not None for name, reply in replies.items() if name != context.config.node.name}
+        metrics.replace_series(gauges.peer_reachable, reachable)
         layout, started_at = await context.read(partial(read_layout, context.config, replies)), clock.monotonic()
         safety = await assess(context.read, context.cluster, layout)
         gauges.lost_blobs.set(missing := safety.lost_blobs + safety.unreachable_blobs)

@@ -20,6 +20,7 @@ from node.controllers import ControllerContext
 from node.features.blob_safety.plan import Blob, Holder, Layout
 from node.features.blob_safety.queries import load_blobs
 from node.schemas.replication import MAX_DIGESTS, DigestText, Schema, StoreCopiesResponse
+from node.telemetry import metrics
 from replication.stores import StoreError
 
 BATCH_SIZE = 256  # The number of blobs that are handled in one step.
@@ -80,6 +81,7 @@ class Copier:
                 unreadable += [blob] if targets or layout.is_lost(blob.stores) else []
             elif targets and age > GIVE_UP_SECONDS:
                 self.has_skipped = True
+                metrics.metrics().copy_timeouts.inc()
             elif targets:
                 holder, repository = min(targets, key=lambda each: self._stalled_at.get(each[0].name, 0.0))
                 batches[holder].append((blob, repository))

@@ -14,6 +14,7 @@ from functools import partial
 from consensus.model.names import RepositoryName
 from consensus.model.policy import ReplicationPolicy
 from consensus.state.commands import BlobDescriptor
+from consensus.system import tracing
 from node.cluster.candidates import recipients
 from node.cluster.client import ClusterClient
 from node.cluster.local import LocalMember
@@ -64,12 +65,18 @@ class UploadAnnouncer:
         self, repository: RepositoryName, policy: ReplicationPolicy, signed_id: str, blob: CompletedUpload | None
     ) -> None:
         if len(self._tasks) < MAX_ANNOUNCEMENTS:
-            task = asyncio.get_running_loop().create_task(self._announce_to_all(repository, policy, signed_id, blob))
+            work = self._announce_to_all(repository, policy, signed_id, blob, tracing.traceparent())
+            task = asyncio.get_running_loop().create_task(work)
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
     async def _announce_to_all(
-        self, repository: RepositoryName, policy: ReplicationPolicy, signed_id: str, blob: CompletedUpload | None
+        self,
+        repository: RepositoryName,
+        policy: ReplicationPolicy,
+        signed_id: str,
+        blob: CompletedUpload | None,
+        parent: str,
     ) -> None:
         chosen = self._recipients.get(signed_id)
         if chosen is None:
@@ -85,4 +92,5 @@ class UploadAnnouncer:
             upload_id=signed_id,
             blob=blob,
         )
-        await asyncio.gather(*(self._cluster.call(member, replica.upload_mirrors, announcement) for member in chosen))
+        with tracing.child_span("announce upload", parent):
+            await asyncio.gather(*(self._cluster.call(name, replica.upload_mirrors, announcement) for name in chosen))

@@ -46,7 +46,7 @@ def test_member_serves_blobs_and_uploads_of_another_member(pair: ProcessCluster)
         )
         for _ in range(3):
             assert at_us.get(f"/v2/team/app/blobs/{digest}").content == content
-        eventually(lambda: 'meridian_fetches_total{outcome="stored"}' in us.admin("/metrics").text)
+        eventually(lambda: 'meridian_fetches_total{outcome="stored"} 1.0' in us.admin("/metrics").text)
         location = upload_path(at_eu.post("/v2/team/app/blobs/uploads/"))
         for client in (at_us, at_eu, at_us):
             location = upload_path(client.patch(location, content=b"part"))

@@ -60,7 +60,7 @@ def test_killed_processes_are_restarted(node: NodeProcess) -> None:
         with node.client() as client:
             assert client.get("/v2/team/app/manifests/v1").content == manifest
             push_image(client, f"again-{number}")
-    assert "meridian_process_restarts_total" in node.admin("/metrics").text
+    assert 'meridian_process_restarts_total{process="metadata"} 1.0' in node.admin("/metrics").text
 
 
 def test_reads_continue_and_writes_wait_while_metadata_server_restarts(node: NodeProcess) -> None:

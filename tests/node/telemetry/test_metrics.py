@@ -1,4 +1,4 @@
-"""Request metrics, the access log, the log format, multi-process metrics and traces."""
+"""Request metrics, the access log, the log format and multi-process metrics."""
 
 from __future__ import annotations
 
@@ -9,11 +9,9 @@ import os
 import select
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
-from http.server import BaseHTTPRequestHandler, HTTPServer
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -40,7 +38,6 @@ class Record(RequestRecord):
     bytes_out: int = 1000
     repository: str = "team/app"
     client: str = "127.0.0.1"
-    traceparent: str = ""
 
 
 @contextmanager
@@ -341,84 +338,3 @@ def test_supervisor_counts_restarts_on_a_full_disk(full_from_the_start: bool, tm
         tmp_path,
     )
     assert sample(out.encode(), 'meridian_process_restarts_total{process="metadata"}') == 1
-
-
-# --- Traces ---
-
-
-class _Collector(HTTPServer):
-    """An OTLP/HTTP collector that records the request bodies."""
-
-    def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), _Receiver)
-        self.received: list[tuple[str, bytes]] = []
-
-
-class _Receiver(BaseHTTPRequestHandler):
-    server: _Collector
-
-    def do_POST(self) -> None:
-        self.server.received.append((self.path, self.rfile.read(int(self.headers["content-length"]))))
-        self.send_response(200)
-        self.send_header("content-length", "0")
-        self.end_headers()
-
-    def log_message(self, format: str, *args: object) -> None:
-        """Suppress the request log."""
-
-
-@pytest.fixture
-def collector() -> Iterator[_Collector]:
-    server = _Collector()
-    thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.02})
-    thread.start()
-    yield server
-    server.shutdown()
-    thread.join()
-    server.server_close()
-
-
-def traced(collector: _Collector, ratio: float, records: list[Record]) -> list[dict[str, object]]:
-    endpoint = f"http://127.0.0.1:{collector.server_port}"
-    with pipe() as (reader, writer):
-        telemetry = TelemetryConfig(otlp_endpoint=endpoint, trace_ratio=ratio)
-        observe = RequestObserver("gateway-0", telemetry, descriptor=writer)
-        for record in records:
-            observe(record)
-        observe.close()
-        return read_lines(reader)
-
-
-def test_sampled_request_is_exported_as_a_span(collector: _Collector) -> None:
-    from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
-
-    (line,) = traced(collector, 1.0, [Record(seconds=1.5)])
-    ((path, body),) = collector.received
-    assert path == "/v1/traces"
-    (resource,) = ExportTraceServiceRequest.FromString(body).resource_spans
-    (span,) = resource.scope_spans[0].spans
-    assert span.name == "GET blob"
-    assert span.trace_id.hex() == line["trace_id"]
-    assert span.end_time_unix_nano - span.start_time_unix_nano == 1_500_000_000
-    attributes = {each.key: each.value for each in span.attributes}
-    assert attributes["http.response.status_code"].int_value == 200
-    assert attributes["meridian.request_id"].string_value == "r-1"
-
-
-def test_traceparent_sampling_flag_is_honoured(collector: _Collector) -> None:
-    trace, span = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
-    sampled, unsampled = (replace(Record(), traceparent=f"00-{trace}-{span}-{flag}") for flag in ("01", "00"))
-    first, second, third = traced(collector, 0.0, [sampled, unsampled, Record(traceparent="nonsense")])
-    assert first["trace_id"] == trace
-    assert "trace_id" not in second
-    assert "trace_id" not in third
-    ((_, body),) = collector.received
-    assert bytes.fromhex(trace) in body
-    assert bytes.fromhex(span) in body
-
-
-def test_unreachable_collector_does_not_raise(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.telemetry.tracing.EXPORT_SECONDS", 0.1)
-    observe = RequestObserver("gateway-0", TelemetryConfig(otlp_endpoint="http://127.0.0.1:9", access_log=False))
-    observe(Record())
-    observe.close()

@@ -16,6 +16,7 @@ from replication.fetch import scheduler
 from replication.fetch.sources import BlobLost, BlobRequest, SourcesUnreachable, TooManyTransfers, TransferCorrupt
 from replication.stores import StoreFailed, StoreUnavailable
 from tests.support.content import noise
+from tests.support.gateway.traces import PARENT_ID, TRACEPARENT, recorded_spans
 from tests.support.replication.fetching import (
     OTHER,
     PIECE,
@@ -301,3 +302,19 @@ async def test_download_survives_unavailable_store_but_not_failed_disk(
         await follow(fetcher, request)
         await until_idle(fetcher)
         assert (records[-1].outcome, len(gate.requests) > before) == ("stored", failure is StoreFailed)
+
+
+@on_virtual_time_with_threads
+async def test_transfer_is_traced_only_if_its_own_request_is(store: FilesystemStore) -> None:
+    gate = GatedSource()
+    gate.open.set()
+    first, second, queued, lost = (gate.add(b"traced %d" % number) for number in range(4))
+    del gate.contents[lost.digest]
+    traced = [replace(each, traceparent=TRACEPARENT) for each in (first, second, lost)]
+    with recorded_spans() as spans:
+        async with running_fetcher(store, gate) as (fetcher, records):
+            fetcher.prefetch([*traced[:2], queued, traced[2]])  # The task of a traced transfer starts `queued`.
+            await until(lambda: len(records) == 4)
+    assert {(span.name, span.parent_id) for span in spans} == {("fetch blob", PARENT_ID)}
+    errors = {span.attributes["meridian.blob.digest"]: span.error for span in spans}
+    assert errors == {str(first.digest): "", str(second.digest): "", str(lost.digest): "blob_lost"}

@@ -126,14 +126,14 @@ async def test_denied_request_reveals_nothing_about_repository(data_dir: Path) -
 
 async def test_every_request_is_recorded_for_telemetry(node: InProcessNode) -> None:
     await node.push_blob("team/app", b"12345")
-    await node.client.get("/v2/team/app/tags/list?n=x", headers={"traceparent": "00-aa-bb-01"})
+    await node.client.get("/v2/team/app/tags/list?n=x")
     await node.client.get("/nowhere")
     push, listing, unrouted = node.recorder.finished
     assert node.recorder.started == 3
     assert (push.method, push.route, push.repository, push.status) == ("POST", "uploads", "team/app", 201)
     assert (push.bytes_in, push.bytes_out, push.client) == (5, 0, "127.0.0.1")
     assert push.seconds > 0
-    assert (listing.status, listing.route, listing.traceparent) == (400, "tags", "00-aa-bb-01")
+    assert (listing.status, listing.route, listing.span) == (400, "tags", None)
     assert listing.bytes_out > 0
     assert (unrouted.route, unrouted.status, unrouted.repository) == ("unknown", 404, "")
 

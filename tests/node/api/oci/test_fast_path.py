@@ -24,6 +24,7 @@ from node.http.server import HttpServer
 from tests.support.content import noise
 from tests.support.gateway.node import InProcessNode, in_process_node
 from tests.support.gateway.policy import replace_policy
+from tests.support.gateway.traces import recorded_spans
 from tests.support.waiting import until
 
 TAG = "/v2/a/manifests/v1"
@@ -96,6 +97,16 @@ async def test_manifest_pulls_bypass_application(served: FastPathServer) -> None
             assert await served.compare_with_app(path, ("accept", IMAGE_INDEX), method=method) == 200
             assert await served.compare_with_app(path, ("authorization", "Bearer any"), method=method) == 200
     assert served.app_requests == 0
+
+
+async def test_sampled_pull_bypasses_application(served: FastPathServer) -> None:
+    records = served.node.recorder.finished
+    records.clear()
+    with recorded_spans():
+        await served.client.get(TAG, headers={"traceparent": TRACE})
+    await until(lambda: records)
+    assert records[0].span
+    assert (records[0].span.parent_id, served.app_requests) == ("2" * 16, 0)
 
 
 @pytest.mark.parametrize("size_bytes", [0, 4000, 200_000, 3_000_000])

@@ -1,0 +1,24 @@
+"""The copier counts the blobs that it could not copy in time."""
+
+from __future__ import annotations
+
+from unittest.mock import AsyncMock
+
+import pytest
+from prometheus_client import REGISTRY
+
+from consensus.model.names import Digest
+from node.features.blob_safety import copier
+from node.features.blob_safety.plan import Blob, CopyRule, Holder, Layout
+
+
+async def test_only_a_blob_that_needs_a_copy_counts_as_timed_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(copier, "GIVE_UP_SECONDS", -1.0)
+    digest, stores = Digest.parse("sha256:" + "0" * 64), frozenset({"a"})
+    blobs = [Blob(1, digest, 1, stores, ("team/app",)), Blob(2, digest, 1, stores, ("scratch/app",))]
+    holders = (Holder("eu-1", "eu", "a"), Holder("us-1", "us", "b"))
+    before = REGISTRY.get_sample_value("meridian_copy_timeouts_total") or 0
+    subject = copier.Copier(AsyncMock(read=AsyncMock(return_value=blobs)))
+    subject.add([1, 2])
+    await subject.step(Layout(holders, rules=(CopyRule(repositories=("scratch/**",), copies=1),)))
+    assert REGISTRY.get_sample_value("meridian_copy_timeouts_total") == before + 1

@@ -1,0 +1,48 @@
+"""Counters and histograms exist at zero before their first event."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from prometheus_client import Gauge
+from prometheus_client.parser import text_string_to_metric_families
+
+from consensus.version import RELEASE
+from node.gateway.initial_metrics import initial_series
+from node.telemetry.metrics import metrics
+
+PROGRAM = """
+from node.config.schema import Config, NodeConfig
+from node.gateway.initial_metrics import initialize_metrics
+from node.telemetry.metrics import metrics, render_metrics, replace_series
+initialize_metrics(Config(node=NodeConfig(name="eu-1", region="eu")))
+replace_series(metrics().peer_reachable, {"removed": 0, "returned": 0})
+replace_series(metrics().peer_reachable, {})
+replace_series(metrics().peer_reachable, {"returned": 1})
+print(render_metrics()[0].decode())
+"""
+
+
+def test_every_labelled_counter_and_histogram_has_initial_series() -> None:
+    labelled = {each for each in metrics().collectors() if each._labelnames and not isinstance(each, Gauge)}
+    assert not labelled - initial_series().keys(), "add these to node/gateway/initial_metrics.py"
+
+
+def test_first_scrape_has_every_counter_at_zero_and_no_removed_series(tmp_path: Path) -> None:
+    variables = {**os.environ, "PROMETHEUS_MULTIPROC_DIR": str(tmp_path)}
+    body = subprocess.check_output([sys.executable, "-c", PROGRAM], env=variables, text=True)
+    families = {each.name: each for each in text_string_to_metric_families(body)}
+    assert families.keys() == {each.describe()[0].name for each in metrics().collectors()}
+    counters = [each for each in families.values() if each.type in {"counter", "histogram"}]
+    assert {sample.value for each in counters for sample in each.samples} == {0}
+    assert {each.name for each in counters if not each.samples} == {
+        "meridian_backup_failures",
+        "meridian_policy_images",
+    }
+    assert 'meridian_http_requests_total{method="PUT",route="manifest",status="503"} 0.0' in body
+    assert f'meridian_build_info{{cluster_id="",node="eu-1",region="eu",release="{RELEASE}"}} 1.0' in body
+    peers = families["meridian_peer_reachable"].samples
+    assert [(each.labels, each.value) for each in peers] == [({"member": "returned"}, 1)]

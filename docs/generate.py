@@ -23,7 +23,7 @@ from node.config.schema import Config
 from node.features.enabled import KINDS, OPERATIONS
 from node.management.operation import PREFIX
 from node.supervisor import reload
-from node.telemetry.metrics import PolicyMetrics, metrics
+from node.telemetry.metrics import metrics
 
 HELP_COLUMNS = 88
 MARKER = re.compile(r"^<!-- generated: (\w+) -->$", re.MULTILINE)
@@ -75,7 +75,7 @@ def configuration_reference() -> Iterator[str]:
 def metrics_reference() -> Iterator[str]:
     """Yield a table of all metrics, sorted by name."""
     yield "| Metric | Type | Description |\n| --- | --- | --- |"
-    for metric in sorted(_collectors(metrics()), key=lambda collector: collector.describe()[0].name):
+    for metric in sorted(metrics().collectors(), key=lambda collector: collector.describe()[0].name):
         [family] = metric.describe()
         name = f"{family.name}_total" if family.type == "counter" else family.name
         labels = ", ".join(f"`{label}`" for label in metric._labelnames)  # The library has no public accessor.
@@ -126,14 +126,6 @@ def _describe_schema(schema: Mapping[str, Any]) -> str:
     bounds = " and ".join(text.format(f"{schema[key]:,}") for key, text in BOUNDS.items() if key in schema)
     example = f" such as `{schema['examples'][-1]}`" if "examples" in schema else ""
     return nouns.get(schema.get("type", ""), "an object") + example + (f" that is {bounds}" if bounds else "")
-
-
-def _collectors(group: object) -> Iterator[Any]:
-    for value in vars(group).values():
-        if isinstance(value, PolicyMetrics):
-            yield from _collectors(value)
-        elif hasattr(value, "describe"):
-            yield value
 
 
 def _reload_behaviour(restarts: frozenset[str]) -> str:

@@ -1,0 +1,289 @@
+# Run with `promtool test rules alerts.test.yaml`. Samples are one minute apart, unless a test sets an interval.
+# A test compares the list of all firing alerts, so it also fails if an unexpected alert fires.
+rule_files: [alerts.yaml]
+evaluation_interval: 1m
+tests:
+  - name: Prometheus has no targets.
+    interval: 1m
+    promql_expr_test:
+      - expr: &firing 'sum without (alertstate, job) (ALERTS{alertstate="firing"})'
+        eval_time: 6m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianNoMetrics", severity="critical"}'}
+  - name: A follower stops at minute 1, and is removed from the cluster and from the targets at minute 20.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x30}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x30}
+      - {series: 'up{job="meridian", instance="us-1"}', values: 1 0x18 stale}
+      - {series: 'meridian_peer_reachable{job="meridian", instance="eu-1", member="us-1"}', values: 1 0x18 stale}
+      - {series: 'meridian_is_leader{job="meridian", instance="eu-1"}', values: 1x30}
+      - {series: 'meridian_voters{job="meridian", instance="eu-1"}', values: 3x19 2x10}
+      - {series: 'meridian_tolerated_failures{job="meridian", instance="eu-1"}', values: 1 0x29}
+      - {series: 'meridian_lost_blobs{job="meridian", instance="eu-1"}', values: 0 4x18 0x10}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 5m}
+      - expr: *firing
+        eval_time: 17m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianNodeDown", severity="warning", instance="us-1"}'}
+          - {value: 1, labels: '{alertname="MeridianPeerUnreachable", severity="warning", member="us-1"}'}
+          - {value: 1, labels: '{alertname="MeridianNoFailureTolerance", severity="warning"}'}
+          - {value: 1, labels: '{alertname="MeridianBlobsLost", severity="critical"}'}
+      - {expr: *firing, eval_time: 21m}
+    alert_rule_test:
+      - alertname: MeridianPeerUnreachable
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {job: meridian, member: us-1, severity: warning}
+            exp_annotations:
+              summary: A member is unreachable from other members.
+              description: The peer API of us-1 is unreachable from 1 of the members.
+              runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianpeerunreachable
+  - name: The quorum is lost.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x20}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1 0x19}
+      - {series: 'meridian_members{job="meridian", instance="eu-1"}', values: 3x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianNoQuorum", severity="critical"}'}
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianNoQuorum", severity="critical"}'}
+          - {value: 1, labels: '{alertname="MeridianNodeNotReady", severity="warning", instance="eu-1"}'}
+  - name: One member has halted, and another disagrees with a voter.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x20}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x20}
+      - {series: 'meridian_members{job="meridian", instance="eu-1"}', values: 3x20}
+      - {series: 'meridian_hashes_disagree{job="meridian", instance="eu-1"}', values: 1x20}
+      - {series: 'up{job="meridian", instance="us-1"}', values: 1x20}
+      - {series: 'meridian_caught_up{job="meridian", instance="us-1"}', values: 0x20}
+      - {series: 'meridian_alarm{job="meridian", instance="us-1", kind="copied"}', values: 1x20}
+      - {series: 'meridian_alarm{job="meridian", instance="us-1", kind="removed"}', values: 0x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianMemberHalted", severity="critical", instance="us-1", kind="copied"}'}
+          - {value: 1, labels: '{alertname="MeridianMembersDisagree", severity="critical", instance="eu-1"}'}
+  - name: The metadata server keeps dying, so its gauges are absent.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x40}
+      - {series: 'meridian_process_restarts_total{job="meridian", instance="eu-1", process="metadata"}', values: 0+1x40}
+      - {series: 'meridian_controller_failures_total{job="meridian", instance="eu-1", controller="gc"}', values: 0+1x40}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 35m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianNodeNotReady", severity="warning", instance="eu-1"}'}
+          - {value: 1, labels: '{alertname="MeridianProcessRestarting", severity="warning", instance="eu-1", process="metadata"}'}
+          - {value: 1, labels: '{alertname="MeridianControllerFailing", severity="warning", instance="eu-1", controller="gc"}'}
+  - name: A single event is enough for these counters.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x40}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x40}
+      - {series: 'meridian_corrupt_blobs_total{job="meridian", instance="eu-1"}', values: 0x25 1x14}
+      - {series: 'meridian_audit_dropped_records_total{job="meridian", instance="eu-1"}', values: 0x25 1x14}
+      - {series: 'meridian_controller_missed_events_total{job="meridian", instance="eu-1", controller="gc"}',
+         values: 0 1x39}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 25m}
+      - expr: *firing
+        eval_time: 35m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianCorruptBlobs", severity="warning", instance="eu-1"}'}
+          - {value: 1, labels: '{alertname="MeridianAuditRecordsDropped", severity="warning", instance="eu-1"}'}
+          - {value: 1, labels: '{alertname="MeridianControllerFailing", severity="warning", instance="eu-1", controller="gc"}'}
+  - name: Requests fail and are slow.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x20}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x20}
+      - {series: 'meridian_http_requests_total{job="meridian", instance="eu-1", route="blob", status="200"}',
+         values: 0+90x20}
+      - {series: 'meridian_http_requests_total{job="meridian", instance="eu-1", route="blob", status="503"}',
+         values: 0+10x20}
+      - {series: 'meridian_s3_requests_total{job="meridian", instance="eu-1", status="ok"}', values: 0+90x20}
+      - {series: 'meridian_s3_requests_total{job="meridian", instance="eu-1", status="403"}', values: 0+10x20}
+      - {series: 'meridian_http_request_seconds_bucket{job="meridian", instance="eu-1", route="manifest", method="GET", le="1.0"}',
+         values: 0+80x20}
+      - {series: 'meridian_http_request_seconds_bucket{job="meridian", instance="eu-1", route="manifest", method="GET", le="5.0"}',
+         values: 0+100x20}
+      - {series: 'meridian_http_request_seconds_bucket{job="meridian", instance="eu-1", route="manifest", method="GET", le="+Inf"}',
+         values: 0+100x20}
+      - {series: 'meridian_log_append_seconds_bucket{job="meridian", instance="eu-1", le="1.0"}', values: 0+80x20}
+      - {series: 'meridian_log_append_seconds_bucket{job="meridian", instance="eu-1", le="5.0"}', values: 0+100x20}
+      - {series: 'meridian_log_append_seconds_bucket{job="meridian", instance="eu-1", le="+Inf"}', values: 0+100x20}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 9m}
+      - expr: *firing
+        eval_time: 18m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianRequestErrors", severity="critical", instance="eu-1"}'}
+          - {value: 1, labels: '{alertname="MeridianBucketErrors", severity="warning", instance="eu-1"}'}
+          - {value: 1, labels: '{alertname="MeridianPullsSlow", severity="warning", instance="eu-1"}'}
+          - {value: 1, labels: '{alertname="MeridianWritesSlow", severity="warning", instance="eu-1"}'}
+  - name: The disk fills up.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x30}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x30}
+      - {series: 'meridian_store_size_bytes{job="meridian", instance="eu-1"}', values: 1000x30}
+      - {series: 'meridian_store_min_free_bytes{job="meridian", instance="eu-1"}', values: 10x30}
+      - {series: 'meridian_store_free_bytes{job="meridian", instance="eu-1"}', values: 90x19 9x10}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianDiskLow", severity="warning", instance="eu-1"}'}
+      - expr: *firing
+        eval_time: 23m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianDiskLow", severity="warning", instance="eu-1"}'}
+          - {value: 1, labels: '{alertname="MeridianDiskFull", severity="critical", instance="eu-1"}'}
+  - name: Both certificates are 14 days from their expiry at minute 10.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x30}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x30}
+      - {series: 'meridian_certificate_expiry_timestamp_seconds{job="meridian", instance="eu-1"}', values: 1210200x30}
+      - {series: 'meridian_registry_certificate_expiry_timestamp_seconds{job="meridian", instance="eu-1"}',
+         values: 1210200x30}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 24m}
+      - expr: *firing
+        eval_time: 27m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianCertificateExpiring", severity="warning", instance="eu-1", certificate="member"}'}
+          - {value: 1, labels: '{alertname="MeridianCertificateExpiring", severity="warning", instance="eu-1", certificate="registry"}'}
+  - name: Replication is stuck.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x40}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x40}
+      - {series: 'meridian_copy_timeouts_total{job="meridian", instance="eu-1"}', values: 0+1x40}
+      - {series: 'meridian_single_copy_bytes{job="meridian", instance="eu-1"}', values: 5000x40}
+      - {series: 'meridian_policy_backlog_age_seconds{job="meridian", instance="eu-1"}', values: 3000+60x40}
+      - {series: 'meridian_policy_slo_burn_rate{job="meridian", instance="eu-1", rule="prod"}', values: 100x40}
+      - {series: 'meridian_policy_images_total{job="meridian", instance="eu-1", rule="prod", outcome="late"}',
+         values: 0+1x40}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 8m}
+      - expr: *firing
+        eval_time: 35m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianSingleCopyBlobs", severity="warning"}'}
+          - {value: 1, labels: '{alertname="MeridianReplicationBacklog", severity="warning", instance="eu-1"}'}
+          - {value: 1, labels: '{alertname="MeridianReplicationSloBurn", severity="critical", instance="eu-1", rule="prod"}'}
+  - name: An upgrade is abandoned, backups fail, and an SLO is narrowly missed.
+    interval: 5m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x300}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x300}
+      - {series: 'meridian_build_info{job="meridian", instance="eu-1", release="0.6.0"}', values: 1x300}
+      - {series: 'meridian_build_info{job="meridian", instance="us-1", release="0.7.0"}', values: 1x300}
+      - {series: 'meridian_backup_interval_seconds{job="meridian", instance="eu-1", schedule="hourly"}',
+         values: 3600x300}
+      - {series: 'meridian_backup_last_success_timestamp_seconds{job="meridian", instance="eu-1", schedule="hourly"}',
+         values: 1x300}
+      - {series: 'meridian_backup_last_run_failed{job="meridian", instance="eu-1", schedule="hourly"}',
+         values: 0x11 1x288}
+      - {series: 'meridian_policy_slo_burn_rate{job="meridian", instance="eu-1", rule="prod"}', values: 2x300}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 80m}
+      - expr: *firing
+        eval_time: 4h
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianBackupFailed", severity="warning", schedule="hourly"}'}
+      - expr: *firing
+        eval_time: 1441m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianBackupFailed", severity="warning", schedule="hourly"}'}
+          - {value: 1, labels: '{alertname="MeridianBackupOverdue", severity="critical", schedule="hourly"}'}
+          - {value: 1, labels: '{alertname="MeridianVersionSkew", severity="warning"}'}
+          - {value: 1, labels: '{alertname="MeridianReplicationSloBurn", severity="warning", instance="eu-1", rule="prod"}'}
+  - name: A healthy standalone node with daily backups restarts once.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x9 0x2 1x240}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x9 stale _x2 0 1x239}
+      - {series: 'meridian_is_leader{job="meridian", instance="eu-1"}', values: 1x250}
+      - {series: 'meridian_members{job="meridian", instance="eu-1"}', values: 1x250}
+      - {series: 'meridian_voters{job="meridian", instance="eu-1"}', values: 1x250}
+      - {series: 'meridian_tolerated_failures{job="meridian", instance="eu-1"}', values: 0x250}
+      - {series: 'meridian_store_size_bytes{job="meridian", instance="eu-1"}', values: 1000x250}
+      - {series: 'meridian_store_free_bytes{job="meridian", instance="eu-1"}', values: 200x250}
+      - {series: 'meridian_store_min_free_bytes{job="meridian", instance="eu-1"}', values: 10x250}
+      - {series: 'meridian_backup_interval_seconds{job="meridian", instance="eu-1", schedule="daily"}',
+         values: 86400x250}
+      - {series: 'meridian_backup_last_success_timestamp_seconds{job="meridian", instance="eu-1", schedule="daily"}',
+         values: 1x250}
+      - {series: 'meridian_backup_last_run_failed{job="meridian", instance="eu-1", schedule="daily"}', values: 0x250}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[4h])', eval_time: 4h}
+  - name: Prometheus scrapes one healthy follower. Some blobs have one copy by design.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x60}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x60}
+      - {series: 'meridian_members{job="meridian", instance="eu-1"}', values: 3x60}
+      - {series: 'meridian_voters{job="meridian", instance="eu-1"}', values: 3x60}
+      - {series: 'meridian_is_leader{job="meridian", instance="eu-1"}', values: 0x60}
+      - {series: 'meridian_tolerated_failures{job="meridian", instance="eu-1"}', values: 0x60}
+      - {series: 'meridian_single_copy_bytes{job="meridian", instance="eu-1"}', values: 5000x60}
+      - {series: 'meridian_copy_timeouts_total{job="meridian", instance="eu-1"}', values: 0x60}
+      - {series: 'meridian_certificate_expiry_timestamp_seconds{job="meridian", instance="eu-1"}', values: 3888000x60}
+      - {series: 'meridian_s3_requests_total{job="meridian", instance="eu-1", status="404"}', values: 0+10x60}
+      - {series: 'meridian_s3_requests_total{job="meridian", instance="eu-1", status="503"}', values: 0x60}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[1h])', eval_time: 1h}
+  - name: A rolling upgrade stops each node for three minutes, from minute 2, 6 and 10. The leader eu-1 is last.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="us-1"}', values: 1x1 0x2 1x50}
+      - {series: 'meridian_caught_up{job="meridian", instance="us-1"}', values: 1x1 stale _x2 0 1x49}
+      - {series: 'meridian_members{job="meridian", instance="us-1"}', values: 3x1 stale _x2 3x50}
+      - {series: 'meridian_build_info{job="meridian", instance="us-1", release="0.6.0"}', values: 1x1 stale}
+      - {series: 'meridian_build_info{job="meridian", instance="us-1", release="0.7.0"}', values: _x5 1x50}
+      - {series: 'up{job="meridian", instance="ap-1"}', values: 1x5 0x2 1x50}
+      - {series: 'meridian_caught_up{job="meridian", instance="ap-1"}', values: 1x5 stale _x2 0 1x49}
+      - {series: 'meridian_members{job="meridian", instance="ap-1"}', values: 3x5 stale _x2 3x50}
+      - {series: 'meridian_build_info{job="meridian", instance="ap-1", release="0.6.0"}', values: 1x5 stale}
+      - {series: 'meridian_build_info{job="meridian", instance="ap-1", release="0.7.0"}', values: _x9 1x50}
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x9 0x2 1x50}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x9 stale _x2 0 1x49}
+      - {series: 'meridian_members{job="meridian", instance="eu-1"}', values: 3x9 stale _x2 3x50}
+      - {series: 'meridian_build_info{job="meridian", instance="eu-1", release="0.6.0"}', values: 1x9 stale}
+      - {series: 'meridian_build_info{job="meridian", instance="eu-1", release="0.7.0"}', values: _x13 1x50}
+      - {series: 'meridian_is_leader{job="meridian", instance="eu-1"}', values: 1x9 stale _x2 0x50}
+      - {series: 'meridian_voters{job="meridian", instance="eu-1"}', values: 3x9 stale _x2 3x50}
+      - {series: 'meridian_tolerated_failures{job="meridian", instance="eu-1"}', values: 1 1 0x7 stale _x2 0x50}
+      - {series: 'meridian_is_leader{job="meridian", instance="us-1"}', values: 0 0 stale _x2 0x4 1x50}
+      - {series: 'meridian_voters{job="meridian", instance="us-1"}', values: 3 3 stale _x2 3x55}
+      - {series: 'meridian_tolerated_failures{job="meridian", instance="us-1"}', values: 0 0 stale _x2 0x8 1x50}
+      - {series: 'meridian_peer_reachable{job="meridian", instance="eu-1", member="us-1"}',
+         values: 1 1 0x3 1x3 stale _x2 1x50}
+      - {series: 'meridian_lost_blobs{job="meridian", instance="us-1"}', values: 0 0 stale _x2 0 4x7 0x50}
+      - {series: 'meridian_lost_blobs{job="meridian", instance="eu-1"}', values: 0 0 4x7 stale _x2 0x50}
+      - {series: 'meridian_http_requests_total{job="meridian", instance="us-1", route="blob", status="200"}',
+         values: 0 90 stale _x2 0+90x55}
+      - {series: 'meridian_http_requests_total{job="meridian", instance="us-1", route="blob", status="503"}',
+         values: 0 0 stale _x2 0 10 20 30x52}
+      - {series: 'meridian_http_requests_total{job="meridian", instance="us-1", route="health", status="503"}',
+         values: 0+60x60}
+      - {series: 'meridian_controller_failures_total{job="meridian", instance="us-1", controller="gc"}',
+         values: 0x9 3x50}
+      - {series: 'meridian_policy_slo_burn_rate{job="meridian", instance="us-1", rule="prod"}', values: 0x9 50x50}
+      - {series: 'meridian_policy_images_total{job="meridian", instance="us-1", rule="prod", outcome="late"}',
+         values: 0x9 1x50}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[1h])', eval_time: 1h}

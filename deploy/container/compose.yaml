@@ -1,0 +1,52 @@
+# A trial of three regions on one machine, without TLS. See docs/how-to/run-in-a-container.md.
+#   docker compose -f deploy/container/compose.yaml up
+name: meridian
+
+x-container: &container
+  build: {context: ../.., dockerfile: deploy/container/Containerfile}
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+
+x-node: &node
+  <<: *container
+  depends_on: {secrets: {condition: service_completed_successfully}}
+  stop_grace_period: 35s
+  healthcheck: {test: [CMD, meridian, status], interval: 10s, start_period: 60s}
+
+x-settings: &settings
+  MERIDIAN_NODE_GATEWAYS: "1"
+  MERIDIAN_LISTEN_ALLOW_PLAINTEXT: "true"
+  MERIDIAN_AUTH_INITIAL_ADMIN_PASSWORD_FILE: /secrets/admin-password
+  MERIDIAN_CLUSTER_ID: "00000000000000000000000000000001"
+  MERIDIAN_CLUSTER_CA_KEY: /secrets/ca.key
+  MERIDIAN_CLUSTER_MEMBERS: ap-1=ap:5200,eu-1=eu:5200,us-1=us:5200
+  MERIDIAN_CLUSTER_BOOTSTRAP: ap-1
+
+services:
+  secrets:  # Generates the CA key and the administrator's password on the first start.
+    <<: *container
+    volumes: ["secrets:/var/lib/meridian"]
+    entrypoint: [sh, -ec]
+    command:
+      - |
+        umask 077
+        test -s ca.key || openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out ca.key
+        test -s admin-password || openssl rand -hex -out admin-password 16
+  eu:
+    <<: *node
+    environment: {<<: *settings, MERIDIAN_NODE_REGION: eu, MERIDIAN_NODE_NAME: eu-1}
+    ports: ["127.0.0.1:5101:5000"]
+    volumes: ["eu:/var/lib/meridian", "secrets:/secrets:ro"]
+  us:
+    <<: *node
+    environment: {<<: *settings, MERIDIAN_NODE_REGION: us, MERIDIAN_NODE_NAME: us-1}
+    ports: ["127.0.0.1:5102:5000"]
+    volumes: ["us:/var/lib/meridian", "secrets:/secrets:ro"]
+  ap:
+    <<: *node
+    environment: {<<: *settings, MERIDIAN_NODE_REGION: ap, MERIDIAN_NODE_NAME: ap-1}
+    ports: ["127.0.0.1:5103:5000"]
+    volumes: ["ap:/var/lib/meridian", "secrets:/secrets:ro"]
+
+volumes: {secrets: {}, eu: {}, us: {}, ap: {}}

@@ -1,0 +1,76 @@
+{{/* The name of the StatefulSet. Its pods count from 1, so the pod RELEASE-eu-1 runs the member eu-1. */}}
+{{- define "meridian.name" -}}
+{{ .Release.Name }}-{{ .Values.region }}
+{{- end }}
+
+{{- define "meridian.selector" -}}
+app.kubernetes.io/name: meridian
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{- define "meridian.labels" -}}
+{{ include "meridian.selector" . }}
+app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+app.kubernetes.io/managed-by: {{ .Release.Service }}
+{{- end }}
+
+{{/* Checks the topology, and returns this release's entry of `regions` as JSON. */}}
+{{- define "meridian.region" -}}
+{{- $regions := .Values.regions }}
+{{- if not (hasKey $regions .Values.region) }}
+  {{- fail (printf "region %q is not one of the keys of regions %v: pass one with --set region=NAME" .Values.region (keys $regions | sortAlpha)) }}
+{{- end }}
+{{- $voters := list }}{{/* The region of each voter. */}}
+{{- $addresses := list }}
+{{- range $name, $region := $regions }}
+  {{- range $region.members }}
+    {{- if has .address $addresses }}{{ fail (printf "two members have the address %s: give each its own" .address) }}{{ end }}
+    {{- $addresses = append $addresses .address }}
+    {{- if eq .role "voter" }}{{ $voters = append $voters $name }}{{ end }}
+  {{- end }}
+{{- end }}
+{{- if not (has (len $voters) (list 1 3 5 7)) }}
+  {{- fail (printf "regions lists %d voters, but a cluster needs 1, 3, 5 or 7: change the role of a member" (len $voters)) }}
+{{- end }}
+{{- range $voters }}
+  {{- if and (ge (len $regions) 3) (lt (mul 2 (len (without $voters .))) (len $voters)) }}
+    {{- fail (printf "region %s has a majority of the voters, so its loss would stop all writes: move voters to other regions" .) }}
+  {{- end }}
+{{- end }}
+{{- toJson (get $regions .Values.region) }}
+{{- end }}
+
+{{/* The data of the ConfigMap: one meridian.toml for each pod, named after the pod. */}}
+{{- define "meridian.configFiles" -}}
+{{- $region := include "meridian.region" . | fromJson }}
+{{- $members := list }}
+{{- $voters := list }}
+{{- range $name, $each := .Values.regions }}
+  {{- range $index, $member := $each.members }}
+    {{- $memberName := printf "%s-%d" $name (add1 $index) }}
+    {{- $members = append $members (printf "%s=%s:5200" $memberName $member.address) }}
+    {{- if eq $member.role "voter" }}{{ $voters = append $voters $memberName }}{{ end }}
+  {{- end }}
+{{- end }}
+{{- $id := required "cluster.name is required, and must be the same in all regions" .Values.cluster.name | sha256sum | trunc 32 }}
+{{- $listen := dict "address" "0.0.0.0:5000" "admin" "0.0.0.0:5100" "raft" "0.0.0.0:5200" "peer_api" "0.0.0.0:5300" "allow_remote_admin" true }}
+{{- if .Values.tls.allowPlaintext }}
+  {{- $_ := set $listen "allow_plaintext" true }}
+{{- else }}
+  {{- $_ := merge $listen (dict "tls_certificate" "tls.crt" "tls_key" "tls.key") }}
+{{- end }}
+{{- range $index, $member := $region.members }}
+  {{- $config := dict "listen" (deepCopy $listen) "auth" (dict "mode" "rbac") }}
+  {{- $_ := set $config "node" (dict "region" $.Values.region "name" (printf "%s-%d" $.Values.region (add1 $index)) "data_dir" "/var/lib/meridian/data") }}
+  {{- $_ := set $config "cluster" (dict "id" $id "members" $members "bootstrap" (sortAlpha $voters | first) "role" $member.role "ca_key" "ca.key") }}
+  {{- if $.Values.initialAdminSecret }}{{ $_ := set $config.auth "initial_admin_password_file" "admin-password" }}{{ end }}
+{{ include "meridian.name" $ }}-{{ add1 $index }}.toml: |
+  {{- /* toToml would write whole numbers as floats. These JSON values are also valid TOML. */}}
+  {{- range $section, $keys := mergeOverwrite $config (deepCopy $.Values.config) ($region.config | default dict) }}
+  [{{ $section }}]
+    {{- range $key, $value := $keys }}
+  {{ $key }} = {{ toJson $value }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- end }}

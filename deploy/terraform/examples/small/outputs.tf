@@ -1,0 +1,19 @@
+output "url" {
+  description = "The URL of the registry."
+  value       = module.meridian.url
+}
+
+output "regions" {
+  description = "Each region's URL, VPC, bucket and security group."
+  value       = module.meridian.regions
+}
+
+output "nodes" {
+  description = "The nodes, with their addresses and instances."
+  value       = module.meridian.nodes
+}
+
+output "admin_password_command" {
+  description = "The command that prints the first password of the user `admin`."
+  value       = module.meridian.admin_password_command
+}

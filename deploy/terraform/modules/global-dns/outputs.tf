@@ -1,0 +1,14 @@
+output "name" {
+  description = "The name that resolves to the nearest healthy region."
+  value       = var.domain_name
+}
+
+output "regional_names" {
+  description = "The name that always resolves to one region, for each region."
+  value       = { for name, record in aws_route53_record.regional : name => record.name }
+}
+
+output "health_check_ids" {
+  description = "The id of each region's health check, for CloudWatch alarms."
+  value       = { for name, check in aws_route53_health_check.this : name => check.id }
+}

@@ -1,0 +1,26 @@
+variable "zone_id" {
+  description = "The id of the Route 53 hosted zone that contains `domain_name`."
+  type        = string
+}
+
+variable "domain_name" {
+  description = "The name that resolves to the nearest healthy region."
+  type        = string
+}
+
+variable "regions" {
+  description = "Each region's AWS region, and the DNS name and hosted zone id of its load balancer."
+  type        = map(object({ aws_region = string, dns_name = string, zone_id = string }))
+}
+
+variable "create_health_checks" {
+  description = "Whether Route 53 checks `/healthz` in each region. Its checkers reach only public addresses."
+  type        = bool
+  default     = true
+}
+
+variable "tags" {
+  description = "Tags for the health checks."
+  type        = map(string)
+  default     = {}
+}

@@ -1,0 +1,28 @@
+output "url" {
+  description = "The URL of the registry, which resolves to the nearest healthy region."
+  value       = "https://${module.global_dns.name}"
+}
+
+output "regions" {
+  description = "Each region's URL, VPC, bucket, KMS key, and the IAM role and security group of its nodes."
+  value = {
+    for name, region in module.region : name => {
+      url               = "https://${module.global_dns.regional_names[name]}"
+      vpc_id            = region.vpc_id
+      bucket            = region.bucket.name
+      kms_key_arn       = region.kms_key_arn
+      iam_role_name     = region.iam_role_name
+      security_group_id = region.security_group_id
+    }
+  }
+}
+
+output "nodes" {
+  description = "Each node's region, initial role, private address, instance, volume and configuration parameter."
+  value       = local.nodes
+}
+
+output "admin_password_command" {
+  description = "The command that prints the first password of the user `admin`."
+  value       = "aws secretsmanager get-secret-value --region ${local.primary_aws_region} --secret-id ${aws_secretsmanager_secret.this["admin-password"].name} --query SecretString --output text"
+}

@@ -1,0 +1,78 @@
+# The secrets are ephemeral values that go into write-only attributes, so neither the state nor a plan contains them.
+# Each is written once, and Secrets Manager replicates it to the other regions.
+
+ephemeral "tls_private_key" "ca" {
+  algorithm   = "ECDSA"
+  ecdsa_curve = "P256"
+}
+
+ephemeral "random_password" "admin" {
+  length  = 32
+  special = false
+}
+
+locals {
+  primary_aws_region = var.regions[var.primary_region].aws_region
+
+  secrets = merge(
+    {
+      ca-key         = "The key of the certificate authority with which Meridian's members authenticate each other"
+      admin-password = "The first password of Meridian's user admin"
+    },
+    local.uses_cloudfront ? { cloudfront-key = "The key with which Meridian signs CloudFront URLs" } : {},
+  )
+}
+
+resource "aws_secretsmanager_secret" "this" {
+  #checkov:skip=CKV2_AWS_57:The CA key is rotated in steps that involve every node, and the password is used only once.
+  for_each = local.secrets
+  region   = local.primary_aws_region
+
+  name                    = "${var.name}/${each.key}"
+  description             = each.value
+  kms_key_id              = module.region[var.primary_region].kms_key_arn
+  recovery_window_in_days = var.deletion_protection ? 30 : 0
+  tags                    = local.tags
+
+  dynamic "replica" {
+    for_each = { for name, region in var.regions : name => region if name != var.primary_region }
+
+    content {
+      region     = replica.value.aws_region
+      kms_key_id = module.region[replica.key].kms_key_arn
+    }
+  }
+}
+
+resource "aws_secretsmanager_secret_version" "ca_key" {
+  region = local.primary_aws_region
+
+  secret_id                = aws_secretsmanager_secret.this["ca-key"].id
+  secret_string_wo         = ephemeral.tls_private_key.ca.private_key_pem
+  secret_string_wo_version = 1
+
+  # After a rotation, the second label keeps this version from being deleted and then written again with a new key.
+  version_stages = ["AWSCURRENT", "terraform"]
+
+  lifecycle {
+    ignore_changes = [version_stages]
+  }
+}
+
+resource "aws_secretsmanager_secret_version" "admin_password" {
+  region = local.primary_aws_region
+
+  secret_id                = aws_secretsmanager_secret.this["admin-password"].id
+  secret_string_wo         = ephemeral.random_password.admin.result
+  secret_string_wo_version = 1
+}
+
+resource "aws_secretsmanager_secret_version" "cloudfront_key" {
+  count  = local.uses_cloudfront ? 1 : 0
+  region = local.primary_aws_region
+
+  secret_id        = aws_secretsmanager_secret.this["cloudfront-key"].id
+  secret_string_wo = var.cloudfront_private_key
+  # The private key is written again whenever the public key changes.
+  secret_string_wo_version = parseint(substr(sha256(trimspace(var.cloudfront_public_key)), 0, 7), 16)
+}

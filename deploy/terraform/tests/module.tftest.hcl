@@ -1,0 +1,171 @@
+# These tests only plan, with a mock of the AWS provider. Run them with `tofu test`.
+
+mock_provider "aws" {
+  mock_data "aws_availability_zones" {
+    defaults = { names = ["zone-b", "zone-a", "zone-c"] }
+  }
+  mock_data "aws_partition" {
+    defaults = { partition = "aws" }
+  }
+  mock_data "aws_ssm_parameter" {
+    defaults = { insecure_value = "ami-0123456789abcdef0" }
+  }
+  mock_resource "aws_kms_key" {
+    defaults = { arn = "arn:aws:kms:eu-central-1:123456789012:key/test" }
+  }
+  mock_resource "aws_lb" {
+    defaults = { arn = "arn:aws:elasticloadbalancing:eu-central-1:123456789012:loadbalancer/net/test/1" }
+  }
+  mock_resource "aws_lb_target_group" {
+    defaults = { arn = "arn:aws:elasticloadbalancing:eu-central-1:123456789012:targetgroup/test/1" }
+  }
+  mock_resource "aws_acm_certificate" {
+    defaults = {
+      arn = "arn:aws:acm:eu-central-1:123456789012:certificate/test"
+      domain_validation_options = [{
+        domain_name           = "registry.example.com"
+        resource_record_name  = "_1.registry.example.com."
+        resource_record_type  = "CNAME"
+        resource_record_value = "_2.acm-validations.aws."
+      }]
+    }
+  }
+}
+
+override_resource {
+  target = random_id.cluster
+  values = { hex = "0123456789abcdef0123456789abcdef" }
+}
+
+variables {
+  domain_name    = "registry.example.com"
+  zone_id        = "Z1"
+  bundle_path    = "versions.tf" # Any file will do for a plan.
+  primary_region = "eu"
+  regions = {
+    eu = { aws_region = "eu-central-1", cidr = "10.1.0.0/16", voters = 1, nodes = 2 }
+    us = { aws_region = "us-east-2", cidr = "10.2.0.0/16", voters = 1 }
+    ap = { aws_region = "ap-southeast-1", cidr = "10.3.0.0/16", voters = 1 }
+  }
+}
+
+run "three_regions" {
+  command = plan
+
+  variables {
+    settings = { gc = { grace_seconds = 60 }, auth = { token_seconds = 300 } }
+  }
+
+  assert {
+    condition     = keys(aws_vpc_peering_connection.this) == ["ap/eu", "ap/us", "eu/us"] && length(aws_route.peer) == 6
+    error_message = "Each pair of regions needs one connection, and a route in each direction."
+  }
+
+  assert {
+    condition     = [for node in output.nodes : node.role] == ["voter", "voter", "learner", "voter"]
+    error_message = "Only the first nodes of a region vote."
+  }
+
+  assert {
+    condition = alltrue([
+      for line in ["grace_seconds = 60", "token_seconds = 300", "mode = \"rbac\"", "bootstrap = \"ap-1\""] :
+      strcontains(aws_ssm_parameter.config["eu-2"].insecure_value, line)
+    ])
+    error_message = "The settings must be merged with the module's own keys."
+  }
+
+  assert {
+    condition     = length(module.global_dns.health_check_ids) == 3 && output.regions.us.url == "https://us.registry.example.com"
+    error_message = "Each region needs a health check and a name of its own."
+  }
+}
+
+run "existing_vpc_with_restricted_clients" {
+  command = plan
+
+  variables {
+    client_cidrs = ["192.0.2.0/24"]
+    regions = {
+      eu = {
+        aws_region = "eu-central-1", cidr = "10.0.0.0/12", voters = 3, nodes = 3
+        vpc        = { id = "vpc-1", node_subnet_ids = ["s-1", "s-2"], load_balancer_subnet_ids = ["s-3"], route_table_ids = ["r-1", "r-2"] }
+      }
+      us = { aws_region = "us-east-2", cidr = "10.16.0.0/16" }
+    }
+  }
+
+  assert {
+    condition     = output.regions.eu.vpc_id == "vpc-1" && aws_route.peer["eu/us/1"].route_table_id == "r-2"
+    error_message = "The given VPC and each of its route tables must be used."
+  }
+}
+
+run "internal_without_peering" {
+  command = plan
+
+  variables {
+    internal       = true
+    create_peering = false
+  }
+
+  assert {
+    condition     = length(module.global_dns.health_check_ids) == 0 && length(aws_route.peer) == 0
+    error_message = "Route 53 cannot check private addresses, and no peering was requested."
+  }
+}
+
+run "region_with_a_majority" {
+  command         = plan
+  expect_failures = [var.regions]
+
+  variables {
+    regions = {
+      eu = { aws_region = "eu-central-1", cidr = "10.1.0.0/16", voters = 2, nodes = 2 }
+      us = { aws_region = "us-east-2", cidr = "10.2.0.0/16", voters = 1 }
+      ap = { aws_region = "ap-southeast-1", cidr = "10.3.0.0/16" }
+    }
+  }
+}
+
+run "even_number_of_voters" {
+  command         = plan
+  expect_failures = [var.regions]
+
+  variables {
+    regions = { eu = { aws_region = "eu-central-1", cidr = "10.1.0.0/16", voters = 2, nodes = 2 } }
+  }
+}
+
+run "more_voters_than_nodes" {
+  command         = plan
+  expect_failures = [var.regions]
+
+  variables {
+    regions = { eu = { aws_region = "eu-central-1", cidr = "10.1.0.0/16", voters = 3 } }
+  }
+}
+
+run "overlapping_networks" {
+  command         = plan
+  expect_failures = [var.regions]
+
+  variables {
+    regions = {
+      eu = { aws_region = "eu-central-1", cidr = "10.1.0.0/16", voters = 1 }
+      us = { aws_region = "us-east-2", cidr = "10.1.200.0/24" }
+    }
+  }
+}
+
+run "invalid_inputs" {
+  command         = plan
+  expect_failures = [var.domain_name, var.primary_region, var.monitoring_cidrs, var.settings, var.bundle_path]
+
+  variables {
+    domain_name      = "https://registry.example.com"
+    primary_region   = "sa"
+    monitoring_cidrs = ["0.0.0.0/0"]
+    settings         = { node = { name = "same-everywhere" } }
+    bundle_path      = "missing.tar.gz"
+  }
+}

@@ -1,0 +1,207 @@
+variable "name" {
+  description = "The name of the cluster, which must be unique in the account. Do not change it later."
+  type        = string
+  default     = "meridian"
+
+  validation {
+    condition     = can(regex("^[a-z]([a-z0-9-]{0,14}[a-z0-9])?$", var.name)) && !can(regex("^(aws|ssm|internal)", var.name))
+    error_message = "name must have at most 16 lower-case letters, digits and hyphens. It must start with a letter, but not with aws, ssm or internal."
+  }
+}
+
+variable "domain_name" {
+  description = "The name that clients use, such as `registry.example.com`. Each region also gets `REGION.` in front of it."
+  type        = string
+
+  validation {
+    condition     = can(regex("^([a-z0-9]([a-z0-9-]*[a-z0-9])?\\.)+[a-z][a-z0-9-]+$", var.domain_name))
+    error_message = "domain_name must be a host name in lower case, without a scheme, a port or a trailing dot."
+  }
+}
+
+variable "zone_id" {
+  description = "The id of the public Route 53 hosted zone that contains `domain_name`."
+  type        = string
+}
+
+variable "bundle_path" {
+  description = "The path of the bundle that `make dist` builds. Only instances that are created afterwards install it."
+  type        = string
+
+  validation {
+    condition     = fileexists(var.bundle_path)
+    error_message = "bundle_path must name an existing file. Run `make dist` to build dist/meridian-linux-x86_64.tar.gz."
+  }
+}
+
+variable "regions" {
+  description = "The regions, keyed by their names in Meridian. README.md describes the attributes."
+  type = map(object({
+    aws_region         = string
+    cidr               = string
+    nodes              = optional(number, 1)
+    voters             = optional(number, 0)
+    instance_type      = optional(string, "m7i.large")
+    volume_size_gib    = optional(number, 100)
+    ami_id             = optional(string)
+    availability_zones = optional(list(string))
+    vpc = optional(object({
+      id                       = string
+      node_subnet_ids          = list(string)
+      load_balancer_subnet_ids = list(string)
+      route_table_ids          = optional(list(string), [])
+    }))
+  }))
+
+  validation {
+    condition     = alltrue([for name in keys(var.regions) : can(regex("^[a-z]([a-z0-9-]{0,13}[a-z0-9])?$", name))])
+    error_message = "A region's name must have at most 15 lower-case letters, digits and hyphens, and start with a letter."
+  }
+
+  validation {
+    condition     = length(distinct(values(var.regions)[*].aws_region)) == length(var.regions)
+    error_message = "Each region needs its own aws_region, because Route 53 allows one latency record for each."
+  }
+
+  validation {
+    condition = alltrue([
+      for region in var.regions :
+      region.nodes % 1 == 0 && region.voters % 1 == 0 && region.voters >= 0 && region.nodes >= max(1, region.voters)
+    ]) && sum(concat([0], values(var.regions)[*].nodes)) <= 64
+    error_message = "Each region needs a whole number of nodes: at least one, and at least as many as its voters. A cluster has at most 64."
+  }
+
+  validation {
+    condition     = contains([1, 3, 5, 7], sum(concat([0], values(var.regions)[*].voters)))
+    error_message = "The regions must have 1, 3, 5 or 7 voters in total. Set voters = 1 in three regions, and leave it out in the others."
+  }
+
+  validation {
+    condition = length(var.regions) < 3 || alltrue([
+      for region in var.regions : 2 * region.voters <= sum(values(var.regions)[*].voters)
+    ])
+    error_message = "With three or more regions, none may hold a majority of the voters, because losing it would stop all writes."
+  }
+
+  validation {
+    condition = alltrue([
+      for region in var.regions :
+      try(cidrsubnet(region.cidr, 0, 0) == region.cidr && can(cidrnetmask(region.cidr)), false) &&
+      (region.vpc != null || can(regex("/(1[6-9]|2[0-4])$", region.cidr)))
+    ])
+    error_message = "Each cidr must be an IPv4 network such as 10.1.0.0/16. For a new VPC, its prefix length must be from 16 to 24."
+  }
+
+  validation {
+    # Two networks overlap if one of them contains the first address of the other.
+    condition = alltrue(flatten([
+      for a, outer in var.regions : [
+        for b, inner in var.regions :
+        a == b || try(cidrsubnet("${cidrhost(inner.cidr, 0)}/${split("/", outer.cidr)[1]}", 0, 0) != outer.cidr, true)
+      ]
+    ]))
+    error_message = "The cidr networks of the regions must not overlap."
+  }
+
+  validation {
+    condition     = !var.create_peering || alltrue([for region in var.regions : try(length(region.vpc.route_table_ids) > 0, true)])
+    error_message = "An existing vpc needs the route_table_ids of its node subnets, unless create_peering is false."
+  }
+}
+
+variable "primary_region" {
+  description = "The region that holds the primary copy of the secrets. It has no other role. Do not change it later."
+  type        = string
+
+  validation {
+    condition     = contains(keys(var.regions), var.primary_region)
+    error_message = "primary_region must be a key of regions."
+  }
+}
+
+variable "create_peering" {
+  description = "Whether to peer the VPCs. Turn it off if they are connected already, for example by transit gateways."
+  type        = bool
+  default     = true
+}
+
+variable "internal" {
+  description = "Whether the load balancers have only private addresses. DNS then cannot detect a region's loss of quorum."
+  type        = bool
+  default     = false
+}
+
+variable "client_cidrs" {
+  description = "The IPv4 networks from which clients may connect."
+  type        = list(string)
+  default     = ["0.0.0.0/0"]
+
+  validation {
+    condition     = length(var.client_cidrs) > 0 && alltrue([for cidr in var.client_cidrs : can(cidrnetmask(cidr))])
+    error_message = "client_cidrs must list at least one network, and only IPv4 networks such as 192.0.2.0/24."
+  }
+}
+
+variable "monitoring_cidrs" {
+  description = "The IPv4 networks that may read the metrics and the status of the nodes, on port 5100."
+  type        = list(string)
+  default     = []
+
+  validation {
+    condition     = alltrue([for cidr in var.monitoring_cidrs : can(cidrnetmask(cidr)) && !endswith(cidr, "/0")])
+    error_message = "monitoring_cidrs must list IPv4 networks, and not 0.0.0.0/0, because that port has no authentication."
+  }
+}
+
+variable "settings" {
+  description = "Further keys of `meridian.toml` for all nodes, by section. A node reads them when it starts or reloads."
+  type        = any
+  default     = {}
+
+  validation {
+    condition     = try(alltrue([for section in keys(var.settings) : length(keys(var.settings[section])) >= 0]), false)
+    error_message = "settings must map sections to their keys, such as { gc = { grace_seconds = 3600 } }."
+  }
+
+  validation {
+    condition     = try(length(setintersection(keys(var.settings.node), ["name", "region", "data_dir"])) == 0, true)
+    error_message = "settings cannot change node.name, node.region or node.data_dir."
+  }
+}
+
+variable "iam_policy_arns" {
+  description = "Further IAM policies for the nodes, by any name, for example for a bucket of backups."
+  type        = map(string)
+  default     = {}
+}
+
+variable "cloudfront_public_key" {
+  description = "An RSA-2048 public key in PEM format. If it is set, clients download layers through CloudFront."
+  type        = string
+  default     = null
+}
+
+variable "cloudfront_private_key" {
+  description = "The private key for `cloudfront_public_key`. It is stored in Secrets Manager, and not in the state."
+  type        = string
+  default     = null
+  sensitive   = true
+  ephemeral   = true
+
+  validation {
+    condition     = var.cloudfront_public_key == null || can(regex("PRIVATE KEY-----", var.cloudfront_private_key))
+    error_message = "cloudfront_public_key needs its private key, in PEM format, in cloudfront_private_key."
+  }
+}
+
+variable "deletion_protection" {
+  description = "Whether a destroy of the cluster, or the removal of a region, is refused."
+  type        = bool
+  default     = true
+}
+
+variable "tags" {
+  description = "Tags for all resources."
+  type        = map(string)
+  default     = {}
+}

@@ -15,12 +15,13 @@ PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist loadfile $(ARGS)
 ROUNDS ?= 100
 SEEDS ?= 10000
 RUNS ?= 150
+ARCH ?= x86_64
 
 # Without cached bytecode, every node that a test starts would compile all modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help up down demo test test-e2e test-slow test-chaos test-chaos-smoke coverage conformance soak fuzz check \
-	test-identity format docs docs-serve lock clean bench bench-compare bench-wan bench-layers bench-durable bench-s3 bench-pulls \
+	test-identity test-deploy dist format docs docs-serve lock clean bench bench-compare bench-wan bench-layers bench-durable bench-s3 bench-pulls \
 	bench-leases bench-learners
 
 help: ## List the targets.
@@ -51,6 +52,20 @@ down: $(RUNTIME) ## Stop the regions that `make up` started.
 demo: $(RUNTIME) ## Push a small image to one region and pull it from the others.
 	@exec $(BIN)/meridian local demo
 
+# The bundle's packages must suit the servers, which have Python 3.11 and at least glibc 2.34, and not this machine.
+dist: $(RUNTIME) ## Build the wheel, and a bundle that installs a systemd service without a network (ARCH).
+	rm -rf dist build/bundle
+	mkdir -p build/bundle/meridian
+	cp deploy/systemd/* build/bundle/meridian
+	$(BIN)/hatchling build --target wheel
+	$(BIN)/pip download --quiet --disable-pip-version-check --no-deps --require-hashes -r requirements.lock \
+		--python-version 3.11 $(foreach tag,_2_34 _2_28 _2_26 _2_17 2014,--platform manylinux$(tag)_$(ARCH)) \
+		--only-binary :all: --no-binary pysyncobj --dest build/bundle/meridian/wheels
+	$(BIN)/pip wheel --quiet --disable-pip-version-check --no-deps --use-pep517 --wheel-dir build/bundle/meridian/wheels \
+		dist/*.whl build/bundle/meridian/wheels/*.tar.gz
+	rm build/bundle/meridian/wheels/*.tar.gz
+	tar -C build/bundle --owner=0 --group=0 -czf dist/meridian-linux-$(ARCH).tar.gz meridian
+
 test: $(DEV) ## Run the fast tests, which need only Python (JOBS; ARGS is passed to pytest).
 	$(PYTEST) --tier=fast
 
@@ -63,6 +78,10 @@ test-slow: $(DEV) ## Run the longest e2e tests, such as upgrades and membership 
 test-identity: $(DEV) ## Test logins with real Keycloak, Chromium and kube-apiserver, which CI does not run.
 	@.ci/install-clients identity
 	$(BIN)/python -m pytest --tier=identity tests/identity $(ARGS)
+
+test-deploy: $(DEV) dist ## Test everything in deploy/ with moto, containers, Kubernetes and Prometheus (needs root).
+	@.ci/install-clients deploy
+	MERIDIAN_REQUIRE_CLIENTS=1 $(BIN)/python -m pytest tests/deploy tests/e2e/node/test_tracing.py $(ARGS)
 
 test-chaos: $(DEV) ## Run the fault injection and property tests with a fresh random seed (MERIDIAN_SEED).
 	MERIDIAN_SEED=$${MERIDIAN_SEED:-random} $(PYTEST) --tier=chaos

@@ -44,8 +44,8 @@ hypothesis.settings.load_profile("meridian")
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 STRICT = os.environ.get("MERIDIAN_REQUIRE_CLIENTS") == "1"
-TIERS = ("fast", "e2e", "slow", "chaos", "identity")
-TIER_OF_DIRECTORY = {"e2e": "e2e", "clients": "e2e", "chaos": "chaos", "identity": "identity"}
+TIERS = ("fast", "e2e", "slow", "chaos", "identity", "deploy")
+TIER_OF_DIRECTORY = {"e2e": "e2e", "clients": "e2e", "chaos": "chaos", "identity": "identity", "deploy": "deploy"}
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -1,14 +1,17 @@
 """Runs skopeo against a single node and against three regions."""
 
+import gzip
 import json
 import socket
 from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
-from chaos.harness.images import IMAGE_MANIFEST
+from chaos.harness.images import IMAGE_MANIFEST, digest_of
 from tests.clients.inspection import RegistryInspector
-from tests.clients.layouts import DOCKER_LIST, DOCKER_MANIFEST, Layout, encode_json, only_digest
+from tests.clients.layouts import DOCKER_LIST, DOCKER_MANIFEST, Layout, encode_json, layer, only_digest
 from tests.clients.workspace import Workspace
 
 NO_TLS_VERIFY = ("--src-tls-verify=false", "--dest-tls-verify=false")
@@ -134,3 +137,27 @@ def test_layer_with_urls_is_neither_required_nor_fetched(
         listener.setblocking(False)
         with pytest.raises(BlockingIOError):  # A connection would be waiting, even if its client had closed it.
             listener.accept()
+
+
+def test_encrypted_layer_is_stored_without_its_plaintext(
+    workspace: Workspace, inspector: RegistryInspector, repository: str, target: str, tmp_path: Path
+) -> None:
+    key, public, private = rsa.generate_private_key(65537, 2048), tmp_path / "public.pem", tmp_path / "private.pem"
+    public.write_bytes(key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo))
+    private.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    layout, plain = Layout(tmp_path / "image"), layer({"secret.txt": b"confidential"})
+    layout.tag("v1", layout.add_image(layers=[plain]))
+
+    copy(workspace, f"oci:{layout.directory}:v1", f"{target}:v1", f"--encryption-key=jwe:{public}")
+    stored = inspector.tree(repository, "v1")
+    manifest = json.loads(stored[inspector.digest(repository, "v1")])
+    (encrypted,) = manifest["layers"]
+    assert encrypted["mediaType"].endswith("+encrypted")
+    assert not inspector.exists(f"{repository}/blobs/{digest_of(plain.content)}")
+    assert not [content for content in stored.values() if b"confidential" in content or plain.content in content]
+    with pytest.raises(gzip.BadGzipFile):
+        gzip.decompress(stored[encrypted["digest"]])
+    assert b"/bin/app" in stored[manifest["config"]["digest"]]  # The config is not encrypted.
+
+    copy(workspace, f"{target}:v1", f"oci:{tmp_path}/back:v1", f"--decryption-key={private}")
+    assert plain.content in Layout(tmp_path / "back").tree(only_digest(tmp_path / "back")).values()

@@ -1,0 +1,80 @@
+"""The container image, and the Compose file that runs it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from chaos.harness.ports import free_ports
+from tests.support.certificates import make_certificate
+from tests.support.deploy.containers import Podman, private_podman
+from tests.support.deploy.image import IMAGE, PASSWORD, admin_client, build_image, can_log_in
+from tests.support.deploy.tools import ROOT, run
+from tests.support.oci_client import push_image
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.timeout(900)
+
+HARDENED = ("--read-only", "--read-only-tmpfs=false", "--cap-drop=all", "--security-opt=no-new-privileges")
+
+
+@pytest.fixture(scope="module")
+def podman() -> Iterator[Podman]:
+    with private_podman() as podman:
+        build_image(podman)
+        yield podman
+
+
+def test_image_serves_a_push_without_privileges_and_keeps_it_in_its_volume(podman: Podman, tmp_path: Path) -> None:
+    make_certificate(tmp_path / "tls.crt", tmp_path / "tls.key")
+    (tmp_path / "password").write_text(PASSWORD)
+    tmp_path.chmod(0o755)
+    address, admin = (f"127.0.0.1:{port}" for port in free_ports(2))
+    options = [*HARDENED, "--network=host", "--volume=data:/var/lib/meridian", f"--volume={tmp_path}:/secrets:ro"]
+    options += [f"--env=MERIDIAN_LISTEN_ADDRESS={address}", f"--env=MERIDIAN_LISTEN_ADMIN={admin}"]
+    options += [
+        "--env=MERIDIAN_LISTEN_TLS_CERTIFICATE=/secrets/tls.crt",
+        "--env=MERIDIAN_LISTEN_TLS_KEY=/secrets/tls.key",
+    ]
+    options += ["--env=MERIDIAN_AUTH_INITIAL_ADMIN_PASSWORD_FILE=/secrets/password"]
+    with admin_client(address, tmp_path / "tls.crt") as client:
+        container = podman("run", "--detach", *options, IMAGE)
+        eventually(lambda: can_log_in(client), 180)
+        manifest = push_image(client, "v1")
+        assert client.get("/v2/team/app/manifests/v1", auth=None).status_code == 401
+        status = podman("exec", container, "cat", "/proc/1/status")
+        assert "Uid:\t10001\t10001" in status
+        assert "CapBnd:\t0000000000000000" in status
+        podman("exec", container, "meridian", "status")
+        podman("stop", "--time=35", container)
+        assert podman("wait", container) == "0"
+
+        podman("run", "--detach", *options, IMAGE)
+        eventually(lambda: can_log_in(client), 180)
+        assert client.get("/v2/team/app/manifests/v1").content == manifest
+        assert client.get(f"/v2/team/app/blobs/{json.loads(manifest)['layers'][0]['digest']}").content == b"v1" * 100
+
+
+def test_image_refuses_to_start_without_tls(podman: Podman) -> None:
+    result = podman.unchecked("run", "--network=none", *HARDENED, IMAGE)
+    assert result.returncode != 0
+    assert "without TLS" in result.stderr
+
+
+def test_services_of_the_compose_file_have_valid_configurations(podman: Podman) -> None:
+    """Compose needs a Docker engine, so this runs each service's container with the settings that Compose reports."""
+    compose = run("docker-compose", "--file", ROOT / "deploy/container/compose.yaml", "config", "--format=json")
+    services = json.loads(compose)["services"]
+
+    def run_service(name: str, *command: str) -> None:
+        options = [f"--env={key}={value}" for key, value in services[name].get("environment", {}).items()]
+        options += [f"--volume={each['source']}:{each['target']}" for each in services[name]["volumes"]]
+        podman("run", "--network=none", *HARDENED, *options, f"--entrypoint={command[0]}", IMAGE, *command[1:])
+
+    run_service("secrets", *services["secrets"]["entrypoint"], *services["secrets"]["command"])
+    for region in ("eu", "us", "ap"):
+        run_service(region, "meridian", "config", "check")
+        assert [port["host_ip"] for port in services[region]["ports"]] == ["127.0.0.1"]

@@ -1,0 +1,73 @@
+"""Podman with storage of its own, so that tests neither see nor change the machine's images and containers."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from tests.support.deploy.tools import DEPLOY_TOOLS, require_root, run, run_unchecked
+
+BASE_IMAGE = "localhost/base:bookworm"
+DOWNLOADS = DEPLOY_TOOLS / "downloads"  # The packages of requirements.lock, for `pip --no-index --find-links`.
+# Podman's default limits can be above those that this process is allowed to set.
+_CONTAINERS_CONF = """
+[containers]
+default_ulimits = ["nofile=4096:4096", "nproc=4096:4096"]
+[engine]
+cgroup_manager = "cgroupfs"
+events_logger = "none"
+runtime = "runc"
+tmp_dir = "{directory}/tmp"
+[network]
+network_config_dir = "{directory}/networks"
+"""
+_STORAGE_CONF = """
+[storage]
+driver = "overlay"
+graphroot = "{directory}/storage"
+runroot = "{directory}/run"
+"""
+
+
+@dataclass(frozen=True)
+class Podman:
+    """Runs `podman ARGUMENTS...` when called. `variables` makes buildah and skopeo use the same storage."""
+
+    directory: Path
+
+    @property
+    def variables(self) -> dict[str, str]:
+        return {
+            "CONTAINERS_CONF": str(self.directory / "containers.conf"),
+            "CONTAINERS_STORAGE_CONF": str(self.directory / "storage.conf"),
+        }
+
+    def __call__(self, *arguments: str | Path, stdin: str = "") -> str:
+        return run("podman", *arguments, variables=self.variables, stdin=stdin)
+
+    def unchecked(self, *arguments: str | Path, stdin: str = "") -> subprocess.CompletedProcess[str]:
+        return run_unchecked("podman", *arguments, variables=self.variables, stdin=stdin)
+
+
+@contextmanager
+def private_podman() -> Iterator[Podman]:
+    """Yield a Podman that has BASE_IMAGE, which is Debian with Python and systemd. Remove its containers on exit."""
+    require_root()
+    if not (DEPLOY_TOOLS / "base.tar").exists():
+        pytest.skip("the base image is not installed; run `make test-deploy`")
+    with TemporaryDirectory(prefix="podman-") as directory:  # Podman limits the length of these paths.
+        podman = Podman(Path(directory))
+        (podman.directory / "containers.conf").write_text(_CONTAINERS_CONF.format(directory=directory))
+        (podman.directory / "storage.conf").write_text(_STORAGE_CONF.format(directory=directory))
+        try:
+            podman("import", "--quiet", DEPLOY_TOOLS / "base.tar", BASE_IMAGE)
+            yield podman
+        finally:
+            podman.unchecked("rm", "--all", "--force", "--time=0")
+            run_unchecked("umount", "--lazy", podman.directory / "storage/overlay")

@@ -1,0 +1,54 @@
+"""Builds the container image, and connects to a registry that runs it."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Generator
+from pathlib import Path
+
+import httpx
+
+from tests.support.deploy.containers import BASE_IMAGE, DOWNLOADS, Podman
+from tests.support.deploy.tools import ROOT
+
+IMAGE = "localhost/meridian:test"
+PASSWORD = "the first password"
+
+
+def build_image(podman: Podman) -> None:
+    """Build IMAGE from the unchanged Containerfile. A mounted pip.conf replaces PyPI with the downloaded packages."""
+    pip_conf = podman.directory / "pip.conf"
+    pip_conf.write_text("[global]\nno-index = true\nfind-links = /mnt\n")
+    options = ["--network=none", "--layers=false", f"--build-arg=BASE={BASE_IMAGE}", f"--tag={IMAGE}"]
+    options += [f"--volume={pip_conf}:/etc/pip.conf:ro", f"--volume={DOWNLOADS}:/mnt:ro"]
+    podman("build", *options, "--file", ROOT / "deploy/container/Containerfile", ROOT)
+
+
+class _AdminLogin(httpx.Auth):
+    """The Docker token flow: after a 401, it gets a token with the first administrator's password."""
+
+    _token = "none"
+
+    def auth_flow(self, request: httpx.Request) -> Generator[httpx.Request, httpx.Response, None]:
+        request.headers["authorization"] = f"Bearer {self._token}"
+        if (yield request).status_code == 401:
+            form = {"grant_type": "password", "username": "admin", "password": PASSWORD, "scope": "registry:api:*"}
+            url = request.url.join("/token")
+            response = yield httpx.Request("POST", url, data=form, extensions=request.extensions)
+            if response.is_success:
+                response.read()
+                self._token = response.json()["access_token"]
+                request.headers["authorization"] = f"Bearer {self._token}"
+                yield request
+
+
+def admin_client(address: str, certificate: Path) -> httpx.Client:
+    context = ssl.create_default_context(cafile=certificate)
+    return httpx.Client(base_url=f"https://{address}", auth=_AdminLogin(), verify=context, timeout=30, trust_env=False)
+
+
+def can_log_in(client: httpx.Client) -> bool:
+    try:
+        return client.get("/v2/").is_success
+    except httpx.TransportError:
+        return False

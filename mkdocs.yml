@@ -44,6 +44,11 @@ nav:
   - How-to guides:
       - Run a node: how-to/run-a-node.md
       - Set up a cluster: how-to/set-up-a-cluster.md
+      - Deploy on AWS: how-to/deploy-on-aws.md
+      - Deploy on Kubernetes: how-to/deploy-on-kubernetes.md
+      - Run in a container: how-to/run-in-a-container.md
+      - Run with systemd: how-to/run-with-systemd.md
+      - Production checklist: how-to/production-checklist.md
       - Check a cluster: how-to/check-a-cluster.md
       - Add a member: how-to/add-a-member.md
       - Remove a member: how-to/remove-a-member.md
@@ -74,6 +79,7 @@ nav:
       - Make pushes durable: how-to/make-pushes-durable.md
       - Manage disk space: how-to/manage-disk-space.md
       - Monitor a cluster: how-to/monitor.md
+      - Trace requests: how-to/trace-requests.md
       - Back up and restore: how-to/back-up.md
       - Troubleshoot: how-to/troubleshoot.md
       - Diagnose slow writes and stale reads: how-to/diagnose-leases.md
@@ -92,6 +98,7 @@ nav:
       - Differences from Distribution: reference/differences-from-distribution.md
       - Management API: reference/management-api.md
       - Metrics: reference/metrics.md
+      - Alerts: reference/alerts.md
       - Logs: reference/logs.md
       - Data directory: reference/data-directory.md
       - Glossary: glossary.md
@@ -103,6 +110,8 @@ nav:
       - Storage: explanation/storage.md
       - Management: explanation/management.md
       - Access control: explanation/access-control.md
+      - Encryption at rest: explanation/encryption-at-rest.md
+      - Sizing: explanation/sizing.md
       - Upgrades: explanation/upgrades.md
       - Denial-of-service protection: explanation/dos-protection.md
   - Development:
@@ -152,3 +161,4 @@ nav:
           - decisions/0039-a-key-is-its-own-refresh-token.md
           - decisions/0040-external-groups-in-the-log.md
           - decisions/0041-login-throttling.md
+          - decisions/0042-unattended-deployment.md

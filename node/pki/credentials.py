@@ -86,20 +86,11 @@ def require_valid(config: Config, contents: Sequence[bytes] = ()) -> None:
         )
 
 
-def prepare_credentials(config: Config) -> None:
-    """Issue the certificate if `cluster.ca_key` is set. Raises TlsConfigError if there is then none, or OSError."""
-    if config.cluster.ca_key:
-        from node.pki.shared_key import update_certificate
-
-        update_certificate(config)
-    read_files(config)
-
-
 def check_credentials(config: Config) -> list[str]:
     """Return the problems with this member's certificate, each with its remedy. A standalone node has none."""
     try:
         if config.cluster.members and config.cluster.ca_key:  # The node issues a valid certificate when it starts.
-            from node.pki.shared_key import load_authorities
+            from node.pki.ca_key import load_authorities
 
             load_authorities(config)
         elif config.cluster.members:

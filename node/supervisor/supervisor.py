@@ -87,7 +87,7 @@ def run(config: Config, config_path: Path | None) -> int:
             if not resources.has_data:
                 loader.read_initial_password(config)
             if config.cluster.members:
-                credentials.prepare_credentials(config)
+                _prepare_credentials(config)
             variables = metrics.prepare_metrics(resources.runtime / METRICS_DIRECTORY)
             environment = {**loader.environment(), **variables, **_GRPC_ENVIRONMENT}
             reason = asyncio.run(NodeSupervisor(config, config_path, resources, environment).serve())
@@ -98,6 +98,14 @@ def run(config: Config, config_path: Path | None) -> int:
         return 1
     log.info("node_stopped")
     return 0
+
+
+def _prepare_credentials(config: Config) -> None:
+    if config.cluster.ca_key:
+        from node.pki.shared_key import update_certificate  # Otherwise the supervisor needs no X.509 library.
+
+        update_certificate(config)
+    credentials.read_files(config)
 
 
 def modules_to_preload(config: Config) -> tuple[str, ...]:

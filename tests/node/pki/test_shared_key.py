@@ -16,9 +16,10 @@ from node.config.schema import ClusterConfig, Config, NodeConfig
 from node.metadata import offline
 from node.pki.ca import encode_key, generate_key
 from node.pki.certificates import utc_now
-from node.pki.credentials import check_credentials, prepare_credentials, read_certificate
+from node.pki.credentials import check_credentials, read_certificate
 from node.pki.peer_tls import client_context, server_context
 from node.pki.reloading import TlsConfigError
+from node.pki.shared_key import update_certificate
 from tests.support.access import advance_wall_clock
 
 OLD, NEW = encode_key(generate_key()), encode_key(generate_key())
@@ -31,7 +32,7 @@ def start(directory: Path, keys: bytes, cluster_id: str = "c" * 32) -> Config:
     (directory / "ca.key").write_bytes(keys)
     cluster = ClusterConfig(id=cluster_id, members=(f"{directory.name}=a:1",), ca_key=str(directory / "ca.key"))
     config = Config(node=NodeConfig(name=directory.name, data_dir=str(directory)), cluster=cluster)
-    prepare_credentials(config)
+    update_certificate(config)
     return config
 
 

@@ -44,6 +44,7 @@ exec "$0" -c "$1"
 # - It leaves the network interfaces of a terminated instance attached, whereas EC2 detaches them.
 # - It cannot delete a CloudFront key group.
 _SERVER = """
+import copy
 from moto.cloudfront.responses import CloudFrontResponse
 from moto.core.responses import EmptyResult
 from moto.ec2.models.instances import Instance
@@ -53,8 +54,10 @@ from moto.server import main
 
 def terminate(self, original=Instance.terminate):
     previous_state = original(self)
-    for interface in list(self.nics.values()):
+    for index, interface in list(self.nics.items()):
+        remnant = copy.copy(interface)  # moto needs one to describe the terminated instance.
         self.detach_eni(interface)
+        self.nics[index] = remnant
     return previous_state
 
 def delete_key_group(self):

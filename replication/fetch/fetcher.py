@@ -57,7 +57,8 @@ MAX_PREFETCH_QUEUE = 256  # The length of the prefetch queue.
 BACKGROUND_TRANSFERS = 2  # The number of slots for transfers without readers.
 BACKGROUND_REQUESTS = 1  # Per background transfer, while any reader is waiting.
 SLOW_SECONDS = 10.0  # After this time, a transfer no longer counts towards BACKGROUND_TRANSFERS.
-MAX_BACKGROUND_TRANSFERS = 8  # Including slow transfers. Applies separately to planned transfers and to the others.
+SMALL_BYTES = 1024 * 1024  # Nor does a POLICY transfer up to this size, which mostly waits for round trips.
+MAX_BACKGROUND_TRANSFERS = 8  # Including those. Applies separately to planned transfers and to the others.
 TIME_SLICE_SECONDS = 300.0  # The minimum time that a planned transfer runs before it is suspended for another.
 MAX_DEFERRED = 32  # The number of planned transfers that can be suspended and waiting to resume.
 DEFER_SECONDS = 1800.0  # A deferred transfer is next in line after this time, before its partial download expires.
@@ -376,7 +377,7 @@ class Fetcher:
             unplanned = [*filterfalse(self._planned.__contains__, background)]
             has_slot = (
                 len(unplanned) < MAX_BACKGROUND_TRANSFERS
-                and len([*filterfalse(_is_slow, unplanned)]) < BACKGROUND_TRANSFERS
+                and len([*filterfalse(_needs_no_slot, unplanned)]) < BACKGROUND_TRANSFERS
             )
             if self._prefetch_queue and has_slot:
                 self._start_in_background(self._prefetch_queue.popleft())
@@ -390,7 +391,7 @@ class Fetcher:
         `background` contains the running transfers that have no readers.
         """
         preempted, planned = None, [*filter(self._planned.__contains__, background)]
-        if len([*filterfalse(_is_slow, background)]) >= BACKGROUND_TRANSFERS:
+        if len([*filterfalse(_needs_no_slot, background)]) >= BACKGROUND_TRANSFERS:
             return False
         if len(planned) >= MAX_BACKGROUND_TRANSFERS and (preempted := _next_to_preempt(planned)) is None:
             return False
@@ -441,7 +442,7 @@ class Fetcher:
     def _rebalance(self) -> None:
         """Divide the range requests among the transfers. Transfers with readers are served first."""
         with_readers, idle = [transfer for transfer in self._transfers.values() if transfer.subscriptions], self._idle()
-        slow, fast = [*filter(_is_slow, idle)], [*filterfalse(_is_slow, idle)]
+        slow, fast = [*filter(_needs_no_slot, idle)], [*filterfalse(_needs_no_slot, idle)]
         paused = (
             *fast[BACKGROUND_TRANSFERS:],
             *slow[BACKGROUND_TRANSFERS if with_readers else 2 * MAX_BACKGROUND_TRANSFERS :],
@@ -513,8 +514,10 @@ def _describe(span: tracing.Span, transfer: Transfer) -> None:
     }
 
 
-def _is_slow(transfer: Transfer) -> bool:
-    return clock.monotonic() - transfer.started_at >= SLOW_SECONDS
+def _needs_no_slot(transfer: Transfer) -> bool:
+    request = transfer.blob_request
+    is_small_copy = request.priority is Priority.POLICY and request.size_bytes <= SMALL_BYTES
+    return is_small_copy or clock.monotonic() - transfer.started_at >= SLOW_SECONDS
 
 
 def _next_to_preempt(transfers: Collection[Transfer]) -> Transfer | None:

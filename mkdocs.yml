@@ -66,6 +66,7 @@ nav:
       - Log in from Kubernetes: how-to/log-in-from-kubernetes.md
       - Limit request rates: how-to/limit-request-rates.md
       - Push and pull: how-to/push-and-pull.md
+      - Drain a region: how-to/drain-a-region.md
       - Upgrade a cluster: how-to/upgrade.md
       - Manage resources: how-to/manage-resources.md
       - Follow events: how-to/follow-events.md
@@ -73,6 +74,8 @@ nav:
       - Roll back tags: how-to/roll-back-tags.md
       - Move the leader: how-to/move-the-leader.md
       - Run behind a load balancer: how-to/run-behind-a-load-balancer.md
+      - Set up DNS: how-to/set-up-dns.md
+      - Run a failover drill: how-to/run-a-drill.md
       - Store blobs in S3: how-to/store-blobs-in-s3.md
       - Inspect replication: how-to/inspect-replication.md
       - Set a replication policy: how-to/set-a-replication-policy.md
@@ -97,6 +100,7 @@ nav:
       - HTTP API: reference/http-api.md
       - Differences from Distribution: reference/differences-from-distribution.md
       - Management API: reference/management-api.md
+      - Drills: reference/drills.md
       - Metrics: reference/metrics.md
       - Alerts: reference/alerts.md
       - Logs: reference/logs.md
@@ -162,3 +166,4 @@ nav:
           - decisions/0040-external-groups-in-the-log.md
           - decisions/0041-login-throttling.md
           - decisions/0042-unattended-deployment.md
+          - decisions/0043-drills.md

@@ -26,6 +26,7 @@ class Action(StrEnum):
     AUDIT = "audit"
     INSPECT = "inspect"  # Reading the cluster's status and all of its resources.
     MANAGE = "manage"  # Changing the cluster and all of its resources.
+    DRILL = "drill"  # Injecting faults that expire by themselves.
 
 
 class AccessDenied(Exception):

@@ -25,6 +25,7 @@
     ├── OperationDisabled       the configuration disables the operation
     ├── OutcomeUnknown          the command may or may not have been applied; retry
     ├── StateUnconfirmed        this node's state may be out of date; retry, or use another region
+    ├── ClientsRefused          a drill has made this region refuse clients; use another region
     └── ManagementError         the errors of the management API, each of which has its own status and code
 
 Registry operations also propagate `ConsensusError` (names, manifests, the log) and `StoreError` (blob storage).
@@ -252,6 +253,10 @@ class OperationDisabled(RegistryError):
 
 class OutcomeUnknown(RegistryError):
     """The command may or may not have been applied."""
+
+
+class ClientsRefused(RegistryError):
+    """A drill has injected the fault `refuse-clients` into this region."""
 
 
 class StateUnconfirmed(RegistryError):

@@ -54,7 +54,7 @@ def test_demo_without_a_cluster_uses_a_temporary_one(tmp_path: Path) -> None:
         socket.create_connection(("127.0.0.1", base_port + 1))
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_demo_reports_a_port_that_is_in_use(tmp_path: Path) -> None:
     base_port = free_base_port()
     with socket.create_server(("127.0.0.1", base_port + 1)):
@@ -65,7 +65,7 @@ def test_demo_reports_a_port_that_is_in_use(tmp_path: Path) -> None:
     assert "is in use by another program; choose another BASE_PORT" in result.stderr
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_sigterm_stops_the_temporary_cluster(tmp_path: Path) -> None:
     environment = clean_environment({"BASE_PORT": str(free_base_port()), "TMPDIR": str(tmp_path)})
     with subprocess.Popen([*MERIDIAN, "local", "demo"], cwd=tmp_path, env=environment) as demo:

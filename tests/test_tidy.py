@@ -56,7 +56,7 @@ SUB_LAYERS = {
         "checkers disk network",
         "harness",
         "crash dos lab soak",
-        "histories powercut",
+        "drills histories powercut",
         "membership simulation",
         "leases",
         "cli",

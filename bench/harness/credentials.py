@@ -18,7 +18,7 @@ from chaos.harness.client import NO_TLS
 from consensus.db.files import read_meta
 from consensus.db.reader import open_reader
 from consensus.system import clock
-from consensus.version import MAX_CLUSTER_VERSION
+from node.auth.kinds import SINCE
 from node.config.schema import Config, NodeConfig
 from node.runtime.launch import API_SOCKET
 from node.supervisor.resources import runtime_directory
@@ -64,10 +64,10 @@ def log_in_to_meridian(data_dir: Path, address: str) -> str:
 
 
 def _wait_for_cluster_version(data_dir: Path) -> None:
-    """Wait until a new node has raised its cluster version, which it does just after it has become ready."""
+    """Wait until a new node's cluster version allows access control. The node may run an earlier release."""
     deadline = clock.monotonic() + 60
     with closing(open_reader(data_dir / "state")) as connection:
-        while read_meta(connection).cluster_version < MAX_CLUSTER_VERSION and clock.monotonic() < deadline:
+        while read_meta(connection).cluster_version < SINCE and clock.monotonic() < deadline:
             time.sleep(0.05)
 
 

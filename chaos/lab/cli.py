@@ -54,7 +54,7 @@ def lab() -> None:
 
     When run as root, each region is a network namespace. Every program in it (node, client or benchmark) sees delay,
     jitter, packet loss and a rate limit to the other regions, configured separately for each direction. This needs a C
-    compiler (`cc`).
+    compiler (`cc`). If PowerDNS is installed, the name registry.meridian.test resolves to the nearest healthy region.
 
     For other users, or with --loopback, traffic between nodes goes through a TCP relay on loopback. The relay emulates
     delay, rate limits and partitions. It cannot emulate packet loss, and it does not affect client traffic.
@@ -65,6 +65,8 @@ def lab() -> None:
       meridian lab run eu -- sh -c 'skopeo copy --dest-tls-verify=false oci:app docker://$REGISTRY/app'
       meridian lab set eu us --delay 60 --loss 0.001 --both
       meridian lab set ap --cut --both
+      meridian lab kill us
+      meridian lab start us
       meridian lab status
       meridian lab down
 
@@ -206,6 +208,23 @@ def set_link(source: str, sink: str, both: bool, work: Path, **changes: float | 
         )
 
 
+def _add_node_command(name: str, summary: str, details: str) -> None:
+    @lab.command(name, help=f"{summary}\n\n{details}", short_help=summary)
+    @click.argument("region")
+    @_work_option
+    def control(region: str, work: Path) -> None:
+        with _as_click_errors():
+            _send(work, {"command": name, "region": region})
+
+
+_add_node_command("kill", "Kill a region's node.", "Sends SIGKILL to all of its processes.")
+_add_node_command("stop", "Stop a region's node gracefully.", "Returns when the node has exited.")
+_add_node_command("start", "Start a region's node, unless it is running.", "Returns before the node is ready.")
+_add_node_command(
+    "wipe", "Kill a region's node and delete its data.", "When it is started again, it replaces its old member."
+)
+
+
 @lab.command(context_settings={"ignore_unknown_options": True})
 @_work_option
 @click.argument("region")
@@ -214,12 +233,14 @@ def run(work: Path, region: str, command: tuple[str, ...]) -> None:
     """Run COMMAND in REGION and exit with its exit code.
 
     The variable REGISTRY holds the address of the region's own registry, REGISTRY_US that of the region us, and so on.
+    If the lab has DNS, the command uses the region's name server, and REGISTRY_GLOBAL holds the global name and port.
     In a loopback lab, the command runs directly on this machine and its traffic is not delayed.
 
     \b
     Examples:
       meridian lab run us -- skopeo inspect --tls-verify=false docker://198.18.7.1:5000/team/app:1.0
       meridian lab run us -- sh -c 'curl -s http://$REGISTRY_EU/v2/'
+      meridian lab run ap -- sh -c 'crane catalog --insecure $REGISTRY_GLOBAL'
       meridian lab run ap -- bash
     """
     from chaos.lab.cluster import client_env_prefix

@@ -31,6 +31,7 @@ from chaos.harness.cluster import ProcessCluster, enroll_member
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess, Settings
 from chaos.lab.errors import LabStateError, TopologyError
 from chaos.lab.forwarder import LinkCounters
+from chaos.lab.nameservers import Nameservers, dns_unavailable_reason
 from chaos.lab.orphans import LAB_ID_VARIABLE, stop_lab_processes
 from chaos.lab.topology import LinkChange, LinkSettings, Pair, Topology
 from chaos.lab.wan import Wan, WanKind, best_wan_kind, loopback_wan, namespace_wan
@@ -43,13 +44,16 @@ class LabSettings:
 
     `wal` holds settings of the `[wal]` section. `data` maps a region to the directory under which its node
     stores data; the other regions use the lab's directory. `environment` holds extra environment variables, and
-    `access_log` enables request logging.
+    `access_log` enables request logging. `default_copies` is `cluster.default_copies`. `dns` gives each region a name
+    server for the global name.
     """
 
     wal: Settings = field(default_factory=dict)
     data: Mapping[str, Path] = field(default_factory=dict)
     environment: Mapping[str, str] = field(default_factory=dict)
     access_log: bool = False
+    default_copies: int = 1
+    dns: bool = False
 
 
 _DEFAULT_SETTINGS = LabSettings()
@@ -65,9 +69,21 @@ class Lab(ProcessCluster):
         self.id = lab_id
         self.topology = topology
         self.wan = wan
+        self.nameservers: Nameservers | None = None
         self.links: dict[Pair, LinkSettings] = {}
         for pair, link in topology.links.items():
             self._apply(pair, link)
+
+    async def start(self, *names: str) -> None:
+        """Start nodes as `ProcessCluster.start` does. When all nodes are started, also start the name servers."""
+        await super().start(*names)
+        if self.nameservers and not names:
+            await self.nameservers.start()
+
+    def client_prefix(self, region: str) -> tuple[str, ...]:
+        """Return the command prefix that gives a program the region's network and name server."""
+        resolver = self.nameservers.client_prefix(region) if self.nameservers else ()
+        return (*self.wan.endpoints[region].command_prefix, *resolver)
 
     def pairs(self, source: str = "", sink: str = "", *, both: bool = False) -> list[Pair]:
         """Return the links from `source` to `sink`, where "" matches every region.
@@ -121,7 +137,7 @@ class Lab(ProcessCluster):
                 self.id, region, {name: endpoints.registry for name, endpoints in self.wan.endpoints.items()}
             ),
             *KILL_ON_PARENT_EXIT,
-            *self.wan.endpoints[region].command_prefix,
+            *self.client_prefix(region),
             *command,
         ]
 
@@ -129,6 +145,7 @@ class Lab(ProcessCluster):
         """Run a command inside a region, like `subprocess.run`. In a loopback lab, it runs directly on the host.
 
         The variable REGISTRY holds the address of the region's registry, REGISTRY_EU that of the region eu, and so on.
+        With DNS, REGISTRY_GLOBAL holds the global name and port.
         """
         return subprocess.run(self.command(region, *command), check=options.pop("check", True), **options)
 
@@ -171,10 +188,13 @@ def create_lab(
     """
     if shutil.which(KILL_ON_PARENT_EXIT[0]) is None:
         raise LabStateError(f"the lab needs {KILL_ON_PARENT_EXIT[0]}: install the util-linux package")
+    kind = kind or best_wan_kind()[0]
+    if settings.dns and (reason := dns_unavailable_reason(kind)):
+        raise LabStateError(f"the lab cannot have DNS: {reason}")
     lab_id = lab_id or token_hex(16)
     work_dir = work_dir.absolute()
     with contextlib.ExitStack() as stack:
-        if (kind or best_wan_kind()[0]) == "namespaces":
+        if kind == "namespaces":
             wan = stack.enter_context(namespace_wan(topology, work_dir, lab_id=lab_id, seed=seed))
         else:
             wan = stack.enter_context(loopback_wan(topology, seed=seed))
@@ -194,6 +214,9 @@ def create_lab(
         }
         cluster = Lab(lab_id, topology, wan, authority.cluster_id, nodes)
         stack.callback(cluster.kill, nodes)
+        if settings.dns:
+            cluster.nameservers = Nameservers(topology, wan, work_dir, (*_lab_id_prefix(lab_id), *KILL_ON_PARENT_EXIT))
+            stack.callback(cluster.nameservers.kill)
         yield cluster
 
 
@@ -218,6 +241,7 @@ def _create_node(
         "telemetry.access_log": lab_settings.access_log,
         "cluster.congestion_control": congestion_control,
         **enroll_member(directory, authority, peer_addresses),
+        "cluster.default_copies": lab_settings.default_copies,
         **lab_settings.wal,
     }
     return NodeProcess(

@@ -5,7 +5,7 @@
 - `lab.sock` is the socket on which that process accepts commands.
 - `lab.log` holds the output of a detached lab.
 - `lab.lock` is locked while the lab runs. It also marks the directory as one that a new lab may empty.
-- Each region has a subdirectory with its node's files.
+- Each region has a subdirectory with its node's files, and those of its name server in `dns`.
 """
 
 from __future__ import annotations
@@ -38,18 +38,27 @@ _START_TIME_FIELD = (
 
 
 class RegionRecord(msgspec.Struct, frozen=True):
-    """The HOST:PORT addresses of a region's node, and the command prefix that runs a program in the region."""
+    """The HOST:PORT addresses of a region's node, and the command prefix that runs a client in the region.
+
+    `nameserver` is the IP address that the region's clients query, or "" if the lab has no DNS. `namespace` is a path
+    that can be opened for setns(2), or "" in a loopback lab. `api_socket` and `config_file` are the node's.
+    """
 
     registry: str
     admin: str
     command_prefix: tuple[str, ...]
+    nameserver: str = ""
+    namespace: str = ""
+    api_socket: str = ""
+    config_file: str = ""
 
 
 class LabRecord(msgspec.Struct, frozen=True):
     """The contents of `lab.json`.
 
     `pid` and `start_ticks` (the start time in clock ticks since boot) identify the lab's process. `regions` is empty
-    until the WAN exists. `ready` becomes true once every node is ready.
+    until the WAN exists. `ready` becomes true once every node is ready. `dns_name` is the global name, or "" if the
+    lab has no DNS.
     """
 
     id: str
@@ -57,6 +66,7 @@ class LabRecord(msgspec.Struct, frozen=True):
     start_ticks: int
     regions: dict[str, RegionRecord] = {}
     ready: bool = False
+    dns_name: str = ""
 
     @property
     def is_running(self) -> bool:

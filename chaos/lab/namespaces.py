@@ -56,9 +56,14 @@ class Namespace:
     address: str
 
     @property
+    def path(self) -> str:
+        """The path through which other processes can enter this namespace. It is valid while this process lives."""
+        return f"/proc/{os.getpid()}/fd/{self.descriptor}"
+
+    @property
     def command_prefix(self) -> tuple[str, ...]:
         """The command prefix that runs a program in this namespace. It is valid while this process lives."""
-        return ("nsenter", f"--net=/proc/{os.getpid()}/fd/{self.descriptor}", "--")
+        return ("nsenter", f"--net={self.path}", "--")
 
 
 def namespaces_unavailable_reason() -> str:
@@ -168,6 +173,25 @@ def _unshare() -> None:
     if _libc.unshare(_CLONE_NEWNET) != 0:
         code = ctypes.get_errno()
         raise NamespacesUnavailable(f"this user cannot create a network namespace: {os.strerror(code)}")
+
+
+@contextlib.contextmanager
+def in_namespace(path: str) -> Iterator[None]:
+    """Move this thread into the network namespace at `path` until the context exits. "" changes nothing.
+
+    A socket stays in the namespace in which it was created. The block must not await. Raises OSError on failure.
+    """
+    with contextlib.ExitStack() as stack:
+        if path:
+            own, other = (stack.enter_context(Path(each).open("rb")) for each in ("/proc/thread-self/ns/net", path))
+            _setns(other.fileno())
+            stack.callback(_setns, own.fileno())
+        yield
+
+
+def _setns(descriptor: int) -> None:
+    if _libc.setns(descriptor, _CLONE_NEWNET) != 0:
+        raise OSError(ctypes.get_errno(), f"cannot enter a network namespace: {os.strerror(ctypes.get_errno())}")
 
 
 def _run_in_new_thread(function: Callable[[], Result]) -> Result:

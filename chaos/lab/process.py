@@ -5,6 +5,7 @@ A command is one line of JSON on a Unix socket, and so is its response. The comm
 - `{"command": "status"}`
 - `{"command": "set", "from": "eu", "to": "us", "both": false, "changes": {"delay_ms": 40}}`, where `changes` holds
   fields of `topology.LinkChange`
+- `{"command": "kill", "region": "eu"}`, and likewise `stop`, `start` and `wipe`, which control a region's node
 
 The response to a rejected command is `{"error": "<reason>"}`.
 """
@@ -16,6 +17,7 @@ import contextlib
 import json
 import signal
 import socket
+import subprocess
 from collections.abc import Callable
 from dataclasses import asdict
 from functools import partial
@@ -25,13 +27,16 @@ from typing import Any
 
 import msgspec
 
-from chaos.lab.cluster import Lab, create_lab, parse_change
+from chaos.lab.cluster import Lab, LabSettings, create_lab, parse_change
 from chaos.lab.directory import LabDirectory, RegionRecord
 from chaos.lab.errors import LabError, LabStateError
+from chaos.lab.nameservers import GLOBAL_NAME, dns_unavailable_reason
 from chaos.lab.topology import Topology
-from chaos.lab.wan import WanKind
+from chaos.lab.wan import REGISTRY_PORT, WanKind
+from node.config.schema import ClusterConfig
 
-_RESPONSE_TIMEOUT_SECONDS = 15.0
+_STOP_TIMEOUT_SECONDS = 30.0
+_RESPONSE_TIMEOUT_SECONDS = _STOP_TIMEOUT_SECONDS + 15.0
 _WATCH_SECONDS = 1.0
 
 Echo = Callable[[str], None]
@@ -48,32 +53,42 @@ async def serve(topology: Topology, directory: LabDirectory, kind: WanKind, echo
     assert task is not None
     for signum in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(signum, task.cancel)
-    lab_id = token_hex(16)
+    lab_id, no_dns = token_hex(16), dns_unavailable_reason(kind)
+    settings = LabSettings(default_copies=ClusterConfig().default_copies, dns=not no_dns)
     with (
         contextlib.suppress(asyncio.CancelledError),
         directory.acquire(lab_id) as record,
-        create_lab(topology, directory.path, kind=kind, lab_id=lab_id) as cluster,
+        create_lab(topology, directory.path, kind=kind, lab_id=lab_id, settings=settings) as cluster,
     ):
         echo(f"lab {lab_id[:6]}: {cluster.wan.info.kind}, via {cluster.wan.info.forwarder}")
         server = await asyncio.start_unix_server(partial(_handle_connection, cluster), directory.socket)
-        record = msgspec.structs.replace(
-            record,
-            regions={
-                name: RegionRecord(region.registry, region.admin, region.command_prefix)
-                for name, region in cluster.wan.endpoints.items()
-            },
-        )
+        regions = {name: _region_record(cluster, name) for name in cluster.nodes}
+        record = msgspec.structs.replace(record, regions=regions, dns_name="" if no_dns else GLOBAL_NAME)
         directory.write(record)
         try:
             await _start(cluster)
             for name, endpoints in cluster.wan.endpoints.items():
                 echo(f"region {name}: http://{endpoints.registry}, admin http://{endpoints.admin}")
+            echo(f"no global name: {no_dns}" if no_dns else f"global name: http://{GLOBAL_NAME}:{REGISTRY_PORT}")
             echo("ready")  # Print this first: `up --detach` shows the output as soon as the record is marked ready.
             directory.write(msgspec.structs.replace(record, ready=True))
             await _watch(cluster, echo)
         finally:
             server.close()
             await cluster.close()
+
+
+def _region_record(cluster: Lab, name: str) -> RegionRecord:
+    endpoints, node = cluster.wan.endpoints[name], cluster.nodes[name]
+    return RegionRecord(
+        endpoints.registry,
+        endpoints.admin,
+        cluster.client_prefix(name),
+        nameserver=cluster.nameservers.addresses[name] if cluster.nameservers else "",
+        namespace=endpoints.namespace,
+        api_socket=str(node.api_socket),
+        config_file=str(node.config_file),
+    )
 
 
 async def _start(cluster: Lab) -> None:
@@ -84,12 +99,14 @@ async def _start(cluster: Lab) -> None:
 
 
 async def _watch(cluster: Lab, echo: Echo) -> None:
-    """Report each node that exits. Nodes are not restarted."""
+    """Report each node that exits. Only the `start` command restarts a node."""
     exited: set[str] = set()
     while True:
         await asyncio.sleep(_WATCH_SECONDS)
         for name, node in cluster.nodes.items():
-            if not node.is_running and name not in exited:
+            if node.is_running:
+                exited.discard(name)
+            elif name not in exited:
                 exited.add(name)
                 echo(f"region {name}: the node has exited")
 
@@ -99,7 +116,7 @@ async def _handle_connection(cluster: Lab, reader: asyncio.StreamReader, writer:
         while line := await reader.readline():
             try:
                 response = await _handle_command(cluster, json.loads(line))
-            except (LabError, ValueError, KeyError, TypeError) as error:
+            except (LabError, OSError, subprocess.TimeoutExpired, ValueError, KeyError, TypeError) as error:
                 response = {"error": str(error) or type(error).__name__}
             writer.write(json.dumps(response).encode() + b"\n")
             await writer.drain()
@@ -113,7 +130,25 @@ async def _handle_command(cluster: Lab, command: dict[str, Any]) -> dict[str, An
         pairs = cluster.pairs(command["from"], command["to"], both=command["both"])
         cluster.change(pairs, parse_change(command["changes"]))
         return {"links": [link for link in _link_status(cluster) if (link["from"], link["to"]) in pairs]}
+    if command["command"] in {"kill", "stop", "start", "wipe"}:
+        await _control_node(cluster, command["command"], command["region"])
+        return {}
     raise LabStateError(f"unknown command: {command['command']}")
+
+
+async def _control_node(cluster: Lab, action: str, region: str) -> None:
+    if region not in cluster.nodes:
+        raise LabStateError(f"no region {region!r}: expected one of {', '.join(cluster.nodes)}")
+    node = cluster.nodes[region]
+    if action == "start" and not node.is_running:
+        node.start()  # This must happen in the main thread, because a node dies with the thread that started it.
+    elif action == "stop" and node.is_running:
+        await asyncio.to_thread(node.stop, _STOP_TIMEOUT_SECONDS)
+    elif action == "kill":
+        node.kill()
+    elif action == "wipe":
+        with contextlib.suppress(FileNotFoundError):  # The node was already wiped.
+            node.wipe()
 
 
 async def status(cluster: Lab) -> dict[str, Any]:

@@ -36,6 +36,7 @@ class RegionEndpoints:
     raft: str
     peer_api: str
     command_prefix: tuple[str, ...] = ()
+    namespace: str = ""  # The path of the network namespace, if there is one.
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +106,7 @@ class NamespaceWan:
 def _endpoints(region: Namespace) -> RegionEndpoints:
     ports = REGISTRY_PORT, ADMIN_PORT, RAFT_PORT, PEER_API_PORT
     registry, admin, raft, peer_api = (f"{region.address}:{port}" for port in ports)
-    return RegionEndpoints(registry, admin, raft, peer_api, region.command_prefix)
+    return RegionEndpoints(registry, admin, raft, peer_api, region.command_prefix, region.path)
 
 
 class LoopbackWan:

@@ -39,6 +39,7 @@ MIGRATIONS: dict[int, tuple[str, ...]] = {
         "CREATE INDEX blobs_by_mod_index ON blobs (mod_index)",  # Finds the blobs that may need another copy.
     ),
     5: (),  # This version adds only resource kinds, those of access control.
+    6: (),  # This version adds drained regions and the permission drill.
 }
 
 

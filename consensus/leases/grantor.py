@@ -13,7 +13,7 @@ therefore took over after c, and only has to wait for D plus the drift margins f
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -117,6 +117,8 @@ class Grantor:
 
     def __init__(self, local_name: str, term: int, now: float, *, duration: float = LEASE_SECONDS) -> None:
         """Create the grantor of `term`. `now` may be any time after this node won the election."""
+        # Called when writes stop waiting for a node's lease, or with "" for the leases of earlier terms.
+        self.on_expired: Callable[[str], None] = lambda _: None
         self.term = term
         self._local_name = local_name
         self._leader_since = now
@@ -202,6 +204,8 @@ class Grantor:
         """
         self._expire_leases(now)
         if self._stable is not None or not self.is_waiting_for_old_leases(now):
+            if self._stable is None:
+                self.on_expired("")
             self._stable = max(self._stable or 0, self._min_applied(now))
         return self._stable
 
@@ -477,6 +481,7 @@ class Grantor:
                 if self._is_blocking(now, member) and now - member.lease_until < _EXPIRY_PENALTY_WINDOW_SECONDS:
                     self._penalty(node).penalize(now)
                 member.lease_until, member.reason = 0.0, "lease expired without renewal"
+                self.on_expired(node)
 
     def _is_blocking(self, now: float, member: _MemberState) -> bool:
         """Return whether the node lacks entries that a healthy node would have reported by now (rule 8).

@@ -15,9 +15,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol
 
 import grpc
@@ -32,11 +34,12 @@ from consensus.leases.messages import LeaseGrant, LeaseRequest, RenewalFilter, S
 from consensus.leases.shared_status import LeaseStatus, LeaseStatusWriter
 from consensus.leases.slow_members import Penalty
 from consensus.leases.streams import LeaseClient, LeaseRequestInbox, LeaseServer
-from consensus.log.port import LeaderProof, Leadership, LogStatus
+from consensus.log.port import LeaderProof, Leadership, LogStatus, Transition
 from consensus.proposer import Proposer
 from consensus.replica import AppliedState, Replica
 from consensus.state.commands import AddLeaseHolder, RemoveLeaseHolder
 from consensus.system import clock
+from consensus.transport.faults import CUT
 from consensus.transport.inbound import PeerAuthenticator
 
 _TIMER_RESOLUTION_SECONDS = 0.001  # The resolution of the event loop's clock.
@@ -96,6 +99,8 @@ log = logging.getLogger(__name__)
 class GrantorLog(Leadership, Protocol):
     """The operations that the lease service needs from the log."""
 
+    transitions: deque[Transition]  # The lease service adds the expiries of leases to those of the log.
+
     @property
     def status(self) -> LogStatus:
         """The current status of the log (see `Log.status`)."""
@@ -122,6 +127,7 @@ class LeaseServiceReport:
     leader_proof: LeaderProof | None
     is_waiting_for_old_leases: bool
     member_statuses: tuple[MemberLeaseStatus, ...]
+    transitions: tuple[Transition, ...] = ()
 
 
 class LeaseService:
@@ -245,6 +251,7 @@ class LeaseService:
             member_statuses=tuple(each for each in grantor.member_statuses(now) if each.node in members)
             if grantor
             else (),
+            transitions=tuple(self._log.transitions),
         )
 
     # Ticks
@@ -273,12 +280,13 @@ class LeaseService:
         self._holder.on_applied(state.applied)
         local_member = state.membership.get(self._local_name) if state.membership else None
         self._holder.is_eligible = local_member is None or local_member.lease
-        self._client.set_leader(None if status.is_leader else status.leader)
+        leader = None if status.is_leader else status.leader
+        self._client.set_leader(None if leader and self._authenticator.link_delay(leader) == CUT else leader)
         request = self._next_request(now, state, status.term)
         self._write_status(now, state)
         self._run_grantor(now, state, request)
         if request is not None and self._grantor is None:
-            self._client.send(encode(request))
+            self._send(leader or "", partial(self._client.send, encode(request)))
         self._write_status(now, state)
         self._replica.allow_tombstone_compaction(self._holder.stable)
         self._wake_stable_waiters()
@@ -303,6 +311,7 @@ class LeaseService:
             return
         if self._grantor is None or self._grantor.term != leader_proof.term:
             self._grantor = Grantor(self._local_name, leader_proof.term, now)
+            self._grantor.on_expired = self._record_expiry
             self._request_now()
         requests = [*self._inbox.take(), *([own_request] if own_request else [])]
         # Read the clock again, so that the grantor counts each lease from a time after its request, however long this
@@ -326,7 +335,7 @@ class LeaseService:
         if request.node == self._local_name:
             self._deliver_to_holder(now, grant)
         elif self._renewals.should_send(now, request, grant):
-            self._server.send(request.node, encode(grant))
+            self._send(request.node, partial(self._server.send, request.node, encode(grant)))
         membership = self._replica.applied_state.membership
         is_eligible = membership is None or any(each.lease and each.name == request.node for each in membership.members)
         if request.wants_lease and is_eligible and request.node not in self._roster.names:
@@ -345,7 +354,17 @@ class LeaseService:
             if member == self._local_name:
                 self._holder.on_stable_index(now, message)
             else:
-                self._server.send(member, encode(message))
+                self._send(member, partial(self._server.send, member, encode(message)))
+
+    def _send(self, member: str, send: Callable[[], None]) -> None:
+        """Send a message, unless a drill delays or drops it. The protocol tolerates loss and reordering."""
+        if not (delay := self._authenticator.link_delay(member)):
+            send()
+        elif delay != CUT:
+            self._loop.call_later(delay, send)
+
+    def _record_expiry(self, member: str) -> None:
+        self._log.transitions.append(Transition(clock.wall_ms(), "lease_expired", member))
 
     async def _transfer_leadership(self, successor: str) -> None:
         """Transfer leadership to `successor`, because this node applies entries too slowly."""
@@ -372,7 +391,9 @@ class LeaseService:
 
     # Incoming events
 
-    def _on_grantor_message(self, _: str, data: bytes) -> None:
+    def _on_grantor_message(self, leader: str, data: bytes) -> None:
+        if self._authenticator.link_delay(leader) == CUT:
+            return
         message = decode(data)
         if not isinstance(message, LeaseGrant | StableIndex):
             raise InvalidMessage("expected a lease grant or a stable index from the leader")

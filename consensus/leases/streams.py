@@ -242,6 +242,7 @@ class LeaseServer:
             for message in messages:
                 if len(message) > MAX_MESSAGE_BYTES:
                     raise StreamRejected.bad_frame("the message is too long")
+                self._authenticator.wait_while_cut(caller.name, context)
                 if replies.ended:
                     return
                 self._authenticator.check(caller)

@@ -11,7 +11,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Literal, Protocol
+
+import msgspec
 
 from consensus.model.members import Membership
 
@@ -32,6 +34,22 @@ class Entry:
     payload: bytes
     is_noop: bool = False
     is_membership: bool = False
+
+
+class Transition(msgspec.Struct, frozen=True):
+    """A step in the recovery from a failure, as seen by one member.
+
+    Attributes:
+        time_ms: The time on the member's wall clock.
+        type: "leader_lost" if its election timer fired, or it stopped following the leader for another reason.
+            "leader_elected" if it learned of a leader. "lease_expired" if, as the leader, it stopped waiting for a
+            read lease.
+        member: The leader or the lease holder. Empty for the leases of the previous term.
+    """
+
+    time_ms: int
+    type: Literal["leader_lost", "leader_elected", "lease_expired"]
+    member: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -116,6 +116,7 @@ class RaftBase(SyncObj):  # type: ignore[misc]
         self._timing = timing
         self._random_fraction = random_fraction
         self._last_leader_contact = float("-inf")  # When the last message from a leader arrived.
+        self._has_timed_out = False  # Whether the election timer has fired since then.
         self.inbox_drained_at = float("inf")  # When the current step started to read incoming messages.
         super().__init__(
             Node(local_name), [], _configuration(storage, timing), nodeClass=Node, transportClass=_SendAdapter

@@ -40,6 +40,11 @@ class Election(RaftBase):
         self._transferring = False
         super().__init__(*args, **kwargs)
 
+    @property
+    def followed_leader(self) -> str | None:
+        """The known leader, or None if the election timer has fired since the last contact with it."""
+        return None if self._has_timed_out and not self.is_leader else self.leader
+
     def send_library_message(self, peer: str, message: Message) -> bool:
         """Send a message from pysyncobj, flagging vote requests that are part of a leadership transfer."""
         if message["type"] == "request_vote":
@@ -117,6 +122,7 @@ class Election(RaftBase):
         pysyncobj calls this method when its election timer has expired, and starts the election only if it returns
         True.
         """
+        self._has_timed_out = True
         if not self.is_voter:
             return False
         self._transferring = bool(self._SyncObj__transferInProgress)

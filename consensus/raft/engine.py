@@ -13,13 +13,14 @@ import asyncio
 import contextlib
 import logging
 import threading
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Self
 
 from consensus.errors import InvalidCommand, LogError, LogUnavailable, MemberHalted
-from consensus.log.port import MAX_PAYLOAD_BYTES, Entry, LeaderProof, LogStatus
+from consensus.log.port import MAX_PAYLOAD_BYTES, Entry, LeaderProof, LogStatus, Transition
 from consensus.log.tail_cache import OVERHEAD_BYTES, TailCache
 from consensus.log.wal import DEFAULT_SEGMENT_BYTES
 from consensus.model.members import Member, Membership
@@ -33,6 +34,7 @@ from consensus.system import clock, entropy
 from consensus.transport.port import Transport
 
 MAX_PENDING_BYTES = 64 * 1024 * 1024
+MAX_TRANSITIONS = 32
 
 _STEP_SECONDS = 0.02  # The longest idle wait between two steps.
 _MOVE_LEADER_RETRY_SECONDS = 0.1  # The interval between repeated requests for a leadership transfer.
@@ -60,13 +62,15 @@ class RaftLog:
 
     Create it with `open` inside a running event loop, and use it only on that loop. Every heartbeat of a leader starts
     a round, so the leadership confirmation is renewed without extra messages. `halted` is set if the log has stopped
-    because an operator must intervene.
+    because an operator must intervene. `transitions` has the latest changes of the leader, oldest first.
     """
 
     def __init__(
         self, node: RaftNode, transport: Transport, fingerprint: Fingerprint | None, on_members: MembersCallback
     ) -> None:
         self.halted: MemberHalted | None = None
+        self.transitions: deque[Transition] = deque(maxlen=MAX_TRANSITIONS)
+        self._followed: tuple[int, str | None] = (0, None)  # (term, leader). Used on the Raft thread.
         self._fingerprint = fingerprint
         self._fingerprint_task: asyncio.Task[None] | None = None
         self._on_members = on_members
@@ -417,6 +421,7 @@ class RaftLog:
         self._update_timing()
         self._node.step(inbox_drained_at)
         self._publish_members()
+        self._publish_transitions()
         self._publish_leadership()
 
     def _wait_for_work(self) -> None:
@@ -463,6 +468,15 @@ class RaftLog:
         if members != self._published_members:
             self._published_members = members
             self._on_members(*members)
+
+    def _publish_transitions(self) -> None:
+        previous, self._followed = self._followed, (self._node.core.term, self._node.core.followed_leader)
+        if previous != self._followed:
+            time_ms, old, new = clock.wall_ms(), previous[1], self._followed[1]
+            changes = [Transition(time_ms, "leader_lost", old)] if old else []
+            changes += [Transition(time_ms, "leader_elected", new)] if new else []
+            with contextlib.suppress(RuntimeError):
+                self._loop.call_soon_threadsafe(self.transitions.extend, changes)
 
     def _publish_leadership(self) -> None:
         core = self._node.core

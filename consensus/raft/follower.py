@@ -111,7 +111,7 @@ class Follower(RaftBase):
             )
 
     def _become_follower(self, node: Node, term: int) -> None:
-        self._last_leader_contact = now()
+        self._last_leader_contact, self._has_timed_out = now(), False
         if term > self.term:
             self._SyncObj__transferInProgress = False
             self._SyncObj__setCurrentTerm(term, None)

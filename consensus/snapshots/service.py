@@ -16,7 +16,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any, Literal
 
 import grpc
@@ -88,7 +88,10 @@ class SnapshotService:
             yield _header("busy", f"this node is already sending {MAX_STREAMS} snapshots")
             return
         try:
-            yield from self._send(name, offset, after)
+            with suppress(StreamRejected):  # The receiver detects that the stream ended early.
+                for message in self._send(name, offset, after):
+                    self._authenticate(context)  # This blocks while a drill has cut the link.
+                    yield message
         finally:
             self._streams.release()
 
@@ -122,12 +125,19 @@ def _chunks(reader: SnapshotReader, start: int) -> Iterator[bytes]:
 class SnapshotFetcher:
     """A client that downloads one snapshot into a `PartialSnapshot`.
 
-    One thread calls `fetch`, and any other thread may call `cancel`.
+    One thread calls `fetch`, and any other thread may call `cancel`. `is_cut` returning True also cancels it.
     """
 
     def __init__(
-        self, partial: PartialSnapshot, cluster_id: str, *, after: int, stream_seconds: float = STREAM_SECONDS
+        self,
+        partial: PartialSnapshot,
+        cluster_id: str,
+        *,
+        after: int,
+        stream_seconds: float = STREAM_SECONDS,
+        is_cut: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_cut = is_cut
         self._partial = partial
         self._cluster_id = cluster_id
         self._after = after
@@ -185,6 +195,7 @@ class SnapshotFetcher:
         try:
             self._begin(next(iter(call), b""))
             for chunk in call:
+                self._raise_if_cancelled()
                 self._partial.add(chunk)
             if not self._partial.complete:
                 raise SnapshotUnavailable("the sender ended the stream before the snapshot was complete")
@@ -214,7 +225,7 @@ class SnapshotFetcher:
             raise SnapshotUnavailable(f"the sender resumed at offset {offset} instead of {self._partial.offset}")
 
     def _raise_if_cancelled(self) -> None:
-        if self._cancelled.is_set():
+        if self._cancelled.is_set() or self._is_cut():
             raise SnapshotUnavailable("the transfer was cancelled")
 
 

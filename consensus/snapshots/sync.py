@@ -23,6 +23,7 @@ from consensus.snapshots.download import PartialSnapshot
 from consensus.snapshots.service import SnapshotFetcher, SnapshotService
 from consensus.snapshots.store import SnapshotStore, SnapshotWriter
 from consensus.state.machine import StateMachine
+from consensus.transport.faults import CUT, LinkDelay, no_delay
 
 FETCH_SECONDS = 3600.0
 
@@ -38,7 +39,8 @@ class SnapshotSync:
     """The coordinator that takes, fetches and installs one node's snapshots.
 
     `connect` opens a gRPC channel to a node by name, and this class closes the channel after use. Blocking work runs in
-    threads. Work that touches the state runs through the caller's `in_thread` function.
+    threads. Work that touches the state runs through the caller's `in_thread` function. Assign to `link_delay` to
+    let drills interrupt downloads.
     """
 
     def __init__(
@@ -49,6 +51,7 @@ class SnapshotSync:
         cluster_id: str,
         connect: Callable[[str], grpc.Channel],
     ) -> None:
+        self.link_delay: LinkDelay = no_delay
         self._log = log
         self._store = store
         self._incoming = incoming
@@ -138,7 +141,9 @@ class SnapshotSync:
         _logger.info("snapshot_taken", extra={"applied": metadata.applied, "bytes": metadata.size_bytes})
 
     async def _fetch(self, sender: str, after: int) -> VerifiedSnapshot:
-        fetcher = SnapshotFetcher(self._incoming, self._cluster_id, after=after)
+        fetcher = SnapshotFetcher(
+            self._incoming, self._cluster_id, after=after, is_cut=lambda: self.link_delay(sender) == CUT
+        )
         channel = self._connect(sender)
         try:
             await asyncio.to_thread(partial(fetcher.fetch, [channel], seconds=FETCH_SECONDS))

@@ -23,6 +23,7 @@ import grpc.aio
 
 from consensus.model.members import MAX_MEMBERS
 from consensus.system import clock
+from consensus.transport.faults import LinkDelay, no_delay
 from consensus.transport.frames import encode
 from consensus.transport.handshake import dns_name
 from consensus.transport.inbound import MAX_STREAMS_PER_PEER, InboundStreams, PeerAuthenticator
@@ -129,9 +130,10 @@ class GrpcTransport:
         handlers: Sequence[grpc.GenericRpcHandler[Any, Any]] = (),
         member_id: str = "",
         on_removed: Callable[[str], None] = lambda _: None,
+        link_delay: LinkDelay = no_delay,
     ) -> None:
         self.credentials = credentials
-        self.authenticator = PeerAuthenticator(local_name, frozenset(peers), cluster_id, member_id)
+        self.authenticator = PeerAuthenticator(local_name, frozenset(peers), cluster_id, member_id, None, link_delay)
         self._link_config = partial(
             LinkConfig,
             cluster_id=cluster_id,
@@ -140,6 +142,7 @@ class GrpcTransport:
             member_id=member_id,
             generations=count(1),
             on_removed=on_removed,
+            link_delay=link_delay,
         )
         self._heartbeat = heartbeat_seconds
         self._on_link_change: LinkCallback | None = None

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -21,6 +22,7 @@ from cryptography import x509
 
 from consensus.model.members import MAX_MEMBERS, Membership
 from consensus.system import clock
+from consensus.transport.faults import CUT, POLL_SECONDS, LinkDelay, no_delay
 from consensus.transport.frames import decode, heartbeat_frame, is_heartbeat
 from consensus.transport.handshake import (
     MEMBER_ID_KEY,
@@ -73,6 +75,7 @@ class PeerAuthenticator:
     cluster_id: str
     member_id: str = ""
     membership: Membership | None = None
+    link_delay: LinkDelay = no_delay
 
     def authenticate(self, context: grpc.ServicerContext) -> CallingNode:
         """Return the calling member.
@@ -99,7 +102,19 @@ class PeerAuthenticator:
         self.check(caller)
         if name == self.local_name:
             raise StreamRejected(RejectReason.OWN_CERTIFICATE, "the caller presented this member's own certificate")
+        self.wait_while_cut(name, context)
         return caller
+
+    def wait_while_cut(self, name: str, context: grpc.ServicerContext) -> None:
+        """Block while a drill has cut the link to a caller, so that the caller sees a network partition.
+
+        Raises:
+            StreamRejected: the call ended during the wait.
+        """
+        while self.link_delay(name) == CUT:
+            time.sleep(POLL_SECONDS)
+            if not context.is_active():
+                raise StreamRejected(RejectReason.CLOSED, "this member is isolated by a drill")
 
     def check(self, caller: CallingNode) -> None:
         """Check that a caller is still allowed. A long-lived stream must call this repeatedly.
@@ -246,6 +261,7 @@ class InboundStreams:
         try:
             yield heartbeat_frame(0)
             for frame in requests:
+                self._authenticator.wait_while_cut(caller.name, context)
                 if is_heartbeat(frame):
                     self._authenticator.check(caller)
                     yield frame

@@ -16,11 +16,13 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 
 import grpc
 
 from consensus.system import clock
+from consensus.transport.faults import CUT, POLL_SECONDS, LinkDelay, no_delay
 from consensus.transport.frames import heartbeat_frame, is_heartbeat
 from consensus.transport.handshake import MEMBER_ID_KEY, Handshake, StreamRejected
 from consensus.transport.log_throttle import ThrottledLogger
@@ -61,18 +63,20 @@ class LinkConfig:
     member_id: str = ""
     generations: Iterator[int] = field(default_factory=lambda: count(1))
     on_removed: Callable[[str], None] = lambda _: None
+    link_delay: LinkDelay = no_delay
 
 
 class _Attempt:
     """One connection attempt: its send queue, its heartbeats and, once started, its gRPC call."""
 
-    def __init__(self, started_at: float) -> None:
+    def __init__(self, started_at: float, delay: Callable[[], float] = lambda: 0.0) -> None:
+        self._delay = delay
         self.up = False
         self.timed_out = False
         self.pong_count = 0  # Heartbeat replies received.
         self.last_reply_at = started_at
         self._ready = threading.Condition()
-        self._queue: deque[bytes] = deque()
+        self._queue: deque[tuple[float, bytes]] = deque()  # (time of queuing, frame)
         self._queued_bytes = 0
         self._ping_due = False
         self._bytes_since_ping = 0
@@ -92,8 +96,18 @@ class _Attempt:
                     self._ready.wait()
                 if self._ended:
                     return
+                if (seconds := self._hold_seconds()) > 0:
+                    self._ready.wait(min(seconds, POLL_SECONDS))
+                    continue
                 frame = self._next_frame()
             yield frame
+
+    def _hold_seconds(self) -> float:
+        """Return the time for which a drill still holds back the next frame. A finite delay spares heartbeats."""
+        delay = self._delay()
+        if delay in (0, CUT):
+            return delay
+        return 0.0 if self._needs_ping() else self._queue[0][0] + delay - clock.monotonic()
 
     def _needs_ping(self) -> bool:
         return self._ping_due or self._bytes_since_ping >= HEARTBEAT_BYTES
@@ -104,7 +118,7 @@ class _Attempt:
             self._pings_in_flight.append((self._ping_count, clock.monotonic(), self._ping_due))
             self._ping_due, self._bytes_since_ping = False, 0
             return heartbeat_frame(self._ping_count)
-        frame = self._queue.popleft()
+        _, frame = self._queue.popleft()
         self._queued_bytes -= len(frame)
         self._bytes_since_ping += len(frame)
         return frame
@@ -114,7 +128,7 @@ class _Attempt:
             full = len(self._queue) >= QUEUE_MESSAGES or self._queued_bytes + len(frame) > QUEUE_BYTES
             if self._ended or full:
                 return False
-            self._queue.append(frame)
+            self._queue.append((clock.monotonic(), frame))
             self._queued_bytes += len(frame)
             self._ready.notify()
             return True
@@ -171,6 +185,7 @@ class OutboundLink:
 
     def __init__(self, config: LinkConfig, on_link_change: Callable[[str, bool], None]) -> None:
         self._config = config
+        self._delay = partial(config.link_delay, config.peer)
         self._on_link_change = on_link_change
         self._throttled_log = ThrottledLogger(log)
         self._lock = threading.RLock()  # Reentrant, because `on_link_change` may call `send`.
@@ -221,6 +236,9 @@ class OutboundLink:
     def _run(self) -> None:
         backoff = MIN_BACKOFF_SECONDS
         while not self._closed.is_set():
+            if self._delay() == CUT:
+                self._closed.wait(POLL_SECONDS)
+                continue
             attempt = self._new_attempt()
             try:
                 self._run_stream(attempt)
@@ -236,7 +254,7 @@ class OutboundLink:
     def _new_attempt(self) -> _Attempt:
         with self._lock:
             self._generation = next(self._config.generations)
-            self._attempt = attempt = _Attempt(clock.monotonic())
+            self._attempt = attempt = _Attempt(clock.monotonic(), self._delay)
             if self._closed.is_set():
                 attempt.end()
             return attempt

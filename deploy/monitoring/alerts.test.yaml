@@ -189,7 +189,7 @@ tests:
     input_series:
       - {series: 'up{job="meridian", instance="eu-1"}', values: 1x300}
       - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x300}
-      - {series: 'meridian_build_info{job="meridian", instance="eu-1", release="0.5.1"}', values: 1x300}
+      - {series: 'meridian_build_info{job="meridian", instance="eu-1", release="0.6.0"}', values: 1x300}
       - {series: 'meridian_build_info{job="meridian", instance="us-1", release="0.7.0"}', values: 1x300}
       - {series: 'meridian_backup_interval_seconds{job="meridian", instance="eu-1", schedule="hourly"}',
          values: 3600x300}
@@ -252,17 +252,17 @@ tests:
       - {series: 'up{job="meridian", instance="us-1"}', values: 1x1 0x2 1x50}
       - {series: 'meridian_caught_up{job="meridian", instance="us-1"}', values: 1x1 stale _x2 0 1x49}
       - {series: 'meridian_members{job="meridian", instance="us-1"}', values: 3x1 stale _x2 3x50}
-      - {series: 'meridian_build_info{job="meridian", instance="us-1", release="0.5.1"}', values: 1x1 stale}
+      - {series: 'meridian_build_info{job="meridian", instance="us-1", release="0.6.0"}', values: 1x1 stale}
       - {series: 'meridian_build_info{job="meridian", instance="us-1", release="0.7.0"}', values: _x5 1x50}
       - {series: 'up{job="meridian", instance="ap-1"}', values: 1x5 0x2 1x50}
       - {series: 'meridian_caught_up{job="meridian", instance="ap-1"}', values: 1x5 stale _x2 0 1x49}
       - {series: 'meridian_members{job="meridian", instance="ap-1"}', values: 3x5 stale _x2 3x50}
-      - {series: 'meridian_build_info{job="meridian", instance="ap-1", release="0.5.1"}', values: 1x5 stale}
+      - {series: 'meridian_build_info{job="meridian", instance="ap-1", release="0.6.0"}', values: 1x5 stale}
       - {series: 'meridian_build_info{job="meridian", instance="ap-1", release="0.7.0"}', values: _x9 1x50}
       - {series: 'up{job="meridian", instance="eu-1"}', values: 1x9 0x2 1x50}
       - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x9 stale _x2 0 1x49}
       - {series: 'meridian_members{job="meridian", instance="eu-1"}', values: 3x9 stale _x2 3x50}
-      - {series: 'meridian_build_info{job="meridian", instance="eu-1", release="0.5.1"}', values: 1x9 stale}
+      - {series: 'meridian_build_info{job="meridian", instance="eu-1", release="0.6.0"}', values: 1x9 stale}
       - {series: 'meridian_build_info{job="meridian", instance="eu-1", release="0.7.0"}', values: _x13 1x50}
       - {series: 'meridian_is_leader{job="meridian", instance="eu-1"}', values: 1x9 stale _x2 0x50}
       - {series: 'meridian_voters{job="meridian", instance="eu-1"}', values: 3x9 stale _x2 3x50}

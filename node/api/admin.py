@@ -73,16 +73,16 @@ class Health:
         self._status_fetched_at = float("-inf")
         self._cached_status: MetadataStatus | None = None
 
-    async def metadata_status(self) -> MetadataStatus | None:
+    async def metadata_status(self, *, fresh: bool = False) -> MetadataStatus | None:
         """Return the metadata server's status, or None if it did not respond.
 
         The status is cached for up to STATUS_CACHE_SECONDS. An unhealthy status expires sooner, so that once one
-        gateway has reported the node as ready, the other gateways do not contradict it.
+        gateway has reported the node as ready, the other gateways do not contradict it. With `fresh`, any status does.
         """
         async with self._status_lock:
             cache_seconds = (
                 STATUS_CACHE_SECONDS
-                if self._cached_status and self._cached_status.caught_up
+                if self._cached_status and self._cached_status.caught_up and not fresh
                 else UNHEALTHY_CACHE_SECONDS
             )
             if clock.monotonic() - self._status_fetched_at > cache_seconds:

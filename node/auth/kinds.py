@@ -12,15 +12,16 @@ from msgspec import Meta
 from consensus.model.globs import END, RepositoryGlob, ends_in_single_star, is_simple
 from consensus.model.spec import ResourceName, ResourceSpec
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
-from node.resources.kinds import ResourceKind, Review
+from node.resources.kinds import ResourceKind, Review, items_since
 
 SINCE = 5
+ACTIONS_SINCE = {"drill": 6}  # The cluster version from which every member can decode the name of a later action.
 AUTHENTICATED = "authenticated"
 MAX_DELEGATED_COUNT = 8000  # Of the 10,000 resources that a kind can have.
 MAX_NAMESPACE_POINTS = 5000
 
 REPOSITORY_ACTIONS = frozenset({Action.LIST, Action.PULL, Action.PUSH, Action.DELETE, Action.GRANT, Action.AUDIT})
-CLUSTER_ACTIONS = frozenset({Action.INSPECT, Action.MANAGE})
+CLUSTER_ACTIONS = frozenset({Action.INSPECT, Action.MANAGE, Action.DRILL})
 BUILT_IN_ROLES = {
     "reader": frozenset({Action.LIST, Action.PULL}),
     "writer": frozenset({Action.LIST, Action.PULL, Action.PUSH}),
@@ -41,7 +42,7 @@ Subject = Annotated[
 ]
 Subjects = Annotated[tuple[Subject, ...], Meta(min_length=1, max_length=256)]
 Repositories = Annotated[tuple[RepositoryGlob, ...], Meta(min_length=1, max_length=64)]
-ActionName = Literal["list", "pull", "push", "delete", "grant", "audit", "inspect", "manage"]
+ActionName = Literal["list", "pull", "push", "delete", "grant", "audit", "inspect", "manage", "drill"]
 Description = Annotated[str, Meta(max_length=1000, description="A note for people.")]
 Disabled = Annotated[bool, Meta(description="Whether to refuse all of its credentials and tokens.")]
 
@@ -83,7 +84,11 @@ class Group(ResourceSpec, frozen=True):
 class Role(ResourceSpec, frozen=True):
     """A custom set of actions. The built-in roles are reader, writer, maintainer, auditor and admin."""
 
-    actions: Annotated[tuple[ActionName, ...], Meta(min_length=1, max_length=32, description="The actions.")]
+    actions: Annotated[
+        tuple[ActionName, ...],
+        Meta(min_length=1, max_length=32, description="The actions."),
+        items_since(ACTIONS_SINCE),
+    ]
     description: Description = ""
 
 
@@ -93,7 +98,7 @@ class RoleBinding(ResourceSpec, frozen=True):
     subjects: Annotated[Subjects, Meta(description="The principals. A grant to `anonymous` applies to everyone.")]
     role: Annotated[ResourceName, Meta(description="The name of a built-in or custom role.")]
     repositories: Annotated[
-        Repositories, Meta(description='Repository globs. The actions inspect and manage apply only with "**".')
+        Repositories, Meta(description='Repository globs. The actions inspect, manage and drill apply only with "**".')
     ]
     effect: Annotated[Literal["allow", "deny"], Meta(description="Whether to grant or to deny.")] = "allow"
     description: Description = ""
@@ -173,7 +178,7 @@ def _warnings(binding: RoleBinding, actions: frozenset[Action]) -> list[str]:
     if ANONYMOUS in binding.subjects and actions & {Action.PUSH, Action.DELETE}:
         warnings.append("lets anyone change images without logging in")
     if actions & CLUSTER_ACTIONS and ALL_REPOSITORIES not in binding.repositories:
-        warnings.append('does not grant inspect or manage, because its repositories do not include "**"')
+        warnings.append('does not grant inspect, manage or drill, because its repositories do not include "**"')
     return warnings
 
 

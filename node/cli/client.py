@@ -99,7 +99,7 @@ class ApiClient:
     ) -> None:
         import httpx
 
-        self.server = server_url(server)
+        self.server, self.ca = server_url(server), ca
         self.config, self.password, self.login, self.socket = config, password, login, socket
         self.timeout = REQUEST_TIMEOUT_SECONDS
         self.linearizable = False
@@ -336,7 +336,7 @@ def open_client(server: str | None = None, ca: str | None = None, path: Path | N
             return ApiClient(socket, ca, config)
         login = None if is_local else read_logins().find(server)
     elif server.startswith("unix:"):
-        return ApiClient(server)
+        return ApiClient(server, ca)
     else:
         login = read_logins().find(server)
     url = login.server if login else server_url(server, ca)

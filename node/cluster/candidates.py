@@ -5,7 +5,7 @@ The same order is used for a pushed manifest and for its layers while they are b
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 
 from consensus.model.policy import ReplicationPolicy
 from node.cluster.local import LocalMember
@@ -15,12 +15,16 @@ from replication.reports import MemberReport
 
 
 def candidates(
-    local: LocalMember, known_members: Mapping[str, MemberReport], policy: ReplicationPolicy, repository: str
+    local: LocalMember,
+    known_members: Mapping[str, MemberReport],
+    policy: ReplicationPolicy,
+    repository: str,
+    drained: Container[str] = (),
 ) -> Iterator[tuple[QuorumCandidate, str]]:
     """Yield this member and each known member, with the reason why its copies do not count (empty if they do).
 
-    This member ranks first, followed by the regions in which the policy places the repository's images. Within a group,
-    nearer members rank first.
+    This member ranks first, followed by the regions in which the policy places the repository's images. The `drained`
+    regions rank last. Within a group, nearer members rank first.
     """
     denied, likely = denied_regions(policy, repository), likely_regions(policy, repository)
 
@@ -35,16 +39,23 @@ def candidates(
             # The replicator reached this member earlier, but has lost contact with it.
             is_unreachable = bool(each.store) and each.round_trip_seconds is None
             # Round the round-trip time, so that members at a similar distance do not swap places from blob to blob.
-            rank = (1.0 if each.region in likely else 2.0, round(each.round_trip_seconds or 0.0, 2))
+            rank = (
+                1.0 + (each.region not in likely) + 2 * (each.region in drained),
+                round(each.round_trip_seconds or 0.0, 2),
+            )
             yield QuorumCandidate(name, each.region, rank, is_unreachable), exclusion_reason(each.region)
 
 
 def recipients(
-    local: LocalMember, known_members: Mapping[str, MemberReport], policy: ReplicationPolicy, repository: str
+    local: LocalMember,
+    known_members: Mapping[str, MemberReport],
+    policy: ReplicationPolicy,
+    repository: str,
+    drained: Container[str] = (),
 ) -> tuple[str, ...]:
     """Return the other members that will probably have to store copies of a push to `repository`."""
     rule, chosen = durability_of(policy, repository), dict[str, str]()
-    ranked = candidates(local, known_members, policy, repository)
+    ranked = candidates(local, known_members, policy, repository, drained)
     for each, exclusion in sorted(ranked, key=lambda ranked: (ranked[0].is_unreachable, ranked[0].rank)):
         if rule and not exclusion and len(chosen) < rule.copies:
             chosen.setdefault(each.region, each.member)

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 
 from node.config.schema import Config
 from node.pki.peer_tls import client_context
+from node.runtime.faults import FaultFile
+from node.supervisor.resources import runtime_directory
 from replication.peers.client import PeerClient
 
 
@@ -21,4 +23,5 @@ def create_peer_client(config: Config, members: Mapping[str, str]) -> PeerClient
         client_context(config),
         region=config.node.region,
         congestion_control=config.cluster.congestion_control,
+        link_delay=FaultFile(runtime_directory(config)).link_delay,
     )

@@ -10,8 +10,10 @@ from node.features.catalog import FEATURE as CATALOG
 from node.features.cluster import FEATURE as CLUSTER
 from node.features.divergence import FEATURE as DIVERGENCE
 from node.features.enrollment import FEATURE as ENROLLMENT
+from node.features.faults import FEATURE as FAULTS
 from node.features.gc import FEATURE as GC
 from node.features.history import FEATURE as HISTORY
+from node.features.regions import FEATURE as REGIONS
 from node.features.replication import FEATURE as REPLICATION
 from node.features.resources import FEATURE as RESOURCES
 
@@ -24,8 +26,10 @@ FEATURES = (
     CLUSTER,
     DIVERGENCE,
     ENROLLMENT,
+    FAULTS,
     GC,
     HISTORY,
+    REGIONS,
     REPLICATION,
     RESOURCES,
 )

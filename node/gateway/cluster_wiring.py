@@ -8,12 +8,14 @@ import socket
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
 import msgspec
 from starlette.types import ASGIApp
 
 from node.api.oci.upload_proxy import UploadProxy
 from node.api.peer.app import IdentityResponse, create_peer_app
+from node.api.peer.faults import with_faults
 from node.api.peer.routes import peer_routes
 from node.api.peer.salvage import with_salvage
 from node.api.peer.uploads import upload_tail_route
@@ -28,6 +30,8 @@ from node.features.cluster.status import Inspector, inspect
 from node.features.enabled import PEER_CALLS
 from node.features.enrollment.authority import member_trust
 from node.features.enrollment.join import serve_join
+from node.features.faults.member import CALLS as FAULT_CALLS
+from node.features.regions.report import member_health
 from node.http.request import Observer
 from node.http.server import HttpServer
 from node.management.services import Services
@@ -41,6 +45,7 @@ from node.registry.remote.reachability import StoreReachability
 from node.registry.service import Registry, RemoteRegions
 from node.replicator.rpc import ReplicatorClient
 from node.resources.keys import KEY_CALLS, KeyFiles
+from node.runtime.faults import FaultFile
 from node.runtime.identity import NodeIdentity
 from node.runtime.launch import ProcessSpec
 from node.storage.base import NodeStore
@@ -157,7 +162,7 @@ async def serve_peer_api(
 ) -> HttpServer:
     """Start serving the peer API on the inherited socket. `clients` serves the requests of a salvage.
 
-    With `management`, nodes that have no certificate yet can ask for one.
+    With `management`, nodes that have no certificate yet can ask for one, and members can query this one's health.
 
     Raises:
         OSError: the socket or the TLS files are not usable.
@@ -173,7 +178,9 @@ async def serve_peer_api(
             **peer_routes(*(call.bind(services.local) for call in (*LOCAL_CALLS, *PEER_CALLS))),
             **peer_routes(*(call.bind(KeyFiles(config)) for call in KEY_CALLS)),
             **peer_routes(inspect.bind(Inspector(config, services.local, services.members))),
+            **peer_routes(*(call.bind(management) for call in FAULT_CALLS if management)),
             **peer_routes(member_trust.bind(config)),
+            **(peer_routes(member_health.bind(management)) if management else {}),
             **peer_routes(*(call.bind(services.copy_holder) for call in COPY_CALLS)),
             f"{UPLOADS_PATH}/".encode(): upload_tail_route(services.upload_tails),
         },
@@ -181,7 +188,7 @@ async def serve_peer_api(
     )
     verifier = PeerVerifier(config.cluster.id, services.members, services.members.is_revoked)
     server = HttpServer(
-        with_salvage(app, clients or app),
+        with_faults(with_salvage(app, clients or app), FaultFile(Path(launch.runtime)).link_delay),
         _limits(config),
         tls=server_context(config),
         verify_peer=verifier,

@@ -25,6 +25,7 @@ from consensus.errors import StateRejected
 from consensus.leases.shared_status import LeaseStatusReader, boot_id, open_shared_status
 from consensus.proposer import Proposer
 from consensus.state.view import StateReader
+from node.api.activity import ClientActivity
 from node.api.admin import OK, GatewayStorage, Health, create_admin_app
 from node.api.health import HealthProbe
 from node.api.management.app import ManagementApp, with_management
@@ -50,8 +51,9 @@ from node.resources.keys import KeyFiles, Keyring
 from node.resources.service import ResourceService
 from node.runtime import malloc
 from node.runtime.alarm import read_alarm
+from node.runtime.faults import FaultFile
 from node.runtime.identity import IdentityError, NodeIdentity
-from node.runtime.launch import SUPERSEDED_SIGNAL, THROTTLE_FILE, ProcessSpec
+from node.runtime.launch import ACTIVITY_FILE, SUPERSEDED_SIGNAL, THROTTLE_FILE, ProcessSpec
 from node.storage.base import NodeStore
 from node.storage.factory import apply_store_limits, open_store, open_uploads, url_presigner
 from node.telemetry.audit import AuditLog
@@ -147,12 +149,11 @@ async def _start_servers(
         health=opened.health,
     )
     registry = create_registry_app(access_control=opened.access_control)
+    tracked = ClientActivity(registry, registry.fast_path, Path(launch.runtime, ACTIVITY_FILE))
     app = with_management(
-        with_cors(registry, config.http.cors_origins), ManagementApp(opened.management, OPERATIONS, observer)
+        with_cors(tracked, config.http.cors_origins), ManagementApp(opened.management, OPERATIONS, observer)
     )
-    public = HttpServer(
-        app, _limits(config), tls=tls, fast_path=registry.fast_path, proxies=TrustedProxies(config.http)
-    )
+    public = HttpServer(app, _limits(config), tls=tls, fast_path=tracked, proxies=TrustedProxies(config.http))
     await public.start(socket.socket(fileno=launch.registry_descriptor))
     trusted = ManagementApp(opened.management, OPERATIONS, observer, trusted=True)
     local = HttpServer(trusted, SOCKET_LIMITS)
@@ -222,7 +223,9 @@ async def _open_registry(
     member = (services.local, services.cluster, services.members) if services else _standalone_member(config, blobs)
     management = _management_services(health, views, consistency, proposer, member)
     management, access_control = _control_access(launch, management, consistency, stack, identity)
-    probe = HealthProbe(health, consistency)
+    probe = HealthProbe(health, consistency, views, access_control.refusal)
+    activity_file = Path(launch.runtime, ACTIVITY_FILE)
+    management = replace(management, check_health=partial(probe, local=False), activity_file=activity_file)
     return _Opened(registry, management, services, url_presigner(config, blobs), probe, access_control)
 
 
@@ -238,7 +241,10 @@ def _control_access(
 
         throttle_file = Path(launch.runtime, THROTTLE_FILE)
         services, issue_token = with_authentication(services, consistency, stack, throttle_file, identity.upload_secret)
-    return services, AccessControl(services.authenticator, issue_token, services.audit)
+    control = AccessControl(services.authenticator, issue_token, services.audit)
+    if config.cluster.members:
+        control = replace(control, refusal=FaultFile(Path(launch.runtime)).refusal)
+    return services, control
 
 
 def _management_services(

@@ -29,7 +29,7 @@ from node.http.head import (
     RejectionError,
     RequestHead,
 )
-from node.http.request import FORWARDED
+from node.http.request import FORWARDED, PEER_CONNECTION
 from node.http.writer import SocketWriter
 
 if TYPE_CHECKING:
@@ -256,6 +256,8 @@ class HttpConnection(asyncio.BufferedProtocol):
         scope.update(server=server.address, client=self._client, scheme=server.scheme, extensions=server.extensions)
         if forwarded is not None:
             scope[FORWARDED] = forwarded
+        if self.certificate:
+            scope[PEER_CONNECTION] = self
         if self.is_proxy and not self._cycles and self._count_against(self._client) > 0:
             raise RejectionError(CLIENT_LIMIT_EXCEEDED)
         self._enqueue(

@@ -21,6 +21,7 @@ Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
 SEND_FILE = "http.response.zerocopysend"  # An ASGI extension in which the server sends part of an open file.
+PEER_CONNECTION = "meridian.connection"  # The key in the ASGI scope of a connection that has a client certificate.
 FORWARDED = "meridian.forwarded"  # The scope key of a `Forwarded`, if the request came through a trusted proxy.
 
 MAX_PARAMETERS = 128

@@ -12,6 +12,8 @@ from node.auth.state import StateCache
 from node.telemetry.audit import Auditor, no_audit
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from consensus.proposer import Proposer
     from consensus.state.view import StateReader
     from node.auth.login import Logins
@@ -30,6 +32,10 @@ async def _unrestricted() -> Caller:
     return UNRESTRICTED
 
 
+async def _healthy() -> str:
+    return ""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Services:
     """The dependencies of every handler.
@@ -42,6 +48,8 @@ class Services:
         cluster: The client for all members.
         members: The members as of this node's state.
         stopping: Set when the gateway starts to drain, at which point streams must end.
+        check_health: Returns the reason why this node's `/healthz` fails, or "".
+        activity_file: The file that the gateways touch while they serve registry clients.
         access: The compiled state of access control. Get it with `read(access.load)`.
         logins: The login service, or None without authentication.
         caller, address: The sender of the request that is being handled, and its IP address.
@@ -60,6 +68,8 @@ class Services:
     keyring: Keyring
     node_status: Callable[[], Awaitable[NodeStatus]]
     stopping: asyncio.Event
+    check_health: Callable[[], Awaitable[str]] = _healthy
+    activity_file: Path | None = None
     access: StateCache = field(default_factory=StateCache)
     authenticator: Authenticator = field(default_factory=NoAuthentication)
     logins: Logins | None = None

@@ -18,6 +18,7 @@ from consensus.log.standalone import StandaloneLog
 from consensus.model.members import Member, Membership
 from consensus.state.cluster import stored_membership
 from consensus.system import atomic_file, clock
+from consensus.transport.faults import LinkDelay, no_delay
 from node.config.addresses import reachable_address
 from node.config.schema import Config
 from node.pki.credentials import credential_paths, require_valid
@@ -65,13 +66,15 @@ class LogEngine:
 
 
 @asynccontextmanager
-async def open_engine(config: Config, identity: NodeIdentity) -> AsyncIterator[LogEngine]:
+async def open_engine(
+    config: Config, identity: NodeIdentity, link_delay: LinkDelay = no_delay
+) -> AsyncIterator[LogEngine]:
     """Open the log engine in the node's data directory, and close it when the block exits.
 
     Raises:
         ConsensusError, OSError: the log could not be opened.
     """
-    engine = _open_member(config, identity) if identity.member else _open_standalone(config)
+    engine = _open_member(config, identity, link_delay) if identity.member else _open_standalone(config)
     try:
         yield engine
     finally:
@@ -147,7 +150,7 @@ def watch_credentials(config: Config, current: TlsCredentials) -> Callable[[], T
     )
 
 
-def _open_member(config: Config, identity: NodeIdentity) -> LogEngine:
+def _open_member(config: Config, identity: NodeIdentity, link_delay: LinkDelay) -> LogEngine:
     from consensus.raft.engine import RaftLog
     from consensus.raft.identity import RaftIdentity, load_identity
     from consensus.snapshots.sync import SnapshotSync  # Imported here so that standalone nodes do not load them.
@@ -158,7 +161,7 @@ def _open_member(config: Config, identity: NodeIdentity) -> LogEngine:
     # A node that has set an earlier log aside knows that its cluster exists.
     bootstrap = "" if (config.data / PREVIOUS_DIRECTORY).exists() else config.cluster.bootstrap
     applied, membership = _read_state(config.data / "state")
-    transport = _create_transport(config, identity, stored.id, handlers, incarnation)
+    transport = _create_transport(config, identity, stored.id, handlers, incarnation, link_delay=link_delay)
     try:
         raft = RaftLog.open(
             config.data / "wal",
@@ -178,12 +181,19 @@ def _open_member(config: Config, identity: NodeIdentity) -> LogEngine:
         raise
     snapshots, free_bytes = config.data / "snapshots", config.storage.min_free_bytes
     snapshot_sync = SnapshotSync.open(raft, snapshots, identity.cluster_id, transport.channel, free_bytes=free_bytes)
+    snapshot_sync.link_delay = link_delay
     handlers.add(snapshot_sync.service(transport.authenticator.authenticate).handler())
     return LogEngine(raft, MemberComponents(raft, snapshot_sync, transport, incarnation, handlers.add))
 
 
 def _create_transport(
-    config: Config, identity: NodeIdentity, member_id: str, handlers: DeferredHandlers, incarnation: int
+    config: Config,
+    identity: NodeIdentity,
+    member_id: str,
+    handlers: DeferredHandlers,
+    incarnation: int,
+    *,
+    link_delay: LinkDelay,
 ) -> GrpcTransport:
     from consensus.transport.grpc import GrpcTransport
 
@@ -200,6 +210,7 @@ def _create_transport(
         handlers=(handlers,),
         member_id=member_id,
         on_removed=on_removed,
+        link_delay=link_delay,
     )
 
 

@@ -19,6 +19,7 @@ import sqlite3
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import uvloop
@@ -36,6 +37,7 @@ from node.metadata import engines
 from node.metadata.rpc import serve_metadata
 from node.metadata.service import MetadataService
 from node.runtime.alarm import Alarm, raise_alarm, read_alarm
+from node.runtime.faults import FaultFile
 from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import ProcessSpec
 from node.schemas.leases import lease_report
@@ -96,7 +98,7 @@ async def open_replica(spec: ProcessSpec) -> AsyncIterator[tuple[Replica, engine
     """
     config = spec.config
     identity = NodeIdentity.from_config(config)
-    async with engines.open_engine(config, identity) as engine:
+    async with engines.open_engine(config, identity, FaultFile(Path(spec.runtime)).link_delay) as engine:
         snapshot_sync = engine.member.snapshot_sync if engine.member else None
         state = StateMachine.open(config.data / "state", identity.cluster_id, spec.open_commit_counter())
         try:

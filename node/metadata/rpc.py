@@ -57,6 +57,7 @@ class MetadataStatus:
     `applied` is the last applied log index, `commit` the last committed index, and `first` the first index that has not
     been compacted. `leader` is the leader of `term`, or None while it is unknown. `caught_up` is true if the server has
     recently confirmed that it has applied every write acknowledged by any node. `joining` is as in `LogStatus`.
+    `unhealthy` is the reason why DNS should not send clients to this node, or "".
     """
 
     pid: int
@@ -67,6 +68,7 @@ class MetadataStatus:
     leader: str | None
     caught_up: bool
     joining: str = ""
+    unhealthy: str = ""
 
 
 class MetadataBackend(Protocol):
@@ -83,6 +85,9 @@ class MetadataBackend(Protocol):
     @property
     def caught_up(self) -> bool:
         """Whether the server has recently confirmed that it has applied every acknowledged write."""
+
+    def check_health(self) -> str:
+        """Return the reason why DNS should not send clients to this node, or ""."""
 
     async def register(self, name: str) -> int:
         """Register a new client session and return its proposer id."""
@@ -175,6 +180,7 @@ class _Dispatcher:
             leader=log_status.leader,
             caught_up=self._backend.caught_up,
             joining=log_status.joining,
+            unhealthy=self._backend.check_health(),
         )
         return astuple(status)
 

@@ -20,6 +20,7 @@ from consensus.state.codec import command_name
 from consensus.state.commands import SYSTEM, Actor, Command, CommandResult
 from consensus.system import clock
 from consensus.system.coalesce import Coalescer
+from node.metadata.quorum_health import QuorumHealth
 from node.telemetry import metrics
 
 STARTUP_GRACE_SECONDS = 5.0  # Time allowed for the first connections to the other members.
@@ -90,7 +91,8 @@ class QuorumGuard:
 SYNC_TIMEOUT_SECONDS = 4.0  # Shorter than a gateway's RPC timeout.
 CHECK_SECONDS = 1.0
 RETRY_SECONDS = 0.1
-CAUGHT_UP_TTL_SECONDS = 6.0  # Long enough that a normal election does not clear the caught-up flag.
+HEALTH_SECONDS = 0.25  # The interval between updates of the state behind /healthz.
+CAUGHT_UP_TTL_SECONDS = 6.0  # Long enough that an election between nearby members does not clear the caught-up flag.
 
 # Each gateway makes one read-index request at a time and shares it among its own readers. If the gateways also had to
 # wait for each other's requests here, a read could take four round trips. So a few requests run concurrently, and they
@@ -136,12 +138,22 @@ class MetadataService:
         self._metrics = metrics.metrics()
         self._coalescer = Coalescer(self._sync_once, max_concurrent=_MAX_CONCURRENT_SYNCS)
         self._confirmed_at = float("-inf")
+        self._health = QuorumHealth()
         self._last_logged: tuple[bool, str | None] | None = None  # The last logged (caught up, leader) pair.
 
     @property
     def caught_up(self) -> bool:
         """Whether the server has recently confirmed that it has applied every acknowledged write."""
         return clock.monotonic() - self._confirmed_at < CAUGHT_UP_TTL_SECONDS
+
+    def check_health(self) -> str:
+        """Return the reason why DNS should not send clients to this node, or "" (see `QuorumHealth`)."""
+        return self._health.update(
+            clock.monotonic(),
+            is_connected=self._replica.status.quorum,
+            caught_up=self.caught_up,
+            confirmed_at=self._confirmed_at,
+        )
 
     @property
     def applied(self) -> int:
@@ -191,13 +203,14 @@ class MetadataService:
 
     @asynccontextmanager
     async def track_caught_up(self, on_ready: Callable[[], None]) -> AsyncIterator[None]:
-        """Keep `caught_up` accurate for the duration of the block.
+        """Keep `caught_up` and `check_health` accurate for the duration of the block.
 
         `on_ready` is called the first time that the node has caught up.
         """
         tasks = [
             asyncio.create_task(self._check_periodically(on_ready), name="caught-up"),
             asyncio.create_task(self._quorum.watch(), name="quorum"),
+            asyncio.create_task(self._watch_health(), name="health"),
         ]
         try:
             yield
@@ -206,6 +219,11 @@ class MetadataService:
                 task.cancel()
             await asyncio.wait(tasks)
             await self._coalescer.close()
+
+    async def _watch_health(self) -> None:
+        while True:
+            self.check_health()
+            await asyncio.sleep(HEALTH_SECONDS)
 
     async def _check_periodically(self, on_ready: Callable[[], None]) -> None:
         reported = False

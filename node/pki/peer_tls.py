@@ -72,5 +72,10 @@ class PeerVerifier:
         return False
 
 
+def member_name(certificate: Mapping[str, Any]) -> str:
+    """Return the name of the member in a certificate that `PeerVerifier` has accepted."""
+    return _subject_values(certificate, "commonName")[0]
+
+
 def _subject_values(certificate: Mapping[str, Any], kind: str) -> list[str]:
     return [value for part in certificate.get("subject", ()) for key, value in part if key == kind]

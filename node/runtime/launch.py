@@ -23,6 +23,7 @@ API_SOCKET = "api.sock"
 SOCKETS = (METADATA_SOCKET, REPLICATOR_SOCKET, API_SOCKET)
 UNSUPPORTED_FILE = "unsupported"
 THROTTLE_FILE = "rate-limits"
+ACTIVITY_FILE = "last-client"
 METRICS_DIRECTORY = "metrics"
 # Sent to a gateway that has been replaced by a reload. It stops as on SIGTERM, but the node keeps running.
 SUPERSEDED_SIGNAL = signal.SIGUSR1

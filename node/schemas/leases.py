@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from consensus.leases import NEVER, read_rules
+from consensus.log.port import Transition as Transition  # noqa: PLC0414  # Part of the report.
 
 if TYPE_CHECKING:
     from consensus.leases.grantor import MemberLeaseStatus
@@ -71,6 +72,7 @@ class LeaseReport(msgspec.Struct, frozen=True, kw_only=True):
         partitioned: Whether the node has had no contact with a leader recently.
         draining: Whether the node is shutting down.
         leadership: The leader's own status. Null unless this node is the leader.
+        transitions: The latest transitions that the node has seen, oldest first. Releases before 0.6 send none.
     """
 
     leader: str | None
@@ -83,6 +85,7 @@ class LeaseReport(msgspec.Struct, frozen=True, kw_only=True):
     partitioned: bool
     draining: bool
     leadership: LeadershipReport | None
+    transitions: tuple[Transition, ...] = ()
 
 
 def lease_report(report: LeaseServiceReport) -> LeaseReport:
@@ -102,6 +105,7 @@ def lease_report(report: LeaseServiceReport) -> LeaseReport:
         partitioned=read_rules.is_partitioned(status, now),
         draining=status.draining,
         leadership=_leadership_report(report),
+        transitions=report.transitions,
     )
 
 

@@ -81,11 +81,11 @@ def discard(directory: Path, touched_before: float | None = None) -> bool:
         UploadBusy: the upload is locked.
         StoreFailed: the disk failed.
     """
-    if touched_before is not None and _last_modified(directory) >= touched_before:
+    if touched_before is not None and last_modified(directory) >= touched_before:
         return False
     lock = lock_directory(directory)
     try:
-        if touched_before is not None and _last_modified(directory) >= touched_before:
+        if touched_before is not None and last_modified(directory) >= touched_before:
             return False  # Another request used the upload between the first check and the lock.
         _remove(directory)
     finally:
@@ -93,7 +93,8 @@ def discard(directory: Path, touched_before: float | None = None) -> bool:
     return True
 
 
-def _last_modified(directory: Path) -> float:
+def last_modified(directory: Path) -> float:
+    """Return the Unix time at which an upload last changed, or 0 if it does not exist."""
     latest = 0.0
     for path in (directory, directory / "data", directory / "state"):
         with suppress(OSError):

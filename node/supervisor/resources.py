@@ -24,6 +24,7 @@ from node.config.addresses import split_address
 from node.config.loader import check_exposure
 from node.config.schema import Config
 from node.runtime.data_swap import finish_swap
+from node.runtime.faults import FAULT_FILE
 from node.runtime.identity import NodeIdentity
 from node.runtime.launch import API_SOCKET, METRICS_DIRECTORY, SOCKETS, THROTTLE_FILE, UNSUPPORTED_FILE
 
@@ -210,7 +211,7 @@ def _prepare_runtime(directory: Path) -> None:
     if directory.is_symlink() or stat.st_uid != os.geteuid():
         raise ResourceUnavailable(f"{directory} must be a directory, not a symlink, and be owned by the node's user")
     directory.chmod(0o700)
-    for name in (*SOCKETS, THROTTLE_FILE, UNSUPPORTED_FILE):
+    for name in (*SOCKETS, FAULT_FILE, THROTTLE_FILE, UNSUPPORTED_FILE):
         (directory / name).unlink(missing_ok=True)
     if not _is_valid_socket_directory(directory):
         raise ResourceUnavailable(

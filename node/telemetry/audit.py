@@ -57,6 +57,9 @@ class AuditType(StrEnum):
     LOGIN_FAILED = "login.failed"
     REQUEST_DENIED = "request.denied"
     API_CALLED = "api.called"
+    FAULT_INJECTED = "fault.injected"
+    FAULT_CLEARED = "fault.cleared"
+    FAULT_EXPIRED = "fault.expired"
 
 
 class Auditor(Protocol):

@@ -203,6 +203,10 @@ class Metrics:
         self.peer_reachable: Gauge = _gauge(
             "meridian_peer_reachable", "1 if another member answered this node's last peer API probe, else 0.", "member"
         )
+        self.region_drained: Gauge = _gauge("meridian_region_drained", "1 while this member's region is drained.")
+        self.fault_active: Gauge = _gauge(
+            "meridian_fault_active", "1 while a drill has a fault on this member, else 0."
+        )
         self.members: Gauge = _gauge("meridian_members", "Members of the cluster, according to this node's log.")
         self.voters: Gauge = _gauge("meridian_voters", "Voters of the cluster, according to this node's log.")
         self.tolerated_failures: Gauge = _gauge(

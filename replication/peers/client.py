@@ -10,7 +10,7 @@ import asyncio
 import math
 import socket
 import ssl
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -24,6 +24,7 @@ from yarl import URL
 from consensus.errors import DECODE_ERRORS
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock, tracing
+from consensus.transport.faults import CUT, LinkDelay, no_delay
 from replication.peers.directory import (
     PeerBlobDenied,
     PeerBlobNotFound,
@@ -35,6 +36,7 @@ from replication.peers.directory import (
     UploadEnded,
 )
 from replication.peers.messages import (
+    FAULTS_PATH,
     MIRROR_BLOCK_BYTES,
     MIRROR_STREAMS,
     REGION_HEADER,
@@ -107,7 +109,9 @@ class PeerClient:
         *,
         region: str = "",
         congestion_control: str = "",
+        link_delay: LinkDelay = no_delay,
     ) -> None:
+        self._link_delay = link_delay
         self._addresses = addresses
         self._cluster_id = cluster_id
         self._region = region
@@ -226,6 +230,7 @@ class PeerClient:
                     chunk = await streams[number % MIRROR_STREAMS].read(remaining)
                     if not chunk:
                         return
+                    self._check_link(remote_upload.member, UPLOADS_PATH)
                     yield chunk
                     remaining -= len(chunk)
 
@@ -293,7 +298,7 @@ class PeerClient:
         """
         timeout = _timeout(request.timeout_seconds)
         options = {
-            "data": request.body,
+            "data": request.body and self._until_cut(member, request.target, request.body),
             "expect100": request.expect_continue,
             "headers": request.headers,
             "timeout": timeout,
@@ -311,6 +316,8 @@ class PeerClient:
         if (address := self._addresses.get(member)) is None:
             self.directory.invalidate(member)
             raise PeerUnreachable(f"{member}: no longer a member of the cluster")
+        if delay := self._check_link(member, target):
+            await asyncio.sleep(delay)
         url = URL(f"https://{address}{target}", encoded=True)
         name = f"{member}.{self._cluster_id}.meridian"
         options["ssl"] = self._tls() if callable(self._tls) else self._tls
@@ -326,7 +333,21 @@ class PeerClient:
     async def _chunks(self, member: str, response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
         with self._translate_errors(member):
             async for chunk in response.content.iter_any():
+                self._check_link(member, response.url.raw_path)
                 yield chunk
+
+    async def _until_cut(self, member: str, target: str, body: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
+        async for chunk in body:
+            self._check_link(member, target)
+            yield chunk
+
+    def _check_link(self, member: str, target: str) -> float:
+        """Return the seconds by which a drill delays a request, or raise PeerUnreachable if it has cut the link."""
+        delay = 0.0 if target.startswith(FAULTS_PATH) else self._link_delay(member)
+        if delay == CUT:
+            self.directory.invalidate(member)
+            raise PeerUnreachable(f"{member}: the link is cut, because a drill isolates the calling member")
+        return delay
 
     async def _read_body(self, member: str, response: aiohttp.ClientResponse) -> bytes:
         body = bytearray()

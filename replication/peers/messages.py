@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+FAULTS_PATH = "/meridian/peer/v1/faults/"  # The faults of drills do not affect the calls below this path.
 REGION_HEADER = "meridian-region"  # The region to which a requested blob is being sent.
 SIZE_HEADER = "meridian-size"  # The number of bytes that an upload has received so far.
 MIRROR_STREAMS = 4  # The number of parallel connections over which an upload is mirrored.

@@ -17,7 +17,7 @@ def fail(server: RunningServer, number: int) -> LoadResult:
     raise LoadFailed("500")
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_harness_starts_meridian_and_measures_a_case(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rounds, "require_space", lambda *_: None)  # This case needs only a few kilobytes.
     monkeypatch.setattr("os.sync", lambda: None)  # A sync would wait for the writes of every other test.

@@ -2,7 +2,8 @@
 
 Each test gets its own home directory and repository. It runs against two real registries, which must behave the same
 for every client: a single node without TLS or authentication, and three regions that require both, behind a proxy that
-sends each request to a different region than the previous one.
+sends each request to a different region than the previous one. The runs against the single node belong to the slow
+tier, unless the test function has the `e2e` marker.
 
 Set `MERIDIAN_TEST_REGISTRY=host:port` to run the same tests against a registry that is already running.
 """
@@ -80,7 +81,7 @@ def proxy(regions: IsolatedRegions, certificate: Certificate | None) -> Iterator
 
 # The registries are stopped after each file, because idle ones would take CPU time from all later tests. This fixture
 # has function scope, because pytest keeps only one instance of a parametrized fixture at a time.
-@pytest.fixture(params=REGISTRIES)
+@pytest.fixture(params=[pytest.param(each, marks=pytest.mark.slow if each == "node" else ()) for each in REGISTRIES])
 def registry(request: pytest.FixtureRequest) -> Iterator[str]:
     """The host:port of the registry under test. A 5xx response from any of the three regions fails the test."""
     if request.param == "given":

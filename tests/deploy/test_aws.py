@@ -80,6 +80,17 @@ class Cluster:
         return sum(event["type"] == "member.removed" for event in events)
 
 
+def check_global_name(moto: Moto, zone_id: str) -> None:
+    """Check that the name fails over from latency records with health checks to latency records without them."""
+    records = moto("route53", "list-resource-record-sets", f"--hosted-zone-id={zone_id}")["ResourceRecordSets"]
+    aliases = {each["Failover"]: each["AliasTarget"] for each in records if each["Name"] == "registry.example.com."}
+    for kind, is_checked in (("PRIMARY", True), ("SECONDARY", False)):
+        latency = [each for each in records if each["Name"].rstrip(".") == aliases[kind]["DNSName"].rstrip(".")]
+        found = {each["Region"]: bool(each.get("HealthCheckId")) for each in latency}
+        assert found == dict.fromkeys(REGIONS.values(), is_checked)
+        assert all(each["EvaluateTargetHealth"] for each in (aliases[kind], *(each["AliasTarget"] for each in latency)))
+
+
 def destroy(moto: Moto, tofu: Tofu) -> None:
     tofu.apply("-destroy")
     assert json.loads(tofu.state)["resources"] == []
@@ -216,9 +227,7 @@ def test_production_example_applies_and_is_destroyed(tmp_path: Path) -> None:
             assert config.s3.public_endpoint.endswith(".cloudfront.net")
             roles[name] = config.cluster.role
         assert [name for name, role in roles.items() if role != "voter"] == ["ap-2"]
-        records = moto("route53", "list-resource-record-sets", f"--hosted-zone-id={tofu.inputs['zone_id']}")
-        latency = [each for each in records["ResourceRecordSets"] if each["Name"] == "registry.example.com."]
-        assert sorted(each["Region"] for each in latency if each["HealthCheckId"]) == sorted(REGIONS.values())
+        check_global_name(moto, tofu.inputs["zone_id"])
         resources = len(json.loads(tofu.state)["resources"])
         with pytest.raises(AssertionError, match="is protected"):
             tofu.apply("-destroy", "-refresh=false")

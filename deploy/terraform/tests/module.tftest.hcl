@@ -78,6 +78,14 @@ run "three_regions" {
     condition     = length(module.global_dns.health_check_ids) == 3 && output.regions.us.url == "https://us.registry.example.com"
     error_message = "Each region needs a health check and a name of its own."
   }
+
+  assert {
+    condition = module.global_dns.failover_targets == {
+      PRIMARY   = "primary.failover.registry.example.com"
+      SECONDARY = "secondary.failover.registry.example.com"
+    }
+    error_message = "The global name must fall back to the second set of latency records."
+  }
 }
 
 run "existing_vpc_with_restricted_clients" {

@@ -26,7 +26,7 @@ from node.api.oci.routes import RouteMatch
 from node.api.oci.upload_proxy import UploadProxy
 from node.api.oci.uploads import with_absolute_location
 from node.config.schema import Config
-from node.errors import StateUnconfirmed
+from node.errors import ClientsRefused, StateUnconfirmed
 from node.http.errors import ClientClosedRequest, MethodNotAllowed, RouteUnknown
 from node.http.request import FORWARDED, Observer, Receive, Request, Scope, Send
 from node.http.response import Response, send_response
@@ -42,8 +42,8 @@ CLIENT_CLOSED_REQUEST = 499
 
 _EXPOSED_HEADERS = """
     Accept-Ranges Allow Content-Range Docker-Content-Digest Docker-Distribution-Api-Version Docker-Upload-UUID ETag Link
-    Location Meridian-Explained Meridian-Index Meridian-Stale OCI-Filters-Applied OCI-Subject OCI-Tag Range Retry-After
-    WWW-Authenticate X-Request-Id
+    Location Meridian-Explained Meridian-Index Meridian-Region Meridian-Stale OCI-Filters-Applied OCI-Subject OCI-Tag
+    Range Retry-After WWW-Authenticate X-Request-Id
 """
 _FORWARDING_HEADERS = frozenset({b"forwarded", b"x-forwarded-for", b"x-forwarded-host", b"x-forwarded-proto"})
 
@@ -98,7 +98,9 @@ def create_app(
     """
     control, external_url = access_control or AccessControl(), None if peer_match else config.http.external_url
     has_cors = bool(config.http.cors_origins)
-    context = Context(registry, control, config.limits, upload_proxy, redirect_url, health, external_url, has_cors)
+    context = Context(
+        registry, control, config.limits, upload_proxy, redirect_url, health, external_url, has_cors, config.node.region
+    )
     return OciApp(context, observe or NullObserver(), peer_match or routes.match)
 
 
@@ -201,6 +203,8 @@ async def _dispatch(context: Context, match: RouteMatch, request: Request) -> Re
     if endpoint is None:
         raise MethodNotAllowed(request.method, request.allowed)
     if endpoint.action and endpoint.action is not Action.PUBLIC:
+        if reason := context.access.refusal():
+            raise ClientsRefused(reason)
         if reason := context.registry.halt_reason():
             raise StateUnconfirmed(reason)
         await access.authorize(context.access.authenticator, request, endpoint.action)

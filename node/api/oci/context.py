@@ -67,11 +67,15 @@ class ManifestBuffer:
 
 @dataclass(frozen=True, slots=True)
 class AccessControl:
-    """The authentication and the audit of requests. The defaults allow everything, and do not serve /token."""
+    """The authentication and the audit of requests. The defaults allow everything, and do not serve /token.
+
+    `refusal` returns the message with which a drill refuses all clients, or "".
+    """
 
     authenticator: Authenticator = field(default_factory=NoAuthentication)
     issue_token: TokenEndpoint | None = None
     audit: Auditor = no_audit
+    refusal: Callable[[], str] = lambda: ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,5 +96,6 @@ class Context:
     health: HealthCheck | None = None
     external_url: str | None = None
     has_cors: bool = False
+    region: str = ""
     long_lists: LongLists = field(default_factory=LongLists)
     manifest_buffer: ManifestBuffer = field(default_factory=ManifestBuffer)

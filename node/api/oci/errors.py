@@ -52,6 +52,7 @@ An exception class that is not listed uses the rule of its nearest base class.
     ├── ManagementError         503 UNAVAILABLE, Retry-After: a login needs a key or provider that is unavailable
     │   └── InvalidRequest      400 UNSUPPORTED
     ├── OutcomeUnknown          503 UNAVAILABLE, Retry-After
+    ├── ClientsRefused          503 UNAVAILABLE, Retry-After
     └── StateUnconfirmed        503 UNAVAILABLE, Retry-After
     RequestError                node.http.errors
     ├── RouteUnknown            404 UNSUPPORTED
@@ -189,6 +190,7 @@ RULES: dict[type[BaseException], ErrorRule] = {
     errors.ManagementError: ErrorRule(503, "UNAVAILABLE", 2),
     errors.InvalidRequest: ErrorRule(400, "UNSUPPORTED"),
     errors.OutcomeUnknown: _UNAVAILABLE,
+    errors.ClientsRefused: ErrorRule(503, "UNAVAILABLE", 2),
     errors.StateUnconfirmed: ErrorRule(503, "UNAVAILABLE", 2),
     http_errors.RouteUnknown: ErrorRule(404, "UNSUPPORTED"),
     http_errors.MethodNotAllowed: ErrorRule(405, "UNSUPPORTED"),

@@ -46,6 +46,7 @@ class PullFastPath:
         self._vary_line = b"vary: Origin\r\n" if context.has_cors else b""  # As the CORS middleware adds it.
         self._access = context.access.authenticator
         self._audit = context.access.audit
+        self._refusal = context.access.refusal
         self._registry = context.registry
         self._pulls = context.registry.fast_pulls
         self._observer = observer
@@ -59,6 +60,7 @@ class PullFastPath:
         pull = _parse_pull(method, head.url)
         if (
             pull is None
+            or self._refusal()
             or not _SLOW_PATH_HEADERS.isdisjoint(headers)
             or (method == b"HEAD" and skips_existing_images(headers))
         ):

@@ -62,13 +62,14 @@ async def get_root(context: Context, request: Request) -> Response:
 
 
 async def get_health(context: Context, request: Request) -> Response:
-    """Respond with 200 if the node has a quorum and can serve pulls, or else 503. `scope=local` omits the quorum."""
+    """Respond with 200 if DNS should send clients here, or else 503. `scope=local` only requires that pulls work."""
     scope = request.parameter("scope") or "cluster"
     if scope not in ("cluster", "local"):
         raise MalformedRequest("invalid query parameter 'scope': expected cluster or local")
     reason = await context.health(local=scope == "local") if context.health else ""
     body = {"status": "unavailable", "reason": reason} if reason else {"status": "ok"}
-    return Response(503 if reason else 200, (JSON, (b"cache-control", b"no-store")), msgspec.json.encode(body))
+    headers = (JSON, (b"cache-control", b"no-store"), (b"meridian-region", context.region.encode()))
+    return Response(503 if reason else 200, headers, msgspec.json.encode(body))
 
 
 async def get_token(context: Context, request: Request) -> Response:

@@ -97,6 +97,8 @@ def _summary_lines(result: ClusterStatus) -> Iterator[str]:
     for member in result.members:
         if member.alarm or member.reason:
             yield f"{member.member}: {member.alarm or member.reason}"
+    for region in result.drained_regions:
+        yield f"region {region} is drained: end that with `meridian region undrain {region}`"
     up = {member.member for member in result.members if member.up}
     if failed := [link for link in result.links if link.problem and {link.source, link.target} <= up]:
         yield f"warning: connections between running members fail ({len(failed)}): run `meridian doctor`"

@@ -62,13 +62,17 @@ class Holder(NamedTuple):
 
 @dataclass(frozen=True)
 class Layout:
-    """The members with their stores, and the rules. `former` maps the stores of former members to their names."""
+    """The members with their stores, and the rules.
+
+    `former` maps the stores of former members to their names. `drained` has the names of the drained regions.
+    """
 
     holders: tuple[Holder, ...]
     former: Mapping[str, str] = field(default_factory=dict)
     policy: ReplicationPolicy = field(default_factory=ReplicationPolicy)
     rules: tuple[CopyRule, ...] = ()
     default_copies: int = 2
+    drained: frozenset[str] = frozenset()
 
     @cached_property
     def available(self) -> tuple[Holder, ...]:
@@ -94,6 +98,12 @@ class Layout:
         is_held = any(each.name == name for each in self.holders_of(stores))
         return is_held and not any(each.store in stores for each in others)
 
+    def drained_sources(self, stores: Collection[str]) -> set[str]:
+        """Return the drained regions that use one of the stores, unless an available member of another region does."""
+        if not self.drained or any(each.store in stores and each.region not in self.drained for each in self.available):
+            return set()
+        return {each.region for each in self.holders_of(stores)} & self.drained
+
     def may_need_copy(self, stores: Collection[str]) -> bool:
         """Return whether a blob in these stores needs another copy in some repository."""
         rules = [*(rule.copies for rule in self.rules), self.default_copies]
@@ -103,8 +113,8 @@ class Layout:
     def targets(self, blob: Blob) -> list[tuple[Holder, str]]:
         """Return the members that could store the blob's next copy, best first, or nothing if it needs none.
 
-        Each comes with a repository that allows the copy. Regions in which the policy places that repository come
-        first. Otherwise a hash of the repository decides, so that the layers of an image stay together.
+        Each comes with a repository that allows the copy. Drained regions come last, and regions in which the policy
+        places that repository first. Otherwise a hash of the repository decides, so that an image stays together.
         """
         for repository in blob.repositories:
             excluded, likely = non_quorum_regions(self.policy, repository), likely_regions(self.policy, repository)
@@ -115,6 +125,7 @@ class Layout:
                 if each.region not in excluded
             )
             if ranked:
+                ranked.sort(key=lambda item: item[2].region in self.drained)
                 return [(each, repository) for _, _, each in ranked]
         return []
 
@@ -163,4 +174,6 @@ class Layout:
         if any(each.leaving and self.depends_on(each.name, stores) for each in holders):
             return list(self.available)
         others = (each for each in self.available if each.region not in regions and each.store not in stores)
-        return list(others) if len(regions) < copies else []
+        if len(regions) < copies:
+            return list(others)
+        return [each for each in others if each.region not in self.drained] if self.drained_sources(stores) else []

@@ -12,6 +12,7 @@ from consensus.state.commands import ResourceWrite, WriteResources
 from consensus.state.view import ReadTxn
 from node.cluster import calls
 from node.cluster.client import ClusterClient
+from node.cluster.drains import active_drains
 from node.cluster.stores import STORES_KIND, MemberStore, member_stores
 from node.config.schema import Config
 from node.features.blob_safety.plan import COPY_RULE, Holder, Layout, decode_rules
@@ -38,7 +39,9 @@ def read_layout(config: Config, replies: Replies, txn: ReadTxn) -> Layout:
     )
     former = {each.store: each.member for each in records if all(each.store != other.store for other in holders)}
     rules = txn.compiled((COPY_RULE.name,), decode_rules)
-    return Layout(holders, former, txn.policy().policy, rules, config.cluster.default_copies)
+    return Layout(
+        holders, former, txn.policy().policy, rules, config.cluster.default_copies, frozenset(active_drains(txn))
+    )
 
 
 def record_stores(replies: Replies, txn: ReadTxn) -> WriteResources | None:

@@ -13,10 +13,12 @@ from msgspec.structs import replace
 
 from consensus.model.members import Member, Membership
 from consensus.system import clock
+from consensus.transport.faults import CUT, LinkDelay, no_delay
 from consensus.transport.handshake import dns_name
 from node.config.addresses import reachable_address, split_address
 from node.config.schema import Config
 from node.pki.credentials import credential_paths
+from node.runtime.faults import ISOLATED
 from node.schemas.replication import Schema
 
 PROBE_SECONDS = 3.0
@@ -28,7 +30,9 @@ PORT_NAMES: dict[Port, str] = {"raft": "Raft", "peer_api": "peer API"}
 # the HTTP/2 connection preface with an empty SETTINGS frame (RFC 9113, section 3.4).
 _REQUESTS: dict[Port, bytes] = {
     "raft": b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0",
-    "peer_api": b"GET /meridian/peer/v1/identity HTTP/1.1\r\nhost: peer\r\nconnection: close\r\n\r\n",
+    "peer_api": (
+        b"GET /meridian/peer/v1/identity HTTP/1.1\r\nhost: peer\r\nmeridian-probe: 1\r\nconnection: close\r\n\r\n"
+    ),
 }
 _DATE = re.compile(rb"\r\ndate: ([ -~]+)\r\n", re.IGNORECASE)
 _REFUSED = "the member closed the connection, so it does not accept this certificate or is not listening"
@@ -58,7 +62,9 @@ def known_members(config: Config, membership: Membership | None) -> list[Member]
     return [Member(name, "", voter=True) for name in sorted(config.cluster.addresses)]
 
 
-async def probe_members(config: Config, membership: Membership | None) -> tuple[PortProbe, ...]:
+async def probe_members(
+    config: Config, membership: Membership | None, link_delay: LinkDelay = no_delay
+) -> tuple[PortProbe, ...]:
     """Connect to both ports of every other member, within PROBE_SECONDS."""
     cluster, name = config.cluster, config.node.name
     links: list[PortProbe] = []
@@ -68,15 +74,22 @@ async def probe_members(config: Config, membership: Membership | None) -> tuple[
             "peer_api": reachable_address(each, each.peer_address, cluster.peer_api_addresses),
         }
         links += [PortProbe(source=name, target=each.name, port=port, address=addresses[port]) for port in addresses]
-    return tuple(await asyncio.gather(*(_probe(config, link) for link in links if link.target != name)))
+    probes = await asyncio.gather(*(_probe(config, link, link_delay) for link in links if link.target != name))
+    # gRPC completes the handshake on the Raft port of an isolated member, so only the peer API reveals the fault.
+    isolated = {each.target for each in probes if each.problem == ISOLATED}
+    return tuple(replace(each, problem=ISOLATED) if each.target in isolated else each for each in probes)
 
 
-async def _probe(config: Config, link: PortProbe) -> PortProbe:
+async def _probe(config: Config, link: PortProbe, link_delay: LinkDelay) -> PortProbe:
+    if link_delay(link.target) == CUT:
+        return replace(link, problem=f"{link.source} is {ISOLATED}")
     problem, skew, started_ms = "", 0.0, clock.wall_ms()
     try:
         async with asyncio.timeout(PROBE_SECONDS):
             response = await _exchange(config, link)
-        if date := _DATE.search(response):
+        if ISOLATED.encode() in response:
+            problem = ISOLATED
+        elif date := _DATE.search(response):
             # The header is truncated to seconds, and was written at some point during the exchange.
             remote = parsedate_to_datetime(date[1].decode()).timestamp()
             skew = max(remote - clock.wall_ms() / 1000, 0) + min(remote + 1 - started_ms / 1000, 0)

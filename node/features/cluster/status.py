@@ -20,6 +20,7 @@ from consensus.state.view import ReadTxn
 from node.access import ALL_REPOSITORIES, Action
 from node.cluster import calls
 from node.cluster.client import UnreachableMember
+from node.cluster.drains import active_drains
 from node.cluster.local import LocalMember
 from node.cluster.membership import MemberView
 from node.config.schema import Config
@@ -31,8 +32,10 @@ from node.management.services import Services
 from node.pki.credentials import certificate_expiry
 from node.pki.tls import TlsConfigError
 from node.runtime.alarm import read_alarm
+from node.runtime.faults import FaultFile
 from node.schemas.api import ApiRequest
 from node.schemas.replication import MemberLeases, NoArguments, Schema
+from node.supervisor.resources import runtime_directory
 
 Role = Literal["leader", "voter", "learner", "joining", "leaving", "standalone", "unknown"]
 
@@ -102,6 +105,7 @@ class ClusterStatus(Schema, frozen=True):
     links: tuple[PortProbe, ...] = ()
     removed: bool = False
     needs_administrator: bool = False
+    drained_regions: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +132,9 @@ async def inspect(inspector: Inspector, request: NoArguments) -> MemberInspectio
         applied=applied,
         alarm=alarm.message if alarm else "",
         certificate_expires_ms=expires_ms,
-        links=await probe_members(config, inspector.members.membership),
+        links=await probe_members(
+            config, inspector.members.membership, FaultFile(runtime_directory(config)).link_delay
+        ),
         auth_mode=config.auth.mode,
     )
 
@@ -191,6 +197,7 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
         links=links,
         removed=(alarm := read_alarm(config.data)) is not None and alarm.kind == "removed",
         needs_administrator=is_confirmed and config.auth.mode != "none" and not await _has_administrator(services),
+        drained_regions=tuple(sorted(services.state.read(active_drains))),
     )
 
 

@@ -17,6 +17,7 @@ from consensus.state.commands import BlobDescriptor
 from consensus.system import tracing
 from node.cluster.candidates import recipients
 from node.cluster.client import ClusterClient
+from node.cluster.drains import active_drains
 from node.cluster.local import LocalMember
 from node.registry.durability import replica
 from node.schemas.replication import CompletedUpload, UploadMirrorRequest
@@ -80,7 +81,8 @@ class UploadAnnouncer:
     ) -> None:
         chosen = self._recipients.get(signed_id)
         if chosen is None:
-            chosen = recipients(self._local, await self._local.other_members(), policy, repository.value)
+            peers, drained = await asyncio.gather(self._local.other_members(), self._local.read(active_drains))
+            chosen = recipients(self._local, peers, policy, repository.value, drained)
             if chosen:  # Empty if this node has just started and knows no peers yet.
                 self._recipients[signed_id] = chosen
             while len(self._recipients) > MAX_TRACKED_UPLOADS:

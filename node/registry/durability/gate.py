@@ -12,7 +12,7 @@ import asyncio
 import logging
 import sqlite3
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 
@@ -25,6 +25,7 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.cluster.candidates import candidates
 from node.cluster.client import ClusterClient, UnreachableMember
+from node.cluster.drains import active_drains
 from node.cluster.local import BlobRecord, LocalMember
 from node.config.schema import LimitsConfig
 from node.errors import WriteQuorumNotMet
@@ -130,10 +131,12 @@ class DurabilityGate:
     ) -> list[RecordBlobs]:
         started_at, outcome = clock.monotonic(), "failed"
         try:
-            blobs = await self._local.read(partial(_referenced_blobs, repository, facts))
+            blobs, drained = await self._local.read(
+                lambda txn: (_referenced_blobs(repository, facts, txn), active_drains(txn))
+            )
             push = _Push(self._local, self._cluster, self._copy_holder, repository, rule=rule, blobs=blobs)
             with self._blobs.reserve(client, len(blobs), "blobs"):
-                location_commands, outcome = await push.run(policy), "stored"
+                location_commands, outcome = await push.run(policy, drained), "stored"
         except WriteQuorumNotMet as error:
             reasons = {entry.member: entry.reason for entry in error.missing_copies}
             fields = {"repository": repository.value, "copies": rule.copies, "reason": str(error), "members": reasons}
@@ -171,14 +174,14 @@ class _Push:
         self._request_slots = defaultdict[str, asyncio.Semaphore](partial(asyncio.Semaphore, MAX_MEMBER_REQUESTS))
         self._unidentified = 0  # The number of members whose identity is still unknown.
 
-    async def run(self, policy: ReplicationPolicy) -> list[RecordBlobs]:
+    async def run(self, policy: ReplicationPolicy, drained: Container[str]) -> list[RecordBlobs]:
         """Wait for the write quorum, and return commands for the blob locations that are not in the log yet."""
         deadline = clock.monotonic() + self._rule.deadline_seconds
         peers = await self._local.other_members()
         stores = {peer.store: name for name, peer in peers.items()} | {self._local.store_id: self._local.member}
         logged = {digest: {stores.get(store, "") for store in known.locations} for digest, known in self._blobs.items()}
         quorum = WriteQuorum(self._rule.copies, logged, response_seconds=self._wait_seconds + RESPONSE_MARGIN_SECONDS)
-        for candidate, exclusion_reason in candidates(self._local, peers, policy, self._repository.value):
+        for candidate, exclusion_reason in candidates(self._local, peers, policy, self._repository.value, drained):
             quorum.add_candidate(candidate, exclusion_reason)
         unknown_members = [name for name in self._cluster.others if not (name in peers and peers[name].region)]
         tasks = {asyncio.create_task(self._identify(quorum, name, policy)) for name in unknown_members}

@@ -18,10 +18,12 @@ import chaos.harness.cluster
 from chaos.lab.cli import lab as command
 from chaos.lab.directory import LabDirectory
 from chaos.lab.errors import LabStateError
+from chaos.lab.nameservers import dns_unavailable_reason
 from chaos.lab.namespaces import namespaces_unavailable_reason
 from chaos.lab.orphans import lab_pids
 from chaos.lab.process import serve
 from chaos.lab.topology import DEFAULT_TOPOLOGY, load_topology
+from tests.support.cli import meridian
 from tests.support.waiting import eventually
 
 ROOT = Path(__file__).parent.parent.parent.parent
@@ -116,6 +118,9 @@ def test_up_status_set_run_and_down_manage_lab(cli: LabCli) -> None:
 
     environment = cli.succeed("run", "right", "--", "sh", "-c", "echo $REGISTRY $REGISTRY_LEFT; ls /sys/class/net")
     assert environment.split()[:2] == [record["regions"][name]["registry"] for name in ("right", "left")]
+    if not dns_unavailable_reason("namespaces"):
+        answer = cli.succeed("run", "right", "--", "sh", "-c", "getent hosts ${REGISTRY_GLOBAL%:5000}")
+        assert answer.split() == [record["regions"]["right"]["nameserver"], record["dns_name"]]
     assert cli.invoke("run", "left", "--", "sh", "-c", "exit 7")[0] == 7
     assert "no region 'up'" in cli.fail("run", "up", "--", "true")
 
@@ -141,6 +146,28 @@ def test_down_cleans_up_after_killed_lab(cli: LabCli) -> None:
     assert cli.succeed("down") == "no lab was running\n"
 
 
+def test_node_commands_stop_start_and_replace_nodes(cli: LabCli) -> None:
+    def states() -> list[str]:
+        return [region["state"] for region in cli.status()["regions"]]
+
+    cli.topology.write_text(TWO_REGIONS.replace('"right"', '"right", "top"'))
+    cli.start()
+    left = cli.record()["regions"]["left"]  # This node has created the cluster.
+    config = Path(left["config_file"])
+    assert "cluster.default_copies = 2" in config.read_text()
+    assert Path(left["api_socket"]).is_socket()
+    assert "no region 'up'" in cli.fail("kill", "up")
+    for verb, region in (("wipe", "left"), ("stop", "right"), ("kill", "top")):
+        for _ in range(2):
+            cli.succeed(verb, region)
+        assert states().count("exited") == 1
+        assert (cli.work / region / "data").exists() == (verb != "wipe")
+        for _ in range(2):
+            cli.succeed("start", region)
+        eventually(lambda: meridian("cluster", "status", f"--config={config}", cwd=cli.work).stdout.count("3 of 3"))
+    assert "member.removed" in meridian("events", f"--config={config}", cwd=cli.work).stdout
+
+
 def assert_gone(cli: LabCli, record: dict[str, Any]) -> None:
     assert not lab_pids(record["id"])
     assert not interfaces(record["id"])
@@ -155,7 +182,7 @@ def test_loopback_lab_reports_settings_it_cannot_emulate(cli: LabCli) -> None:
     with subprocess.Popen(line, cwd=ROOT, stdout=subprocess.PIPE, text=True) as foreground:
         assert foreground.stdout is not None
         assert "loss is not emulated on loopback" in foreground.stdout.readline()
-        assert list(iter(foreground.stdout.readline, "ready\n"))
+        assert list(iter(foreground.stdout.readline, "ready\n"))[-1] == "no global name: the lab is on loopback\n"
         record = cli.record()
         check_loopback_status(cli)
         foreground.send_signal(signal.SIGINT)
@@ -229,7 +256,7 @@ def test_topology_command_prints_default_topology() -> None:
     assert completed.output == DEFAULT_TOPOLOGY.read_text()
 
 
-@pytest.mark.parametrize("verb", ["up", "down", "status", "set", "run", "topology"])
+@pytest.mark.parametrize("verb", ["up", "down", "status", "set", "run", "topology", "kill", "stop", "start", "wipe"])
 @pytest.mark.fast
 def test_every_command_has_help(verb: str) -> None:
     completed = click.testing.CliRunner().invoke(command, [verb, "--help"])

@@ -4,6 +4,8 @@ import json
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from tests.clients.containerd import Ctr
 from tests.clients.inspection import RegistryInspector
 from tests.clients.layouts import Layout, children_of
@@ -61,6 +63,7 @@ def test_push_of_one_platform(
     assert inspector.tree(repository, "v1") == images.tree(child)
 
 
+@pytest.mark.slow
 def test_push_to_another_repository_mounts_blobs(
     ctr: Ctr, inspector: RegistryInspector, images: Layout, registry: str, repository: str, workspace: Workspace
 ) -> None:

@@ -220,7 +220,7 @@ def test_snapshot_respects_the_free_space_reserve(directory: Path, state: StateM
     assert names(directory) == []
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_full_disk_fails_the_snapshot_but_not_the_state(state: StateMachine, small_disk: Path) -> None:
     store = SnapshotStore.open(small_disk / "snapshots")
     with pytest.raises(SnapshotFull, match="for a snapshot: it needs"):

@@ -140,7 +140,7 @@ async def test_all_members_reach_the_same_state(members: Members) -> None:
     assert len(await members.hashes()) == 1
 
 
-@pytest.mark.parametrize("wiped", [False, pytest.param(True, marks=pytest.mark.e2e)], ids=["data kept", "data wiped"])
+@pytest.mark.parametrize("wiped", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["data kept", "data wiped"])
 async def test_member_behind_the_compacted_log_installs_a_snapshot(members: Members, wiped: bool) -> None:
     await fill(members, "a", 0, 50)
     await members.wait_caught_up(*NAMES)

@@ -80,6 +80,7 @@ def test_rollback_to_an_unknown_manifest_fails(node: NodeProcess) -> None:
     assert change["problem"] in result.stderr
 
 
+@pytest.mark.slow
 def test_rollback_of_a_glob_asks_only_on_a_terminal(node: NodeProcess) -> None:
     old = push(node, "team/a", "latest", "v1")
     push(node, "team/b/c", "latest", "v1")
@@ -130,6 +131,7 @@ def test_follow_ends_quietly_when_its_output_is_closed(node: NodeProcess) -> Non
         assert (cli.wait(60), cli.stderr.read()) == (0, b"")
 
 
+@pytest.mark.slow
 def test_follow_continues_across_restarts(node: NodeProcess, tmp_path: Path) -> None:
     output, after = tmp_path / "output", node.api("/events?after=latest").json()["cursor"]
 

@@ -112,6 +112,7 @@ def test_wait_fetches_the_image_and_lag_is_recorded(regions: IsolatedRegions) ->
     assert {each["state"] for each in everywhere.json["members"]} == {"complete"}
 
 
+@pytest.mark.slow
 def test_wait_without_fetch_times_out_and_lists_missing_blobs(regions: IsolatedRegions) -> None:
     push_image(regions.clients[EU], "look")
     result = ReplicationCommand(
@@ -128,6 +129,7 @@ def test_wait_without_fetch_times_out_and_lists_missing_blobs(regions: IsolatedR
     assert ap["replication"]["transfers"] == []
 
 
+@pytest.mark.slow
 def test_invalid_arguments_are_reported_in_one_line(regions: IsolatedRegions) -> None:
     push_image(regions.clients[EU], "v1")
     for arguments, code, text in (
@@ -195,6 +197,7 @@ def test_watch_prints_lines_until_interrupted(regions: IsolatedRegions, tmp_path
         assert process.wait(60) == 0
 
 
+@pytest.mark.slow
 def test_watch_redraws_on_a_terminal(regions: IsolatedRegions) -> None:
     controller, terminal = os.openpty()
     with start_watch(regions, terminal, TERM="xterm", COLUMNS="120") as process:
@@ -304,6 +307,7 @@ def is_responding(node: NodeProcess) -> bool:
         return False
 
 
+@pytest.mark.slow
 def test_commands_work_on_a_standalone_node(tmp_path: Path) -> None:
     with running_node(tmp_path, gateways=1) as node, node.client() as client:
         push_image(client, "v1")
@@ -324,6 +328,7 @@ def test_commands_work_on_a_standalone_node(tmp_path: Path) -> None:
         )
 
 
+@pytest.mark.slow
 def test_commands_report_an_unreachable_node(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     for arguments in (("status",), ("watch",), ("explain", f"sha256:{'0' * 64}"), ("wait", "team/app:v1")):

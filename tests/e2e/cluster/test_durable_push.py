@@ -90,6 +90,7 @@ def test_acknowledged_push_survives_loss_of_its_region(cluster: ProcessCluster) 
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.slow
 def test_durable_push_survives_replicator_kill_during_mirroring(cluster: ProcessCluster) -> None:
     rejected = apply_command(cluster["eu"], policy_documents({"durability": [DURABLE | {"copies": 1}]}))
     assert rejected.returncode == 1

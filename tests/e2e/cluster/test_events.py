@@ -230,6 +230,7 @@ def test_events_name_the_actor_address_and_region(regions: IsolatedRegions) -> N
     ]
 
 
+@pytest.mark.slow
 def test_rollback_near_the_size_limit_reaches_every_region_as_one_entry(regions: IsolatedRegions) -> None:
     names, client = [f"{number:0128}" for number in range(5000)], regions.clients[EU]
     digest = regions.push(EU, b"bulk", repository="bulk")
@@ -246,6 +247,7 @@ def test_rollback_near_the_size_limit_reaches_every_region_as_one_entry(regions:
     assert [*Counter(each["index"] for each in list_events(client, cursor)).values()] == [len(names)]
 
 
+@pytest.mark.slow
 def test_open_stream_does_not_delay_a_graceful_stop(regions: IsolatedRegions) -> None:
     node = regions.nodes[AP]
     with regions.clients[AP].stream("GET", EVENTS, params={"after": "latest"}, headers=STREAM) as response:
@@ -259,6 +261,7 @@ def test_open_stream_does_not_delay_a_graceful_stop(regions: IsolatedRegions) ->
     regions.start(AP)
 
 
+@pytest.mark.slow
 def test_region_without_a_quorum_ends_streams_and_serves_stale_pages(regions: IsolatedRegions) -> None:
     client = regions.clients[EU]
     regions.push(EU, b"before", repository="quorum")

@@ -244,7 +244,7 @@ def test_reads_stay_linearizable_across_metadata_server_kills(regions: IsolatedR
     assert newest[0] > 5
 
 
-@pytest.mark.parametrize("role", ["follower", "leader"])
+@pytest.mark.parametrize("role", [pytest.param("follower", marks=pytest.mark.slow), "leader"])
 def test_writes_do_not_wait_for_a_drained_region(regions: IsolatedRegions, role: str) -> None:
     leader = regions.leader()
     leaving = leader if role == "leader" else follower(regions)

@@ -69,6 +69,7 @@ def test_forwarded_upload_resumes_after_its_member_restarts(pair: ProcessCluster
         assert at_us.get(location).headers["range"] == "0-3"
 
 
+@pytest.mark.slow
 def test_standalone_node_does_not_listen_for_peers(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     with running_node(tmp_path, gateways=1, settings={"listen.peer_api": f"127.0.0.1:{port}"}) as node:

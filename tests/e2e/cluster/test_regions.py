@@ -180,6 +180,7 @@ def test_leader_failover_loses_no_acknowledged_write(regions: IsolatedRegions) -
             assert regions.get(region, tag, "kill") == content
 
 
+@pytest.mark.slow
 def test_two_regions_keep_serving_without_the_third(regions: IsolatedRegions) -> None:
     leader = regions.leader()
     regions.nodes[leader].kill()

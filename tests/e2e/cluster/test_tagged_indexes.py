@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 
 import httpx
+import pytest
 
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, build_manifest, descriptor_of, digest_of
 from tests.support.nodes import running_cluster
@@ -21,6 +22,7 @@ def send(client: httpx.Client, method: str, reference: str, content: bytes = b""
     return retry_on_503(lambda: client.request(method, url, content=content, headers=headers)).status_code
 
 
+@pytest.mark.slow
 def test_tag_is_pullable_or_absent_after_race_with_deletion_of_child(tmp_path: Path) -> None:
     with (
         running_cluster(tmp_path, "eu", "us", "ap", gateways=1) as cluster,

@@ -167,6 +167,7 @@ async def test_restored_log_is_detected_before_the_first_round(tmp_path: Path) -
             assert not rounds()
 
 
+@pytest.mark.slow
 async def test_restored_log_keeps_blobs_already_in_the_bucket(s3_server: SeaweedServer, tmp_path: Path) -> None:
     """A blob stored just before the restore is kept too, although the S3 store underestimates the age of blobs."""
     bucket = BucketStores(s3_server, tmp_path / "node", age_margin_seconds=5)
@@ -256,6 +257,7 @@ def test_restoring_an_older_log_does_not_delete_newer_blobs(node: NodeProcess) -
     assert blobs_at(node) == before
 
 
+@pytest.mark.slow
 def test_gc_status_reports_unreferenced_blobs(tmp_path: Path) -> None:
     with running_node(tmp_path) as node, node.client() as client:
         push_image(client, "kept")

@@ -227,6 +227,26 @@ def check_audit_operations(call: ValidatingClient) -> None:
     assert call("GET /audit/records?types=tag.set", 200)["items"]
 
 
+def check_region_operations(call: ValidatingClient) -> None:
+    drain = "/regions/{region}/drain"
+    call("GET /regions", 200, until=lambda content: all(each["members"][0]["healthy"] for each in content["regions"]))
+    assert call(f"POST {drain}", 200, {"seconds": 600}, region="eu")["drained"]
+    call(f"POST {drain}", 409, {}, region="us")
+    call(f"GET {drain}", 404, region="zz")
+    assert not call(f"GET {drain}", 200, region="eu")["safe_to_stop"]
+    assert not call(f"DELETE {drain}", 200, region="eu")["drained"]
+
+
+def check_fault_operations(call: ValidatingClient) -> None:
+    fault = "/regions/{region}/fault"
+    call("GET /regions", 200, until=lambda content: all(each["members"][0]["healthy"] for each in content["regions"]))
+    call(f"POST {fault}", 200, {"faults": ["delay"], "seconds": 600, "delay_ms": 1}, region="eu")
+    call(f"POST {fault}", 409, {"faults": ["isolate"], "seconds": 600}, region="eu")
+    assert call("GET /faults", 200)["faults"]
+    call(f"DELETE {fault}", 404, region="zz")
+    assert not call(f"DELETE {fault}", 200, region="eu")["faults"]
+
+
 def check_membership_operations(call: ValidatingClient, pair: ProcessCluster) -> None:
     """Make eu a learner, and then kill and replace it."""
     for path in ("/cluster/status", "/cluster/blobs", "/backup-schedules"):
@@ -265,6 +285,8 @@ def test_every_operation_of_a_cluster_responds_as_documented(pair: ProcessCluste
         check_image_operations(call, manifest, layer)
         check_policy_operations(call)
         check_audit_operations(call)
+        check_region_operations(call)
+        check_fault_operations(call)
 
         pair["eu"].kill()
         members = {each["member"]: each for each in call("GET /replication/regions", 200)["members"]}

@@ -9,7 +9,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
-from itertools import product
 from pathlib import Path
 
 import pytest
@@ -53,7 +52,16 @@ os.register_at_fork(after_in_child=start_recording)
 """
 
 
-@pytest.mark.parametrize(("kind", "store"), [*product(("standalone", "member"), ("disk", "s3")), ("rbac", "disk")])
+@pytest.mark.parametrize(
+    ("kind", "store"),
+    [
+        pytest.param("standalone", "disk", marks=pytest.mark.slow),
+        pytest.param("standalone", "s3", marks=pytest.mark.slow),
+        pytest.param("member", "disk", marks=pytest.mark.slow),
+        ("member", "s3"),
+        ("rbac", "disk"),
+    ],
+)
 def test_forked_processes_load_no_code_from_disk(
     kind: str, store: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:

@@ -61,6 +61,7 @@ def test_node_serves_blobs_from_its_bucket_across_restarts(tmp_path: Path, s3_co
             assert pull(client, digest).content == content
 
 
+@pytest.mark.slow
 def test_chunked_upload_can_use_any_gateway(tmp_path: Path, s3_config: S3Config) -> None:
     content = os.urandom(2 * PART_BYTES + 77)
     with running_node(tmp_path, gateways=3, settings=node_settings(s3_config)) as node:
@@ -181,6 +182,7 @@ def test_cloudfront_redirect_is_signed_with_a_canned_policy(tmp_path: Path, s3_c
     key.public_key().verify(signature, policy.encode(), padding.PKCS1v15(), hashes.SHA1())  # noqa: S303
 
 
+@pytest.mark.slow
 def test_several_ranges_and_ollama_are_served_without_a_redirect(tmp_path: Path, s3_config: S3Config) -> None:
     content = os.urandom(3 * MIB)
     with faulty_s3_proxy(s3_config.endpoint) as proxy:
@@ -206,6 +208,7 @@ def test_several_ranges_and_ollama_are_served_without_a_redirect(tmp_path: Path,
             assert elsewhere.status_code == 307
 
 
+@pytest.mark.slow
 def test_missing_bucket_is_reported_at_start(tmp_path: Path, s3_config: S3Config) -> None:
     with running_node(
         tmp_path,

@@ -111,7 +111,7 @@ async def test_small_blobs_are_rate_limited(files: FileStores, tmp_path: Path, m
     assert report.ended_ms - report.started_ms > 870
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 async def test_unreadable_blob_is_quarantined_but_not_a_whole_failing_disk(tmp_path: Path) -> None:
     if missing := fuse_unavailable_reason():
         pytest.skip(f"no lossy file system: {missing}")

@@ -293,6 +293,7 @@ def test_second_node_on_same_data_directory_is_rejected(node: NodeProcess) -> No
         assert client.get("/v2/").status_code == 200
 
 
+@pytest.mark.slow
 def test_node_waits_for_its_stopping_predecessor(node: NodeProcess) -> None:
     first = node.process
     node.signal(signal.SIGTERM)
@@ -324,6 +325,7 @@ def test_supervisor_imports_no_heavy_modules() -> None:
     assert not modules & {"grpc", "uvloop", "httptools", "starlette", "httpx", "prometheus_client"}
 
 
+@pytest.mark.slow
 def test_new_node_without_metadata_server_is_not_ready_and_stops_cleanly(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     NodeIdentity.load_or_create(tmp_path / "data")
@@ -337,6 +339,7 @@ def test_new_node_without_metadata_server_is_not_ready_and_stops_cleanly(tmp_pat
         assert node.stop() == 0
 
 
+@pytest.mark.slow
 def test_empty_blob_directory_is_not_reinitialized(node: NodeProcess) -> None:
     with node.client() as client:
         push_image(client, "v1")

@@ -25,16 +25,24 @@ from tests.support.virtual_time import on_virtual_time
 
 @dataclass
 class FakeNode:
-    """The gateway's health and its reads. `caught_up` is None if the metadata server does not respond."""
+    """The gateway's health and its reads. `unhealthy` is None if the metadata server does not respond."""
 
     registry: str = OK
-    caught_up: bool | None = True
+    unhealthy: str | None = ""
+    maintenance: str = ""
     read_error: Exception | None = None
     read_seconds: float = 0.0
     reads: int = 0
+    launch = Mock(runtime="/nonexistent")
 
-    async def metadata_status(self) -> MetadataStatus | None:
-        return None if self.caught_up is None else MetadataStatus(1, 1, 1, 1, 1, "eu", self.caught_up)
+    async def metadata_status(self, *, fresh: bool) -> MetadataStatus | None:
+        assert fresh
+        return None if self.unhealthy is None else MetadataStatus(1, 1, 1, 1, 1, "eu", False, unhealthy=self.unhealthy)
+
+    def read_state(self, query: object) -> str:
+        if isinstance(self.read_error, sqlite3.Error):
+            raise self.read_error
+        return self.maintenance
 
     async def read(self, query: object) -> None:
         options = read_options.get()
@@ -48,7 +56,8 @@ class FakeNode:
 
 @asynccontextmanager
 async def client_of(node: FakeNode) -> AsyncIterator[httpx.AsyncClient]:
-    app = create_app(Mock(), config=Config(), health=HealthProbe(cast(Any, node), cast(Any, node)))
+    probe = HealthProbe(cast(Any, node), cast(Any, node), Mock(read=node.read_state))
+    app = create_app(Mock(), config=Config(), health=probe)
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://registry") as client:
         yield client
 
@@ -57,9 +66,13 @@ async def client_of(node: FakeNode) -> AsyncIterator[httpx.AsyncClient]:
     ("node", "cluster", "local"),
     [
         (FakeNode(), 200, 200),
-        (FakeNode(caught_up=False), 503, 200),
-        (FakeNode(caught_up=None), 503, 200),
-        (FakeNode(read_error=StateUnconfirmed("secret")), 503, 503),
+        (FakeNode(unhealthy="no quorum"), 503, 200),
+        (FakeNode(unhealthy=None), 503, 200),
+        (FakeNode(maintenance="drained"), 503, 200),
+        (FakeNode(read_seconds=8.0), 200, 200),  # The gateway's first probe arrives during an election.
+        (FakeNode(read_seconds=8.0, unhealthy="no quorum"), 503, 503),
+        (FakeNode(read_error=StateUnconfirmed("secret")), 200, 503),  # A long election, without stale reads.
+        (FakeNode(read_error=StateUnconfirmed("secret"), unhealthy="no quorum"), 503, 503),
         (FakeNode(read_error=sqlite3.OperationalError("secret")), 503, 503),
         (FakeNode(registry="draining"), 503, 503),
     ],
@@ -71,6 +84,7 @@ async def test_only_the_default_scope_needs_a_quorum(node: FakeNode, cluster: in
             response = await client.get(f"/healthz{query}", headers={"meridian-consistency": "linearizable"})
             assert (response.status_code, response.headers["cache-control"]) == (status, "no-store")
             assert response.json().keys() == ({"status"} if status == 200 else {"status", "reason"})
+            assert response.headers["meridian-region"] == "local"
             assert "secret" not in response.text
             assert (await client.head(f"/healthz{query}")).status_code == status
         assert (await client.get("/healthz?scope=region")).status_code == 400

@@ -67,6 +67,8 @@ _OPERATION_GROUPS = {
     "list_repositories": BOUND,
     "list_tags list_manifests list_tag_history get_image explain_replication_policy": PULLERS,
     "fetch_image": PUSHERS,
+    "list_faults": INSPECTORS,
+    "inject_fault clear_fault": ADMINS,
     "list_events": holders("reader writer maintainer admin", ALL, OWN, OTHER) | INSPECTORS,
     "list_audit_records": holders("maintainer auditor admin", ALL, OWN, OTHER),
     "list_audit_chain list_checkpoints": holders("maintainer auditor admin", ALL),
@@ -75,9 +77,10 @@ _OPERATION_GROUPS = {
        create_robot_key list_robot_keys delete_robot_key""": MAINTAINERS,
     """list_users list_backup_schedules get_blob_safety get_removal get_status get_cluster_status get_leases
        get_cluster_version get_check get_ca get_gc_status get_replication get_cluster_replication get_blob
-       get_replication_policy""": INSPECTORS,
+       list_regions get_drain get_replication_policy""": INSPECTORS,
     """delete_user rotate_signing_key create_checkpoint remove_member cancel_removal move_leader update_member
-       start_check create_tokens replace_member import_ca rotate_ca plan_replication_policy""": ADMINS,
+       drain_region undrain_region start_check create_tokens replace_member import_ca rotate_ca
+       plan_replication_policy""": ADMINS,
 }
 MANAGEMENT_OPERATIONS = {name: clients for names, clients in _OPERATION_GROUPS.items() for name in names.split()}
 OPENAPI_PATH = "/api/v1/openapi.json"  # The only route that is not an operation. It is public.

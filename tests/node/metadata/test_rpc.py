@@ -58,6 +58,9 @@ class FakeBackend:
     caught_up: bool = True
     status: LogStatus = field(default_factory=lambda: LogStatus(1, "standalone", True, 3, 42))
 
+    def check_health(self) -> str:
+        return "recovering"
+
     async def register(self, name: str) -> int:
         return len(name)
 
@@ -105,7 +108,14 @@ async def test_each_call_returns_the_result_of_the_backend(tmp_path: Path) -> No
         assert await client.sync() == 42
         status = await client.status()
         assert status == MetadataStatus(
-            status.pid, applied=41, commit=42, first=3, term=1, leader="standalone", caught_up=True
+            status.pid,
+            applied=41,
+            commit=42,
+            first=3,
+            term=1,
+            leader="standalone",
+            caught_up=True,
+            unhealthy="recovering",
         )
 
 

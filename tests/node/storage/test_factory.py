@@ -92,7 +92,7 @@ async def test_member_recreates_a_deleted_store_but_not_an_unmounted_one(tmp_pat
     assert not await is_rejected(member)
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 async def test_invalid_credentials_are_reported_with_the_reason(tmp_path: Path, s3_config: S3Config) -> None:
     keys, credentials_file = "[default]\naws_access_key_id = {}\naws_secret_access_key = wrong\n", tmp_path / "forged"
     store = msgspec.structs.replace(s3_config, credentials=str(credentials_file))

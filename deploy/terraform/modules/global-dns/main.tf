@@ -1,4 +1,4 @@
-# /healthz fails in a region without a quorum. If every region fails, Route 53 treats all of them as healthy.
+# /healthz fails in a region that is drained or has no quorum.
 resource "aws_route53_health_check" "this" {
   for_each = { for name, region in var.regions : name => region if var.create_health_checks }
 
@@ -11,15 +11,61 @@ resource "aws_route53_health_check" "this" {
   tags              = merge(var.tags, { Name = "${each.key}.${var.domain_name}" })
 }
 
+# The global name uses the primary set while any region in it is healthy, and otherwise the secondary set.
+resource "aws_route53_record" "failover" {
+  #checkov:skip=CKV2_AWS_23:The alias points to other records in the same zone.
+  for_each = { PRIMARY = aws_route53_record.latency, SECONDARY = aws_route53_record.fallback }
+
+  zone_id        = var.zone_id
+  name           = var.domain_name
+  type           = "A"
+  set_identifier = lower(each.key)
+
+  failover_routing_policy {
+    type = each.key
+  }
+
+  alias {
+    name                   = values(each.value)[0].name
+    zone_id                = var.zone_id
+    evaluate_target_health = true
+  }
+
+  # Route 53 rejects these records while the latency records of releases before 0.6.0 still have the global name.
+  depends_on = [aws_route53_record.latency]
+}
+
+# The primary set: the nearest region that passes /healthz.
 resource "aws_route53_record" "latency" {
   #checkov:skip=CKV2_AWS_23:The alias points to a load balancer in another module.
   for_each = var.regions
 
   zone_id         = var.zone_id
-  name            = var.domain_name
+  name            = "primary.failover.${var.domain_name}"
   type            = "A"
   set_identifier  = each.key
   health_check_id = var.create_health_checks ? aws_route53_health_check.this[each.key].id : null
+
+  latency_routing_policy {
+    region = each.value.aws_region
+  }
+
+  alias {
+    name                   = each.value.dns_name
+    zone_id                = each.value.zone_id
+    evaluate_target_health = true
+  }
+}
+
+# The secondary set: the nearest region whose load balancer has a node that passes /healthz?scope=local.
+resource "aws_route53_record" "fallback" {
+  #checkov:skip=CKV2_AWS_23:The alias points to a load balancer in another module.
+  for_each = var.regions
+
+  zone_id        = var.zone_id
+  name           = "secondary.failover.${var.domain_name}"
+  type           = "A"
+  set_identifier = each.key
 
   latency_routing_policy {
     region = each.value.aws_region

@@ -41,6 +41,9 @@ FIELDS: dict[str, Any] = {
     "spec": {},
     "policy": {},
     "member": "eu-1",
+    "region": "eu",
+    "faults": ["isolate"],
+    "seconds": 1,
     "index": 1,
     "id": "0" * 24,
     "user": "alice",
@@ -116,7 +119,7 @@ async def test_request_is_authorized_before_it_is_parsed(data_dir: Path) -> None
 
 def test_no_operation_that_can_write_needs_only_a_read_permission() -> None:
     writers = [each for each in OPERATIONS if each.method != "GET"]
-    assert {each.permission for each in writers} <= {Action.MANAGE, Action.PUSH, *NO_ROLE}
+    assert {each.permission for each in writers} <= {Action.MANAGE, Action.DRILL, Action.PUSH, *NO_ROLE}
     assert {each.delegated for each in writers} <= {None, Action.GRANT, Action.DELETE}
     assert {each.name for each in writers if each.permission in NO_ROLE} == {
         *("start_authorization", "start_device_login", "log_out"),  # These concern only the caller's own account.

@@ -32,6 +32,7 @@ async def test_robot_is_created_rotated_and_deleted_with_its_binding(admin: Term
     assert "Robot ci exists already" in await admin.run("robot create ci", code=1)
     assert (await admin.run("auth can-i push team/app --as robot:ci")).startswith("yes: RoleBinding robot-ci")
     assert (await admin.run("auth can-i push other --as robot:ci", code=1)).startswith("no: ")
+    assert (await admin.run("auth can-i drill --as robot:ci", code=1)).startswith("no: ")
     assert (await admin.run("robot list")).splitlines()[1].split()[:2] == ["ci", "team/**"]
 
     second = await admin.json("robot rotate ci")
@@ -66,7 +67,7 @@ async def test_maintainer_manages_only_confined_robots(terminal: Terminal) -> No
     for options, reason in (
         ("--role writer", "add --repository"),
         ("--role typo --repository team/a", "the role typo does not exist"),
-        ("--role admin --repository team/a", "you lack inspect, manage on team/a"),
+        ("--role admin --repository team/a", "you lack drill, inspect, manage on team/a"),
     ):
         assert reason in await terminal.run(f"robot create ci {options}", code=1)
     assert await is_accepted(terminal, await terminal.json("robot create ci --role writer --repository team/a/**"))

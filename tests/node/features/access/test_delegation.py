@@ -190,7 +190,7 @@ async def test_roles_must_exist_and_built_in_ones_cannot_change(secured: Secured
         assert response.status_code == 400
     for risky, warning in (
         (binding("c", "anonymous", "writer"), "lets anyone change images"),
-        (binding("c", "user:x", "admin", "team/**"), "does not grant inspect or manage"),
+        (binding("c", "user:x", "admin", "team/**"), "does not grant inspect, manage or drill"),
         (binding("c", "user:x", "reader", "team/*", effect="deny"), "nested below team/*"),
     ):
         assert warning in (await secured.admin.apply(risky, dry_run=True))["warnings"][0]

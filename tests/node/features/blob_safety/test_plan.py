@@ -57,6 +57,20 @@ def test_shared_blob_is_copied_for_the_repository_that_allows_it() -> None:
     assert {repository for _, repository in denying("us", "ap").targets(shared)} == {"public/app"}
 
 
+def test_blob_that_only_drained_regions_have_is_copied_out_once() -> None:
+    layout = Layout((EU, Holder("eu-2", "eu", "eu2"), US, AP), default_copies=1, drained=frozenset({"eu", "us"}))
+    for stores in (["eu"], ["eu", "eu2"], ["eu", "us"]):
+        assert targets(layout, blob(*stores)) == ["ap-1"]
+    assert targets(layout, blob("eu", "ap")) == targets(layout, blob("ap")) == []
+    unreachable = Layout((EU, US._replace(reachable=False), AP), drained=frozenset({"eu"}))
+    assert targets(unreachable, blob("eu", "us")) == ["ap-1"]
+
+
+@pytest.mark.parametrize("region", ["us", "ap"])
+def test_drained_region_is_the_last_choice_for_a_copy(region: str) -> None:
+    assert targets(replace(THREE, drained=frozenset({region})), blob("eu"))[1:] == [f"{region}-1"]
+
+
 def test_matching_rule_with_most_copies_applies() -> None:
     rules = (CopyRule(repositories=ALL, copies=1), CopyRule(repositories=("prod/*",), copies=3))
     layout = replace(THREE, rules=rules)

@@ -1,0 +1,121 @@
+"""The lab's DNS: a PowerDNS server in each region, with the configuration that `meridian dns generate` writes.
+
+Each server listens on its region's address, so its health checks cross the WAN. It keeps running if the node stops.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+import subprocess
+from collections.abc import Sequence
+from ipaddress import ip_address, ip_network
+from pathlib import Path, PurePath
+
+import dns.asyncquery
+import dns.edns
+import dns.exception
+import dns.message
+
+from chaos.harness.cluster import can_isolate
+from chaos.harness.node import READY_TIMEOUT_SECONDS
+from chaos.lab.errors import LabStateError
+from chaos.lab.topology import Topology
+from chaos.lab.wan import REGISTRY_PORT, Wan, WanKind
+from consensus.system.clock import monotonic
+from node.cli.dns.powerdns import Zone, generate
+
+GLOBAL_NAME = "registry.meridian.test"
+PDNS_SERVER = shutil.which("pdns_server") or shutil.which("pdns_server", path="/usr/sbin")
+
+_POLL_SECONDS = 0.1
+_WITH_RESOLV_CONF = ("unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/resolv.conf && exec "$@"')
+
+
+def dns_unavailable_reason(kind: WanKind) -> str:
+    """Return the reason why a lab of this kind cannot have DNS here, or "" if it can."""
+    if kind != "namespaces":
+        return "the lab is on loopback"
+    if PDNS_SERVER is None:
+        return "pdns_server is not installed (install pdns-server and pdns-backend-bind)"
+    return "" if can_isolate() else "this user cannot mount a resolv.conf"
+
+
+class Nameservers:
+    """The PowerDNS servers of a lab. `addresses` has the IP address of each region's server."""
+
+    def __init__(self, topology: Topology, wan: Wan, work_dir: Path, prefix: Sequence[str]) -> None:
+        self.addresses = {name: each.registry.rpartition(":")[0] for name, each in wan.endpoints.items()}
+        self._directories = {name: work_dir / name / "dns" for name in self.addresses}
+        self._prefixes = {name: (*prefix, *each.command_prefix) for name, each in wan.endpoints.items()}
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        zone = Zone(
+            name=GLOBAL_NAME,
+            nameservers=["ns.meridian.test"],
+            scheme="http",
+            port=REGISTRY_PORT,
+            addresses={name: [ip_address(address)] for name, address in self.addresses.items()},
+            subnets={ip_network(address): name for name, address in self.addresses.items()},
+            round_trips={pair: topology.round_trip_ms(*pair) for pair in topology.links},
+            ttl_seconds=1,
+        )
+        for name, directory in self._directories.items():
+            directory.mkdir(parents=True)
+            files = generate(zone, directory=PurePath(), listen=zone.addresses[name], port=53, interval_seconds=1)
+            for file, text in {**files, "resolv.conf": f"nameserver {self.addresses[name]}\n"}.items():
+                (directory / file).write_text(text)
+
+    def client_prefix(self, region: str) -> tuple[str, ...]:
+        """Return the command prefix that sets REGISTRY_GLOBAL and makes a program use the region's name server."""
+        resolv_conf = str(self._directories[region] / "resolv.conf")
+        return ("env", f"REGISTRY_GLOBAL={GLOBAL_NAME}:{REGISTRY_PORT}", *_WITH_RESOLV_CONF, resolv_conf)
+
+    async def start(self) -> None:
+        """Start the servers, unless they are running. Wait until each finds all regions healthy and returns its own.
+
+        Raises:
+            LabStateError: a server exited, or did not become ready in time.
+        """
+        if self._processes:
+            return
+        self._processes = {name: self._spawn(name) for name in self.addresses}
+        deadline = monotonic() + READY_TIMEOUT_SECONDS
+        while pending := [name for name in self.addresses if not await self._is_ready(name)]:
+            if monotonic() > deadline or self._processes[pending[0]].poll() is not None:
+                raise LabStateError(f"PowerDNS in {pending[0]} did not become ready: {self._log(pending[0])[-2000:]}")
+            await asyncio.sleep(_POLL_SECONDS)
+
+    def kill(self) -> None:
+        """Kill the servers."""
+        for process in self._processes.values():
+            process.kill()
+            process.wait()
+
+    def _spawn(self, region: str) -> subprocess.Popen[bytes]:
+        directory = self._directories[region]
+        with (directory / "pdns.log").open("wb") as log:
+            return subprocess.Popen(
+                [*self._prefixes[region], str(PDNS_SERVER), "--config-dir=.", "--socket-dir=.", "--disable-syslog"],
+                cwd=directory,
+                env={"PATH": os.environ["PATH"]},  # The health checks would obey http_proxy.
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+
+    async def _is_ready(self, region: str) -> bool:
+        """The first query starts the checks. The answer is the own region even before they pass, so read the log."""
+        address = self.addresses[region]
+        query = dns.message.make_query(GLOBAL_NAME, "A", options=[dns.edns.ECSOption(address, 32)])
+        with contextlib.suppress(dns.exception.DNSException, OSError):
+            response = await dns.asyncquery.udp(query, address, timeout=1.0)
+            log, url = self._log(region), f"http://{GLOBAL_NAME}:{REGISTRY_PORT}/healthz!"
+            is_checked = all(f" {each} UP for URL {url}" in log for each in self.addresses.values())
+            return is_checked and [str(record) for each in response.answer for record in each] == [address]
+        return False
+
+    def _log(self, region: str) -> str:
+        return (self._directories[region] / "pdns.log").read_text(errors="replace")

@@ -1,0 +1,55 @@
+"""The effect of a drill's fault on the requests that other members send to the peer API."""
+
+from __future__ import annotations
+
+import asyncio
+
+from starlette.responses import PlainTextResponse
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from consensus.transport.faults import CUT, POLL_SECONDS, LinkDelay
+from node.http.request import PEER_CONNECTION
+from node.pki.peer_tls import member_name
+from node.runtime.faults import ISOLATED
+from replication.peers.messages import FAULTS_PATH
+
+CHECK_SECONDS = 0.5  # The interval between checks of whether a request in progress must be aborted.
+
+_PROBE_HEADER = (b"meridian-probe", b"1")  # Sent by `node.features.cluster.links`.
+
+
+def with_faults(app: ASGIApp, link_delay: LinkDelay) -> ASGIApp:
+    """Return an application that delays requests, or leaves them unanswered while the link to their sender is cut.
+
+    The calls that manage faults are exempt. A port probe gets the reason instead of no response.
+    """
+
+    async def serve(scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["path"].startswith(FAULTS_PATH):
+            return await app(scope, receive, send)
+        connection, loop = scope[PEER_CONNECTION], asyncio.get_running_loop()
+        member = member_name(connection.certificate)
+        while (delay := link_delay(member)) == CUT:
+            if _PROBE_HEADER in scope["headers"]:
+                return await PlainTextResponse("", 503, {"meridian-fault": ISOLATED})(scope, receive, send)
+            await asyncio.sleep(POLL_SECONDS)
+            if connection.transport.is_closing():
+                return None
+        if delay:
+            await asyncio.sleep(delay)
+
+        timer: asyncio.TimerHandle
+
+        def abort_if_cut() -> None:
+            nonlocal timer
+            timer = loop.call_later(CHECK_SECONDS, abort_if_cut)
+            if link_delay(member) == CUT:
+                connection.abort()
+
+        timer = loop.call_later(CHECK_SECONDS, abort_if_cut)
+        try:
+            return await app(scope, receive, send)
+        finally:
+            timer.cancel()
+
+    return serve

@@ -1,0 +1,1 @@
+"""The `meridian dns` commands. `powerdns` generates the configuration, and `check` tests a live name."""

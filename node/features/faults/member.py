@@ -1,0 +1,116 @@
+"""One member's side of a fault: the calls that read and change it, and the controller that records its expiry."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import closing
+
+from msgspec.structs import replace
+
+from consensus.system import clock
+from node.cluster.calls import peer_call
+from node.config.schema import Config
+from node.controllers import Controller, ControllerContext
+from node.management.services import Services
+from node.runtime.faults import CACHE_SECONDS, Fault, FaultFile
+from node.schemas.replication import NoArguments, Schema
+from node.supervisor.resources import runtime_directory
+from node.telemetry.audit import AuditLog, AuditType
+from node.telemetry.metrics import metrics
+
+SINCE = 6  # The first cluster version in which every member supports faults.
+WATCH_SECONDS = 1.0
+
+log = logging.getLogger(__name__)
+
+
+class FaultChange(Schema, frozen=True):
+    """A request for the members of `region` to replace their fault, or to clear it if `fault` is None."""
+
+    region: str
+    fault: Fault | None
+    actor: str
+
+
+class MemberFault(Schema, frozen=True):
+    """A member's fault.
+
+    Attributes:
+        previous: The fault that a change has just ended.
+        up: Whether the member is in contact with a leader.
+        healthy: Whether its `/healthz` passes, which it does not in a drained region.
+    """
+
+    member: str
+    region: str
+    fault: Fault | None
+    remaining_seconds: float
+    previous: Fault | None = None
+    up: bool = False
+    healthy: bool = False
+
+
+@peer_call("faults/state")
+async def fault_state(services: Services, request: NoArguments) -> MemberFault:
+    """Return the member's fault and health."""
+    report = (await services.local.leases()).leases
+    is_up = bool(report and report.leader and not report.partitioned)
+    return replace(_state(services.config), up=is_up, healthy=not await services.check_health())
+
+
+@peer_call("faults/change")
+async def change_fault(services: Services, change: FaultChange) -> MemberFault:
+    """Change the member's fault if it is in the region, and return once all of its processes have noticed."""
+    config, previous = services.config, None
+    file = FaultFile(runtime_directory(config))
+    if change.region == config.node.region and (change.fault or file.read()):
+        _record_expiry(config)
+        with file.locked() as previous:
+            file.write(change.fault and replace(change.fault, deadline=clock.boottime() + change.fault.seconds))
+        if change.fault:
+            log.warning("fault_injected", extra={"actor": change.actor, "fault": describe(change.region, change.fault)})
+        elif previous:
+            log.info("fault_cleared", extra={"actor": change.actor, "fault": describe(change.region, previous)})
+        await asyncio.sleep(CACHE_SECONDS)
+    return replace(_state(config), previous=previous)
+
+
+def describe(region: str, fault: Fault) -> str:
+    """Describe a fault for the audit log and the node's log."""
+    names = [f"delay of {fault.delay_ms} ms" if each == "delay" else each for each in fault.faults]
+    return f"region {region}: {', '.join(names)} for {fault.seconds:g} s"
+
+
+def _state(config: Config) -> MemberFault:
+    fault = FaultFile(runtime_directory(config)).active()
+    seconds = max(0.0, round(fault.deadline - clock.boottime(), 3)) if fault else 0.0
+    return MemberFault(member=config.node.name, region=config.node.region, fault=fault, remaining_seconds=seconds)
+
+
+def _record_expiry(config: Config) -> None:
+    """Delete a fault that has expired, and record that. The fault has ended at its deadline regardless."""
+    file = FaultFile(runtime_directory(config))
+    with file.locked() as fault:
+        if fault is None or clock.boottime() < fault.deadline:
+            return
+        file.write(None)
+    description = describe(config.node.region, fault)
+    log.info("fault_expired", extra={"actor": fault.actor, "fault": description})
+    if config.audit.enabled:
+        with closing(AuditLog(config, "faults")) as audit:
+            audit(AuditType.FAULT_EXPIRED, fault.actor, "", detail=description)
+
+
+async def watch_fault(context: ControllerContext) -> None:
+    """Keep the metric up to date, and record each expiry."""
+    file = FaultFile(runtime_directory(context.config))
+    while context.config.cluster.members:
+        if file.read():
+            _record_expiry(context.config)
+        metrics().fault_active.set(file.active() is not None)
+        await asyncio.sleep(WATCH_SECONDS)
+
+
+CONTROLLER = Controller("fault-expiry", watch_fault, since=SINCE, on_every_member=True)
+CALLS = (fault_state, change_fault)

@@ -1,0 +1,76 @@
+"""The call with which a member reports its health, and how recently clients have used it."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from contextlib import suppress
+from pathlib import Path
+
+from consensus.errors import LogUnavailable
+from consensus.system import clock
+from node.cluster.calls import peer_call
+from node.management.services import Services
+from node.schemas.replication import Schema
+from node.storage.upload_session import last_modified
+
+ABANDONED_SECONDS = 30.0  # An upload that has been idle for this long no longer delays a drain.
+MAX_IDLE_SECONDS = 3600.0
+
+
+class HealthRequest(Schema, frozen=True):
+    """A request for a member's health. The members of `drained_region` also report their uploads and idle time."""
+
+    drained_region: str = ""
+
+
+class MemberHealth(Schema, frozen=True):
+    """A member's report about itself.
+
+    Attributes:
+        address: Its `listen.address`, which is empty if the member did not respond.
+        reason: The reason why its `/healthz` fails, or "".
+        caught_up: Whether a leader has recently confirmed its state.
+        uploads: The number of its unfinished uploads that were recently active.
+        idle_seconds: The time since it last served a registry client, including uploads that other members forwarded.
+    """
+
+    member: str
+    region: str
+    scheme: str = ""
+    address: str = ""
+    reason: str = ""
+    caught_up: bool = False
+    uploads: int = 0
+    idle_seconds: float = 0.0
+
+
+@peer_call("health")
+async def member_health(services: Services, request: HealthRequest) -> MemberHealth:
+    """Return the member's report."""
+    config, caught_up, uploads, idle_seconds = services.config, False, 0, 0.0
+    with suppress(LogUnavailable):
+        caught_up = (await services.metadata.status()).caught_up
+    if request.drained_region == config.node.region:
+        uploads, idle_seconds = await asyncio.to_thread(read_activity, config.data / "uploads", services.activity_file)
+    return MemberHealth(
+        member=config.node.name,
+        region=config.node.region,
+        scheme="https" if config.listen.tls_certificate else "http",
+        address=config.listen.address,
+        reason=await services.check_health(),
+        caught_up=caught_up,
+        uploads=uploads,
+        idle_seconds=idle_seconds,
+    )
+
+
+def read_activity(uploads: Path, activity_file: Path | None) -> tuple[int, float]:
+    """Return the number of active uploads, and the seconds since the last activity of a client. This blocks."""
+    now, served_at = clock.wall_ms() / 1000, -math.inf
+    with suppress(FileNotFoundError):
+        served_at = activity_file.stat().st_mtime if activity_file else served_at
+    times = {each: last_modified(each) for each in uploads.glob("*")}
+    # A finished upload keeps its directory for a while, but has no data file.
+    active = sum(now - time < ABANDONED_SECONDS and (each / "data").exists() for each, time in times.items())
+    return active, min(now - max([served_at, *times.values()]), MAX_IDLE_SECONDS)

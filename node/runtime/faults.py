@@ -1,0 +1,91 @@
+"""The fault that a drill has injected into this member, which its processes share through a file.
+
+The file has a deadline on the boot-time clock, and every reader compares it with the current time. A fault therefore
+ends on time without a timer or a quorum. The supervisor deletes the file when the node starts.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from consensus.errors import DECODE_ERRORS
+from consensus.system import clock
+from consensus.transport.faults import CUT
+
+FAULT_FILE = "fault"
+CACHE_SECONDS = 0.1  # Every process notices a change within this time.
+ISOLATED = "isolated by a drill"
+
+FaultType = Literal["isolate", "refuse-clients", "delay"]
+
+
+class Fault(msgspec.Struct, frozen=True, kw_only=True):
+    """A fault. The links between `members`, which form the region, are not affected. `deadline` is CLOCK_BOOTTIME."""
+
+    faults: tuple[FaultType, ...]
+    seconds: float
+    delay_ms: int
+    actor: str
+    members: tuple[str, ...]
+    deadline: float = 0.0
+
+
+class FaultFile:
+    """The fault in the runtime directory of a node. Any thread may use it."""
+
+    def __init__(self, runtime: Path) -> None:
+        self._path = runtime / FAULT_FILE
+        self._cache: tuple[float, Fault | None] = (0.0, None)  # (time of expiry, content)
+
+    def active(self) -> Fault | None:
+        """Return the fault that is in effect. This reads the file at most once in CACHE_SECONDS."""
+        now, (cached_until, fault) = clock.boottime(), self._cache
+        if now >= cached_until:
+            fault = self.read()
+            self._cache = now + CACHE_SECONDS, fault
+        return fault if fault is not None and now < fault.deadline else None
+
+    def link_delay(self, member: str) -> float:
+        """Return the delay of the link to another member (see `consensus.transport.faults.LinkDelay`)."""
+        if (fault := self.active()) is None or member in fault.members:
+            return 0.0
+        return CUT if "isolate" in fault.faults else fault.delay_ms / 1000
+
+    def refusal(self) -> str:
+        """Return the message with which clients are refused, or "" if they are served."""
+        if (fault := self.active()) is None or "refuse-clients" not in fault.faults:
+            return ""
+        return "this region refuses clients during a failover drill. Use another region, or retry later."
+
+    def read(self) -> Fault | None:
+        """Return the stored fault, which may have expired. A file that cannot be read counts as no fault."""
+        try:
+            return msgspec.json.decode(self._path.read_bytes(), type=Fault)
+        except (OSError, *DECODE_ERRORS):
+            return None
+
+    @contextmanager
+    def locked(self) -> Iterator[Fault | None]:
+        """Exclude other writers, and yield the stored fault. Raises OSError on failure."""
+        descriptor = os.open(self._path.parent, os.O_RDONLY)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            yield self.read()
+        finally:
+            os.close(descriptor)
+
+    def write(self, fault: Fault | None) -> None:
+        """Replace or delete the stored fault, inside `locked`. Raises OSError on failure."""
+        if fault is None:
+            self._path.unlink(missing_ok=True)
+        else:
+            temporary = self._path.with_suffix(".new")
+            temporary.write_bytes(msgspec.json.encode(fault))
+            temporary.replace(self._path)

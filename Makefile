@@ -21,7 +21,7 @@ ARCH ?= x86_64
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help up down demo test test-e2e test-slow test-chaos test-chaos-smoke coverage conformance soak fuzz check \
-	test-identity test-deploy dist format docs docs-serve lock clean bench bench-compare bench-wan bench-layers bench-durable bench-s3 bench-pulls \
+	test-drills test-identity test-deploy dist format docs docs-serve lock clean bench bench-compare bench-wan bench-layers bench-durable bench-s3 bench-pulls \
 	bench-leases bench-learners
 
 help: ## List the targets.
@@ -85,6 +85,10 @@ test-deploy: $(DEV) dist ## Test everything in deploy/ with moto, containers, Ku
 
 test-chaos: $(DEV) ## Run the fault injection and property tests with a fresh random seed (MERIDIAN_SEED).
 	MERIDIAN_SEED=$${MERIDIAN_SEED:-random} $(PYTEST) --tier=chaos
+
+test-drills: $(DEV) ## Run every built-in drill in the WAN lab, and keep the reports in build/drills (10 minutes).
+	@mkdir -p build
+	$(BIN)/python -m pytest --basetemp=build/drills tests/chaos/lab/test_drills.py $(ARGS)
 
 test-chaos-smoke: $(DEV) ## Run the short, fixed slice of the chaos tests that CI runs.
 	$(PYTEST) --tier=chaos -m smoke

@@ -1,0 +1,264 @@
+"""Computes recovery times, recovery points and the verdict from the record of a run. Does no I/O.
+
+Recorded times are seconds on the runner's monotonic clock. The times in a `DrillReport` count from the run's start.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import NamedTuple
+
+import msgspec
+
+from chaos.drills.probes import KINDS, Attempt, CanaryImage, MissingPart, ProbeKind
+from chaos.drills.spec import Drill
+
+GAP_SECONDS = 1.0  # A longer time without a success is an outage, and a shorter time with successes does not end one.
+MAX_LISTED = 100
+PHASES: Mapping[ProbeKind, tuple[str, ...]] = {
+    "pull": ("dns", "detection", "election", "lease_expiry"),  # A pull needs a reachable region, but rarely a leader.
+    "push": ("detection", "election", "lease_expiry", "dns"),
+}
+
+Missing = Mapping[CanaryImage, MissingPart]
+
+
+@dataclass(slots=True)
+class FaultRecord:
+    """The observations of one fault. `transitions` has the time and type of each one that the other regions saw."""
+
+    title: str
+    regions: tuple[str, ...]
+    start: float
+    end: float = math.inf  # When the reversal began.
+    failback_end: float | None = None
+    transitions: list[tuple[float, str]] = field(default_factory=list)
+    missing: Missing = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class RunRecord:
+    """The observations of a whole drill. `lost` holds the images that were still missing at the end."""
+
+    start: float
+    end: float = math.inf
+    faults: list[FaultRecord] = field(default_factory=list)
+    attempts: Sequence[Attempt] = ()
+    moves: Mapping[str, Sequence[tuple[float, str]]] = field(default_factory=dict)
+    acknowledged_pushes: int = 0
+    lost: Missing = field(default_factory=dict)
+    checked_operations: int = 0
+    anomalies: Sequence[str] = ()
+    errors: list[str] = field(default_factory=list)
+
+
+class ClientOutage(NamedTuple):
+    """A time in which one client had no successful request of one kind."""
+
+    client: str
+    start: float
+    end: float
+
+
+class Recovery(msgspec.Struct, frozen=True):
+    """The longest outage of any client, and its seconds by phase. `client` is "" if there was no outage."""
+
+    seconds: float = 0.0
+    client: str = ""
+    phases: dict[str, float] = {}
+
+
+class FaultResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of one fault. `milestones` counts seconds from the fault, and the failback from its reversal."""
+
+    title: str
+    regions: tuple[str, ...]
+    start: float
+    end: float
+    milestones: dict[str, float]
+    rto: dict[ProbeKind, Recovery]
+    failback_seconds: float | None
+    failback_outage_seconds: dict[ProbeKind, float]
+
+
+class RecoveryPoint(msgspec.Struct, frozen=True, kw_only=True):
+    """The acknowledged pushes that could not be pulled during a fault or afterwards.
+
+    Attributes:
+        lost_blobs: The number of the unavailable blobs that were still unavailable at the end.
+        seconds: How long before its fault the oldest of those pushes was acknowledged.
+        images: Up to 100 of them, each with its `tag`, `blob`, the `region` of its push and the `missing` part.
+    """
+
+    acknowledged_pushes: int
+    lost_tags: int
+    unavailable_blobs: int
+    lost_blobs: int
+    seconds: float
+    images: list[dict[str, str]]
+
+
+class ObjectiveResult(msgspec.Struct, frozen=True):
+    """One objective. `measured` is null if the drill ended before it could be measured."""
+
+    name: str
+    limit: float
+    measured: float | None
+    passed: bool
+
+
+class DrillReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of `report.json`. docs/reference/drills.md describes the fields."""
+
+    drill: str
+    passed: bool
+    started: str
+    seconds: float
+    target: dict[str, str]
+    rto_seconds: dict[ProbeKind, float]
+    rpo: RecoveryPoint
+    requests: int
+    error_rate: float
+    stale_pulls: int
+    failback_seconds: float | None
+    objectives: list[ObjectiveResult]
+    faults: list[FaultResult]
+    checked_operations: int
+    anomalies: list[str]
+    request_errors: dict[str, int]
+    errors: list[str]
+    definition: Drill
+
+
+def find_outages(attempts: Iterable[Attempt], client: str, start: float, end: float) -> list[ClientOutage]:
+    """Return the gaps between a client's successes that are too long or contain a failure. Close gaps are merged."""
+    own = [each for each in attempts if each.client == client]
+    successes = sorted(each.end for each in own if not each.error and start < each.end < end)
+    failures = [each for each in own if each.error]
+    outages: list[ClientOutage] = []
+    for before, after in pairwise([start, *successes, end]):
+        # A request that began before the gap may have hung on a region that the client has already left.
+        if after - before > GAP_SECONDS or any(before <= each.start and each.end <= after for each in failures):
+            is_relapse = bool(outages) and before - outages[-1].end < GAP_SECONDS
+            outages.append(ClientOutage(client, outages.pop().start if is_relapse else before, after))
+    return outages
+
+
+def split_outage(outage: ClientOutage, phases: Sequence[str], ends: Mapping[str, float]) -> dict[str, float]:
+    """Attribute each second of an outage to the first of the `phases` that had not ended, or else to "other".
+
+    A phase that did not end within the outage was not needed for the recovery, and gets no time.
+    """
+    shares, cursor = {}, outage.start
+    for phase in phases:
+        end = ends[phase] if cursor < ends.get(phase, math.inf) <= outage.end else cursor
+        shares[phase], cursor = round(end - cursor, 2), end
+    return shares | {"other": round(outage.end - cursor, 2)}
+
+
+def _milestones(fault: FaultRecord, until: float) -> dict[str, float]:
+    """Return when the loss of the leader was noticed, its successor was elected, and the old leases ended."""
+    milestones: dict[str, float] = {}
+    for time, type_ in sorted(each for each in fault.transitions if fault.start <= each[0] <= until):
+        name = {"leader_lost": "detection", "leader_elected": "election", "lease_expired": "lease_expiry"}[type_]
+        if name != "detection" or "election" not in milestones:
+            milestones.setdefault(name, time)
+    return milestones
+
+
+def _fault_result(run: RunRecord, fault: FaultRecord, until: float) -> FaultResult:
+    """Measure one fault. `until` is the start of the next fault, or the end of the probes."""
+    end = min(fault.end, until)
+    moves = {client: [time for time, _ in each if fault.start <= time <= end] for client, each in run.moves.items()}
+    moved_at = {client: times[0] for client, times in moves.items() if times}
+    rto, failback, latest = dict[ProbeKind, Recovery](), dict[ProbeKind, float](), end
+    for kind in KINDS:
+        attempts = [each for each in run.attempts if each.kind == kind]
+        outages = [each for client in run.moves for each in find_outages(attempts, client, fault.start, until)]
+        failback[kind] = round(max((each.end - each.start for each in outages if each.start >= end), default=0), 2)
+        rto[kind] = Recovery()
+        if worst := max((each for each in outages if each.start < end), key=lambda o: o.end - o.start, default=None):
+            ends = _milestones(fault, worst.end) | {"dns": moved_at.get(worst.client, math.inf)}
+            phases, latest = split_outage(worst, PHASES[kind], ends), max(latest, worst.end)
+            rto[kind] = Recovery(round(worst.end - worst.start, 2), worst.client, phases)
+    milestones = _milestones(fault, latest) | ({"dns": max(moved_at.values())} if moved_at else {})
+    return FaultResult(
+        title=fault.title,
+        regions=fault.regions,
+        start=round(fault.start - run.start, 2),
+        end=round(end - run.start, 2),
+        milestones={name: round(time - fault.start, 2) for name, time in milestones.items()},
+        rto=rto,
+        failback_seconds=None if fault.failback_end is None else round(fault.failback_end - end, 2),
+        failback_outage_seconds=failback,
+    )
+
+
+def _recovery_point(run: RunRecord) -> RecoveryPoint:
+    missing, seconds = dict[CanaryImage, str](), 0.0
+    checks = [(fault.start, fault.missing) for fault in run.faults]
+    for start, found in [*checks, (checks[-1][0] if checks else run.end, run.lost)]:
+        # A push can be acknowledged while the fault is being injected, and must not count as no loss.
+        seconds = max([seconds, *(max(0.01, start - image.pushed_at) for image in found if image not in missing)])
+        missing |= {image: part for image, part in found.items() if missing.get(image) != "tag"}
+    parts = Counter(missing.values())
+    return RecoveryPoint(
+        acknowledged_pushes=run.acknowledged_pushes,
+        lost_tags=parts["tag"],
+        unavailable_blobs=parts["blob"],
+        lost_blobs=sum(part == "blob" for part in run.lost.values()),
+        seconds=round(seconds, 2),
+        images=[
+            {"tag": image.tag, "blob": image.layer, "region": image.route.region, "missing": part}
+            for image, part in [*missing.items()][:MAX_LISTED]
+        ],
+    )
+
+
+def analyze(drill: Drill, run: RunRecord, started: str, target: dict[str, str]) -> DrillReport:
+    """Measure a run and judge it. It passes if it had no errors, met every objective, and was linearizable."""
+    ends = [*(each.start for each in run.faults[1:]), run.end]
+    faults = [_fault_result(run, fault, until) for fault, until in zip(run.faults, ends, strict=False)]
+    rpo, errors = _recovery_point(run), Counter(each.error for each in run.attempts if each.error)
+    rto = {kind: max((each.rto[kind].seconds for each in faults), default=0.0) for kind in KINDS}
+    failback = max((each.failback_seconds for each in faults if each.failback_seconds is not None), default=None)
+    error_rate = errors.total() / max(1, len(run.attempts))
+    measured: dict[str, float | None] = {
+        "pull_rto_seconds": rto["pull"],
+        "push_rto_seconds": rto["push"],
+        "rpo_seconds": rpo.seconds,
+        "lost_tags": rpo.lost_tags,
+        "unavailable_blobs": rpo.unavailable_blobs,
+        "error_rate": error_rate,
+        "failback_seconds": failback,
+        "anomalies": len(run.anomalies),
+    }
+    objectives = []
+    for name, limit in (msgspec.structs.asdict(drill.objectives) | {"anomalies": 0}).items():
+        value = measured[name] if faults else None
+        if limit is not None:
+            objectives.append(ObjectiveResult(name, limit, value, value is not None and value <= limit))
+    return DrillReport(
+        drill=drill.name,
+        passed=not run.errors and all(each.passed for each in objectives),
+        started=started,
+        seconds=round(run.end - run.start, 2),
+        target=target,
+        rto_seconds=rto,
+        rpo=rpo,
+        requests=len(run.attempts),
+        error_rate=error_rate,
+        stale_pulls=sum(each.stale for each in run.attempts),
+        failback_seconds=failback,
+        objectives=objectives,
+        faults=faults,
+        checked_operations=run.checked_operations,
+        anomalies=list(run.anomalies),
+        request_errors=dict(errors.most_common(10)),
+        errors=run.errors,
+        definition=drill,
+    )

@@ -1,0 +1,122 @@
+"""Injects the fault of one step. Each part registers its reversal first, so that an interrupted one is reverted too."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import tempfile
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from pathlib import Path
+
+from chaos.drills.plan import Step
+from chaos.drills.probes import Prober
+from chaos.drills.routing import Route
+from chaos.drills.spec import DrillAborted
+from chaos.drills.targets import Outage, Target, run_command, run_meridian
+from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeNotReady, NodeProcess
+from chaos.harness.ports import free_addresses
+from consensus.system.clock import monotonic
+from node.config.addresses import split_address
+from node.config.loader import load
+from node.features.regions.api import DrainRequest, RegionRequest, drain_region, get_drain, undrain_region
+
+DRAIN_SECONDS = 90.0  # The longest wait until a drained region is safe to stop.
+POLL_SECONDS = 0.5
+
+Injection = Callable[[], Awaitable[object]]
+
+
+async def prepare_fault(step: Step, target: Target, prober: Prober, undo: AsyncExitStack, seconds: float) -> Injection:
+    """Do the work that precedes a fault, and return the function that injects it. Closing `undo` reverts the fault.
+
+    Where the cluster applies the fault, it also ends it by itself after `seconds`.
+    """
+    fault, region = step.fault, step.regions[0]
+
+    async def inject() -> None:
+        match fault.action:
+            case "kill" | "wipe":
+                await _take_down(target, step.regions, fault.action, undo, seconds)
+            case "isolate" | "refuse-clients" | "delay":
+                undo.push_async_callback(target.clear, region)
+                await _uninterrupted([target.inject(region, (fault.action,), seconds, fault.delay_ms)])
+            case "drain" | "restart":
+                await _drain(target, region, undo, seconds)
+                if fault.action == "restart":
+                    await _take_down(target, step.regions, "stop", undo, seconds)
+            case _:
+                environment = os.environ | {"DRILL_REGION": " ".join(step.regions)}
+                undo.push_async_callback(run_command, fault.stop, ["sh", "-c", fault.stop], environment)
+                await run_command(fault.start, ["sh", "-c", fault.start], environment)
+
+    return await _prepare_restore(target, region, prober, undo) if fault.action == "restore" else inject
+
+
+async def _uninterrupted(calls: Iterable[Awaitable[object]]) -> None:
+    """Await concurrent calls to their end, even if cancelled. Otherwise their reversal could overtake them."""
+    results = asyncio.gather(*calls, return_exceptions=True)
+    try:
+        await asyncio.shield(results)
+    finally:
+        while not results.done():
+            with suppress(asyncio.CancelledError):
+                await asyncio.shield(results)
+    for result in results.result():
+        if isinstance(result, BaseException):
+            raise result
+
+
+async def _take_down(
+    target: Target, regions: Sequence[str], outage: Outage, undo: AsyncExitStack, seconds: float
+) -> None:
+    undo.push_async_callback(_uninterrupted, map(target.bring_back, regions))
+    await _uninterrupted(target.take_down(region, outage, seconds) for region in regions)
+
+
+async def _drain(target: Target, region: str, undo: AsyncExitStack, seconds: float) -> None:
+    request, deadline = RegionRequest(region=region), monotonic() + DRAIN_SECONDS
+
+    async def undrain() -> None:
+        if (await target.call(get_drain, request)).ends_by_itself:  # Otherwise an operator has drained the region.
+            await target.call(undrain_region, request)
+
+    undo.push_async_callback(undrain)
+    await _uninterrupted([target.call(drain_region, DrainRequest(region=region, seconds=DRAIN_SECONDS + seconds))])
+    while not (status := await target.call(get_drain, request)).safe_to_stop:
+        if monotonic() > deadline:
+            waiting_for = "; ".join(status.waiting_for)
+            raise DrillAborted(f"after {DRAIN_SECONDS:g} s, the drain of {region} is still waiting for {waiting_for}")
+        await asyncio.sleep(POLL_SECONDS)
+
+
+async def _prepare_restore(target: Target, region: str, prober: Prober, undo: AsyncExitStack) -> Injection:
+    """Take a backup. The fault moves the clients to a standalone node that is restored from it, beside the cluster."""
+    directory = Path(undo.enter_context(tempfile.TemporaryDirectory(prefix="meridian-drill-")))
+    config_file, prefix = target.node_of(region)
+    config, meridian = load(config_file, {}), partial(run_meridian, prefix=prefix)
+    await meridian("backup", "create", directory / "backup", "--config", config_file)
+    host = split_address(config.listen.address)[0]
+    settings = {"node.region": region, "node.gateways": 1, "auth.mode": config.auth.mode}
+    node = NodeProcess(
+        directory / "node",
+        settings | {"listen.allow_unauthenticated": config.listen.allow_unauthenticated},
+        addresses=[f"{host}:{split_address(each)[1]}" for each in free_addresses(2)],
+        prefix=(*KILL_ON_PARENT_EXIT, *prefix),
+    )
+    undo.callback(node.kill)
+
+    async def restore() -> None:
+        prober.is_recording_history = False  # The restored node has an older state, by design.
+        for client in prober.clients:
+            undo.callback(client.pin, None)
+            client.pin(Route(f"http://{node.address}", "restored"))
+        await meridian("backup", "restore", directory / "backup", "--config", node.config_file)
+        node.start()
+        try:
+            await node.wait_ready()
+        except NodeNotReady as error:
+            raise DrillAborted(f"the restored node did not start: {error}") from error
+
+    return restore

@@ -1,0 +1,110 @@
+"""Writes the report of a drill as HTML, JSON and JUnit XML, and keeps the earlier reports for comparison."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from pathlib import Path
+from xml.etree import ElementTree
+
+import jinja2
+import msgspec
+
+from chaos.drills.analysis import DrillReport, ObjectiveResult, RunRecord
+from chaos.drills.chart import MILESTONE_LABELS, timeline_svg
+
+MAX_EARLIER_RUNS = 10
+_IDS = ("cluster_id", "name")  # A cluster has several addresses, and a lab gets a new id at each start.
+LABELS = {
+    "pull_rto_seconds": "Pull recovery time (RTO)",
+    "push_rto_seconds": "Push recovery time (RTO)",
+    "rpo_seconds": "Recovery point (RPO)",
+    "lost_tags": "Lost tags",
+    "unavailable_blobs": "Unavailable blobs",
+    "error_rate": "Failed requests",
+    "failback_seconds": "Failback time",
+    "anomalies": "Consistency anomalies",
+}
+PHASE_LABELS = {
+    "detection": "detection",
+    "election": "election",
+    "lease_expiry": "lease expiry",
+    "dns": "rerouting",
+    "other": "other",
+}
+
+
+def format_value(name: str, value: float | None) -> str:
+    """Format the value or the limit of the objective `name` with its unit."""
+    if value is None:
+        return "not measured"
+    return (
+        f"{value:g} s" if name.endswith("seconds") else f"{100 * value:.3g}%" if name == "error_rate" else f"{value:g}"
+    )
+
+
+def write_reports(report: DrillReport, run: RunRecord, directory: Path) -> None:
+    """Write report.html, report.json, junit.xml and timeline.svg, and keep a copy of the first two in `runs/`.
+
+    Raises:
+        OSError: a file cannot be written.
+    """
+    chart, archive = timeline_svg(report, run), directory / "runs"
+    archive.mkdir(parents=True, exist_ok=True)
+    contents = {
+        "json": msgspec.json.format(msgspec.json.encode(report)).decode() + "\n",
+        "html": _html(report, chart, earlier_runs(report, archive)),
+    }
+    for suffix, content in contents.items():
+        (directory / f"report.{suffix}").write_text(content, "utf-8")
+        (archive / f"{re.sub('[-:.]', '', report.started)}-{report.drill}.{suffix}").write_text(content, "utf-8")
+    (directory / "timeline.svg").write_text(chart, "utf-8")
+    _junit(report).write(directory / "junit.xml", "utf-8", xml_declaration=True)
+
+
+def earlier_runs(report: DrillReport, archive: Path) -> list[DrillReport]:
+    """Return the latest runs of the same drill on the same cluster, newest first. Unreadable files are skipped."""
+    runs: list[DrillReport] = []
+    for path in sorted(archive.glob(f"*Z-{report.drill}.json"), reverse=True):
+        with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError):
+            earlier = msgspec.json.decode(path.read_bytes(), type=DrillReport)
+            runs += [earlier] if any(earlier.target.get(key) == report.target[key] for key in _IDS) else []
+        if len(runs) == MAX_EARLIER_RUNS:
+            break
+    return runs
+
+
+def _html(report: DrillReport, chart: str, earlier: list[DrillReport]) -> str:
+    environment = jinja2.Environment(autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True)
+    template = environment.from_string(Path(__file__).with_name("report.html").read_text("utf-8"))
+    return template.render(
+        report=report,
+        chart=chart,
+        earlier=earlier,
+        labels=LABELS,
+        milestone_labels=MILESTONE_LABELS,
+        phases=PHASE_LABELS,
+        value=format_value,
+        definition=msgspec.yaml.encode(report.definition).decode(),
+    )
+
+
+def _junit(report: DrillReport) -> ElementTree.ElementTree:
+    """Return a test suite with one case for each objective, and one that fails if the drill did not complete."""
+    failures = {each.name: "" if each.passed else _failure(each) for each in report.objectives}
+    failures["completed"] = "; ".join(report.errors)
+    counts = {"tests": str(len(failures)), "failures": str(sum(map(bool, failures.values())))}
+    root = ElementTree.Element("testsuites")
+    suite = ElementTree.SubElement(
+        root, "testsuite", counts, name=report.drill, time=str(report.seconds), timestamp=report.started
+    )
+    for name, message in failures.items():
+        case = ElementTree.SubElement(suite, "testcase", classname=f"drill.{report.drill}", name=name)
+        if message:
+            ElementTree.SubElement(case, "failure", message=re.sub(r"[\x00-\x1f]", " ", message))
+    return ElementTree.ElementTree(root)
+
+
+def _failure(objective: ObjectiveResult) -> str:
+    name = objective.name
+    return f"{LABELS[name]}: {format_value(name, objective.measured)}, limit {format_value(name, objective.limit)}"

@@ -1,0 +1,179 @@
+"""Decides where each probe client sends its requests: to the answer of DNS, or to the first healthy region."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+import socket
+import ssl
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+import aiohttp
+import dns.edns
+import dns.exception
+import dns.resolver
+
+from chaos.drills.spec import ClusterNotReady
+from chaos.lab.namespaces import in_namespace
+from consensus.system.clock import monotonic
+
+DNS_SECONDS = 0.2  # The interval between DNS queries. Like skopeo and crane, the probes leave caching to the resolver.
+HEALTH_SECONDS = 0.5  # The interval between health checks where there is no DNS.
+TIMEOUT_SECONDS = 2.0
+
+
+class Route(NamedTuple):
+    """The base URL of a registry listener, and its region. The region is "" while it is unknown."""
+
+    url: str
+    region: str
+
+
+@dataclass(frozen=True, slots=True)
+class ClientSite:
+    """The location of one probe client.
+
+    Attributes:
+        name: The client's name, which is usually its nearest region.
+        global_url: The URL with the global name, if the client uses DNS.
+        routes: Without DNS, the listeners that the client may use, in order of preference.
+        nameserver: The HOST or HOST:PORT of the DNS server, or "" for the system's resolver.
+        subnet: The network that DNS queries name as their origin (RFC 7871), or "".
+        namespace: The path of the network namespace from which the client connects, or "".
+    """
+
+    name: str
+    global_url: str = ""
+    routes: tuple[Route, ...] = ()
+    nameserver: str = ""
+    subnet: str = ""
+    namespace: str = ""
+
+
+class RoutedClient:
+    """An HTTP client at one site. `route` is its current destination, and `moves` lists each (time, new region)."""
+
+    def __init__(self, site: ClientSite, tls: ssl.SSLContext) -> None:
+        self.site = site
+        self.route = Route("", "")
+        self.moves: list[tuple[float, str]] = []
+        self.problem = ""  # The reason why the last lookup failed.
+        self._is_pinned = False
+        self._regions: dict[str, str] = {}
+        connector = aiohttp.TCPConnector(limit=0, ssl=tls, socket_factory=partial(_open_socket, site.namespace))
+        cookies = aiohttp.DummyCookieJar()
+        self.session = aiohttp.ClientSession(connector=connector, cookie_jar=cookies, middlewares=[_send_writes_once])
+
+    def request(self, route: Route, method: str, path: str, **options: Any) -> Any:
+        """Return the context manager of a request to `route`. With DNS, the request names the global host."""
+        if self.site.global_url and route.url in self._regions:
+            name = urlsplit(self.site.global_url)
+            options["headers"] = {**options.get("headers", {}), "host": name.netloc}
+            options["server_hostname"] = name.hostname if name.scheme == "https" else None
+        return self.session.request(method, route.url + path, allow_redirects=False, **options)
+
+    def pin(self, route: Route | None) -> None:
+        """Send all requests to `route`, as after a manual change to DNS. None ends that with the next lookup."""
+        self._is_pinned = route is not None
+        self._move(route or self.route)
+
+    async def follow(self) -> None:
+        """Keep `route` up to date until cancelled."""
+        while True:
+            await asyncio.sleep(DNS_SECONDS if self.site.global_url else HEALTH_SECONDS)
+            await self.update()
+
+    async def update(self) -> None:
+        """Look up the route once. If the lookup fails, the client keeps its route."""
+        try:
+            route = await (self._resolve() if self.site.global_url else self._first_healthy(self.site.routes))
+        except (OSError, dns.exception.DNSException) as error:
+            self.problem = f"cannot resolve {urlsplit(self.site.global_url).hostname}: {error}"
+            return
+        if route and not self._is_pinned:
+            self._move(route)
+
+    def _move(self, route: Route) -> None:
+        if route.region and (not self.moves or self.moves[-1][1] != route.region):
+            self.moves.append((monotonic(), route.region))
+        self.route = route
+
+    async def _first_healthy(self, routes: Sequence[Route]) -> Route | None:
+        """Apply the same rule as the DNS records: prefer a region with a quorum, and then one that can serve pulls."""
+        for query in ("", "?scope=local"):
+            for route in routes:
+                is_healthy, region = await self._check(route, query)
+                if is_healthy and region == route.region:
+                    return route
+                if is_healthy:
+                    self.problem = f"{route.url} is not the region {route.region}"
+        return None
+
+    async def _resolve(self) -> Route:
+        name = urlsplit(self.site.global_url)
+        port = name.port or (443 if name.scheme == "https" else 80)
+        addresses = await asyncio.to_thread(_query, self.site, name.hostname or "")
+        urls = [f"{name.scheme}://{f'[{each}]' if ':' in each else each}:{port}" for each in addresses]
+        url = self.route.url if self.route.url in urls else urls[0]
+        if not self._regions.setdefault(url, ""):
+            self._regions[url] = (await self._check(Route(url, ""), "?scope=local"))[1]
+        return Route(url, self._regions[url])
+
+    async def _check(self, route: Route, query: str) -> tuple[bool, str]:
+        """Return whether /healthz passes, and the region that answered."""
+        with contextlib.suppress(TimeoutError):
+            try:
+                async with asyncio.timeout(TIMEOUT_SECONDS), self.request(route, "GET", f"/healthz{query}") as response:
+                    self.problem = "" if response.ok else f"{route.url}/healthz: {(await response.text()).strip()}"
+                    return response.ok, response.headers.get("meridian-region", "")
+            except aiohttp.ClientError as error:
+                self.problem = f"{route.url}: {error}"
+        return False, ""
+
+
+@contextlib.asynccontextmanager
+async def open_clients(sites: Sequence[ClientSite], tls: ssl.SSLContext) -> AsyncIterator[list[RoutedClient]]:
+    """Yield a client with a route for each site. Raises ClusterNotReady if one reaches no region."""
+    async with contextlib.AsyncExitStack() as stack:
+        clients = [RoutedClient(site, tls) for site in sites]
+        for client in clients:
+            stack.push_async_callback(client.session.close)
+        await asyncio.gather(*(client.update() for client in clients))
+        if lost := next((each for each in clients if not each.route.region), None):
+            raise ClusterNotReady(f"the client {lost.site.name} reaches no region: {lost.problem or 'no response'}")
+        yield clients
+
+
+async def _send_writes_once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+    """Prevent aiohttp from repeating a PUT whose connection broke, because the first one may have been applied."""
+    try:
+        return await send(request)
+    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+        if request.method != "PUT" or isinstance(error, aiohttp.ClientConnectorError):
+            raise
+        raise aiohttp.ClientConnectionError(str(error)) from error
+
+
+def _open_socket(namespace: str, address: aiohttp.AddrInfoType) -> socket.socket:
+    with in_namespace(namespace):
+        return socket.socket(*address[:3])
+
+
+def _query(site: ClientSite, host: str) -> list[str]:
+    with in_namespace(site.namespace):
+        if not (site.nameserver or site.subnet):
+            return [str(each[4][0]) for each in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
+        resolver = dns.resolver.Resolver(configure=not site.nameserver)
+        if site.nameserver:
+            server = urlsplit(f"//{site.nameserver}")
+            resolver.nameservers, resolver.port = [socket.gethostbyname(server.hostname or "")], server.port or 53
+        if site.subnet:
+            network = ipaddress.ip_network(site.subnet)
+            resolver.use_edns(options=[dns.edns.ECSOption(str(network.network_address), network.prefixlen)])
+        answer = resolver.resolve(host, "A", lifetime=TIMEOUT_SECONDS, raise_on_no_answer=False)
+        return [str(each) for each in answer.rrset or resolver.resolve(host, "AAAA", lifetime=TIMEOUT_SECONDS)]

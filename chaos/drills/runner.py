@@ -1,0 +1,280 @@
+"""Runs a planned drill: the steady state, then each fault with its failback, and finally the checks and the cleanup."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
+from contextlib import AsyncExitStack
+from datetime import datetime
+
+import click
+
+from chaos.checkers.suite import check_history
+from chaos.drills.analysis import FaultRecord, Missing, RunRecord
+from chaos.drills.faults import prepare_fault
+from chaos.drills.plan import DrillPlan, Step
+from chaos.drills.probes import CANARY_TYPE, INTERVAL_SECONDS, KINDS, ProbeFailed, Prober, verification_seconds
+from chaos.drills.routing import ClientSite, open_clients
+from chaos.drills.spec import ClusterNotReady, DrillAborted, DrillError
+from chaos.drills.targets import Target
+from chaos.lab.errors import LabError
+from consensus.system.clock import monotonic, wall_ms
+from node.cli.client import ApiError
+from node.features.catalog.api import ManifestQuery, ManifestSummary, list_manifests
+from node.features.cluster.api import get_leases
+from node.features.cluster.status import get_cluster_status
+from node.local.cluster import LocalClusterError
+from node.schemas.api import MAX_PAGE_SIZE, ApiRequest
+
+POLL_SECONDS = 0.25
+RETRY_SECONDS = 1.0
+CREDENTIALS_SECONDS = 5.0
+EXPIRY_MARGIN_SECONDS = 5.0
+IDLE_SECONDS = 5.0  # A canary image that is newer than this belongs to a drill that is still running.
+CLEANUP_SECONDS = 60.0
+FAILURES = (DrillError, ProbeFailed, click.ClickException, LabError, LocalClusterError, OSError)
+
+Announce = Callable[[str], None]
+
+
+@contextlib.asynccontextmanager
+async def open_prober(
+    target: Target, sites: Sequence[ClientSite], repository: str, layer_bytes: int = 0
+) -> AsyncIterator[Prober]:
+    """Yield a prober whose routes and credentials are kept up to date. Raises ClusterNotReady without a route."""
+    async with open_clients(sites, target.client.tls) as clients, AsyncExitStack() as stack:
+        prober = Prober(clients, repository, layer_bytes, await asyncio.to_thread(target.client.credentials))
+        for job in (*(client.follow() for client in clients), _renew_credentials(target, prober)):
+            stack.callback(asyncio.create_task(job).cancel)
+        yield prober
+
+
+async def _renew_credentials(target: Target, prober: Prober) -> None:
+    while True:
+        await asyncio.sleep(CREDENTIALS_SECONDS)
+        with contextlib.suppress(click.ClickException):
+            prober.credentials = await asyncio.to_thread(target.client.credentials)
+
+
+async def remove_canaries(target: Target, prober: Prober, *, idle_seconds: float = 0.0) -> int:
+    """Delete the canary images in the prober's repository, and return their number. Other images are kept.
+
+    Raises:
+        ClusterNotReady: a canary image was pushed within `idle_seconds`.
+        ProbeFailed: an image could not be deleted.
+    """
+    canaries = await _list_manifests(target, prober.repository, CANARY_TYPE.__eq__)
+    newest = max((datetime.fromisoformat(each.pushed).timestamp() for each in canaries), default=0)
+    if abs(wall_ms() / 1000 - newest) < idle_seconds:
+        raise ClusterNotReady(f"another drill has just pushed to {prober.repository}. Retry when it has ended.")
+    await prober.delete([each.digest for each in canaries])
+    if remaining := await _list_manifests(target, prober.repository, CANARY_TYPE.__eq__):
+        raise ProbeFailed(f"{len(remaining)} canary images are still listed after their deletion")
+    return len(canaries)
+
+
+async def _list_manifests(target: Target, repository: str, has_type: Callable[[str], bool]) -> list[ManifestSummary]:
+    found, after = list[ManifestSummary](), ""
+    while True:
+        try:
+            query = ManifestQuery(repository=repository, after=after, limit=MAX_PAGE_SIZE)
+            page = await target.call(list_manifests, query)
+        except ApiError as error:
+            if error.problems[0].code != "UNKNOWN":  # The repository does not exist.
+                raise
+            return found
+        found += [each for each in page.items if has_type(each.artifact_type or "")]
+        if not (after := page.next or ""):
+            return found
+
+
+class DrillRunner:
+    """One run of a drill. `announce` is called with a phrase at the start of each phase."""
+
+    def __init__(self, plan: DrillPlan, target: Target, prober: Prober, announce: Announce) -> None:
+        self._plan, self._target, self._prober, self._announce = plan, target, prober, announce
+        self._record = RunRecord(monotonic())
+        self._homes = [client.route.region for client in prober.clients]
+        self._scenario: asyncio.Task[None] | None = None
+        self._is_reverting = False
+
+    def abort(self, reason: str) -> None:
+        """End the drill early, as a failure. The faults are still reverted, and the canary images deleted."""
+        if not self._record.errors:
+            self._record.errors.append(f"aborted: {reason}")
+            self._announce(f"aborting, because {reason}")
+        if self._scenario and not self._is_reverting:
+            self._scenario.cancel()
+
+    async def run(self) -> RunRecord:
+        """Run the drill. Errors are part of the result once the probes have started.
+
+        Raises:
+            ClusterNotReady: the first push or pull failed, or another drill is running.
+        """
+        record, prober = self._record, self._prober
+        if await _list_manifests(self._target, prober.repository, CANARY_TYPE.__ne__):
+            raise ClusterNotReady(f"{prober.repository} has images that no drill has pushed: use another --repository")
+        try:
+            await remove_canaries(self._target, prober, idle_seconds=IDLE_SECONDS)
+        except ProbeFailed as error:
+            raise ClusterNotReady(f"cannot delete the images of an earlier drill: {error}") from error
+        try:
+            await self._prepare()
+            record.start = monotonic()
+            probes, watch = asyncio.create_task(prober.run()), asyncio.create_task(self._watch())
+            self._scenario = asyncio.create_task(self._run_steps())
+            await asyncio.wait([self._scenario])
+            watch.cancel()
+            self._stop_probes()
+            await probes
+            with self._recording_errors(), contextlib.suppress(asyncio.CancelledError):
+                self._scenario.result()
+            await self._check()
+        finally:
+            await self._clean_up()
+        return record
+
+    async def _prepare(self) -> None:
+        try:
+            await self._prober.prepare()
+            await remove_canaries(self._target, self._prober)  # Do not start what cannot be cleaned up.
+            self._prober.images.clear()
+            self._prober.history.clear()
+            await self._prober.prepare()
+        except ProbeFailed as error:
+            raise ClusterNotReady(f"cannot push, pull and delete in {self._prober.repository}: {error}") from error
+
+    async def _run_steps(self) -> None:
+        steady_state = self._plan.drill.steady_state
+        self._announce(f"measuring the steady state for {steady_state.seconds:g} s")
+        await asyncio.sleep(0 if self._record.errors else steady_state.seconds)
+        errors = [each.error for each in self._prober.attempts if each.error]
+        if len(errors) > steady_state.error_rate * len(self._prober.attempts):
+            raise DrillAborted(f"{len(errors)} requests failed before any fault was injected: {errors[0]}")
+        for step in self._plan.steps:
+            if not self._record.errors:
+                await self._run_step(step)
+
+    async def _run_step(self, step: Step) -> None:
+        target, prober, is_restore = self._target, self._prober, step.fault.action == "restore"
+        pushes = len(prober.images) + step.fault.seconds * len(prober.clients) / INTERVAL_SECONDS["push"]
+        verify_seconds, undo, fault = verification_seconds(pushes, self._plan.drill.layer_bytes), AsyncExitStack(), None
+        try:
+            expiry = step.fault.seconds + verify_seconds + EXPIRY_MARGIN_SECONDS
+            inject = await prepare_fault(step, target, prober, undo, expiry)
+            self._announce(f"fault: {step.title}")
+            self._record.faults.append(fault := FaultRecord(step.title, step.regions, monotonic()))
+            target.avoid = () if is_restore else step.regions
+            try:
+                await inject()
+            except FAILURES:
+                self._record.faults.remove(fault)  # There is nothing to measure.
+                raise
+            await asyncio.sleep(step.fault.seconds)
+            if is_restore:  # The clients do not return to the cluster, which has never seen their latest pushes.
+                self._stop_probes()
+                await asyncio.sleep(RETRY_SECONDS)
+            avoid = self._homes if is_restore else () if step.fault.action == "delay" else step.regions
+            fault.missing = await self._verify(verify_seconds, avoid)
+        finally:
+            self._is_reverting = True  # An abort must not interrupt the reversal.
+            if fault:
+                fault.end = monotonic()
+                self._announce("reverting the fault")
+            with self._recording_errors("the fault may still be in effect: "):
+                await undo.aclose()
+            self._is_reverting, target.avoid = False, ()
+        if not is_restore and not self._record.errors:
+            await self._wait_for_failback(fault)
+            await self._read_transitions(fault)
+
+    async def _verify(self, seconds: float, avoid: Collection[str]) -> Missing:
+        self._announce(f"pulling all {len(self._prober.images)} acknowledged pushes, for up to {seconds:.0f} s")
+        missing = await self._prober.verify(seconds, avoid)
+        if unchecked := sum(part == "unchecked" for part in missing.values()):
+            is_stuck = all(each.route.region in avoid for each in self._prober.clients)
+            reason = "no client was sent to another region" if is_stuck else f"that took more than {seconds:.0f} s"
+            self._record.errors.append(f"{unchecked} acknowledged pushes were not checked, because {reason}")
+        return {image: part for image, part in missing.items() if part != "unchecked"}
+
+    async def _wait_for_failback(self, fault: FaultRecord) -> None:
+        """Wait until every client is back in its region, and the cluster has all of its members and voters again."""
+        self._announce("waiting for the failback")
+        limit = self._plan.drill.abort.failback_seconds
+        while problem := await self._failback_problem():
+            if monotonic() > fault.end + limit:
+                raise DrillAborted(f"aborted: {limit:g} s after the fault, {problem}")
+            await asyncio.sleep(POLL_SECONDS)
+        fault.failback_end = monotonic()
+        while min(self._prober.last_success.values()) < fault.failback_end + RETRY_SECONDS:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def _failback_problem(self) -> str:
+        for client, home in zip(self._prober.clients, self._homes, strict=True):
+            if client.route.region != home:
+                return f"the client {client.site.name} has not returned to {home}"
+        try:
+            status = await self._target.call(get_cluster_status, ApiRequest())
+        except click.ClickException as error:
+            return f"the status of the cluster is unknown: {error.message}"
+        working = {(each.member, each.voter) for each in status.members if each.up}
+        missing = [each.member for each in self._plan.cluster.members if (each.member, each.voter) not in working]
+        return f"{', '.join(missing)} has not rejoined the cluster" if missing else ""
+
+    async def _read_transitions(self, fault: FaultRecord) -> None:
+        """Get the times of elections and lease expiries. The nodes report them on their wall clocks."""
+        members = (await self._target.call(get_leases, ApiRequest())).members
+        offset = monotonic() - wall_ms() / 1000
+        reports = [each.leases for each in members if each.leases and each.region not in fault.regions]
+        fault.transitions = [(t.time_ms / 1000 + offset, t.type) for each in reports for t in each.transitions]
+
+    async def _watch(self) -> None:
+        conditions = self._plan.drill.abort
+        limits = dict(zip(KINDS, (conditions.pull_outage_seconds, conditions.push_outage_seconds), strict=True))
+        while self._record.end > monotonic():
+            for (client, kind), time in self._prober.last_success.items():
+                if monotonic() - time > limits[kind]:
+                    self.abort(f"the client {client} could not {kind} for {limits[kind]:g} s")
+            await asyncio.sleep(POLL_SECONDS)
+
+    def _stop_probes(self) -> None:
+        self._prober.stop()
+        self._record.end = min(self._record.end, monotonic())
+
+    async def _check(self) -> None:
+        record, prober = self._record, self._prober
+        record.attempts, record.acknowledged_pushes = prober.attempts, len(prober.images)
+        record.moves = {client.site.name: list(client.moves) for client in prober.clients}
+        if not record.errors and prober.is_recording_history:
+            record.lost = await self._verify(verification_seconds(len(prober.images), self._plan.drill.layer_bytes), ())
+        self._announce(f"checking {len(prober.history)} operations for linearizability")
+        record.checked_operations = len(prober.history)
+        record.anomalies = [str(each) for each in await asyncio.to_thread(check_history, prober.history)]
+
+    async def _clean_up(self) -> None:
+        self._announce("deleting the canary images")
+        with self._recording_errors("canary images remain, so run `meridian drill clean`: "):
+            await _retry(lambda: remove_canaries(self._target, self._prober), CLEANUP_SECONDS)
+
+    @contextlib.contextmanager
+    def _recording_errors(self, prefix: str = "") -> Iterator[None]:
+        try:
+            yield
+        except FAILURES as error:
+            self._record.errors.append(f"{prefix}{error}")
+
+
+async def _retry(attempt: Callable[[], Awaitable[object]], seconds: float) -> None:
+    """Repeat `attempt` while the cluster is unavailable, for up to `seconds`."""
+    deadline = monotonic() + seconds
+    while True:
+        try:
+            await attempt()
+        except (ProbeFailed, click.ClickException) as error:
+            if monotonic() > deadline or (isinstance(error, ProbeFailed) and 400 <= error.status < 429):
+                raise
+            await asyncio.sleep(RETRY_SECONDS)
+        else:
+            return

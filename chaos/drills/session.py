@@ -1,0 +1,156 @@
+"""The terminal side of `meridian drill run`: the plan, the confirmation, live progress and the summary."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import signal
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TextIO, cast
+
+import click
+from rich.console import Console
+from rich.live import Live
+from rich.table import Table
+from rich.text import Text
+
+from chaos.drills.analysis import GAP_SECONDS, DrillReport, analyze
+from chaos.drills.plan import DrillPlan
+from chaos.drills.probes import INTERVAL_SECONDS, KINDS, Prober, verification_seconds
+from chaos.drills.report import LABELS, PHASE_LABELS, format_value, write_reports
+from chaos.drills.runner import IDLE_SECONDS, DrillRunner, open_prober, remove_canaries
+from chaos.drills.targets import Target
+from consensus.system.clock import monotonic, wall_ms
+from node.cli.output import show_table, warn
+from node.features.regions.api import list_regions
+from node.schemas.api import ApiRequest
+from node.telemetry.logs import timestamp
+
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+def plan_summary(plan: DrillPlan, target: Target) -> dict[str, str]:
+    """Return the facts about the cluster that a report records."""
+    releases = ", ".join(sorted({each.release for each in plan.cluster.members}))
+    cluster = {"kind": target.kind, "name": target.name, "cluster_id": plan.cluster.cluster_id}
+    return cluster | {"release": releases, "routing": plan.routing}
+
+
+def show_plan(plan: DrillPlan, target: Target, repository: str) -> None:
+    """Print what a run will do on standard error."""
+    echo = partial(click.echo, err=True)
+    echo(f"Drill {plan.drill.name} on the {target.kind} cluster {target.name}")
+    clients = ", ".join(each.name for each in plan.sites)
+    echo(f"Clients ({clients}) push and pull {repository}, and find a region through {plan.routing}.")
+    leader_region = next((each.region for each in plan.cluster.members if each.role == "leader"), "")
+    for number, step in enumerate(plan.steps, 1):
+        hook = f": `{step.fault.start}`, then `{step.fault.stop}`" if step.fault.start else ""
+        leader = f" ({leader_region} has the leader)" if leader_region in step.regions else ""
+        echo(f"  {number}. {step.title}{leader}, for {step.fault.seconds:g} s{hook}")
+    seconds = plan.drill.steady_state.seconds + sum(each.fault.seconds for each in plan.steps)
+    extra = verification_seconds(seconds * len(plan.sites) / INTERVAL_SECONDS["push"], plan.drill.layer_bytes)
+    echo(f"A fault then stays in effect while the pushes are checked, which can take about {extra:.0f} s.")
+    for warning in plan.warnings:
+        warn(warning)
+
+
+@dataclass(frozen=True, slots=True)
+class _LiveTable:
+    """The state of each client, which Rich draws several times per second."""
+
+    prober: Prober
+
+    def __rich__(self) -> Table:
+        table = Table("CLIENT", "SENT TO", "PULLS", "PUSHES", "REQUESTS", "FAILED", box=None)
+        for client in self.prober.clients:
+            name = client.site.name
+            ages = (monotonic() - self.prober.last_success.get((name, kind), monotonic()) for kind in KINDS)
+            states = (
+                Text(f"none for {age:.1f} s", "red") if age > GAP_SECONDS else Text("ok", "green") for age in ages
+            )
+            errors = [bool(each.error) for each in self.prober.attempts if each.client == name]
+            table.add_row(Text(name), Text(client.route.region), *states, str(len(errors)), str(sum(errors)))
+        return table
+
+
+@dataclass(frozen=True, slots=True)
+class _Terminal:
+    """A stream that ignores errors, so that a closed terminal or pipe does not prevent the reversal of a fault."""
+
+    stream: TextIO
+
+    def write(self, text: str) -> None:
+        with contextlib.suppress(OSError):
+            self.stream.write(text)
+            self.stream.flush()
+
+    def flush(self) -> None:
+        pass
+
+    def isatty(self) -> bool:
+        return self.stream.isatty()
+
+
+async def run_drill(plan: DrillPlan, target: Target, repository: str, directory: Path) -> DrillReport:
+    """Run a drill with progress on standard error, and write its reports. A signal aborts it, with a cleanup."""
+    console, started_at, started = (
+        Console(file=cast("TextIO", _Terminal(sys.stderr))),
+        monotonic(),
+        timestamp(wall_ms()),
+    )
+
+    def announce(phrase: str) -> None:
+        console.out(f"{monotonic() - started_at:6.1f} s  {phrase}", highlight=False)
+
+    async with open_prober(target, plan.sites, repository, plan.drill.layer_bytes) as prober:
+        runner = DrillRunner(plan, target, prober, announce)
+        _on_signals(runner.abort)
+        with Live(_LiveTable(prober), console=console, transient=True, auto_refresh=sys.stderr.isatty()):
+            record = await runner.run()
+    report = analyze(plan.drill, record, started, plan_summary(plan, target))
+    write_reports(report, record, directory)
+    return report
+
+
+def _on_signals(abort: Callable[[str], None]) -> None:
+    for signum in STOP_SIGNALS:
+        asyncio.get_running_loop().add_signal_handler(signum, abort, f"the runner received {signum.name}")
+
+
+async def clean(target: Target, repository: str) -> int:
+    """Delete the canary images that a killed runner has left, and return their number."""
+    sites = target.locate_clients(await target.call(list_regions, ApiRequest()))
+    async with open_prober(target, sites[:1], repository) as prober:
+        return await remove_canaries(target, prober, idle_seconds=IDLE_SECONDS)
+
+
+def show_summary(report: DrillReport, directory: Path) -> None:
+    """Print the verdict on each objective, and the parts of each recovery time."""
+    rows = [
+        {
+            "objective": LABELS[each.name],
+            "measured": format_value(each.name, each.measured),
+            "limit": format_value(each.name, each.limit),
+            "verdict": "passed" if each.passed else "FAILED",
+        }
+        for each in report.objectives
+    ]
+    show_table(["objective", "measured", "limit", "verdict"], rows)
+    click.echo()
+    for fault in report.faults:
+        for kind, each in fault.rto.items():
+            parts = ", ".join(f"{PHASE_LABELS[name]} {share:g} s" for name, share in each.phases.items() if share)
+            outcome = f"stopped for {each.seconds:g} s for the client {each.client} ({parts})" if parts else "continued"
+            click.echo(f"{fault.title}: {'pulls' if kind == 'pull' else 'pushes'} {outcome}")
+    rpo = report.rpo
+    click.echo(
+        f"acknowledged pushes: {rpo.acknowledged_pushes}, lost tags: {rpo.lost_tags}, unavailable blobs: "
+        f"{rpo.unavailable_blobs} during a fault, {rpo.lost_blobs} at the end"
+    )
+    for error in report.errors:
+        click.echo(f"error: {error}")
+    click.echo(f"Drill {report.drill} {'passed' if report.passed else 'FAILED'}. Report: {directory / 'report.html'}")

@@ -1,0 +1,257 @@
+"""The clusters that a drill can run on: a live one, the local cluster of `make up`, and the WAN lab.
+
+A live cluster is reached only through the management API, so each of its faults is reversible and expires by itself.
+The other two run on this machine, so their processes and disks can really be destroyed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Literal
+from urllib.parse import urlsplit
+
+from chaos.drills.routing import ClientSite, Route
+from chaos.drills.spec import ClusterNotReady, DrillAborted, InvalidDrill
+from chaos.harness import procfs
+from chaos.lab.directory import LabDirectory
+from chaos.lab.process import send_command
+from node.cli.client import ApiClient, ApiUnavailable, RequestFailed
+from node.config.loader import load
+from node.features.faults.api import FaultRegion, FaultRequest, FaultType, clear_fault, inject_fault
+from node.features.regions.api import RegionList
+from node.local.cluster import ADMIN, LocalCluster, stop
+from node.management.operation import Operation, Q, R
+from node.runtime.launch import API_SOCKET
+from node.supervisor.resources import runtime_directory
+
+Outage = Literal["kill", "stop", "wipe"]
+TargetKind = Literal["live", "local", "lab"]
+COMMAND_SECONDS = 600.0
+
+
+@dataclass(frozen=True, slots=True)
+class LiveOptions:
+    """How the probes reach a live cluster. `subnets` and `urls` are keyed by region. See `ClientSite`."""
+
+    global_url: str = ""
+    nameserver: str = ""
+    subnets: Mapping[str, str] = field(default_factory=dict)
+    urls: Mapping[str, str] = field(default_factory=dict)
+
+
+class Target:
+    """A live cluster. `client` reaches its management API, and its credentials are also used by the probes.
+
+    The methods can raise the errors of `ApiClient`. Those that end a fault are idempotent.
+    """
+
+    kind: TargetKind = "live"
+
+    def __init__(self, client: ApiClient, options: LiveOptions | None = None) -> None:
+        self.client = client
+        self.name = client.server
+        self.avoid: Collection[str] = ()  # The regions that have a fault.
+        self._options = options or LiveOptions()
+        self._regional: list[tuple[str, ApiClient]] = []
+
+    def close(self) -> None:
+        """Close all connections."""
+        for client in (self.client, *(client for _, client in self._regional)):
+            client.close()
+
+    async def call(self, operation: Operation[Q, R], request: Q) -> R:
+        """Send an idempotent management request, trying one region after another while they are unavailable."""
+        clients = [self.client, *(client for region, client in self._regional if region not in self.avoid)]
+        # The address of a live cluster may lead to a region that has a fault, and that takes seconds to refuse.
+        clients.sort(key=lambda client: client is self.client and self._prefers_regional())
+        for client in clients[:-1]:
+            with contextlib.suppress(RequestFailed, ApiUnavailable):
+                return await asyncio.to_thread(client.call, operation, request)
+        return await asyncio.to_thread(clients[-1].call, operation, request)
+
+    def _prefers_regional(self) -> bool:
+        return self.kind != "live" or (bool(self.avoid) and not self._options.global_url)
+
+    def locate_clients(self, regions: RegionList) -> list[ClientSite]:
+        """Return the sites of the probe clients, and remember the regions' addresses. Raises InvalidDrill."""
+        options, routes = self._options, self._routes(regions)
+        if unknown := {*options.subnets, *options.urls} - {each.region for each in regions.regions}:
+            raise InvalidDrill(f"the cluster has no region {', '.join(sorted(unknown))}")
+        plaintext = [each for each in routes if each.url.startswith("http:") and self.name.startswith("https:")]
+        if self.kind == "live" and not self._regional:
+            credentials: dict[str, Any] = {"password": self.client.password, "login": self.client.login}
+            usable = (each for each in routes if each not in plaintext)
+            self._regional = [(each.region, ApiClient(each.url, self.client.ca, **credentials)) for each in usable]
+        if options.global_url:
+            subnets = options.subnets or {"runner": ""}
+            return [ClientSite(name, options.global_url, (), options.nameserver, net) for name, net in subnets.items()]
+        if plaintext:
+            raise InvalidDrill(f"{plaintext[0].url} has no TLS: give the region's public address with --url")
+        return [ClientSite(each.region, routes=_starting_at(each.region, routes)) for each in regions.regions]
+
+    def _routes(self, regions: RegionList) -> list[Route]:
+        urls = self._options.urls
+        routes = (Route(urls.get(r.region, each.url), r.region) for r in regions.regions for each in r.members)
+        return list(dict.fromkeys(routes))
+
+    async def inject(self, region: str, faults: tuple[FaultType, ...], seconds: float, delay_ms: int = 0) -> None:
+        """Inject reversible faults, which end by themselves after `seconds`."""
+        await self.call(inject_fault, FaultRequest(region=region, faults=faults, seconds=seconds, delay_ms=delay_ms))
+
+    async def clear(self, region: str) -> None:
+        """End the faults of `inject`."""
+        await self.call(clear_fault, FaultRegion(region=region))
+
+    async def take_down(self, region: str, outage: Outage, seconds: float) -> None:
+        """Take a region out of service. On a live cluster, it isolates itself and refuses clients for `seconds`."""
+        await self.inject(region, ("isolate", "refuse-clients"), seconds)
+
+    async def bring_back(self, region: str) -> None:
+        """End `take_down`."""
+        await self.clear(region)
+
+    def node_of(self, region: str) -> tuple[Path, Sequence[str]]:
+        """Return the configuration file of a region's node, and the prefix that runs a command beside the node."""
+        raise InvalidDrill("the files of a live cluster are not accessible")
+
+
+def _starting_at(region: str, routes: list[Route]) -> tuple[Route, ...]:
+    first = next(position for position, each in enumerate(routes) if each.region == region)
+    return (*routes[first:], *routes[:first])
+
+
+class LocalTarget(Target):
+    """The cluster of `meridian local up`. Raises ClusterNotReady if no region is running."""
+
+    kind = "local"
+
+    def __init__(self, cluster: LocalCluster) -> None:
+        running = [each.directory for each in cluster.regions if each.directory.supervisor_pid()]
+        if not running:
+            raise ClusterNotReady(f"no local cluster is running in {cluster.data}. Start one with `make up`.")
+        password = (ADMIN, secret) if (secret := cluster.admin_password()) else None
+        super().__init__(ApiClient(running[0].url(), password=password))
+        self.name, self._cluster = str(cluster.data), cluster
+        self._environments: dict[str, dict[str, str]] = {}
+        sockets = {each.name: runtime_directory(load(each.config_file, {})) / API_SOCKET for each in running}
+        self._regional = [(name, ApiClient(f"unix://{path}")) for name, path in sockets.items()]
+
+    async def take_down(self, region: str, outage: Outage, seconds: float) -> None:
+        """Stop or kill the region's processes, and for `wipe` also delete its data directory."""
+        local = self._cluster.region(region)
+        if (pid := local.directory.supervisor_pid()) is None:
+            raise DrillAborted(f"region {region} is not running")
+        # The region must restart with the variables of `make up`, which may have run in another shell.
+        variables = os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes()).split("\0")  # noqa: ASYNC240
+        base_port = (urlsplit(local.directory.url()).port or 0) - local.index
+        self._environments[region] = dict(each.split("=", 1) for each in variables if "=" in each)
+        self._environments[region] |= {"MERIDIAN_DATA": str(self._cluster.data), "BASE_PORT": str(base_port)}
+        if outage == "stop":
+            await asyncio.to_thread(stop, [local.directory])
+            return
+        pids = _kill_tree(pid)
+        while any(map(procfs.is_alive, pids)):  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+        if outage == "wipe":
+            await asyncio.to_thread(shutil.rmtree, local.data)
+
+    async def bring_back(self, region: str) -> None:
+        """Start the region, unless it is running."""
+        if environment := self._environments.get(region):
+            await run_meridian("local", "start", region, env=environment)
+
+    def node_of(self, region: str) -> tuple[Path, Sequence[str]]:
+        """Return the configuration file of a region's node. Commands need no prefix."""
+        return self._cluster.region(region).directory.config_file, ()
+
+
+def _kill_tree(root: int) -> set[int]:
+    """Stop all processes first, so that none reacts to the death of another, and then kill them."""
+    pids: set[int] = set()
+    while new_pids := set(procfs.process_tree(root)) - pids:
+        _signal(new_pids, signal.SIGSTOP)
+        pids |= new_pids
+    _signal(pids, signal.SIGKILL)
+    return pids
+
+
+def _signal(pids: Collection[int], signum: int) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signum)
+
+
+class LabTarget(Target):
+    """The cluster of `meridian lab up`. Each probe client connects from its own region. Raises LabStateError."""
+
+    kind = "lab"
+
+    def __init__(self, directory: LabDirectory) -> None:
+        self._directory, self._record = directory, directory.require_running()
+        if not self._record.ready:
+            raise ClusterNotReady(f"the lab in {directory.path} is still starting")
+        sockets = {name: f"unix://{each.api_socket}" for name, each in self._record.regions.items()}
+        super().__init__(ApiClient(next(iter(sockets.values()))))
+        self.name = str(directory.path)
+        self._regional = [(name, ApiClient(url)) for name, url in sockets.items()]
+
+    def locate_clients(self, regions: RegionList) -> list[ClientSite]:
+        """Return one client in each region, which uses the global name if the lab has one."""
+        record = self._record
+        routes = [Route(f"http://{each.registry}", name) for name, each in record.regions.items()]
+        global_url = record.dns_name and f"http://{record.dns_name}:{urlsplit(routes[0].url).port}"
+        return [
+            ClientSite(name, global_url, _starting_at(name, routes), each.nameserver, namespace=each.namespace)
+            for name, each in record.regions.items()
+        ]
+
+    async def take_down(self, region: str, outage: Outage, seconds: float) -> None:
+        """Stop or kill the region's processes, and for `wipe` also delete its data directory."""
+        await asyncio.to_thread(send_command, self._directory, {"command": outage, "region": region})
+
+    async def bring_back(self, region: str) -> None:
+        """Start the region, unless it is running."""
+        await asyncio.to_thread(send_command, self._directory, {"command": "start", "region": region})
+
+    def node_of(self, region: str) -> tuple[Path, Sequence[str]]:
+        """Return the configuration file of a region's node, and the prefix that runs a command in the region."""
+        return Path(self._record.regions[region].config_file), self._record.regions[region].command_prefix
+
+
+async def run_meridian(
+    *arguments: str | Path, prefix: Sequence[str] = (), env: Mapping[str, str] | None = None
+) -> None:
+    """Run a `meridian` command. Raises DrillAborted if it fails."""
+    command = [*prefix, sys.executable, "-P", "-m", "node.cli", *map(str, arguments)]
+    await run_command(f"meridian {arguments[0]} {arguments[1]}", command, env)
+
+
+async def run_command(label: str, command: Sequence[str], env: Mapping[str, str] | None) -> None:
+    """Run a command for up to COMMAND_SECONDS. Raises DrillAborted, with the end of its output, if it fails."""
+    with tempfile.TemporaryFile() as output:  # Reading a pipe would also wait for the command's background processes.
+        process = await asyncio.create_subprocess_exec(
+            *command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=env, start_new_session=True
+        )
+        try:
+            async with asyncio.timeout(COMMAND_SECONDS):  # In Python 3.11, wait_for can swallow a cancellation.
+                await process.wait()
+        except TimeoutError:
+            raise DrillAborted(f"`{label}` did not finish within {COMMAND_SECONDS:g} s") from None
+        finally:
+            if process.returncode is None:
+                os.killpg(process.pid, signal.SIGKILL)
+                await process.wait()
+        if process.returncode:
+            output.seek(max(0, os.fstat(output.fileno()).st_size - 500))
+            reason = output.read().decode(errors="replace").strip()
+            raise DrillAborted(f"`{label}` exited with code {process.returncode}{reason and ': '}{reason}")

@@ -1,0 +1,99 @@
+"""Tests the measurements, the verdict and the reports on recorded runs whose true values are known."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+from xml.etree import ElementTree
+
+import pytest
+
+from chaos.drills.analysis import ClientOutage, DrillReport, FaultRecord, RunRecord, analyze, find_outages
+from chaos.drills.probes import Attempt, CanaryImage, ProbeKind
+from chaos.drills.report import write_reports
+from chaos.drills.routing import Route
+from chaos.drills.spec import Drill, Fault, Objectives
+
+pytestmark = pytest.mark.fast
+
+TARGET = {"kind": "lab", "name": "a", "cluster_id": "1", "release": "1.0", "routing": "DNS"}
+NO_CLIENT: Any = None
+
+
+def attempts(kind: ProbeKind, *outages: tuple[float, float]) -> list[Attempt]:
+    """Return four instant attempts per second from time 100 to 140, which fail strictly within the outages."""
+    times = [100 + step / 4 for step in range(160)]
+    return [Attempt("eu", kind, "eu", t, t, "refused" * any(a < t < b for a, b in outages)) for t in times]
+
+
+def image(tag: str, pushed_at: float) -> CanaryImage:
+    return CanaryImage(tag, f"manifest-{tag}", f"layer-{tag}", pushed_at, NO_CLIENT, Route("http://eu", "eu"))
+
+
+def leader_loss() -> RunRecord:
+    """Return a run in which eu dies at 110, pulls return at 114, pushes return at 118, and eu starts at 125."""
+    transitions = [(90, "leader_elected"), (112, "leader_lost"), (113, "leader_elected"), (117.5, "lease_expired")]
+    return RunRecord(
+        100,
+        140,
+        [FaultRecord("kill eu", ("eu",), 110, 125, 131, transitions)],
+        attempts("pull", (110, 114)) + attempts("push", (110, 118), (130, 132)),
+        {"eu": [(99, "eu"), (113.5, "us"), (131, "eu")]},
+    )
+
+
+def judge(run: RunRecord, started: str = "2026-01-01T00:00:00.000Z", **objectives: Any) -> DrillReport:
+    drill = Drill(name="test", faults=(Fault(action="kill"),), objectives=Objectives(**objectives))
+    return analyze(drill, run, started, TARGET)
+
+
+def test_recovery_times_are_split_into_phases_and_exclude_the_failback() -> None:
+    report = judge(leader_loss())
+    (fault,) = report.faults
+    assert (report.rto_seconds, report.failback_seconds) == ({"pull": 4, "push": 8}, 6)
+    assert fault.rto["pull"].phases == {"dns": 3.5, "detection": 0, "election": 0, "lease_expiry": 0, "other": 0.5}
+    assert fault.rto["push"].phases == {"detection": 2, "election": 1, "lease_expiry": 4.5, "dns": 0, "other": 0.5}
+    assert fault.failback_outage_seconds == {"pull": 0, "push": 2}
+
+
+def test_brief_success_does_not_end_an_outage_and_hanging_requests_are_one() -> None:
+    assert find_outages(attempts("pull", (110, 113), (113.25, 116)), "eu", 105, 140) == [ClientOutage("eu", 110, 116)]
+    answered = [each for each in attempts("pull", (110, 116)) if not each.error]
+    assert find_outages(answered, "eu", 105, 140) == [ClientOutage("eu", 110, 116)]
+    assert find_outages(attempts("pull", (110, 999)), "eu", 105, 140) == [ClientOutage("eu", 110, 140)]
+
+
+def test_recovery_point_counts_each_missing_image_once() -> None:
+    run, late, lost = leader_loss(), image("late", 107), image("lost", 109)
+    run.faults[0].missing, run.lost = {late: "blob", lost: "blob"}, {lost: "blob", image("untagged", 120): "tag"}
+    rpo = judge(run).rpo
+    assert (rpo.unavailable_blobs, rpo.lost_blobs, rpo.lost_tags, rpo.seconds) == (2, 1, 1, 3)
+    assert not judge(run).passed
+    assert judge(run, lost_tags=None).passed
+    run.faults[0].missing, run.lost = {image("during the injection", 110.1): "blob"}, {}
+    assert not judge(run, rpo_seconds=0).passed
+
+
+def test_missed_objective_anomaly_or_abort_fails_the_drill() -> None:
+    assert judge(leader_loss(), pull_rto_seconds=4, push_rto_seconds=8, failback_seconds=6, error_rate=0.2).passed
+    for objective in ("pull_rto_seconds", "push_rto_seconds", "failback_seconds", "error_rate"):
+        report = judge(leader_loss(), "", **{objective: 0.1})
+        assert (report.passed, [each.name for each in report.objectives if not each.passed]) == (False, [objective])
+    inconsistent, aborted, unfinished = leader_loss(), leader_loss(), leader_loss()
+    inconsistent.anomalies, aborted.errors, unfinished.faults = ["a stale read"], ["aborted"], []
+    assert not any(judge(run).passed for run in (inconsistent, aborted, unfinished))
+
+
+def test_reports_escape_text_and_compare_with_earlier_runs(tmp_path: Path) -> None:
+    run = leader_loss()
+    write_reports(judge(run), run, tmp_path)
+    (tmp_path / "runs/20260101T120000000Z-test.json").write_text("{")
+    run.errors, run.faults[0].title = ["<script>\x1b"], "kill <script> $^$"
+    write_reports(judge(run, "2026-01-02T00:00:00.000Z", pull_rto_seconds=1), run, tmp_path)
+    html = (tmp_path / "report.html").read_text()
+    assert ("<svg" in html, "<script" in html, "<td>2026-01-01T00:00:00.000Z</td>" in html) == (True, False, True)
+    report = json.loads((tmp_path / "report.json").read_text())
+    assert (report["passed"], report["rto_seconds"]) == (False, {"pull": 4, "push": 8})
+    failed = ElementTree.parse(tmp_path / "junit.xml").findall(".//testcase[failure]")
+    assert [each.get("name") for each in failed] == ["pull_rto_seconds", "completed"]

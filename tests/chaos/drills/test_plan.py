@@ -1,0 +1,56 @@
+"""Tests the choice of regions, and the check that a cluster can bear a fault."""
+
+from __future__ import annotations
+
+import pytest
+
+from chaos.drills.plan import Step, check_step, select_regions
+from chaos.drills.spec import Action, ClusterNotReady, Fault, InvalidDrill
+from node.features.blob_safety.api import BlobSafety, MemberBlobs
+from node.features.cluster.status import ClusterStatus, MemberRow
+
+pytestmark = pytest.mark.fast
+
+
+def cluster(*voters: str, learners: tuple[str, ...] = ()) -> ClusterStatus:
+    """Return a healthy cluster with one member for each region name. The first one is the leader."""
+    rows = [MemberRow(f"m{n}", name, "voter" if n else "leader", True, True) for n, name in enumerate(voters)]
+    rows += [MemberRow(name, name, "learner", False, True) for name in learners]
+    survives = {row.region: 2 * sum(each != row.region for each in voters) > len(voters) for row in rows}
+    return ClusterStatus("id", 6, "m0", True, 1, survives, tuple(rows))
+
+
+def check(action: Action, region: str, status: ClusterStatus, single_copy_blobs: int = 0) -> list[str]:
+    members = (MemberBlobs("m", region, True, False, single_copy_blobs, 1, None),)
+    blobs = BlobSafety(single_copy_blobs, 1, None, 0, 0, members, (), False)
+    return check_step(Step(Fault(action=action, region=region), (region,), f"{action} {region}"), status, blobs)
+
+
+def test_selectors_follow_the_leader_and_prefer_voters() -> None:
+    status = cluster("us", "eu", "sa", learners=("ap",))
+    assert select_regions("leader", status) == [("us",)]
+    assert select_regions("follower", status) == [("eu",)]
+    assert select_regions("follower", status, probed=("us", "sa")) == [("sa",)]
+    assert select_regions("ap", status) == [("ap",)]
+    assert select_regions("each", status) == [("eu",), ("sa",), ("ap",), ("us",)]
+    assert select_regions("majority", status) == [("us", "eu")]
+    assert select_regions("majority", cluster("us", "us", "eu")) == [("us",)]
+    with pytest.raises(InvalidDrill, match="unknown region 'af'"):
+        select_regions("af", status)
+
+
+def test_fault_that_would_cost_the_quorum_or_the_last_region_is_refused() -> None:
+    with pytest.raises(ClusterNotReady, match="cannot kill us: the other regions would have no quorum"):
+        check("kill", "us", cluster("us", "us", "eu"))
+    assert check("refuse-clients", "us", cluster("us", "us", "eu")) == []
+    assert check("kill", "eu", cluster("us", "us", "eu")) == []
+    with pytest.raises(ClusterNotReady, match="no other region"):
+        check("refuse-clients", "us", cluster("us"))
+
+
+def test_blobs_with_one_copy_prevent_a_wipe_and_cause_a_warning_for_a_kill() -> None:
+    status = cluster("us", "eu", "ap")
+    with pytest.raises(ClusterNotReady, match="the only copy of 2 blobs"):
+        check("wipe", "eu", status, 2)
+    (warning,) = check("kill", "eu", status, 2)
+    assert warning == "blobs that only eu can supply, and that cannot be pulled during the fault: 2"

@@ -240,7 +240,7 @@ def check_region_operations(call: ValidatingClient) -> None:
 def check_fault_operations(call: ValidatingClient) -> None:
     fault = "/regions/{region}/fault"
     call("GET /regions", 200, until=lambda content: all(each["members"][0]["healthy"] for each in content["regions"]))
-    call(f"POST {fault}", 200, {"faults": ["delay"], "seconds": 600, "delay_ms": 1}, region="eu")
+    call(f"POST {fault}", 200, {"faults": ["refuse-clients"], "seconds": 600}, region="eu")
     call(f"POST {fault}", 409, {"faults": ["isolate"], "seconds": 600}, region="eu")
     assert call("GET /faults", 200)["faults"]
     call(f"DELETE {fault}", 404, region="zz")

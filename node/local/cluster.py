@@ -236,7 +236,11 @@ class LocalRegion:
             self.configure(membership)
             if self.directory.log_bytes() > MAX_LOG_BYTES:
                 self.directory.log_file.replace(self.directory.log_file.with_suffix(".log.1"))
-            return self._launch(environ)
+            process = self._launch(environ)
+            # Popen can return before the kernel shows the new command line, by which the supervisor is recognized.
+            while self.directory.supervisor_pid() is None and process.poll() is None:
+                time.sleep(POLL_SECONDS)
+            return process
 
     def ready(self) -> bool:
         """Return whether `/readyz` responds with 200."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 import socket
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -110,3 +111,19 @@ def test_halted_region_fails_the_start_with_the_remedy(tmp_path: Path) -> None:
         wait_ready({region: 0}, float("inf"))
     rejoin = f"meridian cluster rejoin --config {tmp_path}/us/meridian.toml"
     assert str(caught.value).endswith(f"\n  meridian local stop us && {rejoin} && meridian local start us")
+
+
+def test_start_returns_only_when_the_supervisor_can_be_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    variables = {"REGIONS": "eu", "BASE_PORT": str(free_base_port()), "MERIDIAN_DATA": str(tmp_path)}
+    (region,) = LocalCluster.from_environment(variables).regions
+
+    def launch_slowly(*_: object) -> subprocess.Popen[bytes]:
+        script = 'echo $$ >"$1"; sleep 0.2; exec sh -c "read line" serve "$2"'
+        paths = region.directory.pid_file, region.directory.config_file
+        return subprocess.Popen(["sh", "-c", script, "sh", *paths], stdin=subprocess.PIPE)
+
+    monkeypatch.setattr(type(region), "_launch", launch_slowly)
+    process = region.start({})
+    assert process
+    with process:
+        assert region.directory.supervisor_pid() == process.pid

@@ -49,7 +49,7 @@ up: $(RUNTIME) ## Run three regions on this machine, in the foreground (REGIONS,
 down: $(RUNTIME) ## Stop the regions that `make up` started.
 	@exec $(BIN)/meridian local down
 
-demo: $(RUNTIME) ## Push a small image to one region and pull it from the others.
+demo: $(RUNTIME) ## Push and pull a small image, and fill the cluster of `make up` with sample content.
 	@exec $(BIN)/meridian local demo
 
 # The bundle's packages must suit the servers, which have Python 3.11 and at least glibc 2.34, and not this machine.

@@ -65,6 +65,7 @@ nav:
       - Log in from GitLab CI: how-to/log-in-from-gitlab-ci.md
       - Log in from Kubernetes: how-to/log-in-from-kubernetes.md
       - Limit request rates: how-to/limit-request-rates.md
+      - Use the web console: how-to/use-the-console.md
       - Push and pull: how-to/push-and-pull.md
       - Drain a region: how-to/drain-a-region.md
       - Upgrade a cluster: how-to/upgrade.md
@@ -167,3 +168,4 @@ nav:
           - decisions/0041-login-throttling.md
           - decisions/0042-unattended-deployment.md
           - decisions/0043-drills.md
+          - decisions/0044-web-console.md

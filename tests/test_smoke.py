@@ -25,11 +25,15 @@ def test_image_pushed_in_one_region_is_pulled_from_the_others(tmp_path: Path) ->
     with subprocess.Popen(command, env=clean_environment(settings), stdout=subprocess.PIPE, text=True) as up:
         try:
             assert up.stdout is not None
-            assert any(line.startswith("ready") for line in up.stdout)
+            console = f"http://127.0.0.1:{base_port + 1}/ui/"
+            assert f"console: {console}\n" in up.stdout
+            assert next(up.stdout).startswith("ready")
 
             output = succeeds(tmp_path, "local", "demo", **settings)
 
-            assert [line.split()[0] for line in output.splitlines()] == ["Pushed", "Pulled", "Pulled", "Every"]
+            lines = output.splitlines()
+            assert [line.split()[0] for line in lines[:-1]] == ["Pushed", "Pulled", "Pulled", "Every", *["Sample"] * 2]
+            assert lines[-1].startswith(f"Console: {console} (log in as admin")
             with httpx.Client(base_url=f"http://127.0.0.1:{base_port + 3}/v2/demo/hello/", trust_env=False) as ap:
                 assert ap.get(f"http://127.0.0.1:{base_port + 3}/token").json()["token"]
                 manifest = ap.get("manifests/latest")
@@ -49,6 +53,7 @@ def test_demo_without_a_cluster_uses_a_temporary_one(tmp_path: Path) -> None:
     output = succeeds(tmp_path, "local", "demo", BASE_PORT=str(base_port), TMPDIR=str(tmp_path), **settings)
 
     assert f"Pulled 127.0.0.1:{base_port + 2}/demo/hello:latest in region us" in output
+    assert output.splitlines()[-1].startswith("Run `make up` before `make demo`")
     assert not list(tmp_path.iterdir())
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", base_port + 1))

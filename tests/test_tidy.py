@@ -39,7 +39,7 @@ SUB_LAYERS = {
     ),
     "replication": ("pieces reports", "stores peers", "fetch", "durability placement"),
     "node": (
-        "access config errors schemas",
+        "access config errors schemas units",
         "outbound pki runtime telemetry",
         "http metadata storage supervisor",
         "cluster",
@@ -49,7 +49,7 @@ SUB_LAYERS = {
         "auth controllers",
         "management",
         "api features",
-        "local",
+        "console local",
         "cli gateway maintenance",
     ),
     "chaos": (

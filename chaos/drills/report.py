@@ -10,8 +10,17 @@ from xml.etree import ElementTree
 import jinja2
 import msgspec
 
-from chaos.drills.analysis import DrillReport, ObjectiveResult, RunRecord
+from chaos.drills.analysis import DrillReport, FaultResult, ObjectiveResult, RunRecord
 from chaos.drills.chart import MILESTONE_LABELS, timeline_svg
+from node.features.drills.api import (
+    MAX_ERROR_LENGTH,
+    MAX_ERRORS,
+    MAX_FAULTS,
+    MAX_TITLE_LENGTH,
+    DrillFault,
+    DrillObjective,
+    DrillSummary,
+)
 
 MAX_EARLIER_RUNS = 10
 _IDS = ("cluster_id", "name")  # A cluster has several addresses, and a lab gets a new id at each start.
@@ -41,6 +50,41 @@ def format_value(name: str, value: float | None) -> str:
     return (
         f"{value:g} s" if name.endswith("seconds") else f"{100 * value:.3g}%" if name == "error_rate" else f"{value:g}"
     )
+
+
+def summarize(report: DrillReport) -> DrillSummary:
+    """Return the part of a report that the cluster keeps, shortened to the limits of the API."""
+    objectives = (
+        DrillObjective(LABELS[o.name], format_value(o.name, o.measured), format_value(o.name, o.limit), o.passed)
+        for o in report.objectives
+    )
+    return DrillSummary(
+        drill=report.drill,
+        passed=report.passed,
+        started=report.started,
+        seconds=report.seconds,
+        pull_rto_seconds=report.rto_seconds["pull"],
+        push_rto_seconds=report.rto_seconds["push"],
+        acknowledged_pushes=report.rpo.acknowledged_pushes,
+        lost_tags=report.rpo.lost_tags,
+        unavailable_blobs=report.rpo.unavailable_blobs,
+        objectives=tuple(objectives),
+        faults=tuple(map(_summarize_fault, report.faults[:MAX_FAULTS])),
+        errors=tuple(_without_hooks(each, report)[:MAX_ERROR_LENGTH] for each in report.errors[:MAX_ERRORS]),
+    )
+
+
+def _summarize_fault(fault: FaultResult) -> DrillFault:
+    longest = max(fault.rto.values(), key=lambda each: each.seconds)
+    phases = {PHASE_LABELS[name]: seconds for name, seconds in longest.phases.items() if seconds > 0}
+    return DrillFault(fault.title[:MAX_TITLE_LENGTH], phases)
+
+
+def _without_hooks(error: str, report: DrillReport) -> str:
+    """Remove the command and the output of a failed hook from an error, because they may contain secrets."""
+    hooks = (f"`{each}`" for fault in report.definition.faults for each in (fault.start, fault.stop) if each)
+    positions = [error.index(each) for each in hooks if each in error]
+    return f"{error[: min(positions)]}a hook failed; see the runner's report" if positions else error
 
 
 def write_reports(report: DrillReport, run: RunRecord, directory: Path) -> None:

@@ -21,16 +21,18 @@ from rich.text import Text
 from chaos.drills.analysis import GAP_SECONDS, DrillReport, analyze
 from chaos.drills.plan import DrillPlan
 from chaos.drills.probes import INTERVAL_SECONDS, KINDS, Prober, verification_seconds
-from chaos.drills.report import LABELS, PHASE_LABELS, format_value, write_reports
-from chaos.drills.runner import IDLE_SECONDS, DrillRunner, open_prober, remove_canaries
+from chaos.drills.report import LABELS, PHASE_LABELS, format_value, summarize, write_reports
+from chaos.drills.runner import FAILURES, IDLE_SECONDS, DrillRunner, open_prober, remove_canaries
 from chaos.drills.targets import Target
 from consensus.system.clock import monotonic, wall_ms
 from node.cli.output import show_table, warn
+from node.features.drills.api import RecordDrillRequest, record_drill
 from node.features.regions.api import list_regions
 from node.schemas.api import ApiRequest
 from node.telemetry.logs import timestamp
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+RECORD_SECONDS = 6.0
 
 
 def plan_summary(plan: DrillPlan, target: Target) -> dict[str, str]:
@@ -112,8 +114,22 @@ async def run_drill(plan: DrillPlan, target: Target, repository: str, directory:
         with Live(_LiveTable(prober), console=console, transient=True, auto_refresh=sys.stderr.isatty()):
             record = await runner.run()
     report = analyze(plan.drill, record, started, plan_summary(plan, target))
+    _on_signals(lambda _: None)  # The result is final, and the remaining steps are short.
     write_reports(report, record, directory)
+    if problem := await record_summary(target, report):
+        console.out(f"warning: the cluster did not record the result of the drill: {problem}", highlight=False)
     return report
+
+
+async def record_summary(target: Target, report: DrillReport) -> str:
+    """Store the summary of a report in the cluster. Return the reason why that failed, or ""."""
+    try:
+        await target.call_within(RECORD_SECONDS, record_drill, RecordDrillRequest(report=summarize(report)))
+    except TimeoutError:
+        return f"no response within {RECORD_SECONDS:g} s"
+    except FAILURES as error:
+        return str(error)
+    return ""
 
 
 def _on_signals(abort: Callable[[str], None]) -> None:

@@ -79,6 +79,13 @@ class Target:
                 return await asyncio.to_thread(client.call, operation, request)
         return await asyncio.to_thread(clients[-1].call, operation, request)
 
+    async def call_within(self, seconds: float, operation: Operation[Q, R], request: Q) -> R:
+        """Like `call`, but raise TimeoutError after `seconds`. All later requests also get a short timeout."""
+        for client in (self.client, *(client for _, client in self._regional)):
+            client.timeout = seconds / 2  # A request's thread cannot be cancelled, and the process waits for it.
+        async with asyncio.timeout(seconds):
+            return await self.call(operation, request)
+
     def _prefers_regional(self) -> bool:
         return self.kind != "live" or (bool(self.avoid) and not self._options.global_url)
 

@@ -10,7 +10,11 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Sequence
 from enum import StrEnum
+from functools import cache
+from itertools import islice
 from typing import NamedTuple
+
+import msgspec
 
 from consensus.errors import CursorExpired, CursorUnknown
 from consensus.model import globs
@@ -29,6 +33,11 @@ _SELECT = f"SELECT {_COLUMNS} FROM events"  # noqa: S608
 _CANDIDATES = (
     "SELECT cursor, repository, type FROM events WHERE cursor > ? AND cursor <= ?"
     " AND instr(repository, ?) = 1 AND instr(type, ?) = 1"
+)
+# One JSON value is faster than many rows in a thread, where each row takes the global interpreter lock.
+_CANDIDATES_AS_JSON = (
+    "SELECT json_group_array(json_array(cursor, repository, type)) FROM events WHERE cursor > ? AND cursor <= ?"
+    " AND instr(repository, ?) = 1 AND instr(type, ?) = 1 AND ? IN ('', actor)"
 )
 _INSERT = f"INSERT INTO events ({_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"  # noqa: S608
 
@@ -165,6 +174,37 @@ def read_events(
     else:
         found = txn.rows(f"{_SELECT} WHERE cursor > ? AND cursor <= ?", after, upto)
     return EventBatch(sorted(map(_event, found)), upto, upto < latest)
+
+
+def recent_events(
+    txn: ReadTxn,
+    before: int | None,
+    limit: int,
+    *,
+    repositories: str,
+    types: str,
+    actor: str,
+    is_visible: Callable[[str], bool],
+) -> tuple[list[Event], int | None]:
+    """Return up to `limit` events that precede the cursor `before`, newest first, and the next value of `before`.
+
+    The filters are those of `read_events`, and an optional actor. Up to 10 * MAX_SCANNED rows are examined, which is
+    too slow for an event loop. The next value is None if no older event remains.
+    """
+    oldest, latest = anchor(txn).cursor, latest_cursor(txn)
+    upto, selected = latest if before is None else min(before - 1, latest), list[int]()
+    filters = (globs.literal_prefix(repositories), globs.literal_prefix(types), actor)
+    is_wanted = cache(lambda name: is_visible(name) and _matches(repositories, name))
+    for _ in range(10):
+        start = max(oldest, upto - MAX_SCANNED)
+        rows = sorted(msgspec.json.decode(txn.rows(_CANDIDATES_AS_JSON, start, upto, *filters)[0][0]), reverse=True)
+        matches = (cursor for cursor, name, type_ in rows if is_wanted(name) and _matches(types, type_))
+        selected += islice(matches, limit + 1)
+        upto = start
+        if len(selected) > limit or upto == oldest:
+            break
+    found = sorted(map(_event, txn.rows_in(f"{_SELECT} WHERE cursor IN", selected[:limit])), reverse=True)
+    return found, selected[limit - 1] if len(selected) > limit else upto + 1 if upto > oldest else None
 
 
 def tag_history(txn: ReadTxn, repository: str, tag: str, before: int | None, limit: int) -> list[Event]:

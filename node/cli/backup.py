@@ -18,7 +18,6 @@ from node.cli.client import ApiClient, load_config, pass_client
 from node.cli.cluster.recovery import stopped_node
 from node.cli.main import config_option, find_config
 from node.cli.output import json_option, row_of, show_json, show_table, warn
-from node.cli.progress import format_size
 from node.config.loader import environment, load
 from node.features.backup.archive import BackupManifest, open_archive
 from node.features.backup.create import CreatedBackup, create_backup
@@ -29,6 +28,7 @@ from node.features.backup.streams import BackupError, DamagedContent, ShowProgre
 from node.features.backup.verify import DamagedFile, verify_backups
 from node.schemas.api import ApiRequest
 from node.telemetry.logs import timestamp
+from node.units import format_size
 from replication.stores import StoreError
 
 T = TypeVar("T")

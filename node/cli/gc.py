@@ -6,9 +6,9 @@ import click
 
 from node.cli.client import SLOW_TIMEOUT_SECONDS, ApiClient, pass_client
 from node.cli.output import json_option, row_of, show_json, show_table
-from node.cli.progress import format_duration, format_size
 from node.features.gc.preview import get_gc_status
 from node.schemas.api import ApiRequest
+from node.units import format_duration, format_size
 
 
 @click.group("gc")

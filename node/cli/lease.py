@@ -8,10 +8,10 @@ import click
 
 from node.cli.client import NOT_READY, ApiClient, pass_client
 from node.cli.output import json_option, show_json, show_table
-from node.cli.progress import format_duration
 from node.features.cluster.api import get_leases
 from node.schemas.api import ApiRequest
 from node.schemas.replication import MemberLeases
+from node.units import format_duration
 
 _MEMBER_COLUMNS = ["member", "region", "state", "leader", "lease", "confirmed", "applied", "stable", "reason"]
 _HOLDER_COLUMNS = ["holder", "last request", "lease", "applied", "behind", "delays writes", "suspended", "reason"]

@@ -57,9 +57,10 @@ def local() -> None:
 def up() -> None:
     """Start all regions and run in the foreground.
 
-    Prints a line that starts with "ready" once every region responds. If a region fails to start, or does not respond
-    within 240 s, prints the reason and exits with code 1. Regions that are already running are adopted. New regions in
-    REGIONS join the cluster, and removed ones are skipped. A region that stops later is reported, but not restarted.
+    Prints the address of the web console and a line that starts with "ready" once every region responds. If a region
+    fails to start, or does not respond within 240 s, prints the reason and exits with code 1. Regions that are already
+    running are adopted. New regions in REGIONS join the cluster, and removed ones are skipped. A region that stops
+    later is reported, but not restarted.
 
     Ctrl-C, SIGTERM or `meridian local down` stops all regions. Their data is kept.
 
@@ -88,10 +89,14 @@ def down() -> None:
 
 @local.command("demo")
 def demo() -> None:
-    """Push a small image to one region and pull it from the others.
+    """Push and pull a small image, and add sample content.
 
-    The command builds the image demo/hello:latest itself, so it needs no container tool. It uses the local cluster if
-    that is running. Otherwise it starts a temporary cluster and removes it afterwards.
+    The command pushes demo/hello:latest to one region and pulls it from the others. It then adds sample images, a Helm
+    chart and a model under demo/, and a few resources named demo-*, and prints the address of the web console. It
+    builds everything itself, so it needs no container tool. Sample repositories that already exist are left alone.
+
+    If the local cluster is not running, the command starts a temporary one, skips the sample content, and removes the
+    cluster afterwards.
     """
     from node.local.demo import run_demo
 

@@ -12,33 +12,13 @@ import click
 from consensus.system import clock
 from node.schemas.replication import MemberImageStatus, MemberStatus
 from node.telemetry.logs import timestamp
+from node.units import format_duration, format_size
 from replication.reports import ReplicatorReport, TransferReport
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-_UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 SHORT_DIGEST_LENGTH = 19  # The length of an abbreviated digest: the algorithm and twelve hex digits.
-
-
-def format_size(count: float) -> str:
-    """Format a byte count with a suitable binary unit."""
-    for unit in _UNITS:
-        if count < 1024 or unit == _UNITS[-1]:
-            return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
-        count /= 1024
-    raise AssertionError
-
-
-def format_duration(seconds: float | None) -> str:
-    """Format a duration with a suitable unit, or return "-" for None."""
-    if seconds is None:
-        return "-"
-    if seconds < 60:
-        return f"{seconds:.1f} s"
-    if seconds < 3600:
-        return f"{seconds / 60:.1f} min"
-    return f"{seconds / 3600:.1f} h"
 
 
 def member_label(member: MemberStatus | MemberImageStatus) -> str:

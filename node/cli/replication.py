@@ -17,7 +17,6 @@ from node.cli.client import NOT_READY, ApiClient, connect, parse_image, pass_cli
 from node.cli.main import LazyGroup
 from node.cli.output import json_option, show_json, show_table
 from node.cli.progress import (
-    format_size,
     member_label,
     member_row,
     policy_lines,
@@ -31,6 +30,7 @@ from node.features.replication.api import BlobQuery, get_blob, get_cluster_repli
 from node.schemas.api import ApiRequest
 from node.schemas.replication import MemberStatus, MemberStatuses
 from node.telemetry.logs import timestamp
+from node.units import format_size
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem

@@ -9,7 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
+from concurrent.futures import Executor
 from contextlib import closing, suppress
+from contextvars import copy_context
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -318,8 +320,20 @@ class LocalMember:
         result = await self.read(lambda txn: txn.image_blobs(repository, digest, limit))
         return [blob for blob, _ in result]
 
-    async def read(self, query: Callable[[ReadTxn], T]) -> T:
-        """Run a query against the local state. It runs in a thread, because it may be slow.
+    async def read_blob(self, digest: Digest, max_bytes: int) -> bytes:
+        """Return the start of a blob in this member's store. This fetches nothing, and does not count as a pull.
+
+        Raises:
+            StoreError: the blob is not in the store, or the store failed.
+        """
+        with closing(await self._blobs.open(digest)) as reader:
+            content = b""
+            while remaining := min(reader.size_bytes, max_bytes) - len(content):
+                content += await reader.read(len(content), remaining)
+            return content
+
+    async def read(self, query: Callable[[ReadTxn], T], executor: Executor | None = None) -> T:
+        """Run a query against the local state. It may be slow, so it runs on `executor` or in a default thread.
 
         Raises:
             StateRejected, sqlite3.Error: the state cannot be read.
@@ -329,7 +343,7 @@ class LocalMember:
             with closing(StateReader(self.state_dir)) as reader:
                 return reader.read(query)
 
-        return await asyncio.to_thread(run_query)
+        return await asyncio.get_running_loop().run_in_executor(executor, copy_context().run, run_query)
 
     async def _report(self) -> ReplicatorReport | None:
         report = await self._replicator.report() if self._replicator else None

@@ -150,6 +150,7 @@ class HttpConfig(Section, frozen=True):
             "everything that their visitors can. Pages from other origins cannot read responses."
         ),
     ] = ()
+    console: Annotated[bool, Meta(description="Whether to serve the web console at /ui/.")] = True
 
 
 class RegistryConfig(Section, frozen=True):

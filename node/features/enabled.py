@@ -9,6 +9,7 @@ from node.features.blob_safety import FEATURE as BLOB_SAFETY
 from node.features.catalog import FEATURE as CATALOG
 from node.features.cluster import FEATURE as CLUSTER
 from node.features.divergence import FEATURE as DIVERGENCE
+from node.features.drills import FEATURE as DRILLS
 from node.features.enrollment import FEATURE as ENROLLMENT
 from node.features.faults import FEATURE as FAULTS
 from node.features.gc import FEATURE as GC
@@ -25,6 +26,7 @@ FEATURES = (
     CATALOG,
     CLUSTER,
     DIVERGENCE,
+    DRILLS,
     ENROLLMENT,
     FAULTS,
     GC,

@@ -35,6 +35,7 @@ from node.cluster.client import ClusterClient
 from node.cluster.local import LocalMember
 from node.cluster.membership import MemberView
 from node.config.schema import Config, LimitsConfig
+from node.console.app import with_console
 from node.features.enabled import KINDS, OPERATIONS
 from node.gateway.initial_metrics import initialize_metrics
 from node.http.forwarded import TrustedProxies
@@ -153,6 +154,7 @@ async def _start_servers(
     app = with_management(
         with_cors(tracked, config.http.cors_origins), ManagementApp(opened.management, OPERATIONS, observer)
     )
+    app = with_console(app, config, observer)
     public = HttpServer(app, _limits(config), tls=tls, fast_path=tracked, proxies=TrustedProxies(config.http))
     await public.start(socket.socket(fileno=launch.registry_descriptor))
     trusted = ManagementApp(opened.management, OPERATIONS, observer, trusted=True)
@@ -221,7 +223,7 @@ async def _open_registry(
         remote=services.remote if services else None,
     )
     member = (services.local, services.cluster, services.members) if services else _standalone_member(config, blobs)
-    management = _management_services(health, views, consistency, proposer, member)
+    management = _management_services(health, views, consistency, proposer, member, registry=registry)
     management, access_control = _control_access(launch, management, consistency, stack, identity)
     probe = HealthProbe(health, consistency, views, access_control.refusal)
     activity_file = Path(launch.runtime, ACTIVITY_FILE)
@@ -253,6 +255,8 @@ def _management_services(
     consistency: Consistency,
     proposer: Proposer,
     member: tuple[LocalMember, ClusterClient, MemberView],
+    *,
+    registry: Registry,
 ) -> Services:
     config, read, (local, cluster, members) = health.launch.config, consistency.read, member
     keyring = Keyring(KeyFiles(config), read, proposer, cluster)
@@ -261,6 +265,7 @@ def _management_services(
         read=read,
         state=state,
         proposer=proposer,
+        registry=registry,
         resources=ResourceService(KINDS, read=read, proposer=proposer, keyring=keyring, local=local, cluster=cluster),
         local=local,
         cluster=cluster,

@@ -173,6 +173,11 @@ class LocalRegion:
         return f"127.0.0.1:{self.base_port + self.index}"
 
     @property
+    def console_url(self) -> str:
+        """The URL of the web console."""
+        return f"http://{self.address}/ui/"
+
+    @property
     def admin(self) -> str:
         """The `host:port` of the admin listener, which serves `/livez`, `/readyz` and `/metrics`."""
         return f"127.0.0.1:{self.base_port + 100 + self.index}"

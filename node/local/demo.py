@@ -1,47 +1,38 @@
-"""`meridian local demo`: push a small image to one local region and pull it from the others.
+"""`meridian local demo`: push a small image to one local region, pull it from the others, and add sample content.
 
-The demo builds the image itself and speaks the OCI distribution API directly, so it needs no container tool.
+The demo builds the images itself and speaks the OCI distribution API directly, so it needs no container tool.
 """
 
 from __future__ import annotations
 
 import contextlib
-import gzip
-import hashlib
-import io
-import json
+import itertools
 import signal
-import tarfile
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import FrameType
 
 import httpx
 
 from consensus.system import clock, entropy
 from node.local import access
+from node.local.artifacts import MANIFEST_TYPE, BuiltManifest, build_config, build_layer, build_manifest
 from node.local.cluster import ADMIN, LocalCluster, LocalClusterError, LocalRegion, stop, wait_ready
 from node.local.members import LocalMembership, removed_regions
+from node.local.samples import sample_repositories, sample_resources
 from node.local.up import READY_SECONDS, Echo
 
 REPOSITORY = "demo/hello"
 TAG = "latest"
-MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
 REQUEST_TIMEOUT_SECONDS = 30.0
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-
-
-@dataclass(frozen=True, slots=True)
-class _Image:
-    manifest: bytes
-    blobs: tuple[bytes, ...]
 
 
 def run_demo(cluster: LocalCluster, environ: Mapping[str, str], echo: Echo) -> None:
     """Push a new image to the first running region, then pull and verify it in each of the other running regions.
 
-    If no region is running, the demo starts a temporary cluster and removes it afterwards.
+    The demo then adds the sample content. If no region is running, it starts a temporary cluster instead, which gets no
+    sample content and is removed afterwards.
 
     Raises:
         LocalClusterError: fewer than two regions are available, a request failed, or the pulled bytes differ.
@@ -51,21 +42,60 @@ def run_demo(cluster: LocalCluster, environ: Mapping[str, str], echo: Echo) -> N
     with contextlib.ExitStack() as stack:
         removed = removed_regions(cluster)
         regions = [each for each in cluster.regions if each.directory.supervisor_pid() and each not in removed]
-        if not regions:
+        if is_temporary := not regions:
             echo("No local cluster is running, so the demo starts a temporary one.")
             cluster = stack.enter_context(_temporary_cluster(environ))
             regions = list(cluster.regions)
         if len(regions) < 2:
             raise LocalClusterError("the demo needs at least two running regions; see `meridian local status`")
-        image = _build_image()
-        for region in regions:
-            verb, transfer = ("Pushed", _push) if region is regions[0] else ("Pulled", _pull)
-            started_at = clock.monotonic()
-            with _connect(region, cluster.admin_password()) as client:
-                transfer(client, image)
-            milliseconds = 1000 * (clock.monotonic() - started_at)
-            echo(f"{verb} {region.address}/{REPOSITORY}:{TAG} in region {region.name} ({milliseconds:.0f} ms)")
-        echo(f"Every region returned the same image, {_digest(image.manifest)}")
+        _push_and_pull(regions, cluster.admin_password(), echo)
+        if is_temporary:
+            echo("Run `make up` before `make demo` to get a cluster with sample content to look at in the console.")
+            return
+        _push_samples(regions, cluster.admin_password(), echo)
+        _apply_samples(cluster, regions[0], [each.name for each in cluster.regions if each not in removed], echo)
+        echo(f"Console: {regions[0].console_url} (log in as {ADMIN}, with the password in {cluster.password_file})")
+
+
+def _push_and_pull(regions: Sequence[LocalRegion], password: str, echo: Echo) -> None:
+    image = _build_image()
+    for region in regions:
+        started_at = clock.monotonic()
+        with _connect(region, REPOSITORY, password) as client:
+            if region is regions[0]:
+                _push(client, image, [TAG], set())
+            else:
+                _pull(client, image)
+        verb, milliseconds = "Pushed" if region is regions[0] else "Pulled", 1000 * (clock.monotonic() - started_at)
+        echo(f"{verb} {region.address}/{REPOSITORY}:{TAG} in region {region.name} ({milliseconds:.0f} ms)")
+    echo(f"Every region returned the same image, {image.digest}")
+
+
+def _push_samples(regions: Sequence[LocalRegion], password: str, echo: Echo) -> None:
+    """Push each sample repository to one of the regions. A complete repository is skipped, so its tags do not move."""
+    repositories, added = sample_repositories(), 0
+    for (name, pushes), region in zip(repositories.items(), itertools.cycle(regions)):
+        with _connect(region, name, password) as client:
+            last, uploaded = pushes[-1][0], set[str]()
+            if client.head(f"manifests/{last.digest}", headers={"Accept": last.media_type}).is_success:
+                continue
+            for manifest, tags in pushes:
+                _push(client, manifest, tags, uploaded)
+            added += 1
+    echo(f"Sample repositories under demo/: {added} pushed, {len(repositories) - added} already present")
+
+
+def _apply_samples(cluster: LocalCluster, region: LocalRegion, region_names: Sequence[str], echo: Echo) -> None:
+    """Apply the sample resources as `admin`. The images are useful without them, so a refusal is only a warning."""
+    resources, password = sample_resources(region_names), cluster.admin_password()
+    try:
+        with _connect(region, REPOSITORY, password) as client:
+            body = {"resources": resources, "owner": "demo"}
+            client.post(f"http://{region.address}/api/v1/apply", json=body, auth=(ADMIN, password))
+    except LocalClusterError as error:
+        echo(f"warning: the sample resources were not applied: {error}")
+    else:
+        echo(f"Sample resources: {', '.join('{kind}/{name}'.format_map(each) for each in resources)}")
 
 
 @contextlib.contextmanager
@@ -93,43 +123,22 @@ def _on_stop_signal(handler: Callable[[int, FrameType | None], object] | signal.
         yield
 
 
-def _build_image() -> _Image:
+def _build_image() -> BuiltManifest:
     """Build an image with one text file. The text is random, so no region can have the layer already."""
     text = f"Hello from Meridian. This is image {entropy.token_bytes(8).hex()}.\n".encode()
-    archive = io.BytesIO()
-    with tarfile.open(fileobj=archive, mode="w") as tar:
-        entry = tarfile.TarInfo("hello.txt")
-        entry.size = len(text)
-        tar.addfile(entry, io.BytesIO(text))
-    layer = gzip.compress(archive.getvalue())
-    rootfs = {"type": "layers", "diff_ids": [_digest(archive.getvalue())]}
-    config = json.dumps({"architecture": "amd64", "os": "linux", "config": {}, "rootfs": rootfs}).encode()
-    manifest = {
-        "schemaVersion": 2,
-        "mediaType": MANIFEST_TYPE,
-        "config": _descriptor("application/vnd.oci.image.config.v1+json", config),
-        "layers": [_descriptor("application/vnd.oci.image.layer.v1.tar+gzip", layer)],
-    }
-    return _Image(json.dumps(manifest).encode(), (config, layer))
-
-
-def _digest(content: bytes) -> str:
-    return f"sha256:{hashlib.sha256(content).hexdigest()}"
-
-
-def _descriptor(media_type: str, content: bytes) -> dict[str, object]:
-    return {"mediaType": media_type, "digest": _digest(content), "size": len(content)}
+    layers = [build_layer({"hello.txt": text})]
+    return build_manifest(build_config(layers), layers)
 
 
 @contextlib.contextmanager
-def _connect(region: LocalRegion, password: str) -> Iterator[httpx.Client]:
-    """Yield a client for the demo's repository in `region`. Any failed request raises LocalClusterError.
+def _connect(region: LocalRegion, repository: str, password: str) -> Iterator[httpx.Client]:
+    """Yield a client for a repository in `region`. Any failed request other than a HEAD raises LocalClusterError.
 
     The client logs in as `admin` only if the region requires a login.
     """
 
     def require_success(response: httpx.Response) -> None:
-        if not response.is_success:
+        if not response.is_success and response.request.method != "HEAD":
             request = f"{response.request.method} {response.url.path}"
             raise LocalClusterError(
                 f"region {region.name}: {request} returned {response.status_code}: {response.read().decode()}"
@@ -137,9 +146,10 @@ def _connect(region: LocalRegion, password: str) -> Iterator[httpx.Client]:
 
     try:
         with httpx.Client(
-            base_url=f"http://{region.address}/v2/{REPOSITORY}/",
+            base_url=f"http://{region.address}/v2/{repository}/",
             timeout=REQUEST_TIMEOUT_SECONDS,
             trust_env=False,
+            verify=False,  # noqa: S501  # Nothing here uses TLS, and loading the system's CAs takes time.
         ) as client:
             if client.get(f"http://{region.address}/v2/").status_code == httpx.codes.UNAUTHORIZED:
                 client.auth = (ADMIN, password)
@@ -149,14 +159,20 @@ def _connect(region: LocalRegion, password: str) -> Iterator[httpx.Client]:
         raise LocalClusterError(f"region {region.name}: request to {region.address} failed: {error}") from error
 
 
-def _push(client: httpx.Client, image: _Image) -> None:
-    for blob in image.blobs:
-        client.post("blobs/uploads/", params={"digest": _digest(blob)}, content=blob)
-    client.put(f"manifests/{TAG}", content=image.manifest, headers={"Content-Type": MANIFEST_TYPE})
+def _push(client: httpx.Client, manifest: BuiltManifest, tags: Sequence[str], uploaded: set[str]) -> None:
+    """Push a manifest with its children and blobs. `uploaded` collects the digests of the repository's blobs."""
+    for child in manifest.children:
+        _push(client, child, (), uploaded)
+    for blob in manifest.blobs:
+        if (digest := blob.digest) not in uploaded:
+            client.post("blobs/uploads/", params={"digest": digest}, content=blob.content)
+            uploaded.add(digest)
+    for reference in tags or [manifest.digest]:
+        client.put(f"manifests/{reference}", content=manifest.content, headers={"Content-Type": manifest.media_type})
 
 
-def _pull(client: httpx.Client, image: _Image) -> None:
-    expected = {f"manifests/{TAG}": image.manifest} | {f"blobs/{_digest(blob)}": blob for blob in image.blobs}
+def _pull(client: httpx.Client, image: BuiltManifest) -> None:
+    expected = {f"manifests/{TAG}": image.content} | {f"blobs/{blob.digest}": blob.content for blob in image.blobs}
     for path, content in expected.items():
         response = client.get(path, headers={"Accept": MANIFEST_TYPE})
         if response.content != content:

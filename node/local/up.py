@@ -137,6 +137,7 @@ class _Foreground:
             )
         wait_ready(log_starts, started_at + READY_SECONDS, pause=self._pause)
         self._echo(access.set_up(self._cluster, self._regions, login_required=login_required, pause=self._pause))
+        self._echo(f"console: {self._regions[0].console_url}")
         self._echo(f"ready after {clock.monotonic() - started_at:.1f} s; stop with Ctrl-C or `meridian local down`")
 
     def _pause(self) -> None:

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from node.config.schema import Config
     from node.metadata.background_reads import BackgroundReader
     from node.metadata.rpc import MetadataClient
+    from node.registry.service import Registry
     from node.resources.keys import Keyring
     from node.resources.service import ResourceService
     from node.schemas.replication import NodeStatus
@@ -60,6 +61,7 @@ class Services:
     read: BackgroundReader
     state: StateReader
     proposer: Proposer
+    registry: Registry
     resources: ResourceService
     local: LocalMember
     cluster: ClusterClient

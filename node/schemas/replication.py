@@ -234,7 +234,12 @@ class MissingBlob(Schema, frozen=True):
 
 
 class MemberImageStatus(Schema, frozen=True):
-    """The replication progress of an image at one member. `missing` lists up to 20 of the missing blobs."""
+    """The replication progress of an image at one member.
+
+    Attributes:
+        missing: Up to 20 of the missing blobs.
+        denied: Whether a residency rule denies the repository in the member's region, which then does not serve it.
+    """
 
     member: str
     region: str
@@ -245,6 +250,7 @@ class MemberImageStatus(Schema, frozen=True):
     bytes_per_second: float
     missing: tuple[MissingBlob, ...]
     reason: str
+    denied: bool = False
 
 
 class ImageStatus(Schema, frozen=True):

@@ -39,6 +39,7 @@ RESTARTS: Mapping[str, Mapping[str, frozenset[str]]] = {
         "forwarded_headers": NO_EXTRA,
         "proxy_protocol": NO_EXTRA,
         "cors_origins": NO_EXTRA,
+        "console": NO_EXTRA,
     },
     "registry": {
         "delete_tags": NO_EXTRA,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import socket
 import ssl
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterator, Mapping
@@ -363,7 +364,7 @@ class PeerClient:
             yield
         except (aiohttp.ClientError, OSError, TimeoutError, asyncio.IncompleteReadError) as error:
             self.directory.invalidate(member)
-            raise PeerUnreachable(f"{member}: {type(error).__name__}: {error}"[:300]) from error
+            raise PeerUnreachable(f"{member}: {_describe(error)}"[:300]) from error
 
 
 def _timeout(stall_seconds: float, total_seconds: float | None = None) -> aiohttp.ClientTimeout:
@@ -386,3 +387,10 @@ def _validate_range(response: aiohttp.ClientResponse, start: int, stop: int) -> 
         f"unexpected response to a request for bytes {start} to {stop}: status {response.status}, "
         f"range {byte_range[:40]!r}"
     )
+
+
+def _describe(error: Exception) -> str:
+    """Return the reason for a failed request. aiohttp's own text for a failed connection names Python objects."""
+    if type(error) is aiohttp.ClientConnectorError and (error.errno or 0) > 0:
+        return f"cannot connect to {error.host}:{error.port}: {os.strerror(error.errno or 0).lower()}"
+    return f"{type(error).__name__}: {error}"

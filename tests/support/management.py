@@ -116,6 +116,7 @@ async def managed_node(
             read=read,
             state=node.state_reader,
             proposer=proposer,
+            registry=node.registry,
             resources=ResourceService(
                 (*KINDS, *kinds), read=read, proposer=proposer, keyring=keyring, local=local, cluster=cluster
             ),
@@ -142,6 +143,24 @@ def api_client(app: Any, address: str = "127.0.0.1") -> httpx.AsyncClient:
 def document(kind: str, name: str, spec: Json | None = None, **fields: Any) -> Json:
     """Return a resource document."""
     return {"kind": kind, "name": name, "spec": spec or {}, **fields}
+
+
+def drill_summary(**fields: Any) -> Json:
+    """Return the summary of a drill that passed, as `POST /drill-reports` takes it. `fields` replace its fields."""
+    return {
+        "drill": "region-loss",
+        "passed": True,
+        "started": "2026-01-01T00:00:00.000Z",
+        "seconds": 40.5,
+        "pull_rto_seconds": 1.5,
+        "push_rto_seconds": 4.5,
+        "acknowledged_pushes": 120,
+        "lost_tags": 0,
+        "unavailable_blobs": 0,
+        "objectives": [{"name": "Push recovery time (RTO)", "measured": "4.5 s", "limit": "15 s", "passed": True}],
+        "faults": [{"title": "kill eu", "phases": {"detection": 2.0, "lease expiry": 2.5}}],
+        "errors": [],
+    } | fields
 
 
 def problems(response: httpx.Response, status: int = 400) -> dict[str, str]:

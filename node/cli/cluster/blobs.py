@@ -13,8 +13,8 @@ import click
 from consensus.system import clock
 from node.cli.client import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiUnavailable, pass_client
 from node.cli.output import json_option, row_of, show_json, show_table, warn
-from node.cli.progress import format_duration, format_size
 from node.schemas.api import ApiRequest
+from node.units import format_duration, format_size
 
 if TYPE_CHECKING:
     from node.features.blob_safety.api import AffectedImage

@@ -20,8 +20,8 @@ from node.cli.client import (
     pass_client,
 )
 from node.cli.output import json_option, row_of, show_json, show_table
-from node.cli.progress import format_duration, format_size
 from node.schemas.api import ApiRequest
+from node.units import format_duration, format_size
 
 if TYPE_CHECKING:
     from node.features.blob_safety.api import BlobSafety

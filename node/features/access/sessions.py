@@ -12,7 +12,7 @@ from consensus.model.spec import ResourceName
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
 from node.auth.credentials import Credential, new_id
-from node.auth.kinds import CLUSTER_ACTIONS, ROBOT, ActionName
+from node.auth.kinds import CLUSTER_ACTIONS, REPOSITORY_ACTIONS, ROBOT, ActionName
 from node.auth.principal import Principal
 from node.auth.providers.identity import DeviceAuthorization
 from node.auth.providers.kinds import OIDC_PROVIDER
@@ -39,12 +39,14 @@ class CallerIdentity(Schema, frozen=True):
         username: The name with which the principal logs in, or "" if it is not an account.
         groups: Its groups, as subjects of role bindings.
         authentication: Whether the caller logged in. It is false on the node's socket and with auth.mode "none".
+        actions: The actions that the caller is granted, on the cluster or on at least one repository.
     """
 
     principal: str
     username: str
     groups: tuple[str, ...]
     authentication: bool
+    actions: tuple[str, ...] = ()
 
 
 class PermissionQuery(ApiRequest, frozen=True):
@@ -98,12 +100,13 @@ class AuthorizationUrl(Schema, frozen=True):
 
 @operation("GET", "/auth/identity", Action.CONNECT)
 async def get_identity(services: Services, _: ApiRequest) -> CallerIdentity:
-    """Get the caller's name and groups."""
+    """Get the caller's name, groups and actions."""
     caller = services.caller
+    actions = (*filter(caller.allows_some, sorted(REPOSITORY_ACTIONS)), *filter(caller.allows, sorted(CLUSTER_ACTIONS)))
     if isinstance(caller, Principal) and caller.account:
         username, groups = caller.account.login_name, caller.grants.groups
-        return CallerIdentity(principal=caller.name, username=username, groups=groups, authentication=True)
-    return CallerIdentity(principal=caller.name, username="", groups=(), authentication=False)
+        return CallerIdentity(caller.name, username, groups, authentication=True, actions=actions)
+    return CallerIdentity(caller.name, "", (), authentication=False, actions=actions)
 
 
 @operation("GET", "/auth/permission", Action.CONNECT, NotFound)

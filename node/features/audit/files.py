@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, BinaryIO
 
 import msgspec
 from msgspec import Meta
@@ -85,10 +85,25 @@ def _lines(file: Path, position: Position, since_ms: int) -> Iterator[tuple[int,
     """Yield the offset and content of each line after `position`, except for one that is still being written."""
     with suppress(FileNotFoundError), file.open("rb") as stream:
         if 1000 * file.stat().st_mtime + MAX_DELAY_MS >= since_ms:
-            offset = stream.seek(min(position[1], file.stat().st_size) if int(file.stem) == position[0] else 0)
+            size = file.stat().st_size
+            start = min(position[1], size) if int(file.stem) == position[0] else 0
+            offset = stream.seek(_skip_older(stream, start, size, timestamp(max(since_ms - MAX_DELAY_MS, 0))))
             while (line := stream.readline(MAX_LINE_BYTES)).endswith(b"\n") or len(line) == MAX_LINE_BYTES:
                 yield offset, line
                 offset += len(line)
+
+
+def _skip_older(stream: BinaryIO, start: int, stop: int, time: str) -> int:
+    """Return the offset of a line shortly before the first record at `time`, by bisection between two offsets."""
+    while stop - start > 4 * MAX_LINE_BYTES:
+        middle = stream.seek((start + stop) // 2)
+        offset = middle + len(stream.readline(MAX_LINE_BYTES))
+        try:
+            is_older = _decode(stream.readline(MAX_LINE_BYTES)).time < time
+        except DECODE_ERRORS:
+            is_older = False
+        start, stop = (offset, stop) if is_older else (start, middle)
+    return start
 
 
 async def expire_files(context: ControllerContext) -> None:

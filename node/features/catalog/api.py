@@ -105,18 +105,7 @@ async def list_repositories(services: Services, query: RepositoryQuery) -> Page[
             break
         after, batch_size = batch[-1].name, MAX_PAGE_SIZE
         await asyncio.sleep(0)
-    items = [
-        RepositorySummary(
-            name=row.name,
-            tags=row.tags,
-            manifests=row.manifests,
-            size_bytes=row.size_bytes,
-            created=timestamp(row.created_ms),
-            updated=timestamp(row.updated_ms),
-        )
-        for row in rows
-    ]
-    return page_of(items, query.limit, lambda item: item.name)
+    return page_of([*map(repository_summary, rows)], query.limit, lambda item: item.name)
 
 
 @operation("GET", "/repositories/{repository}/tags", Action.PULL, NotFound)
@@ -125,18 +114,7 @@ async def list_tags(services: Services, query: TagQuery) -> Page[TagSummary]:
     rows = await services.read(
         lambda txn: catalog.tags(txn, require_repository(txn, query.repository), query.after, query.limit + 1)
     )
-    items = [
-        TagSummary(
-            name=row.name,
-            digest=str(Digest.from_bytes(row.digest)),
-            media_type=row.media_type,
-            size_bytes=row.image_bytes,
-            updated=timestamp(row.time_ms),
-            updated_by=row.actor,
-        )
-        for row in rows
-    ]
-    return page_of(items, query.limit, lambda item: item.name)
+    return page_of([*map(tag_summary, rows)], query.limit, lambda item: item.name)
 
 
 @operation("GET", "/repositories/{repository}/manifests", Action.PULL, NotFound)
@@ -161,6 +139,30 @@ async def list_manifests(services: Services, query: ManifestQuery) -> Page[Manif
         for row in page.items
     )
     return Page(items=items, next=page.next)
+
+
+def repository_summary(row: catalog.ListedRepository) -> RepositorySummary:
+    """Return a repository as the API shows it."""
+    return RepositorySummary(
+        name=row.name,
+        tags=row.tags,
+        manifests=row.manifests,
+        size_bytes=row.size_bytes,
+        created=timestamp(row.created_ms),
+        updated=timestamp(row.updated_ms),
+    )
+
+
+def tag_summary(row: catalog.ListedTag) -> TagSummary:
+    """Return a tag as the API shows it."""
+    return TagSummary(
+        name=row.name,
+        digest=str(Digest.from_bytes(row.digest)),
+        media_type=row.media_type,
+        size_bytes=row.image_bytes,
+        updated=timestamp(row.time_ms),
+        updated_by=row.actor,
+    )
 
 
 def require_repository(txn: ReadTxn, name: str) -> int:

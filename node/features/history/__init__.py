@@ -6,5 +6,5 @@ from node.management.feature import Feature
 FEATURE = Feature(
     kinds=(retention.HISTORY_POLICY,),
     controllers=(retention.CONTROLLER,),
-    operations=(events.list_events, events.list_tag_history, rollback.roll_back_tags),
+    operations=(events.list_events, events.list_recent_events, events.list_tag_history, rollback.roll_back_tags),
 )

@@ -20,6 +20,7 @@ from consensus.system import clock
 from node.access import ALL_REPOSITORIES, AccessDenied, Action, Caller, RateLimited
 from node.errors import Gone, InvalidRequest, NotFound, Problem, RegistryError
 from node.features.catalog.api import require_repository
+from node.features.catalog.search import read_in_background
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.lease_reads import read_options
@@ -44,6 +45,16 @@ class EventQuery(ApiRequest, frozen=True):
     ] = ""
     repositories: Annotated[_Filter, Meta(description="A glob that the event's repository must match.")] = ""
     types: Annotated[_Filter, Meta(description="A glob that the event's type must match, such as `tag.*`.")] = ""
+    limit: Limit = 100
+
+
+class RecentEventQuery(ApiRequest, frozen=True):
+    """A request for a page of events, newest first."""
+
+    repositories: Annotated[_Filter, Meta(description="A glob that the event's repository must match.")] = ""
+    types: Annotated[_Filter, Meta(description="A glob that the event's type must match, such as `tag.*`.")] = ""
+    actor: Annotated[_Filter, Meta(description="The event's actor, such as `user:alice`.")] = ""
+    after: NumberCursor = ""
     limit: Limit = 100
 
 
@@ -125,6 +136,23 @@ async def list_events(services: Services, query: EventQuery) -> EventPage:
     inspect.
     """
     return await services.read(partial(_read_page, services.caller, query))
+
+
+@operation("GET", "/events/recent", Action.INSPECT, delegated=Action.PULL)
+async def list_recent_events(services: Services, query: RecentEventQuery) -> Page[EventRecord]:
+    """List the events that the caller may see, newest first. A page can be empty although `next` is set."""
+    read = partial(
+        events.recent_events,
+        before=int(query.after) if query.after else None,
+        limit=query.limit,
+        repositories=query.repositories,
+        types=query.types,
+        actor=query.actor,
+        is_visible=partial(_is_visible, services.caller),
+    )
+    found, cursor = await read_in_background(services, read)
+    items = tuple(_to_record(services.caller, each) for each in found)
+    return Page(items=items, next=None if cursor is None else str(cursor))
 
 
 @operation("GET", "/repositories/{repository}/tags/{tag}/history", Action.PULL, NotFound)

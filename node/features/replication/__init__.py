@@ -10,6 +10,7 @@ FEATURE = Feature(
         api.get_cluster_replication,
         api.get_blob,
         api.get_image,
+        api.locate_images,
         api.fetch_image,
         api.get_replication_policy,
         api.plan_replication_policy,

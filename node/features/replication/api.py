@@ -13,7 +13,7 @@ from node.errors import NotFound, TooLarge
 from node.features.replication.status import ReplicationStatus
 from node.management.operation import operation
 from node.management.services import Services
-from node.schemas.api import ApiRequest, Repository
+from node.schemas.api import ApiRequest, Page, Repository
 from node.schemas.replication import (
     MAX_MEMBERS,
     BlobStatus,
@@ -55,6 +55,15 @@ class FetchImageRequest(ImageQuery, frozen=True):
     members: Annotated[tuple[Annotated[str, Meta(max_length=63)], ...], Meta(max_length=MAX_MEMBERS)] | None = None
 
 
+class LocationsQuery(ApiRequest, frozen=True):
+    """A request about several images of one repository."""
+
+    repository: Repository
+    digests: Annotated[
+        str, Meta(max_length=7200, description="The digests of up to 100 manifests, separated by commas.")
+    ]
+
+
 class PlanRequest(ApiRequest, frozen=True):
     """A replication policy to evaluate without activating it."""
 
@@ -83,6 +92,17 @@ async def get_blob(services: Services, query: BlobQuery) -> BlobStatus:
 async def get_image(services: Services, query: ImageQuery) -> ImageStatus:
     """Get each member's replication progress for an image, including the children of an index. This fetches nothing."""
     return await ReplicationStatus(services).image(*query.parse())
+
+
+@operation("GET", "/repositories/{repository}/locations", Action.PULL)
+async def locate_images(services: Services, query: LocationsQuery) -> Page[ImageStatus]:
+    """Get the replication progress of several images at once. This fetches nothing.
+
+    An image is left out if it does not exist, or once the images have more than 5,000 blobs in total.
+    """
+    digests = [Digest.parse(each) for each in dict.fromkeys(query.digests.split(","))]
+    images = await ReplicationStatus(services).images(RepositoryName.parse(query.repository), digests)
+    return Page(items=tuple(images), next=None)
 
 
 @operation("POST", f"/replication/{_IMAGE}", Action.PUSH, NotFound, status=202)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import msgspec
@@ -42,6 +42,8 @@ from node.schemas.replication import (
 from replication.placement.pull_model import tag_pattern_of
 from replication.placement.rules import allows_prefetch, denied_regions
 from replication.placement.scan import placement_of
+
+MAX_LOCATED_BLOBS = 5000
 
 
 class ReplicationStatus:
@@ -91,16 +93,36 @@ class ReplicationStatus:
             TooLarge: the image references more than MAX_IMAGE_BLOBS blobs.
         """
         digest, digests = await self._resolve_image(repository, reference)
-        recorded = await self.local.lookup_blobs(digests)
-        blobs = [_blob_details(each, result) for each, result in recorded.items()]
-        replies = await self._cluster.presence(list(recorded))
-        return ImageStatus(
-            repository=str(repository),
-            digest=str(digest),
-            blobs=len(blobs),
-            size_bytes=sum(blob.size_bytes for blob in blobs),
-            members=tuple(member_image_status(reply, blobs, replies) for reply in replies),
-        )
+        return (await self._progress(repository, {digest: digests}))[0]
+
+    async def images(self, repository: RepositoryName, digests: Sequence[Digest]) -> list[ImageStatus]:
+        """Return the progress of those images that exist and fit within MAX_LOCATED_BLOBS, in one round trip."""
+
+        def read(txn: ReadTxn) -> dict[Digest, list[Digest]]:
+            found, remaining = {}, MAX_LOCATED_BLOBS
+            for digest in (each for each in digests if txn.resolve(repository, each)):
+                blobs = txn.image_blobs(repository, digest, MAX_LOCATED_BLOBS + 1)
+                if (remaining := remaining - len(blobs)) < 0:
+                    break
+                found[digest] = [blob for blob, _ in blobs]
+            return found
+
+        return await self._progress(repository, await self.local.read(read))
+
+    async def _progress(self, repository: RepositoryName, images: dict[Digest, list[Digest]]) -> list[ImageStatus]:
+        recorded = await self.local.lookup_blobs([*{each: None for digests in images.values() for each in digests}])
+        denied = await self.local.read(lambda txn: denied_regions(txn.policy().policy, repository.value))
+        replies, statuses = await self._cluster.presence(list(recorded)), []
+        for digest, digests in images.items():
+            blobs = [_blob_details(each, recorded[each]) for each in digests if each in recorded]
+            members = tuple(
+                msgspec.structs.replace(member_image_status(reply, blobs, replies), denied=reply.region in denied)
+                for reply in replies
+            )
+            size_bytes = sum(blob.size_bytes for blob in blobs)
+            statuses.append(ImageStatus(str(repository), str(digest), len(blobs), size_bytes, members))
+            await asyncio.sleep(0)
+        return statuses
 
     async def fetch_image(
         self, repository: RepositoryName, reference: Reference, members: Collection[str] | None

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import json
+import socket
 from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
 
+import msgspec
 import pytest
 
+from chaos.drills import session
 from chaos.drills.analysis import ClientOutage, DrillReport, FaultRecord, RunRecord, analyze, find_outages
 from chaos.drills.probes import Attempt, CanaryImage, ProbeKind
-from chaos.drills.report import write_reports
+from chaos.drills.report import summarize, write_reports
 from chaos.drills.routing import Route
 from chaos.drills.spec import Drill, Fault, Objectives
+from chaos.drills.targets import Target
+from node.cli.client import ApiClient
+from node.features.drills.api import DrillFault, DrillObjective, DrillSummary
 
 pytestmark = pytest.mark.fast
 
@@ -97,3 +103,30 @@ def test_reports_escape_text_and_compare_with_earlier_runs(tmp_path: Path) -> No
     assert (report["passed"], report["rto_seconds"]) == (False, {"pull": 4, "push": 8})
     failed = ElementTree.parse(tmp_path / "junit.xml").findall(".//testcase[failure]")
     assert [each.get("name") for each in failed] == ["pull_rto_seconds", "completed"]
+
+
+def test_summary_has_readable_labels_and_the_phases_of_the_longest_outage() -> None:
+    summary = summarize(judge(leader_loss(), push_rto_seconds=5))
+    assert (summary.passed, summary.pull_rto_seconds, summary.push_rto_seconds) == (False, 4, 8)
+    assert summary.objectives[0] == DrillObjective("Push recovery time (RTO)", "8 s", "5 s", passed=False)
+    assert summary.faults == (
+        DrillFault("kill eu", {"detection": 2, "election": 1, "lease expiry": 4.5, "other": 0.5}),
+    )
+
+
+def test_summary_fits_the_limits_of_the_api_and_omits_hooks() -> None:
+    run, hook = leader_loss(), Fault(action="hook", start="cut --token secret", stop="mend")
+    run.errors += ["aborted: `cut --token secret` exited with code 1: bad secret", *["x" * 1000] * 20]
+    report = analyze(Drill(name="test", faults=(hook,)), run, "2026-01-01T00:00:00.000Z", TARGET)
+    summary = msgspec.json.decode(msgspec.json.encode(summarize(report)), type=DrillSummary)
+    assert summary.errors[0] == "aborted: a hook failed; see the runner's report"
+
+
+async def test_cluster_that_hangs_or_is_down_only_gives_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(session, "RECORD_SECONDS", 0.2)
+    report = judge(leader_loss())
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        target = Target(ApiClient(f"http://127.0.0.1:{silent.getsockname()[1]}"))
+        assert await session.record_summary(target, report)
+    assert await session.record_summary(target, report)
+    target.close()

@@ -20,8 +20,8 @@ from chaos.harness.node import NodeProcess
 from chaos.harness.ports import free_ports
 from consensus.system import clock
 from node.cli.client import parse_image
-from node.cli.progress import format_duration, format_size
 from node.cli.replication import parse_duration
+from node.units import format_duration, format_size
 from tests.support.cli import MERIDIAN, clean_environment, meridian
 from tests.support.nodes import replication_status, running_cluster, running_node
 from tests.support.oci_client import push_blob, push_image, push_layers
@@ -220,10 +220,10 @@ def test_status_and_wait_report_an_unreachable_region(regions: IsolatedRegions) 
     eventually(lambda: regions.clients[EU].get("/v2/team/app/manifests/gone").status_code == 200)
     status = ReplicationCommand(regions, EU, "status", "--all")
     assert status.code == 3
-    assert "us-1 [us]: ClientConnectorError" in status.out
+    assert "us-1 [us]: cannot connect to" in status.out
     unreachable = ReplicationCommand(regions, EU, "wait", "team/app:gone", "--regions", "us", "--timeout", "3")
     assert (unreachable.code, unreachable.out) == (3, "")
-    assert "  us-1 [us]: unreachable: ClientConnectorError" in unreachable.error
+    assert "  us-1 [us]: unreachable: cannot connect to" in unreachable.error
     incomplete = ReplicationCommand(regions, EU, "wait", "team/app:gone", "--regions", "ap", "--timeout", "12")
     assert incomplete.code == 3
     assert f"{digest} (400 B): fetch failed " in incomplete.error

@@ -124,6 +124,9 @@ def test_drill_with_a_tight_objective_fails_restarts_the_region_and_cleans_up(ma
     assert (result["errors"], result["anomalies"], result["rpo"]["lost_blobs"]) == ([], [], 0)
     assert min(result["rpo"]["acknowledged_pushes"], result["checked_operations"], result["failback_seconds"]) > 0
     assert (health(machine, 3), canary_tags(machine)) == (200, [])
+    with machine.client(2) as client:
+        records = client.get("/api/v1/drill-reports", auth=("admin", machine.cluster.admin_password())).json()["items"]
+    assert (records[0]["report"]["started"], records[0]["report"]["passed"]) == (result["started"], False)
 
 
 @pytest.mark.slow

@@ -26,7 +26,7 @@ from node.features.access import FEATURE as ACCESS
 from node.features.enabled import KINDS, OPERATIONS
 from node.management.operation import PREFIX
 from tests.support.identity.issuer import CLIENT_ID, running_issuer
-from tests.support.management import document
+from tests.support.management import document, drill_summary
 from tests.support.nodes import running_node, wait_until_ready
 from tests.support.oci_client import push_blob, push_image
 from tests.support.seeds import SEED, examples
@@ -191,6 +191,19 @@ def check_image_operations(call: ValidatingClient, manifest: bytes, layer: str) 
     call("POST /rollbacks", 409, rollback | {"plan": "outdated"})
 
 
+def check_catalog_operations(call: ValidatingClient, manifest: bytes) -> None:
+    """Find and describe the image, and then delete its tag."""
+    image, repository = "/images/{repository}/manifests/{reference}", "/repositories/{repository}"
+    locations = f"{repository}/locations?digests={digest_of(manifest)}"
+    for path in ("/search/repositories", "/search/tags?text=v1", f"{repository}/images", locations):
+        assert len(call(f"GET {path}", 200, **APP)["items"]) == 1
+    assert call("GET /events/recent", 200)["items"]
+    assert call(f"GET {image}", 200, **APP)["summary"]["digest"] == digest_of(manifest)
+    call(f"DELETE {image}?digest=sha256:{'0' * 64}", 409, **APP)
+    call(f"DELETE {image}", 200, **APP)
+    call(f"GET {image}", 404, **APP)
+
+
 def check_policy_operations(call: ValidatingClient) -> None:
     policy = {"rules": [{"name": "all", **RULE["spec"]}]}
     assert call("GET /replication/policy", 200)["version"] == 0
@@ -245,6 +258,8 @@ def check_fault_operations(call: ValidatingClient) -> None:
     assert call("GET /faults", 200)["faults"]
     call(f"DELETE {fault}", 404, region="zz")
     assert not call(f"DELETE {fault}", 200, region="eu")["faults"]
+    record = call("POST /drill-reports", 200, {"report": drill_summary()})
+    assert call("GET /drill-reports", 200)["items"] == [record]
 
 
 def check_membership_operations(call: ValidatingClient, pair: ProcessCluster) -> None:
@@ -285,6 +300,7 @@ def test_every_operation_of_a_cluster_responds_as_documented(pair: ProcessCluste
         check_image_operations(call, manifest, layer)
         check_policy_operations(call)
         check_audit_operations(call)
+        check_catalog_operations(call, manifest)
         check_region_operations(call)
         check_fault_operations(call)
 

@@ -286,6 +286,7 @@ def _management_services(spec: ProcessSpec, node: ClusterNode, stack: AsyncExitS
         read=read,
         state=node.state_reader,
         proposer=proposer,
+        registry=node.registry,
         resources=ResourceService(KINDS, read=read, proposer=proposer, keyring=keyring, local=local, cluster=cluster),
         local=local,
         cluster=cluster,

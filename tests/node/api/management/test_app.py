@@ -20,7 +20,7 @@ from node.errors import StateUnconfirmed
 from node.features.enabled import OPERATIONS
 from node.management.operation import PREFIX, Operation
 from node.pki.ca import CertificateAuthority
-from tests.support.management import ManagedNode, api_client, document, managed_node, problems
+from tests.support.management import ManagedNode, api_client, document, drill_summary, managed_node, problems
 from tests.support.waiting import until
 
 JSON_TYPE = {"content-type": "application/json"}
@@ -36,6 +36,7 @@ FIELDS: dict[str, Any] = {
     "tag": "v1",
     "tags": "v1",
     "digest": f"sha256:{'0' * 64}",
+    "digests": f"sha256:{'0' * 64}",
     "kind": "UpgradePolicy",
     "name": "default",
     "spec": {},
@@ -55,6 +56,7 @@ FIELDS: dict[str, Any] = {
     "state": "state",
     "certificate": CA["ca.crt"].decode(),
     "key": CA["ca.key"].decode(),
+    "report": drill_summary(),
     "resources": [document("UpgradePolicy", "default")],
 }
 
@@ -119,7 +121,7 @@ async def test_request_is_authorized_before_it_is_parsed(data_dir: Path) -> None
 
 def test_no_operation_that_can_write_needs_only_a_read_permission() -> None:
     writers = [each for each in OPERATIONS if each.method != "GET"]
-    assert {each.permission for each in writers} <= {Action.MANAGE, Action.DRILL, Action.PUSH, *NO_ROLE}
+    assert {each.permission for each in writers} <= {Action.MANAGE, Action.DRILL, Action.PUSH, Action.DELETE, *NO_ROLE}
     assert {each.delegated for each in writers} <= {None, Action.GRANT, Action.DELETE}
     assert {each.name for each in writers if each.permission in NO_ROLE} == {
         *("start_authorization", "start_device_login", "log_out"),  # These concern only the caller's own account.

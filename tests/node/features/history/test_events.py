@@ -77,3 +77,18 @@ async def test_stream_ends_instead_of_skipping_trimmed_events(api: ManagedNode) 
     await api.node.push_image("team/app", "v1")
     await api.node.proposer.propose(TrimEvents(1, 0))
     assert await anext(stream, None) is None
+
+
+@pytest.mark.parametrize("scanned", [1, 1000])
+async def test_recent_events_are_filtered_and_paged_newest_first(
+    api: ManagedNode, monkeypatch: pytest.MonkeyPatch, scanned: int
+) -> None:
+    for number in range(14):
+        await api.node.push_image("other" if number % 13 else "team/app", f"v{number}", str(number))
+    newest_first = (await api.get("/events"))["items"][::-1]
+    monkeypatch.setattr("consensus.state.events.MAX_SCANNED", scanned)
+    for limit in (1, 5, len(newest_first)):
+        assert await api.items("/events/recent", limit=limit) == newest_first
+    found = await api.items("/events/recent", repositories="team/*", types="tag.*", actor=newest_first[0]["actor"])
+    assert [each["tag"] for each in found] == ["v13", "v0"]
+    assert await api.items("/events/recent", actor="user:absent") == await api.items("/events/recent", after="0") == []

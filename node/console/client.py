@@ -1,0 +1,96 @@
+"""The console's client of the management API and the token endpoint. Its requests do not leave the process."""
+
+from __future__ import annotations
+
+import asyncio
+from urllib.parse import quote, urlencode
+
+import msgspec
+from starlette.types import ASGIApp, Message, Scope
+
+from consensus.model.names import RepositoryName
+from node.management.operation import Operation, Q, R
+from node.schemas.api import ErrorDetail, ErrorResponse
+
+# The browser's headers that identify the client. With them, the API treats the request as if the browser had sent it.
+_PASSED_HEADERS = (b"host", b"origin", b"forwarded", b"x-forwarded-", b"x-real-ip", b"user-agent")
+
+
+class Refusal(Exception):
+    """The API or the console has refused a request. `status` is the HTTP status."""
+
+    def __init__(self, status: int, *problems: ErrorDetail | str) -> None:
+        self.status = status
+        self.problems = [ErrorDetail("INVALID", each) if isinstance(each, str) else each for each in problems]
+        super().__init__("; ".join(each.message for each in self.problems))
+
+
+class SessionTokens(msgspec.Struct, frozen=True):
+    """A response of the token endpoint. `expires_in` is the lifetime of the access token in seconds."""
+
+    access_token: str
+    expires_in: int
+    refresh_token: str = ""
+
+
+class ConsoleClient:
+    """A client that acts for the browser request `scope`. Its methods raise Refusal if a response is an error.
+
+    Attributes:
+        authorization: The Authorization header that is sent, or "".
+        stale_seconds: The greatest age of a response that a region without a quorum has marked as stale, or None.
+    """
+
+    def __init__(self, app: ASGIApp, scope: Scope, request_id: str) -> None:
+        self.authorization = ""
+        self.stale_seconds: int | None = None
+        self._app, self._scope = app, scope
+        self._headers = [each for each in scope["headers"] if each[0].startswith(_PASSED_HEADERS)]
+        self._headers.append((b"x-request-id", request_id.encode()))
+
+    async def call(self, operation: Operation[Q, R], request: Q) -> R:
+        """Run an operation.
+
+        Raises:
+            InvalidName: the request's repository is malformed.
+        """
+        fields, path = msgspec.to_builtins(request), operation.path
+        for name in operation.path_parameters:
+            value = fields.pop(name)
+            if name == "repository":
+                RepositoryName.parse(value)
+            elif not value or "/" in value or not value.isprintable():  # The path could match another operation.
+                raise Refusal(400, f"the {name} is missing or malformed")
+            path = path.replace(f"{{{name}}}", value, 1)
+        body, query = (msgspec.json.encode(fields), "") if operation.has_body else (b"", urlencode(fields))
+        return msgspec.json.decode(await self._send(operation.method, path, query, body), type=operation.response_type)
+
+    async def request_tokens(self, grant_type: str, **fields: str) -> SessionTokens:
+        """Log in or renew a login, and use the new access token from now on."""
+        form = {"grant_type": grant_type, "scope": "registry:api:*", "access_type": "offline", **fields}
+        tokens = msgspec.json.decode(
+            await self._send("POST", "/token", "", urlencode(form).encode()), type=SessionTokens
+        )
+        self.authorization = f"Bearer {tokens.access_token}"
+        return tokens
+
+    async def _send(self, method: str, path: str, query: str, body: bytes) -> bytes:
+        content_type = b"application/x-www-form-urlencoded" if path == "/token" else b"application/json"
+        headers = [*self._headers, (b"content-type", content_type)]
+        headers += [(b"authorization", self.authorization.encode())] if self.authorization else []
+        target = {"path": path, "raw_path": quote(path).encode(), "query_string": query.encode()}
+        scope = {**self._scope, **target, "method": method, "headers": headers}
+        incoming, sent = asyncio.Queue[Message](), list[Message]()
+        incoming.put_nowait({"type": "http.request", "body": body})
+
+        async def send(message: Message) -> None:
+            sent.append(message)
+
+        # A task of its own keeps the context variables of this request apart from those of the others.
+        await asyncio.ensure_future(self._app(scope, incoming.get, send))
+        start, content = sent[0], b"".join(each.get("body", b"") for each in sent[1:])
+        if age := dict(start["headers"]).get(b"meridian-stale"):
+            self.stale_seconds = max(int(age), self.stale_seconds or 0)
+        if start["status"] >= 400:
+            raise Refusal(start["status"], *msgspec.json.decode(content, type=ErrorResponse).errors)
+        return content

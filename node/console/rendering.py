@@ -1,0 +1,91 @@
+"""The templates, their filters and the static files. Templates escape every value, and none is marked as safe.
+
+The files are read on import, so that an upgrade of the installed package cannot change a running node's pages.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+import jinja2
+
+from consensus.system import clock
+from consensus.version import RELEASE
+from node.telemetry.logs import timestamp
+from node.units import format_duration, format_size
+
+STATIC_FILES = {file.name: file.read_bytes() for file in sorted(Path(__file__).with_name("static").iterdir())}
+STATIC_VERSION = hashlib.sha256(b"".join(STATIC_FILES.values())).hexdigest()[:12]
+
+_TIME_UNITS = (("year", 365 * 86_400), ("month", 30 * 86_400), ("day", 86_400), ("hour", 3600), ("minute", 60))
+
+
+def image_path(repository: str, reference: str) -> str:
+    """Return the path below /ui of the page of a tag or digest."""
+    return f"/images/{repository}{'@' if ':' in reference else ':'}{reference}"
+
+
+def short_digest(digest: str) -> str:
+    """Return the algorithm and the first twelve hex digits of a digest."""
+    return digest[:19]
+
+
+def plural(count: int, noun: str) -> str:
+    """Return a count with its noun, such as "2 tags"."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def relative_time(time: str) -> str:
+    """Format an RFC 3339 time as, for example, "3 hours ago" or "in 2 days"."""
+    seconds = clock.wall_ms() / 1000 - datetime.fromisoformat(time).timestamp()
+    for unit, length in _TIME_UNITS:
+        if abs(seconds) >= length:
+            amount = plural(round(abs(seconds) / length), unit)
+            return f"{amount} ago" if seconds > 0 else f"in {amount}"
+    return "just now" if seconds > -5 else "within a minute"
+
+
+def pull_command(image: Any, host: str, repository: str, reference: str) -> str:
+    """Return the command that pulls an `ImageSummary` by a tag or digest, with the client that suits its kind."""
+    name, is_digest = f"{host}/{repository}", ":" in reference
+    if image.kind == "chart":
+        return f"helm pull oci://{name}{'@' if is_digest else ' --version '}{reference.replace('_', '+')}"
+    client = "docker" if image.kind == "image" else "oras"
+    if image.kind == "model" and "vnd.docker." in image.artifact_type:
+        client = "docker model" if "vnd.docker.ai." in image.artifact_type else "ollama"
+    return f"{client} pull {name}{'@' if is_digest else ':'}{reference}"
+
+
+_environment = jinja2.Environment(
+    loader=jinja2.DictLoader(
+        {file.stem: file.read_text("utf-8") for file in Path(__file__).with_name("templates").iterdir()}
+    ),
+    autoescape=True,
+    undefined=jinja2.StrictUndefined,
+    trim_blocks=True,
+    lstrip_blocks=True,
+)
+_environment.filters |= {
+    "size": format_size,
+    "duration": format_duration,
+    "short": short_digest,
+    "plural": plural,
+    "relative": relative_time,
+    "timestamp": timestamp,
+    "sentence": lambda text: text[:1].upper() + text[1:] + ("" if text.endswith(".") else "."),
+}
+_environment.tests["within"] = lambda field, key: field == key or field.startswith((f"{key}.", f"{key}["))
+_environment.globals |= {
+    "image_path": image_path,
+    "pull_command": pull_command,
+    "release": RELEASE,
+    "static_version": STATIC_VERSION,
+}
+
+
+def render(template: str, **values: Any) -> str:
+    """Render a template, which is named without its suffix."""
+    return _environment.get_template(template).render(values)

@@ -1,0 +1,129 @@
+"""The declaration of a page, and the `View` through which its handler reads the request and responds."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, Literal, TypeVar
+from urllib.parse import urlencode
+
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, RedirectResponse, Response
+
+from consensus.system import entropy
+from node.config.schema import Config
+from node.console import rendering
+from node.console.client import ConsoleClient, Refusal
+from node.console.session import BrowserSession
+from node.features.access.sessions import CallerIdentity
+from node.schemas.api import ErrorDetail
+
+PREFIX = "/ui"
+FIRST_RENDER_SECONDS = 0.1
+
+T = TypeVar("T")
+
+
+@dataclass
+class View:
+    """One request of a browser. Templates get it as `view`.
+
+    Attributes:
+        origin: The scheme and host that the browser uses.
+        identity: The user, or None before a login.
+        form: The fields of a POST request.
+        refusal: The reason why the form was refused, if its page is being shown again.
+        nonce: The value with which the Content-Security-Policy admits this response's script and style sheet.
+    """
+
+    request: Request
+    config: Config
+    origin: str
+    api: ConsoleClient
+    session: BrowserSession
+    identity: CallerIdentity | None = None
+    form: dict[str, str] = field(default_factory=dict)
+    refusal: Refusal | None = None
+    nonce: str = field(default_factory=lambda: entropy.token_bytes(16).hex())
+
+    def __getitem__(self, name: str) -> str:
+        """Return a parameter from the path, the form or the query string, or ""."""
+        value: str = self.request.path_params.get(name) or self.form.get(name, self.request.query_params.get(name, ""))
+        return value
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the page's script is asking for an update of a page that is already shown."""
+        return "meridian-live" in self.request.headers
+
+    @property
+    def host(self) -> str:
+        """The registry's name in image references."""
+        return (self.config.http.external_url.rstrip("/") or self.origin).partition("://")[2]
+
+    @property
+    def problems(self) -> list[ErrorDetail]:
+        """The problems of `refusal`."""
+        return self.refusal.problems if self.refusal else []
+
+    def can(self, *actions: str) -> bool:
+        """Return whether the user has one of the actions somewhere. This only hides controls that would be refused."""
+        return self.identity is not None and any(each in self.identity.actions for each in actions)
+
+    def number(self, name: str) -> int:
+        """Return a parameter that must be a whole number, or raise Refusal."""
+        if not (self[name].isascii() and self[name].isdigit() and len(self[name]) <= 18):
+            raise Refusal(400, f"{name} must be a whole number")
+        return int(self[name])
+
+    def link(self, **changes: object) -> str:
+        """Return a link to this page with some query parameters changed. It leads to the first page of a list."""
+        parameters = {**self.request.query_params, "after": "", **changes}
+        return "?" + urlencode({name: value for name, value in parameters.items() if value})
+
+    async def soon(self, call: Awaitable[T]) -> T | None:
+        """Await a call that involves other regions. If it delays the first render, a live update gets it instead."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None if self.is_live else FIRST_RENDER_SECONDS):
+                return await call
+        return None
+
+    def render(self, template: str, **values: Any) -> Response:
+        """Respond with a page."""
+        status = self.refusal.status if self.refusal else 200
+        return HTMLResponse(rendering.render(template, view=self, **values), status)
+
+    def redirect(self, path: str, message: str = "") -> Response:
+        """Send the browser to a path below /ui, where it shows the message once."""
+        if message:
+            self.session.set("message", message[:600], 60)
+        return RedirectResponse(PREFIX + path, 303)
+
+    def confirm(self, question: str, button: str, back: str, consequences: Sequence[str]) -> Response | None:
+        """Return a page that asks the user to confirm the form, or None if the user has just done so."""
+        if self.form.get("confirmed"):
+            return None
+        return self.render("confirm", question=question, button=button, back=back, consequences=consequences)
+
+
+Handler = Callable[[View], Awaitable[Response]]
+
+
+@dataclass(frozen=True, slots=True)
+class ConsolePage:
+    """A handler of a method on a path below /ui. A public page needs no login.
+
+    If a POST is refused and its path also has a GET handler, that page is shown again with the problems.
+    """
+
+    method: Literal["GET", "POST"]
+    path: str
+    handler: Handler
+    is_public: bool
+
+
+def page(method: Literal["GET", "POST"], path: str, *, is_public: bool = False) -> Callable[[Handler], ConsolePage]:
+    """Declare a page. `node.console.app` serves those of the modules that it lists."""
+    return lambda handler: ConsolePage(method, path, handler, is_public)

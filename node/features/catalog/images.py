@@ -1,0 +1,307 @@
+"""The operations that describe and delete images. Here, an image is any manifest, including a chart or a signature."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Annotated, Literal, NamedTuple
+
+from msgspec import Meta
+from msgspec.structs import replace
+
+from consensus.errors import InvalidName
+from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.state.catalog import ListedTag
+from consensus.state.view import ReadTxn
+from node import errors
+from node.access import Action
+from node.errors import Conflict, NotFound
+from node.features.catalog import content, queries
+from node.features.catalog.api import require_repository
+from node.features.catalog.content import ImageKind, ImageLayer, JsonValue
+from node.features.catalog.search import SortedQuery, read_in_background
+from node.features.replication.api import ImageQuery
+from node.management.operation import operation
+from node.management.services import Services
+from node.registry.conditions import UNCONDITIONAL, Condition
+from node.schemas.api import Page, Repository, Time
+from node.schemas.replication import DigestText, Schema
+from node.telemetry.logs import timestamp
+from replication.placement.rules import denied_regions
+from replication.stores import StoreError
+
+MAX_ATTACHMENTS = 20
+MAX_DOCUMENT_BYTES = 1024 * 1024  # Larger manifests and configurations are not parsed.
+MAX_LISTED_DOCUMENT_BYTES = 64 * 1024  # The same limit in a list.
+
+_PATH = "/images/{repository}/manifests/{reference}"
+_COSIGN_TAGS: dict[str, ImageKind] = {".sig": "signature", ".att": "attestation", ".sbom": "sbom"}
+
+
+class ImagesQuery(SortedQuery, frozen=True, kw_only=True):
+    """A request for a page of a repository's images.
+
+    Attributes:
+        view: With "tags", there is one item per tag, except for the `sha256-*` tags that attach artifacts to images.
+            "untagged" lists the manifests that have no tag and belong to no other manifest. "all" lists every manifest.
+            Those two views ignore `text`.
+    """
+
+    repository: Repository
+    view: Literal["tags", "untagged", "all"] = "tags"
+
+
+class ImageDeletion(ImageQuery, frozen=True):
+    """A request to delete a tag, or a manifest with all of its tags."""
+
+    digest: Annotated[DigestText, Meta(description="If given, a tag is deleted only while it has this digest.")] = ""
+
+
+class RelatedImage(Schema, frozen=True):
+    """A manifest that is attached to an image, or the entry of an index for one platform."""
+
+    kind: ImageKind
+    digest: str
+    size_bytes: int
+    artifact_type: str = ""
+    platform: str = ""
+
+
+class ImageSummary(Schema, frozen=True):
+    """A tag or a manifest.
+
+    Attributes:
+        tags: The tag that this item stands for, or else up to 20 of the manifest's tags.
+        size_bytes: The size of the manifest, its blobs and its child manifests with their blobs.
+        platforms: The platforms. The list is empty while this region lacks the configuration of a single image.
+        attachments: Up to 20 referrers, followed by the artifacts that cosign and BuildKit attach in their own ways.
+        updated: The time at which the tag was last set, or else the time of the manifest's first push.
+    """
+
+    tags: tuple[str, ...]
+    digest: str
+    kind: ImageKind
+    media_type: str
+    artifact_type: str
+    size_bytes: int
+    platforms: tuple[str, ...]
+    attachments: tuple[RelatedImage, ...]
+    updated: Time
+    updated_by: str
+
+
+class ImageDetails(Schema, frozen=True):
+    """The content of a manifest and its configuration. Lists have up to 200 items, and long texts are shortened.
+
+    Attributes:
+        subject: The digest of the manifest that this one is attached to, or "".
+        children: The entries of an index, without its attestations.
+        properties: The main values of the configuration, keyed by labels for people.
+        notes: Sentences that explain what is left out.
+    """
+
+    summary: ImageSummary
+    subject: str
+    children: tuple[RelatedImage, ...]
+    layers: tuple[ImageLayer, ...]
+    properties: dict[str, str]
+    environment: tuple[str, ...]
+    labels: dict[str, str]
+    annotations: dict[str, str]
+    notes: tuple[str, ...]
+
+
+class DeletedImage(Schema, frozen=True):
+    """The tag or manifest that was deleted."""
+
+    repository: str
+    reference: str
+
+
+class _Loaded(NamedTuple):
+    """An image without its configuration. `config` is the digest of that, if it should be read."""
+
+    summary: ImageSummary
+    manifest: JsonValue
+    config: Digest | None
+    note: str
+
+
+@operation("GET", "/repositories/{repository}/images", Action.PULL, NotFound)
+async def list_images(services: Services, query: ImagesQuery) -> Page[ImageSummary]:
+    """List the tags or manifests of a repository, sorted, with their platforms and attached artifacts.
+
+    A configuration that this region lacks is fetched in the background.
+    """
+
+    def read(txn: ReadTxn) -> list[_Loaded]:
+        repository, loader = require_repository(txn, query.repository), _Loader(txn, query.repository, services)
+        listing = queries.Listing(query.text.lower(), query.offset, query.limit + 1, query.sort, query.descending)
+        if query.view == "tags":
+            return [
+                loader.load(Digest.from_bytes(tag.digest), MAX_LISTED_DOCUMENT_BYTES, tag)
+                for tag in queries.find_tags(txn, repository, listing)
+            ]
+        digests = queries.find_manifests(txn, repository, listing, only_untagged=query.view == "untagged")
+        return [loader.load(Digest.from_bytes(each), MAX_LISTED_DOCUMENT_BYTES) for each in digests]
+
+    images = await read_in_background(services, read)
+    configs = await _read_configs(services, images, MAX_LISTED_DOCUMENT_BYTES)
+    return query.page([_with_platform(each.summary, config) for each, config in zip(images, configs, strict=True)])
+
+
+@operation("GET", _PATH, Action.PULL, NotFound)
+async def describe_image(services: Services, query: ImageQuery) -> ImageDetails:
+    """Get the platforms, layers, build steps, configuration and attached artifacts of a tag or manifest.
+
+    This does not count as a pull. A configuration that this region lacks is fetched in the background.
+    """
+    repository, reference = query.parse()
+
+    def read(txn: ReadTxn) -> tuple[_Loaded, list[RelatedImage]]:
+        if (view := txn.resolve(repository, reference)) is None:
+            raise NotFound(f"manifest {reference} not found in repository {repository}")
+        loader = _Loader(txn, repository.value, services)
+        tag = queries.get_tag(txn, loader.repository_id, reference.value) if isinstance(reference, Tag) else None
+        image = loader.load(view.digest, MAX_DOCUMENT_BYTES, tag)
+        return image, loader.entries(image.manifest, attestations=False)
+
+    image, children = await read_in_background(services, read)
+    (config,), manifest = await _read_configs(services, [image], MAX_DOCUMENT_BYTES), image.manifest
+    notes = [image.note] if image.note else []
+    if config is None and image.config:
+        notes.append("The configuration is not in this region yet. It has been requested from another region.")
+    elif config is not None and config.is_too_complex:
+        notes.append("The configuration is too large to show.")
+    summary, config = _with_platform(image.summary, config), config or JsonValue()
+    if any(each.is_cut for each in (manifest["layers"], manifest["manifests"], config["history"])):
+        notes.append(f"Only the first {content.MAX_ITEMS} layers, build steps or platforms are listed.")
+    return ImageDetails(
+        summary=summary,
+        subject=manifest["subject"]["digest"].text,
+        children=tuple(children),
+        layers=content.layers_of(manifest, config),
+        properties=content.properties_of(summary.kind, config),
+        environment=tuple(each.text for each in config["config"]["Env"]),
+        labels=config["config"]["Labels"].pairs,
+        annotations=manifest["annotations"].pairs,
+        notes=tuple(notes),
+    )
+
+
+@operation("DELETE", _PATH, Action.DELETE, NotFound, Conflict)
+async def delete_image(services: Services, deletion: ImageDeletion) -> DeletedImage:
+    """Delete a tag, or a manifest with all of its tags, under the same rules as the OCI API."""
+    repository, reference = deletion.parse()
+    condition = Condition(frozenset({Digest.parse(deletion.digest)})) if deletion.digest else UNCONDITIONAL
+    try:
+        if isinstance(reference, Tag):
+            await services.registry.delete_tag(repository, reference, condition)
+        else:
+            await services.registry.delete_manifest(repository, reference)
+    except (errors.ManifestUnknown, errors.RepositoryUnknown) as error:
+        raise NotFound(str(error)) from error
+    except errors.TagConflict as error:
+        raise Conflict(f"tag {repository}:{reference} has moved to another image, so it was not deleted") from error
+    except (errors.OperationDisabled, errors.ManifestInUse, errors.TooManyReferences) as error:
+        raise Conflict(str(error)) from error
+    return DeletedImage(repository=deletion.repository, reference=deletion.reference)
+
+
+class _Loader:
+    """The reader of one repository's images within a transaction."""
+
+    def __init__(self, txn: ReadTxn, repository: str, services: Services) -> None:
+        self._txn, self._name = txn, RepositoryName(repository)
+        self.repository_id = require_repository(txn, repository)
+        self._is_denied = services.local.region in denied_regions(txn.policy().policy, repository)
+        self._get = partial(queries.get_manifest, txn, self.repository_id)
+
+    def load(self, digest: Digest, max_bytes: int, tag: ListedTag | None = None) -> _Loaded:
+        row = self._get(digest.packed)
+        assert row
+        source = queries.manifest_bytes(self._txn, row.content, max_bytes)
+        manifest, change = JsonValue.parse(source, max_bytes), tag or row
+        kind = content.kind_of(row.artifact_type, manifest)
+        platforms = (content.platform_of(e["platform"]) for e in manifest["manifests"] if not content.is_attestation(e))
+        summary = ImageSummary(
+            tags=(tag.name,) if tag else tuple(sorted((row.tags or "").split())),
+            digest=str(digest),
+            kind=kind,
+            media_type=row.media_type,
+            artifact_type=row.artifact_type or "",
+            size_bytes=row.image_bytes,
+            platforms=tuple(dict.fromkeys(filter(None, platforms))),
+            attachments=(*self._referrers(digest), *self.entries(manifest, attestations=True)[:MAX_ATTACHMENTS]),
+            updated=timestamp(change.time_ms),
+            updated_by=change.actor,
+        )
+        config = _digest(manifest["config"]) if kind in ("image", "chart", "model") else None
+        blob = self._txn.blob(self._name, config) if config else None  # The manifest alone gives no access to a blob.
+        note = "The manifest is too large to show." if source is None or manifest.is_too_complex else ""
+        if blob and self._is_denied:
+            note = "The configuration is not shown, because a residency rule denies this repository in this region."
+        elif blob and blob.size_bytes > max_bytes:
+            note = "The configuration is too large to show."
+        return _Loaded(summary, manifest, config if blob and not note else None, note)
+
+    def entries(self, index: JsonValue, *, attestations: bool) -> list[RelatedImage]:
+        """Return either the attestations in an index or its other entries, if the repository has them."""
+        return [
+            RelatedImage(
+                kind="attestation" if attestations else content.kind_of(row.artifact_type, JsonValue()),
+                digest=str(digest),
+                size_bytes=row.image_bytes,
+                platform="" if attestations else content.platform_of(entry["platform"]),
+            )
+            for entry in index["manifests"]
+            if content.is_attestation(entry) == attestations
+            and (digest := _digest(entry))
+            and (row := self._get(digest.packed))
+        ]
+
+    def _referrers(self, subject: Digest) -> list[RelatedImage]:
+        digests = queries.referrer_digests(self._txn, self.repository_id, subject.packed, MAX_ATTACHMENTS)
+        kinds: dict[bytes, ImageKind | None] = dict.fromkeys(digests)
+        for suffix, kind in _COSIGN_TAGS.items():
+            if tag := queries.get_tag(self._txn, self.repository_id, f"{subject.algorithm}-{subject.hex}{suffix}"):
+                kinds[tag.digest] = kind
+        return [
+            RelatedImage(
+                kind=kind or content.kind_of(row.artifact_type, JsonValue()),
+                digest=str(Digest.from_bytes(digest)),
+                size_bytes=row.image_bytes,
+                artifact_type="" if kind else row.artifact_type or "",
+            )
+            for digest, kind in kinds.items()
+            if (row := self._get(digest))
+        ]
+
+
+async def _read_configs(services: Services, images: Sequence[_Loaded], max_bytes: int) -> list[JsonValue | None]:
+    """Return the configuration of each image if this member has it, and queue the others for fetching."""
+    digests = [*{each.config for each in images if each.config}]
+    found: dict[Digest | None, JsonValue] = {}
+
+    async def read(digest: Digest) -> None:
+        with suppress(StoreError):
+            found[digest] = JsonValue.parse(await services.local.read_blob(digest, max_bytes), max_bytes)
+
+    await asyncio.gather(*map(read, digests))
+    if missing := [each for each in digests if each not in found]:
+        with suppress(StoreError):
+            await services.local.request_fetch(missing)
+    return [found.get(each.config) for each in images]
+
+
+def _with_platform(summary: ImageSummary, config: JsonValue | None) -> ImageSummary:
+    platform = content.platform_of(config) if config and summary.kind == "image" else ""
+    return replace(summary, platforms=(platform,)) if platform else summary
+
+
+def _digest(descriptor: JsonValue) -> Digest | None:
+    with suppress(InvalidName):
+        return Digest.parse(descriptor["digest"].text)
+    return None

@@ -1,0 +1,128 @@
+"""The queries behind searches and sorted lists. Digests are packed.
+
+Those that scan a table are too slow for an event loop, so they are not in `consensus.state`.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Literal, NamedTuple
+
+import msgspec
+
+from consensus.state.catalog import MAX_LISTED_TAGS, ListedManifest, ListedRepository, ListedTag
+from consensus.state.view import ReadTxn
+
+_REPOSITORY = "SELECT name, tags, manifests, size_bytes, created_ms, updated_ms FROM repositories WHERE id = ?"
+_SELECT_TAGS = (
+    "SELECT t.name, c.digest, m.media_type, m.image_bytes, t.time_ms, t.actor FROM tags t"
+    " CROSS JOIN manifests m ON m.content = t.content AND m.repository = t.repository"
+    " CROSS JOIN contents c ON c.id = t.content WHERE t.repository = ?1"
+)
+_SELECT_MANIFESTS = (
+    "SELECT m.content, c.digest, m.media_type, m.artifact_type, m.subject, m.image_bytes, m.time_ms, m.actor,"
+    " (SELECT group_concat(name, ' ') FROM (SELECT name FROM tags t INDEXED BY tags_by_content"
+    " WHERE t.repository = ?1 AND t.content = m.content LIMIT ?2))"
+)
+_MANIFESTS = "manifests m INDEXED BY manifests_by_repository CROSS JOIN contents c ON c.id = m.content"
+# Tags such as `sha256-<hex>.sig` attach artifacts to an image. They match only a search that asks for them.
+_TAG_MATCHES = (
+    "instr(lower(t.name), ?2) AND (?2 GLOB 'sha256*' OR NOT (t.name GLOB 'sha256-*' AND length(t.name) > 70))"
+)
+_IS_UNTAGGED = (
+    "NOT EXISTS (SELECT 1 FROM tags t INDEXED BY tags_by_content WHERE t.repository = ?1 AND t.content = m.content)"
+    " AND NOT EXISTS (SELECT 1 FROM manifest_children k WHERE k.repository = ?1 AND k.child = c.digest)"
+    " AND NOT EXISTS (SELECT 1 FROM contents s CROSS JOIN manifests n ON n.content = s.id AND n.repository = ?1"
+    " WHERE s.digest = m.subject)"
+)
+
+SortKey = Literal["name", "updated", "size"]
+
+
+class Listing(NamedTuple):
+    """A page of a search. `text` is in lower case, and matches the names that contain it."""
+
+    text: str
+    offset: int
+    limit: int
+    sort: SortKey = "name"
+    descending: bool = False
+
+
+def get_tag(txn: ReadTxn, repository: int, name: str) -> ListedTag | None:
+    """Return a tag, or None if it does not exist."""
+    return next((ListedTag(*row) for row in txn.query(f"{_SELECT_TAGS} AND t.name = ?2", repository, name)), None)
+
+
+def get_manifest(txn: ReadTxn, repository: int, digest: bytes) -> ListedManifest | None:
+    """Return a manifest, or None if the repository does not have it."""
+    tables = "contents c CROSS JOIN manifests m ON m.content = c.id AND m.repository = ?1"
+    rows = txn.query(f"{_SELECT_MANIFESTS} FROM {tables} WHERE c.digest = ?3", repository, MAX_LISTED_TAGS, digest)
+    return ListedManifest(*rows[0]) if rows else None
+
+
+def manifest_bytes(txn: ReadTxn, content: int, max_bytes: int) -> bytes | None:
+    """Return the bytes of a `ListedManifest`, or None if there are more than `max_bytes`."""
+    rows = txn.query("SELECT bytes FROM contents WHERE id = ? AND size_bytes <= ?", content, max_bytes)
+    return rows[0][0] if rows else None
+
+
+def referrer_digests(txn: ReadTxn, repository: int, subject: bytes, limit: int) -> list[bytes]:
+    """Return the digests of up to `limit` manifests that refer to `subject`."""
+    query = "SELECT digest FROM referrers WHERE repository = ? AND subject = ? LIMIT ?"
+    return [digest for (digest,) in txn.query(query, repository, subject, limit)]
+
+
+def find_repositories(txn: ReadTxn, text: str, sort: SortKey, *, descending: bool) -> list[tuple[int, str]]:
+    """Return the id and name of each repository that has manifests and whose name contains `text`. This scans all."""
+    order = _order({"updated": "updated_ms", "size": "size_bytes"}.get(sort), "name", descending)
+    return _scan(txn, "id, name", f"repositories WHERE manifests > 0 AND instr(name, ?) {order}", text)
+
+
+def get_repository(txn: ReadTxn, repository: int) -> ListedRepository:
+    """Return a repository by its id."""
+    return ListedRepository(*txn.query(_REPOSITORY, repository)[0])
+
+
+def count_matching_tags(txn: ReadTxn, repository_text: str, text: str) -> list[tuple[int, str, int]]:
+    """Return the id, the name and the number of matching tags of each matching repository. This can scan all tags."""
+    query = (
+        "SELECT r.id, r.name, count(*) AS found FROM repositories r CROSS JOIN tags t ON t.repository = r.id"  # noqa: S608
+        f" WHERE instr(r.name, ?1) AND {_TAG_MATCHES} GROUP BY r.name"
+    )
+    return _scan(txn, "id, name, found", f"({query}) ORDER BY name", repository_text, text)
+
+
+def find_tags(txn: ReadTxn, repository: int, listing: Listing) -> list[ListedTag]:
+    """Return a page of the matching tags. This can scan all tags of the repository."""
+    size = "(SELECT image_bytes FROM manifests m WHERE m.content = t.content AND m.repository = ?1)"
+    order = _order({"updated": "t.time_ms", "size": size}.get(listing.sort), "t.name", listing.descending)
+    query = f"SELECT t.name FROM tags t WHERE t.repository = ?1 AND {_TAG_MATCHES} {order} LIMIT ?3 OFFSET ?4"  # noqa: S608
+    names = txn.query(query, repository, listing.text, listing.limit, listing.offset)
+    return [tag for (name,) in names if (tag := get_tag(txn, repository, name))]
+
+
+def find_manifests(txn: ReadTxn, repository: int, listing: Listing, *, only_untagged: bool) -> list[bytes]:
+    """Return the digests of a page of manifests, ignoring the listing's text. This scans all of the repository's.
+
+    A manifest counts as untagged unless it has a tag, is in an index, or refers to a manifest that exists.
+    """
+    order = _order({"updated": "m.time_ms", "size": "m.image_bytes"}.get(listing.sort), "c.digest", listing.descending)
+    condition = _IS_UNTAGGED if only_untagged else "1"
+    query = f"SELECT c.digest FROM {_MANIFESTS} WHERE m.repository = ?1 AND {condition} {order} LIMIT ?2 OFFSET ?3"  # noqa: S608
+    return [digest for (digest,) in txn.query(query, repository, listing.limit, listing.offset)]
+
+
+def _order(column: str | None, unique_column: str, descending: bool) -> str:
+    direction = "DESC" if descending else "ASC"
+    return f"ORDER BY {column} {direction}, {unique_column}" if column else f"ORDER BY {unique_column} {direction}"
+
+
+def _scan(txn: ReadTxn, columns: str, source: str, *values: object) -> list[Any]:
+    """Return the rows of `SELECT columns FROM source`, where the columns are plain names of text or numbers.
+
+    SQLite returns them as one JSON value, because every row that a thread fetches takes the global interpreter lock
+    from the event loop.
+    """
+    query = f"SELECT json_group_array(json_array({columns})) FROM (SELECT {columns} FROM {source})"  # noqa: S608
+    rows: list[Any] = msgspec.json.decode(txn.query(query, *values)[0][0])
+    return rows

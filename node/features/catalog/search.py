@@ -1,0 +1,103 @@
+"""The search across repositories and tags, and the way in which the catalog runs its slow queries."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache, partial
+from itertools import islice
+from typing import Annotated, Literal, TypeVar
+
+from msgspec import Meta
+
+from consensus.state.view import ReadTxn
+from node.access import Action, Caller
+from node.features.catalog import queries
+from node.features.catalog.api import RepositorySummary, TagSummary, repository_summary, tag_summary
+from node.management.operation import operation
+from node.management.services import Services
+from node.schemas.api import ApiRequest, NumberCursor, Page
+from node.schemas.replication import Schema
+
+T = TypeVar("T")
+
+
+class SearchQuery(ApiRequest, frozen=True):
+    """A request for a page of the items whose names contain a text."""
+
+    text: Annotated[str, Meta(max_length=400, description="The text to find. Case is ignored.")] = ""
+    after: NumberCursor = ""
+    limit: Annotated[int, Meta(ge=1, le=100, description="The maximum number of items in the page.")] = 25
+
+    @property
+    def offset(self) -> int:
+        """The number of items on the earlier pages."""
+        return int(self.after or 0)
+
+    def page(self, items: list[T]) -> Page[T]:
+        """Build the page from up to `limit` + 1 items."""
+        has_more = len(items) > self.limit
+        return Page(items=tuple(items[: self.limit]), next=str(self.offset + self.limit) if has_more else None)
+
+
+class SortedQuery(SearchQuery, frozen=True):
+    """A search whose results are sorted."""
+
+    sort: Literal["name", "updated", "size"] = "name"
+    descending: bool = False
+
+
+class TagMatch(Schema, frozen=True):
+    """A tag that a search has found."""
+
+    repository: str
+    tag: TagSummary
+
+
+async def read_in_background(services: Services, query: Callable[[ReadTxn], T]) -> T:
+    """Run a slow query as a linearizable read. A gateway runs one at a time, so that they cannot crowd out pulls."""
+    await services.read(lambda txn: txn.cluster_version)  # From now on, the local state has every acknowledged change.
+    result = await services.local.read(query, _executor())
+    await services.read(lambda txn: txn.query("SELECT 1"))  # This waits until every region has what the query saw.
+    return result
+
+
+@operation("GET", "/search/repositories", Action.PULL, delegated=Action.PULL)
+async def search_repositories(services: Services, query: SortedQuery) -> Page[RepositorySummary]:
+    """Find the repositories that the caller may pull and whose names contain a text."""
+
+    def read(txn: ReadTxn) -> list[RepositorySummary]:
+        rows = queries.find_repositories(txn, query.text.lower(), query.sort, descending=query.descending)
+        visible = (repository for repository, name in rows if services.caller.allows(Action.PULL, name))
+        page = islice(visible, query.offset, query.offset + query.limit + 1)
+        return [repository_summary(queries.get_repository(txn, each)) for each in page]
+
+    return query.page(await read_in_background(services, read))
+
+
+@operation("GET", "/search/tags", Action.PULL, delegated=Action.PULL)
+async def search_tags(services: Services, query: SearchQuery) -> Page[TagMatch]:
+    """Find tags in the repositories that the caller may pull, sorted by repository and name.
+
+    A text such as `web:1.2` finds the tags that contain `1.2` in the repositories whose names contain `web`.
+    """
+    return query.page(await read_in_background(services, partial(_find_tags, services.caller, query)))
+
+
+def _find_tags(caller: Caller, query: SearchQuery, txn: ReadTxn) -> list[TagMatch]:
+    repository_text, _, text = query.text.lower().rpartition(":")
+
+    def matches(offset: int) -> Iterator[TagMatch]:
+        for repository, name, count in queries.count_matching_tags(txn, repository_text, text):
+            if caller.allows(Action.PULL, name):
+                if offset < count:
+                    rows = queries.find_tags(txn, repository, queries.Listing(text, offset, query.limit + 1))
+                    yield from (TagMatch(repository=name, tag=tag_summary(row)) for row in rows)
+                offset = max(offset - count, 0)
+
+    return [*islice(matches(query.offset), query.limit + 1)]
+
+
+@cache
+def _executor() -> ThreadPoolExecutor:
+    return ThreadPoolExecutor(1, thread_name_prefix="catalog")

@@ -1,0 +1,23 @@
+"""Runs `meridian local demo` repeatedly on a real local cluster. tests/test_smoke.py covers its first steps."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.support.local.machine import Machine, read_until, with_cleanup
+
+
+def test_second_demo_adds_nothing_and_refused_resources_are_a_warning(tmp_path: Path) -> None:
+    for machine in with_cleanup(Machine(tmp_path, "eu,us")):
+        read_until(machine.up(), "ready")
+        assert "8 pushed, 0 already present" in machine.cli("local", "demo")
+        machine.cli("tag", "rollback", "demo/shop/web:latest")
+        tags = machine.cli("tag", "list", "demo/shop/web", "--json")
+
+        output = machine.cli("local", "demo")
+
+        assert "0 pushed, 8 already present" in output
+        assert "ReplicationRule/demo-web" in output
+        assert machine.cli("tag", "list", "demo/shop/web", "--json") == tags
+        machine.cli("delete", "RoleBinding", "user-admin")
+        assert "warning: the sample resources were not applied" in machine.cli("local", "demo")

@@ -1,0 +1,242 @@
+"""The console in Chromium: images, robots, live updates, hostile content and failing regions."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Page, expect
+
+from chaos.harness.access import binding, call, create_user
+from node.local.artifacts import BuiltManifest, build_config, build_layer, build_manifest
+from tests.e2e.console.conftest import (
+    HOST,
+    NARROW,
+    WIDE,
+    Site,
+    accessibility_problems,
+    button,
+    heading,
+    image,
+    log_in,
+    roll_back_to,
+    submit,
+    without_navigation,
+)
+from tests.support.identity.issuer import running_issuer
+from tests.support.nodes import wait_until_ready
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.timeout(300)
+
+RED, GREEN = "rgb(179, 32, 28)", "rgb(18, 104, 58)"
+
+
+def test_image_is_found_and_arrives_in_other_regions(page: Page, site: Site, tmp_path: Path) -> None:
+    site.push("shop/cart", image("cart"), "1.4")
+    site.open(page, "/repositories")
+    page.get_by_role("searchbox").fill("cart:1")
+    submit(page, "Search")
+    with page.expect_event("load"):
+        page.get_by_role("link", name="shop/cart:1.4").click()
+    eu, us, ap = (page.locator(f"[data-region={name}]") for name in ("eu", "us", "ap"))
+    expect(eu).to_contain_text("Stored")
+    for region in (us, ap):
+        expect(region).to_contain_text(re.compile(r"Not stored.*2 blobs \(.+\): .*present on eu", re.DOTALL))
+
+    with without_navigation(page):
+        assert site.pull("us", "shop/cart:1.4", site.pusher, tmp_path).returncode == 0
+        expect(us).to_contain_text("Stored")
+    expect(ap).to_contain_text("Not stored")
+
+    # The button loads a new page, so another tab presses it while this one only watches.
+    with without_navigation(page), page.context.new_page() as other_tab:
+        other_tab.goto(page.url)
+        submit(other_tab, "Replicate now to ap")
+        expect(other_tab.get_by_text("Region ap is fetching 2 blobs.")).to_be_visible()
+        expect(ap).to_contain_text("Stored")
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", HOST], ids=["secure context", "plain HTTP"])
+def test_copy_button_puts_the_pull_command_on_the_clipboard(page: Page, site: Site, host: str) -> None:
+    site.push("shop/copied", image("copied"), "1")
+    page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    page.goto(site.url("/images/shop/copied:1").replace("127.0.0.1", host))
+    log_in(page, site.admin)
+    button(page, "Copy the pull command").click()
+    reader = page.context.new_page()
+    reader.goto(site.url("/login"))  # Only a secure context can read the clipboard.
+    command = f"docker pull {site.cluster['eu'].address.replace('127.0.0.1', host)}/shop/copied:1"
+    eventually(lambda: reader.evaluate("navigator.clipboard.readText()") == command)
+
+
+def test_rollback_needs_a_confirmation_and_reaches_other_regions(page: Page, site: Site) -> None:
+    good, bad = (site.push("shop/pay", image(text), "prod") for text in ("good", "bad"))
+    site.open(page, "/images/shop/pay:prod")
+    roll_back_to(page, good)
+    expect(heading(page)).to_have_text("Roll back shop/pay:prod?")
+    assert site.digest("us", "shop/pay", "prod") == bad.digest
+    submit(page, "Roll back")
+    expect(page.get_by_text(good.digest, exact=True)).to_be_visible()
+    assert site.digest("us", "shop/pay", "prod") == good.digest
+
+
+def test_secret_of_a_new_robot_works_and_is_shown_once(page: Page, site: Site, tmp_path: Path) -> None:
+    site.push("robots/app", image("robots"), "1")
+    site.open(page, "/access/robots")
+    page.get_by_label("Name").fill("deploy")
+    page.get_by_role("textbox", name="Repositories").fill("robots/**")
+    submit(page, "Create robot")
+    username, secret = (page.locator(f"#{name} code").inner_text() for name in ("username", "secret"))
+    assert site.pull("us", "robots/app:1", (username, secret), tmp_path).returncode == 0
+    assert site.pull("us", "robots/app:1", (username, "wrong"), tmp_path).returncode != 0
+    response = page.reload()
+    assert response is not None
+    assert response.request.method == "GET"
+    expect(page.get_by_role("link", name="deploy", exact=True)).to_be_visible()
+    assert secret not in page.content()
+
+
+def test_activity_feed_adds_pushes_at_the_top_and_keeps_the_focus(page: Page, site: Site) -> None:
+    site.push("feed/app", image("feed"), "v1", "v2")
+    site.open(page, "/activity?repositories=feed/app&types=tag.*")
+    focused = page.get_by_role("link", name="feed/app:v1")
+    focused.focus()
+    with without_navigation(page):
+        for tags, newest in ((["v3"], 3), (["v4", "v5", "v6"], 6)):
+            site.push("feed/app", image("feed"), *tags)
+            expected = [f"feed/app:v{number}" for number in range(newest, 0, -1)]
+            expect(page.get_by_role("row").get_by_role("link")).to_have_text(expected)
+            expect(focused).to_be_focused()
+
+
+def test_tag_list_keeps_the_focus_and_open_details_when_rows_move(page: Page, site: Site) -> None:
+    first, second = image("first"), image("second")
+    for manifest in (first, second):
+        site.push("list/app", manifest)
+        site.push("list/app", build_manifest(manifest.blobs[0], [], subject=manifest.descriptor))
+    site.push("list/app", first, "b")
+    site.push("list/app", image("unsigned"), "c")
+    site.open(page, "/repositories/list/app")
+    tags, details = page.get_by_role("row").locator("td > a"), page.get_by_role("group")
+    details.locator("summary").press("Enter")
+    with without_navigation(page):
+        # A new row appears above the focused one, and then the focused row moves to the top.
+        for tag, manifest, expected in (("d", image("new"), "dcb"), ("b", second, "bdc")):
+            site.push("list/app", manifest, tag)
+            expect(tags).to_have_text(list(expected))
+            expect(details.locator("summary")).to_be_focused()
+            expect(details).to_have_attribute("open", "")
+
+
+def test_reader_gets_live_updates_only_of_what_they_can_pull(page: Page, site: Site) -> None:
+    site.push("open/app", image("open"), "1")
+    site.open(page, "/activity", create_user(site.cluster["eu"], "rita", "reader", ["open/**"]))
+    with without_navigation(page):
+        site.push("hidden/app", image("hidden"), "1")
+        site.push("open/app", image("open"), "2")
+        expect(page.get_by_role("link", name="open/app:2").first).to_be_visible()
+    assert "hidden/" not in page.content()
+
+    with page.context.new_page() as image_tab:
+        image_tab.goto(site.url("/images/open/app:2"))
+        expect(heading(image_tab)).to_have_text("open/app:2")
+        call(site.cluster["eu"], "DELETE", "/resources/RoleBinding/user-rita")
+        expect(heading(image_tab)).to_have_text(re.compile("Access denied|Not found"))
+    expect(page.get_by_role("main")).not_to_contain_text("open/app")
+
+
+def test_script_in_content_is_shown_as_text(page: Page, site: Site) -> None:
+    script = "\"'></dd><script>window.ran = true</script><img src=x onerror='window.ran = true'>"
+    layers = [build_layer({"file.txt": b"hostile"})]
+    config = build_config(layers, config={"Labels": {"label": f"label {script}"}})
+    site.push("hostile/app", image("harmless"), "1")
+    site.open(page, "/images/hostile/app:1")
+    site.push("hostile/app", build_manifest(config, layers, annotations={"note": f"annotation {script}"}), "1")
+    site.cluster["eu"].apply({"kind": "Robot", "name": "hostile", "spec": {"description": f"description {script}"}})
+
+    def check(*fields: str) -> None:
+        for field in fields:
+            expect(page.get_by_text(f"{field} {script}", exact=True)).to_be_visible()
+        expect(page.get_by_role("main").locator("script, img")).to_have_count(0)
+        assert page.evaluate("window.ran") is None
+
+    check("label", "annotation")  # They arrive in a live update.
+    page.reload()
+    check("label", "annotation")
+    page.goto(site.url("/access/robots"))
+    check("description")
+
+
+def test_policy_blocks_scripts_without_the_nonce(page: Page, site: Site, incidents: list[str]) -> None:
+    site.push("public/script", BuiltManifest("text/javascript", b'{"a": 1}'), "1")
+    site.cluster["eu"].apply(binding("public", "anonymous", "reader", "public/**"))
+    site.open(page, "/repositories")
+    source = site.url("").removesuffix("/ui") + "/v2/public/script/manifests/1"
+    assert page.request.get(source).headers["content-type"] == "text/javascript"
+    for properties in ({"text": "window.ran = true"}, {"src": source}):
+        page.evaluate(
+            "(each) => document.body.append(Object.assign(document.createElement('script'), each))", properties
+        )
+    eventually(lambda: page.evaluate("window.ran") or len(incidents) >= 2)
+    assert sorted(incidents) == [f"blocked {source}", "blocked inline"]
+    assert page.evaluate("window.ran") is None
+    incidents.clear()
+
+
+def test_form_on_another_origin_cannot_post(page: Page, site: Site) -> None:
+    """Another port is the same site, so the browser sends the cookies. The form even has the right CSRF token."""
+    manifest = site.push("forged/app", image("forged"), "1")
+    site.open(page, "/images/forged/app:1")
+    submit(page, "Delete tag")
+    form = page.get_by_role("main").locator("form").evaluate("(form) => (form.action = form.action, form.outerHTML)")
+    with running_issuer() as other_server:
+        other_server.responses["/"] = 200, f"<!doctype html>{form}".encode()
+        page.goto(other_server.url)
+        submit(page, "Delete")
+    expect(page.get_by_text("was sent by another site")).to_be_visible()
+    assert site.digest("eu", "forged/app", "1") == manifest.digest
+
+
+def test_main_pages_are_accessible_and_fit_a_phone(page: Page, site: Site) -> None:
+    site.push_samples("demo/shop/web")
+    page.goto(site.url("/"))
+    problems = accessibility_problems(page, [NARROW])
+    log_in(page, site.admin)
+    paths = ("/", "/repositories", "/repositories/demo/shop/web", "/images/demo/shop/web:latest")
+    for path in (*paths, "/activity?repositories=demo/**", "/access/robots", "/operations"):
+        page.goto(site.url(path))
+        problems += accessibility_problems(page, [WIDE, NARROW] if path == "/" else [NARROW])
+    assert not problems
+
+
+def test_overview_follows_the_loss_and_return_of_regions(page: Page, site: Site) -> None:
+    site.open(page, "/")
+    card = page.locator("[data-region=ap]")
+    shape = page.get_by_role("img", name="The regions").locator("g", has=page.get_by_text("ap", exact=True))
+    outline = shape.locator("rect").first
+    old_data, offline = page.get_by_text("Region eu is showing old data"), page.get_by_text("is not being updated")
+    expect(outline).to_have_css("stroke", GREEN)
+    with without_navigation(page):
+        try:
+            site.cluster.kill(["ap"])
+            expect(card).to_contain_text("Unreachable")
+            expect(card).to_have_css("border-top-color", RED)
+            expect(outline).to_have_css("stroke", RED)
+            expect(old_data).to_be_hidden()
+            site.cluster.kill(["us"])
+            expect(old_data).to_be_visible()
+            expect(offline).to_be_hidden()
+            site.cluster.kill(["eu"])
+            expect(offline).to_be_visible()
+        finally:
+            for node in site.cluster.nodes.values():
+                if not node.is_running:
+                    node.start()
+            wait_until_ready(*site.cluster.nodes.values())
+        expect(outline).to_have_css("stroke", GREEN)
+        expect(card).to_contain_text("Healthy")
+        expect(card).not_to_have_css("border-top-color", RED)
+        expect(old_data).to_be_hidden()
+        expect(offline).to_be_hidden()

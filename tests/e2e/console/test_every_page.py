@@ -1,0 +1,197 @@
+"""The slower browser tests of the console: the accessibility of every page, and the less common tasks."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import re
+from pathlib import Path
+from urllib.parse import parse_qsl, urlencode, urlsplit
+
+import pytest
+from playwright.sync_api import Locator, Page, expect
+from starlette.routing import compile_path
+
+from chaos.harness.access import binding, call
+from node.console.app import PAGES
+from node.local.samples import sample_resources
+from tests.e2e.console.conftest import (
+    NARROW,
+    WIDE,
+    Site,
+    accessibility_problems,
+    button,
+    heading,
+    image,
+    log_in,
+    roll_back_to,
+    submit,
+)
+from tests.support.identity.issuer import CLIENT_ID, running_issuer
+from tests.support.management import drill_summary
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+WITHOUT_HTML = {"/static/{name}", "/login/sso", "/login/callback"}  # The last two redirect, or show the error page.
+PATHS = {
+    "overview": "/",
+    "single-copies": "/single-copies",
+    "repositories": "/repositories",
+    "search": "/repositories?q=1.",
+    "no-match": "/repositories?q=nothing",
+    "tags": "/repositories/demo/shop/api",
+    "untagged": "/repositories/demo/shop/worker?view=untagged",
+    "image": "/images/demo/shop/web:latest",
+    "index": "/images/demo/shop/api:latest",
+    "chart": "/images/demo/charts/shop:0.3.0",
+    "model": "/images/demo/models/recommender:latest",
+    "activity": "/activity",
+    "audit": "/activity/audit",
+    "tokens": "/access",
+    "robots": "/access/robots",
+    "users": "/access/users",
+    "bindings": "/access/bindings",
+    "kinds": "/settings",
+    "resources": "/settings/ReplicationRule",
+    "new-resource": "/settings/ReplicationRule/new",
+    "editor": "/settings/ReplicationRule/resources/demo-web",
+    "members": "/operations",
+    "backups": "/operations/backups",
+    "drills": "/operations/drills",
+    "drill": "/operations/drills/{drill}",
+    "error": "/no-such-page",
+}
+
+
+@pytest.mark.fast
+def test_list_of_paths_covers_every_page() -> None:
+    paths = ["/login", *(urlsplit(each).path for each in PATHS.values())]
+    templates = {each.path for each in PAGES if each.method == "GET"}
+    assert {each for each in templates if not any(map(compile_path(each)[0].match, paths))} == WITHOUT_HTML
+
+
+def test_every_page_is_accessible_at_both_widths_and_in_both_themes(page: Page, site: Site) -> None:
+    site.push_samples()
+    site.cluster["eu"].apply(*sample_resources(["eu", "us"]))
+    drill = call(site.cluster["eu"], "POST", "/drill-reports", report=drill_summary())["id"]
+    problems: list[str] = []
+
+    def check(name: str) -> None:
+        for is_dark, width in itertools.product((False, True), (WIDE, NARROW)):
+            page.emulate_media(color_scheme="dark" if is_dark else "light")
+            variant = f"{name}-{'wide' if width == WIDE else 'narrow'}-{'dark' if is_dark else 'light'}"
+            problems.extend(f"{variant}: {each}" for each in accessibility_problems(page, [width]))
+            if directory := os.environ.get("MERIDIAN_SCREENSHOTS"):
+                page.screenshot(path=Path(directory, f"{variant}.png"), full_page=True, caret="initial")
+
+    page.goto(site.url("/login"))
+    check("login")
+    log_in(page, site.admin)
+    for name, path in PATHS.items():
+        response = page.goto(site.url(path.format(drill=drill)))
+        assert response is not None
+        assert response.status == (404 if name == "error" else 200), path
+        check(name)
+    for name, start, fields, action, proof in (
+        ("confirmation", "image", {}, "Delete tag", "Delete the tag"),
+        ("secret", "tokens", {"Name": "laptop"}, "Create token", "Store the secret now"),
+        ("preview", "editor", {"priority": "5"}, "Preview the change", "priority: 5"),
+        ("invalid-form", "editor", {"priority": "high"}, "Preview the change", "priority:"),
+    ):
+        page.goto(site.url(PATHS[start]))
+        for label, value in fields.items():
+            page.get_by_label(re.compile(f"^\\s*{label}")).fill(value)
+        submit(page, action)
+        expect(page.get_by_role("main")).to_contain_text(proof)
+        check(name)
+    assert not problems, "\n".join(problems)
+
+
+def test_login_at_an_oidc_provider_returns_to_the_requested_page(page: Page, site: Site) -> None:
+    site.push("sso/app", image("sso"), "1")
+    with running_issuer() as issuer:
+        provider = {"kind": "OidcProvider", "name": "corp", "spec": {"issuer": issuer.url, "client_id": CLIENT_ID}}
+        site.cluster["eu"].apply(provider, binding("devs", "group:corp/devs", "reader", "sso/**"))
+        page.goto(site.url("/repositories/sso/app"))
+        page.get_by_role("link", name="Log in with corp").click()
+        page.wait_for_url(f"{issuer.url}/authorization?*")
+        # The issuer has no login form, so the test adds the link by which a provider sends the browser back.
+        query = dict(parse_qsl(urlsplit(page.url).query))
+        result = urlencode({"code": issuer.sign_in(page.url), "state": query["state"]})
+        page.set_content(f'<a href="{query["redirect_uri"]}?{result}">Continue</a>')
+        page.get_by_role("link", name="Continue").click()
+        expect(heading(page)).to_have_text("sso/app")
+        expect(page.get_by_role("banner")).to_contain_text("corp/alice")
+
+
+def test_region_is_drained_and_undrained(page: Page, site: Site) -> None:
+    site.open(page, "/operations")
+    submit(page, "Drain ap")
+    expect(heading(page)).to_have_text("Drain the region ap?")
+    submit(page, "Drain")
+    expect(page.get_by_role("row").filter(has=button(page, "Undrain ap"))).to_contain_text("Drained and safe to stop")
+    eventually(lambda: call(site.cluster["us"], "GET", "/cluster/status")["drained_regions"] == ["ap"])
+    submit(page, "Undrain ap")
+    expect(page.get_by_role("row").filter(has=button(page, "Drain ap"))).to_contain_text("Not drained")
+    eventually(lambda: call(site.cluster["us"], "GET", "/cluster/status")["drained_regions"] == [])
+
+
+def test_deleted_tag_is_restored_from_its_history(page: Page, site: Site) -> None:
+    manifest = site.push("restored/app", image("restored"), "1")
+    site.open(page, "/images/restored/app:1")
+    submit(page, "Delete tag")
+    submit(page, "Delete")
+    assert site.digest("us", "restored/app", "1") is None
+    page.goto(site.url("/images/restored/app:1"))
+    expect(page.get_by_text("This tag has been deleted.")).to_be_visible()
+    roll_back_to(page, manifest)
+    submit(page, "Roll back")
+    assert site.digest("us", "restored/app", "1") == manifest.digest
+
+
+def test_resource_changes_only_when_its_preview_is_applied(page: Page, site: Site) -> None:
+    def stored() -> object:
+        return call(site.cluster["us"], "GET", "/resources/Robot/edited")["spec"]["description"]
+
+    site.cluster["eu"].apply({"kind": "Robot", "name": "edited", "spec": {"description": "old"}})
+    site.open(page, "/settings/Robot/resources/edited")
+    for text in ("draft", "new"):
+        page.get_by_role("textbox", name=re.compile("^description")).fill(text)
+        expect(button(page, "Apply")).to_be_hidden()  # An edit removes the preview of the draft.
+        submit(page, "Preview the change")
+        expect(page.locator("#preview")).to_contain_text(
+            re.compile(rf"-\s+description: old\s*\+\s+description: {text}")
+        )
+    assert stored() == "old"
+    submit(page, "Apply")
+    expect(page.get_by_text("Robot edited was updated.")).to_be_visible()
+    assert stored() == "new"
+
+
+def test_keyboard_alone_logs_in_and_finds_an_image(page: Page, site: Site) -> None:
+    def press_enter() -> None:
+        with page.expect_event("load"):
+            page.keyboard.press("Enter")
+
+    def follow(link: Locator) -> None:
+        for _ in range(30):
+            page.keyboard.press("Tab")
+            if link.evaluate("(link) => link === document.activeElement"):
+                expect(link).to_have_css("outline-style", "solid")
+                return press_enter()
+        pytest.fail(f"the Tab key does not reach {link}")
+
+    site.push("keyboard/app", image("keyboard"), "1")
+    page.goto(site.url("/"))
+    expect(page.get_by_label("User name")).to_be_focused()
+    page.keyboard.type(site.admin[0])
+    page.keyboard.press("Tab")
+    page.keyboard.type(site.admin[1])
+    press_enter()
+    follow(page.get_by_role("link", name="Repositories"))
+    page.keyboard.type("/keyboard/app:1")  # The first slash moves the focus to the search field.
+    press_enter()
+    expect(page.get_by_role("searchbox")).to_have_value("keyboard/app:1")
+    follow(page.get_by_role("link", name="keyboard/app:1"))
+    expect(heading(page)).to_have_text("keyboard/app:1")

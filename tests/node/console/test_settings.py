@@ -1,0 +1,111 @@
+"""The editor of resources, which is derived from the schema of each kind."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.features.enabled import KINDS
+from tests.support.console.client import Browser, Document
+from tests.support.management import ManagedNode, document, managed_node
+from tests.support.toy_kinds import HOOK, TOY
+
+TEAM, URL, SECRET = {"repositories": ["team/**", "a"]}, "https://id.example", "the stored secret value"
+SPECS: dict[str, dict[str, Any]] = {  # A kind that is not listed needs no fields.
+    "User": {"description": ' <a href="x"> & é ', "disabled": True},
+    "Robot": {"expires": "2099-01-01T00:00:00Z", **TEAM},
+    "Group": {"members": []},
+    "Role": {"actions": ["pull", "list"]},
+    "RoleBinding": {"subjects": ["user:a"], "role": "reader", "effect": "deny", **TEAM},
+    "RateLimit": {"requests_per_second": 0.5, "per": "address"},
+    "WorkloadIdentity": {"issuer": URL, "audience": "a", "claims": {"sub": ["a", "b"]}},
+    "OidcProvider": {"issuer": URL, "client_id": "a", "client_secret": SECRET, "scopes": []},
+    "LdapProvider": {"url": "ldaps://id.example", "user_base_dn": "dc=a", "bind_dn": "cn=a", "bind_password": SECRET},
+    "BackupSchedule": {"destination": "/backups", "passphrase": SECRET},
+    "CopyRule": {"copies": 2, **TEAM},
+    "ReplicationRule": {"regions": ["eu"], "slo": 0.99, "deadline_seconds": 60, **TEAM},
+    "ResidencyRule": {"regions": ["us"], "repositories": ["us/**"]},
+    "BandwidthLimit": {"bytes_per_second": 10**7, "hours": [8, 18]},
+    "DurabilityRule": {"copies": 2, **TEAM},
+    "PullOnlyRule": {"regions": ["sa"]},
+    "PrefetchRule": TEAM,
+    "Toy": {"text": "\nfirst\r\nsecond\n"},
+}
+TOY_PAGE, HOOK_PAGE = "/ui/settings/Toy/resources/a", "/ui/settings/Hook/resources/a"
+
+
+@pytest.fixture
+async def api(data_dir: Path) -> AsyncIterator[ManagedNode]:
+    async with managed_node(data_dir, kinds=(TOY, HOOK)) as api:
+        yield api
+
+
+@pytest.fixture
+def browser(api: ManagedNode) -> Browser:
+    return Browser(api, "http://localhost")
+
+
+async def test_every_kind_is_unchanged_by_its_own_form(api: ManagedNode, browser: Browser) -> None:
+    for kind in (each.name for each in (*KINDS, TOY)):
+        await api.apply(document(kind, "default", SPECS.get(kind)))
+        before, page = await api.get(f"/resources/{kind}/default"), f"/ui/settings/{kind}/resources/default"
+        preview = await browser.submit(editor := await browser.get(page), "Preview")
+        assert "Nothing would change" in preview.text, Document(preview).text
+        assert SECRET not in editor.text + preview.text
+        assert (await browser.submit(preview, "Preview", apply="yes")).status_code == 303
+        assert await api.get(f"/resources/{kind}/default") == before
+        (await api.client.delete(f"/resources/{kind}/default")).raise_for_status()
+
+
+async def test_a_new_kind_is_listed_previewed_created_and_deleted(api: ManagedNode, browser: Browser) -> None:
+    assert 'href="/ui/settings/Toy"' in (await browser.get("/ui/settings")).text
+    applied = api.services.state.applied()
+    preview = await browser.submit("/ui/settings/Toy/new", "Preview", name="a", **{"spec.size": "3"})
+    assert "+  size: 3" in Document(preview).text
+    assert api.services.state.applied() == applied
+    await browser.submit(preview, "Preview", apply="yes")
+    assert (await browser.submit(preview, "Preview", apply="yes", **{"spec.size": "4"})).status_code == 409
+    question = await browser.submit(TOY_PAGE, "Delete")
+    assert (await api.get("/resources/Toy/a"))["spec"]["size"] == 3
+    await browser.submit(question, "Delete")
+    assert not await api.items("/resources/Toy")
+
+
+async def test_an_error_marks_its_field_and_keeps_the_input(api: ManagedNode, browser: Browser) -> None:
+    await api.apply(document("Toy", "a"))
+    nested = ["[" * depth + "]" * depth for depth in range(800, 1001, 8)]
+    for text in ("-1", "many", "1.5", "1e999", '"\\ud800"', "9" * 5000, *nested):
+        response = await browser.submit(TOY_PAGE, "Preview", apply="yes", **{"spec.size": text, "spec.text": "kept"})
+        page = Document(response)
+        assert response.status_code == 400, text
+        assert [each["name"] for _, each in page.elements if "aria-invalid" in each] == ["spec.size"], page.text
+        assert page.forms[-1].values.items() >= {"spec.size": text, "spec.text": "kept"}.items()
+
+
+async def test_a_concurrent_change_is_never_overwritten(api: ManagedNode, browser: Browser) -> None:
+    await api.apply(document("Toy", "a"))
+    editor, question = await browser.get(TOY_PAGE), await browser.submit(TOY_PAGE, "Delete")
+    await api.apply(document("Toy", "a", {"size": 7}))
+    for _ in range(2):  # The refused form must not adopt the new version.
+        editor = await browser.submit(editor, "Preview", apply="yes", **{"spec.text": "mine"})
+        assert editor.status_code == 409
+    assert (await browser.submit(question, "Delete")).status_code == 409
+    assert (await api.get("/resources/Toy/a"))["spec"]["size"] == 7
+
+
+async def test_a_secret_is_kept_replaced_and_removed(api: ManagedNode, browser: Browser) -> None:
+    async def is_stored(token: str) -> bool:
+        result = await api.apply(document("Hook", "a", {"url": URL, "retries": 1, "token": token}), dry_run=True)
+        return not result["changes"][0].get("changed_secrets")
+
+    await api.apply(document("Hook", "a", {"url": URL, "token": SECRET}))
+    steps = [({"spec.retries": "1"}, SECRET), ({"spec.token": "replaced"}, "replaced"), ({"clear.token": "on"}, "")]
+    for change, expected in steps:
+        preview = await browser.submit(HOOK_PAGE, "Preview", **change)
+        assert ("the secret changes" in preview.text) == (expected != SECRET)
+        assert (await browser.submit(preview, "Preview", apply="yes")).status_code == 303
+        assert (await is_stored(expected), await is_stored("another")) == (True, False)
+        assert not expected or expected not in Document(preview).text + (await browser.get(HOOK_PAGE)).text

@@ -71,8 +71,13 @@ nav:
       - Upgrade a cluster: how-to/upgrade.md
       - Manage resources: how-to/manage-resources.md
       - Follow events: how-to/follow-events.md
+      - Send webhooks: how-to/send-webhooks.md
       - Audit a cluster: how-to/audit.md
       - Roll back tags: how-to/roll-back-tags.md
+      - Remove old images: how-to/remove-old-images.md
+      - Protect tags: how-to/protect-tags.md
+      - Set quotas: how-to/set-quotas.md
+      - Promote images: how-to/promote-images.md
       - Move the leader: how-to/move-the-leader.md
       - Run behind a load balancer: how-to/run-behind-a-load-balancer.md
       - Set up DNS: how-to/set-up-dns.md
@@ -169,3 +174,6 @@ nav:
           - decisions/0042-unattended-deployment.md
           - decisions/0043-drills.md
           - decisions/0044-web-console.md
+          - decisions/0045-rules-are-enforced-in-apply.md
+          - decisions/0046-retention-plans-and-checks-again.md
+          - decisions/0047-webhooks-follow-the-event-table.md

@@ -31,6 +31,8 @@ from node.metadata.outcomes import propose
 from node.telemetry import metrics
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from node.cluster.client import ClusterClient
     from node.config.schema import Config
     from node.metadata.background_reads import BackgroundReader
@@ -55,7 +57,7 @@ class Controller:
     `run` normally loops over `ControllerContext.every` or `ControllerContext.events`. If it raises, it is started again
     after a delay. If it returns, it does not run again until the leader changes. `name` identifies its cursor.
 
-    A job that only observes may set `on_every_member`. It then runs on all members, with or without a quorum.
+    A job about its own member may set `on_every_member`. It then runs on all members, with or without a quorum.
     """
 
     name: str
@@ -70,6 +72,7 @@ class ControllerContext:
 
     `read` runs a query on this node's state. `is_clock_in_sync` returns whether a majority of the members agree with
     this node's clock; check it before deleting anything by age. `controllers` names all controllers of this build.
+    `inventory` is the file of `node.cluster.inventory_db`, which a standalone node does not have.
     """
 
     config: Config
@@ -79,6 +82,7 @@ class ControllerContext:
     cluster: ClusterClient
     keyring: Keyring
     is_clock_in_sync: Callable[[], Awaitable[bool]]
+    inventory: Path | None = None
     controllers: tuple[str, ...] = ()
     name: str = ""
 

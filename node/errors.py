@@ -19,6 +19,7 @@
     ├── ManifestIncomplete      the manifest references blobs or manifests that are not in the repository
     ├── WriteQuorumNotMet       the pushed blobs are in fewer regions than the replication policy requires
     ├── RegionDenied            the repository's blobs may not be stored in this region or pass through it
+    ├── RuleViolated            an immutability rule, a tag naming rule or a quota forbids the change
     ├── SizeConflict            the digest is already recorded with a different size
     ├── TagConflict             the tag does not point to the expected manifest
     ├── ConditionFailed         the digest does not satisfy If-Match or If-None-Match
@@ -38,6 +39,8 @@ from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
+from consensus.model.rules import Rules, TagNamingRule, Violation
+from node.units import format_size
 from replication.durability.quorum import MissingCopies
 
 
@@ -223,6 +226,53 @@ class RegionDenied(RegistryError):
         super().__init__(f"the replication policy does not allow {subject} in region {region}. Use another region.")
 
 
+class RuleViolated(RegistryError):
+    """A rule or a quota forbids the change. With `rules`, the message lists the patterns of a tag naming rule."""
+
+    def __init__(self, violation: Violation, rules: Rules | None = None) -> None:
+        is_quota = violation.kind in ("bytes", "tags")
+        super().__init__(_describe_quota(violation) if is_quota else _describe_tag_rule(violation, rules))
+        self.violation = violation
+
+
+def _describe_tag_rule(violation: Violation, rules: Rules | None) -> str:
+    tag, name = f"tag {violation.repository}:{violation.tag}", violation.rule
+    if violation.kind == "move":
+        return f"{tag} is immutable: ImmutabilityRule {name} forbids moving it. Use a new tag."
+    if violation.kind == "delete":
+        return (
+            f"{tag} is immutable: ImmutabilityRule {name} forbids deleting it or its image. "
+            "Ask an administrator to change the rule."
+        )
+    rule = rules.naming.all.get(name) if rules else None
+    reason = describe_naming_rule(rule) if rule else "refuses it"
+    return f"{tag} is not allowed: TagNamingRule {name} {reason}. Use another tag."
+
+
+def describe_naming_rule(rule: TagNamingRule) -> str:
+    """Return the patterns of a rule as a phrase that follows its name."""
+    allowed = (*rule.allow, "semantic versions such as v1.2.3") if rule.allow_versions else rule.allow
+    lists = {"allows only": allowed, "denies": rule.deny}
+    return " and ".join(f"{verb} {', '.join(items)}" for verb, items in lists.items() if items)
+
+
+def _describe_quota(violation: Violation) -> str:
+    def show(amount: int) -> str:
+        exact = f"{amount} {violation.kind[:-1] if amount == 1 else violation.kind}"
+        return f"{format_size(amount)} ({exact})" if violation.kind == "bytes" and amount >= 1024 else exact
+
+    advice = (
+        "Delete tags,"
+        if violation.kind == "tags"
+        else "Free space by deleting images by digest or with a retention policy (deleting only a tag keeps its image),"
+    )
+    return (
+        f"quota {violation.rule} exceeded: the usage is {show(violation.usage)}, the limit is {show(violation.limit)}, "
+        f"and this request needs at least {show(violation.needed)} more. {advice} or ask an administrator to raise the "
+        "limit."
+    )
+
+
 class SizeConflict(RegistryError):
     """The digest is already recorded with a different size."""
 
@@ -350,6 +400,12 @@ class ProviderUnavailable(ManagementError):
 
 class MemberUnreachable(ManagementError):
     """The member that the request names does not respond."""
+
+    status, code = 503, "UNAVAILABLE"
+
+
+class NotDurable(ManagementError):
+    """The blobs are not yet in as many regions as a durability rule requires. Nothing was changed."""
 
     status, code = 503, "UNAVAILABLE"
 

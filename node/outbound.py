@@ -1,7 +1,9 @@
-"""Connections to hosts that resources name, such as identity providers.
+"""Connections to hosts that resources name, such as identity providers and webhooks.
 
 A resource must not make the node reach services that trust its network position. Only public addresses and those in
 `outbound.allowed_networks` are allowed. The check applies to the address of each socket, so DNS cannot get around it.
+
+The HTTP client library is imported on first use, because many nodes and commands never need it.
 """
 
 from __future__ import annotations
@@ -10,14 +12,18 @@ import asyncio
 import errno
 import socket
 import ssl
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address, ip_network
-from typing import Any, NamedTuple
-
-import aiohttp
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from node.config.schema import Config
+
+if TYPE_CHECKING:
+    import aiohttp
+
+MAX_DISCARDED_BYTES, MAX_DISCARD_SECONDS = 64 * 1024, 0.1  # The effort that keeping a connection open is worth.
 
 _NAT64 = IPv6Network("64:ff9b::/96")
 _GLOBAL_UNICAST = IPv6Network("2000::/3")
@@ -73,13 +79,12 @@ class Outbound:
             OutboundError: the address is not allowed, the exchange failed, or the body exceeds `max_bytes`.
             TimeoutError: the response was not complete after `seconds`.
         """
-        connector = aiohttp.TCPConnector(socket_factory=self._open_socket, ssl=client_context(ca_certificate))
         headers = {"Accept-Encoding": "identity", **headers}
-        try:
+        with _translated_errors():
             async with (
-                aiohttp.ClientSession(connector=connector, auto_decompress=False) as session,
+                self._open_client(ca_certificate) as client,
                 asyncio.timeout(seconds),
-                session.request(method, url, headers=headers, data=body, allow_redirects=False) as response,
+                client.request(method, url, headers=headers, data=body, allow_redirects=False) as response,
             ):
                 content = bytearray()
                 async for chunk in response.content.iter_any():
@@ -87,16 +92,65 @@ class Outbound:
                     if len(content) > max_bytes:
                         raise OutboundError(f"the response is larger than {max_bytes} bytes")
                 return OutboundResponse(response.status, bytes(content))
-        except aiohttp.ClientConnectorError as error:
-            reason = error.os_error.strerror or type(error.os_error).__name__
-            raise OutboundError(f"cannot connect to {error.host}:{error.port}: {reason}") from None
-        except (aiohttp.ClientError, aiohttp.http.HttpProcessingError, ValueError) as error:
-            raise OutboundError(f"the request failed with {type(error).__name__}") from None
+
+    def session(self, ca_certificate: str = "") -> OutboundSession:
+        """Return a client that reuses its connection. The caller must close it."""
+        return OutboundSession(lambda: self._open_client(ca_certificate))
+
+    def _open_client(self, ca_certificate: str) -> aiohttp.ClientSession:
+        import aiohttp
+
+        connector = aiohttp.TCPConnector(socket_factory=self._open_socket, ssl=client_context(ca_certificate))
+        return aiohttp.ClientSession(connector=connector, auto_decompress=False, cookie_jar=aiohttp.DummyCookieJar())
 
     def _open_socket(self, address_info: tuple[Any, ...]) -> socket.socket:
         family, kind, protocol, _, address = address_info
         self.check(address[0])
         return socket.socket(family, kind, protocol)
+
+
+class OutboundSession:
+    """A client for a series of requests of which only the statuses matter."""
+
+    def __init__(self, open_client: Callable[[], aiohttp.ClientSession]) -> None:
+        self._open_client = open_client
+        self._client: aiohttp.ClientSession | None = None
+
+    async def post(self, url: str, headers: Mapping[str, str], body: bytes, *, seconds: float) -> int:
+        """Send a POST request and return its status, whatever the body of the response. Redirects are not followed.
+
+        Raises:
+            OutboundError: the address is not allowed, or the exchange failed.
+            TimeoutError: there was no status after `seconds`.
+        """
+        with _translated_errors():
+            self._client = self._client or self._open_client()
+            async with asyncio.timeout(seconds):
+                response = await self._client.post(url, headers=headers, data=body, allow_redirects=False)
+        with suppress(OutboundError, OSError), _translated_errors():
+            async with response, asyncio.timeout(MAX_DISCARD_SECONDS):  # An unfinished response closes the connection.
+                while await response.content.readany() and response.content.total_bytes < MAX_DISCARDED_BYTES:
+                    pass
+        return response.status
+
+    async def close(self) -> None:
+        """Close the connection. A later request opens another."""
+        client, self._client = self._client, None
+        if client:
+            await client.close()
+
+
+@contextmanager
+def _translated_errors() -> Iterator[None]:
+    import aiohttp
+
+    try:
+        yield
+    except aiohttp.ClientConnectorError as error:
+        reason = error.os_error.strerror or type(error.os_error).__name__
+        raise OutboundError(f"cannot connect to {error.host}:{error.port}: {reason}") from None
+    except (aiohttp.ClientError, aiohttp.http.HttpProcessingError, ValueError) as error:
+        raise OutboundError(f"the request failed with {type(error).__name__}") from None
 
 
 def _unwrap(address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:

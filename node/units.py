@@ -22,4 +22,9 @@ def format_duration(seconds: float | None) -> str:
         return f"{seconds:.1f} s"
     if seconds < 3600:
         return f"{seconds / 60:.1f} min"
-    return f"{seconds / 3600:.1f} h"
+    return f"{seconds / 3600:.1f} h" if seconds < 2 * 86400 else f"{seconds / 86400:.1f} d"
+
+
+def format_count(count: int, noun: str, plural: str = "") -> str:
+    """Format a number of things, such as "1 tag" or "1,200 tags"."""
+    return f"{count:,} {noun if count == 1 else plural or noun + 's'}"

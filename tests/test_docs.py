@@ -106,7 +106,8 @@ def _command_paths(command: click.Command, path: str) -> Iterator[str]:
 
 
 def _declared_metrics() -> set[str]:
-    return set(re.findall(r'"(meridian_\w+)"', (ROOT / "node/telemetry/metrics.py").read_text()))
+    text = "".join(file.read_text() for file in (ROOT / "node/telemetry").glob("*metrics.py"))
+    return set(re.findall(r'"(meridian_\w+)"', text))
 
 
 def test_cli_reference_has_every_command() -> None:
@@ -151,7 +152,7 @@ def test_events_reference_has_every_type_and_field() -> None:
 
 
 def test_documented_hash_function_reproduces_the_hash_of_a_recorded_event(tmp_path: Path) -> None:
-    blocks = dict(_code_blocks(_reference("events")))
+    blocks = dict(reversed([*_code_blocks(_reference("events"))]))  # The first block in each language.
     script = tmp_path / "example.py"
     script.write_text(blocks["python"])
     first_event = json.loads(blocks["json"])

@@ -39,7 +39,8 @@ SUB_LAYERS = {
     ),
     "replication": ("pieces reports", "stores peers", "fetch", "durability placement"),
     "node": (
-        "access config errors schemas units",
+        "units",
+        "access config errors schemas",
         "outbound pki runtime telemetry",
         "http metadata storage supervisor",
         "cluster",

@@ -12,6 +12,62 @@ from __future__ import annotations
 
 import sqlite3
 
+# The usage of quotas (see `consensus.state.rules.quotas`). An item is a blob's id, or the negated id of a manifest's
+# content. `uses` is the number of references to it in the quota's repositories.
+_QUOTAS = (
+    "CREATE TABLE quotas (id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE, size_bytes INTEGER NOT NULL DEFAULT 0,"
+    " logical_bytes INTEGER NOT NULL DEFAULT 0, tags INTEGER NOT NULL DEFAULT 0) STRICT",
+    "CREATE TABLE quota_repositories (repository INTEGER NOT NULL, quota INTEGER NOT NULL,"
+    " PRIMARY KEY (repository, quota)) STRICT, WITHOUT ROWID",
+    "CREATE INDEX quota_repositories_by_quota ON quota_repositories (quota)",
+    "CREATE TABLE quota_items (quota INTEGER NOT NULL, item INTEGER NOT NULL, uses INTEGER NOT NULL,"
+    " size_bytes INTEGER NOT NULL, PRIMARY KEY (quota, item)) STRICT, WITHOUT ROWID",
+    # The upper limits only prevent an integer overflow.
+    "CREATE TRIGGER quota_item_added AFTER INSERT ON quota_items BEGIN"
+    " UPDATE quotas SET size_bytes = min(size_bytes + new.size_bytes, 1 << 62),"
+    " logical_bytes = min(logical_bytes + new.size_bytes, 1 << 62) WHERE id = new.quota; END",
+    "CREATE TRIGGER quota_item_changed AFTER UPDATE OF uses ON quota_items BEGIN"
+    " UPDATE quotas SET size_bytes = max(size_bytes - iif(new.uses, 0, new.size_bytes), 0),"
+    " logical_bytes = max(min(logical_bytes + (new.uses - old.uses) * new.size_bytes, 1 << 62), 0)"
+    " WHERE id = new.quota; DELETE FROM quota_items WHERE quota = new.quota AND item = new.item AND uses = 0; END",
+    "CREATE TRIGGER quota_blob_added AFTER INSERT ON manifest_blobs BEGIN"
+    " INSERT INTO quota_items SELECT quota, new.blob, 1, (SELECT size_bytes FROM blobs WHERE id = new.blob)"
+    " FROM quota_repositories WHERE repository = new.repository ON CONFLICT DO UPDATE SET uses = uses + 1; END",
+    "CREATE TRIGGER quota_blob_removed AFTER DELETE ON manifest_blobs BEGIN UPDATE quota_items SET uses = uses - 1"
+    " WHERE item = old.blob AND quota IN (SELECT quota FROM quota_repositories WHERE repository = old.repository); END",
+    "CREATE TRIGGER quota_manifest_added AFTER INSERT ON manifests BEGIN"
+    " INSERT INTO quota_items SELECT quota, -new.content, 1, (SELECT size_bytes FROM contents WHERE id = new.content)"
+    " FROM quota_repositories WHERE repository = new.repository ON CONFLICT DO UPDATE SET uses = uses + 1; END",
+    "CREATE TRIGGER quota_manifest_removed AFTER DELETE ON manifests BEGIN UPDATE quota_items SET uses = uses - 1"
+    " WHERE item = -old.content"
+    " AND quota IN (SELECT quota FROM quota_repositories WHERE repository = old.repository); END",
+    "CREATE TRIGGER quota_tags_changed AFTER UPDATE OF tags ON repositories WHEN new.tags <> old.tags BEGIN"
+    " UPDATE quotas SET tags = tags + new.tags - old.tags"
+    " WHERE id IN (SELECT quota FROM quota_repositories WHERE repository = new.id); END",
+)
+# What retention needs to know (see `consensus.state.images.removal`).
+_RETENTION = (
+    # The time from which the state has the times below. Anything may have been pulled or untagged until then.
+    "ALTER TABLE meta ADD COLUMN tracked_since_ms INTEGER NOT NULL DEFAULT 0",
+    "ALTER TABLE manifests ADD COLUMN pulled_ms INTEGER NOT NULL DEFAULT 0",
+    "ALTER TABLE manifests ADD COLUMN untagged_ms INTEGER NOT NULL DEFAULT 0",  # When a client last took a tag from it.
+    "ALTER TABLE manifests ADD COLUMN repushed_ms INTEGER NOT NULL DEFAULT 0",  # When it was pushed again by digest.
+    "ALTER TABLE manifests ADD COLUMN used_index INTEGER NOT NULL DEFAULT 0",  # The last untagging or repeated push.
+    # The attachments that were removed because of the deleted manifest `content`, and are restored with it. `tag` is
+    # empty for a referrer.
+    "CREATE TABLE deleted_attachments (content INTEGER NOT NULL, repository INTEGER NOT NULL, tag TEXT NOT NULL,"
+    " digest BLOB NOT NULL, PRIMARY KEY (content, repository, tag, digest)) STRICT, WITHOUT ROWID",
+)
+# See `consensus.state.notifications`.
+_WEBHOOKS = (
+    "CREATE TABLE webhooks (name TEXT PRIMARY KEY, cursor INTEGER NOT NULL, generation INTEGER NOT NULL,"
+    " failing_since_ms INTEGER NOT NULL, error TEXT NOT NULL) STRICT, WITHOUT ROWID",
+    "CREATE TABLE webhook_attempts (webhook TEXT NOT NULL, number INTEGER NOT NULL, time_ms INTEGER NOT NULL,"
+    " cursor INTEGER NOT NULL, type TEXT NOT NULL, subject TEXT NOT NULL, status INTEGER NOT NULL, error TEXT NOT NULL,"
+    " duration_ms INTEGER NOT NULL, member TEXT NOT NULL, PRIMARY KEY (webhook, number)) STRICT, WITHOUT ROWID",
+    "ALTER TABLE tags ADD COLUMN replicated TEXT NOT NULL DEFAULT ''",
+)
+
 # The SQL statements that lead to each cluster version from the one before it.
 MIGRATIONS: dict[int, tuple[str, ...]] = {
     3: (
@@ -40,6 +96,7 @@ MIGRATIONS: dict[int, tuple[str, ...]] = {
     ),
     5: (),  # This version adds only resource kinds, those of access control.
     6: (),  # This version adds drained regions and the permission drill.
+    7: (*_QUOTAS, *_RETENTION, *_WEBHOOKS),
 }
 
 

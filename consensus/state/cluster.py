@@ -10,7 +10,8 @@ from functools import lru_cache
 
 from consensus.db.migrations import migrate
 from consensus.model.members import Member, Membership
-from consensus.state import events
+from consensus.model.rules import ENFORCED_SPECS, RULES_VERSION
+from consensus.state import events, resources
 from consensus.state.commands import (
     MAX_TIME_MS,
     Actor,
@@ -91,6 +92,10 @@ def raise_cluster_version(ctx: ApplyContext, command: RaiseClusterVersion) -> Co
     """Migrate the state to a higher cluster version. The caller has checked that this build supports it."""
     if command.version > ctx.cluster_version:
         migrate(ctx.connection, ctx.cluster_version, command.version)
+        if ctx.cluster_version < RULES_VERSION <= command.version:
+            ctx.write("UPDATE meta SET tracked_since_ms = ?", ctx.proposed_ms)
+            for kind in ENFORCED_SPECS:  # Earlier versions store any spec, and count no usage for a quota.
+                resources.delete_kind(ctx, kind)
         events.record(ctx, EventType.CLUSTER_UPGRADED, detail=f"from {ctx.cluster_version} to {command.version}")
         ctx.cluster_version = command.version
         ctx.catalog_mod_index = ctx.index  # Version 2 did not record when a repository became empty.

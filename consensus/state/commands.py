@@ -21,6 +21,7 @@ from consensus.errors import InvalidCommand
 from consensus.model.manifest import MAX_INTEGER, MAX_MANIFEST_BYTES, ManifestFacts
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
 from consensus.model.parts import valid_part_digests
+from consensus.model.rules import RULES_VERSION, Violation
 from consensus.version import INITIAL_CLUSTER_VERSION
 
 MAX_COMMAND_BYTES = 128 * 1024  # For the commands of pushes, which must not delay each other on a slow link.
@@ -234,6 +235,90 @@ class MoveTags(Command, frozen=True):
     sparse: bool = False
 
 
+class RemovalStep(_Item, frozen=True):
+    """A tag that points at `digest`, or that manifest itself if `tag` is None."""
+
+    tag: Tag | None
+    digest: Digest
+
+
+class RemoveImages(Command, frozen=True):
+    """A command that deletes tags and manifests in order, for retention policies (see `consensus.state.images`).
+
+    It skips whatever was pushed after `planned_index` or pulled after `planned_ms`. `policy_version` is the mod index
+    of the kind RetentionPolicy.
+    """
+
+    since: ClassVar[int] = RULES_VERSION
+
+    repository: RepositoryName
+    steps: tuple[RemovalStep, ...]
+    planned_index: Index
+    planned_ms: TimeMs
+    policy_version: Index
+    reason: Label
+
+
+class RestoreImages(Command, frozen=True):
+    """A command that undoes removals. It skips tags that exist again, and manifests that have expired."""
+
+    since: ClassVar[int] = RULES_VERSION
+
+    repository: RepositoryName
+    steps: tuple[RemovalStep, ...]
+    reason: Label
+    sparse: bool = False
+
+
+class PurgeImages(Command, frozen=True):
+    """A command that permanently deletes tags, manifests and blobs. It skips immutable tags unless `force` is true."""
+
+    since: ClassVar[int] = RULES_VERSION
+
+    repository: RepositoryName
+    steps: tuple[RemovalStep, ...]
+    blobs: tuple[Digest, ...]
+    force: bool = False
+
+
+class LastPull(_Item, frozen=True):
+    """The time at which a client last pulled a manifest from one member."""
+
+    repository: RepositoryName
+    digest: Digest
+    time_ms: TimeMs
+
+
+class RecordPulls(Command, frozen=True):
+    """A command that advances the last-pull times of manifests. It creates no events."""
+
+    since: ClassVar[int] = RULES_VERSION
+
+    pulls: tuple[LastPull, ...]
+
+
+class Promotion(_Item, frozen=True):
+    """An image of the repository `source`, and the tags that it gets in `target`, which may be the same."""
+
+    source: RepositoryName
+    digest: Digest
+    target: RepositoryName
+    tags: tuple[Tag, ...]
+
+
+class PromoteImages(Command, frozen=True):
+    """A command that copies images with their descendants and attachments, and tags them, all atomically.
+
+    `policy_version` is the version of the replication policy against which the proposer checked the copies.
+    """
+
+    since: ClassVar[int] = RULES_VERSION
+
+    images: tuple[Promotion, ...]
+    policy_version: Index
+    sparse: bool = False
+
+
 class AddLeaseHolder(Command, frozen=True):
     """A command that adds a member to the lease roster, so that it can be granted read leases.
 
@@ -337,6 +422,55 @@ class SaveCursor(Command, frozen=True):
     cursor: Index
 
 
+class DeliveryAttempt(_Item, frozen=True):
+    """One attempt to send an event to a webhook. It succeeded if `error` is empty. `status` is 0 without a response."""
+
+    time_ms: TimeMs
+    cursor: Index
+    type: OptionalLabel
+    subject: Annotated[str, Meta(max_length=400)]
+    status: Index
+    error: OptionalLabel
+    duration_ms: Index
+    member: OptionalLabel
+
+
+class RecordDeliveries(Command, frozen=True):
+    """A command that logs a webhook's attempts and advances its cursor. It is a no-op in any other `generation`."""
+
+    since: ClassVar[int] = RULES_VERSION
+
+    webhook: Label
+    generation: Index
+    cursor: Index
+    attempts: tuple[DeliveryAttempt, ...] = ()
+
+
+class MoveWebhookCursor(Command, frozen=True):
+    """A command that makes a webhook continue after `cursor`, or after the newest event if that is lower."""
+
+    since: ClassVar[int] = RULES_VERSION
+
+    webhook: Label
+    cursor: Index
+
+
+class TaggedImage(_Item, frozen=True):
+    """A tag and its target."""
+
+    repository: RepositoryName
+    tag: Tag
+    digest: Digest
+
+
+class RecordReplicated(Command, frozen=True):
+    """A command that records that the proposer's region has every blob of the images. It skips tags that have moved."""
+
+    since: ClassVar[int] = RULES_VERSION
+
+    images: tuple[TaggedImage, ...]
+
+
 class RaiseClusterVersion(Command, frozen=True):
     """A command that migrates the state to `version`. It is a no-op if the cluster version is already that high."""
 
@@ -400,6 +534,7 @@ class ResultReason(StrEnum):
     BLOB_IN_USE = "blob_in_use"  # REJECTED: `digests` lists some or all manifests that reference the blob.
     MANIFEST_IN_USE = "manifest_in_use"  # REJECTED: `tags` lists some or all tags that the command would break.
     TOO_MANY_REFERENCES = "too_many_references"  # REJECTED: see `consensus.state.reachability.MAX_REFERENCES`.
+    RULE_VIOLATED = "rule_violated"  # REJECTED: `violation` names the rule or the quota.
     SIZE_MISMATCH = "size_mismatch"  # REJECTED: the blob or manifest is already known with a different size.
     STAGE_INCOMPLETE = "stage_incomplete"  # REJECTED: staged parts of the manifest are missing. Stage them again.
     PROPOSER_UNKNOWN = "proposer_unknown"  # REJECTED: the session does not exist or has expired. Register again.
@@ -424,3 +559,4 @@ class CommandResult(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     digests: tuple[Digest, ...] = ()
     created: bool = False
     tags: tuple[Tag, ...] = ()
+    violation: Violation | None = None

@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
-from typing import Any
+from typing import Any, TypeVar
 
 from consensus.db.files import StateMeta
 from consensus.model.names import Digest, RepositoryName
+from consensus.model.rules import RULE_KINDS, RULES_VERSION, Rules
 from consensus.state.commands import SYSTEM, CommandResult, ResultReason, ResultStatus
 
 MAX_RESULT_DIGESTS = 100
 IN_CHUNK_SIZE = 100  # Values per IN (...) clause. This bounds the length and the number of distinct statements.
+
+T = TypeVar("T")
+ResourceRows = list[tuple[str, str, bytes]]  # The kind, name and JSON spec of each resource.
+CompiledCache = dict[object, tuple[int, Any]]  # Maps kinds and a function to a mod index and the function's result.
+
+_NO_RULES = Rules(())
 
 
 class ApplyContext:
@@ -26,7 +33,8 @@ class ApplyContext:
     release apply the same entry, and because old logs are replayed.
     """
 
-    def __init__(self, connection: sqlite3.Connection, meta: StateMeta) -> None:
+    def __init__(self, connection: sqlite3.Connection, meta: StateMeta, cache: CompiledCache | None = None) -> None:
+        self._cache = {} if cache is None else cache
         self.connection = connection
         self.index = 0
         self.now_ms = self.proposed_ms = meta.log_time_ms
@@ -37,6 +45,21 @@ class ApplyContext:
         self.region = ""
         self.checks_state = False  # Whether the transaction must end after this entry, so that the state is hashed.
         self.last_event: tuple[int, int, bytes] | None = None  # Its cursor, time and hash, once they have been read.
+        self.tag_rules: Rules | None = None  # The rules that `tags.write_tag` enforces for the current command.
+
+    def compiled(self, kinds: tuple[str, ...], build: Callable[[ResourceRows], T]) -> T:
+        """Return `build` applied to all resources of the given kinds. It is cached until one of them changes."""
+        changes = select_in(self.connection, "SELECT mod_index FROM resource_kinds WHERE kind IN", (), kinds)
+        mod_index, cached = max((index for (index,) in changes), default=0), self._cache.get((kinds, build))
+        if cached is None or cached[0] != mod_index:
+            rows = select_in(self.connection, "SELECT kind, name, spec FROM resources WHERE kind IN", (), kinds)
+            cached = self._cache[kinds, build] = mod_index, build([*rows])
+        result: T = cached[1]
+        return result
+
+    def rules(self) -> Rules:
+        """Return the immutability rules, the tag naming rules and the quotas."""
+        return self.compiled(RULE_KINDS, Rules) if self.cluster_version >= RULES_VERSION else _NO_RULES
 
     def row(self, query: str, *values: object) -> Any:
         """Run a query and return its only row, or None."""
@@ -100,7 +123,10 @@ def get_or_create_repository(ctx: ApplyContext, name: RepositoryName) -> int:
     query = (
         "INSERT INTO repositories (name, mod_index, tags_mod_index, created_ms, updated_ms) VALUES (?1, ?2, ?2, ?3, ?3)"
     )
-    return ctx.insert(query, name.value, ctx.index, ctx.proposed_ms)
+    repository_id = ctx.insert(query, name.value, ctx.index, ctx.proposed_ms)
+    for quota in ctx.rules().quotas.of(name.value):
+        ctx.write("INSERT INTO quota_repositories SELECT ?, id FROM quotas WHERE name = ?", repository_id, quota)
+    return repository_id
 
 
 def find_content(ctx: ApplyContext, digest: Digest) -> tuple[int, int] | None:

@@ -48,8 +48,11 @@ class EventType(StrEnum):
     MANIFEST_PUSHED = "manifest.pushed"
     MANIFEST_DELETED = "manifest.deleted"
     MANIFEST_RESTORED = "manifest.restored"
+    MANIFEST_PURGED = "manifest.purged"
+    BLOB_PURGED = "blob.purged"
     TAG_SET = "tag.set"
     TAG_DELETED = "tag.deleted"
+    IMAGE_REPLICATED = "image.replicated"
     BLOB_DELETED = "blob.deleted"
     RESOURCE_APPLIED = "resource.applied"
     RESOURCE_DELETED = "resource.deleted"
@@ -208,9 +211,9 @@ def recent_events(
 
 
 def tag_history(txn: ReadTxn, repository: str, tag: str, before: int | None, limit: int) -> list[Event]:
-    """Return up to `limit` events of a tag that precede the cursor `before`, newest first."""
+    """Return up to `limit` changes to a tag that precede the cursor `before`, newest first."""
     query = (
-        f"{_SELECT} WHERE repository = ? AND tag = ? AND tag <> '' AND cursor > ? AND cursor < ?"
+        f"{_SELECT} WHERE repository = ? AND tag = ? AND tag <> '' AND type GLOB 'tag.*' AND cursor > ? AND cursor < ?"
         " ORDER BY cursor DESC LIMIT ?"
     )
     end = latest_cursor(txn) + 1
@@ -233,7 +236,7 @@ def targets_at(txn: ReadTxn, repository: str, time_ms: int, now_ms: int = MAX_TI
     if time_ms < anchor(txn).time_ms:
         raise CursorExpired("the events after that time have been trimmed, so the tags of that time are unknown")
     query = (
-        "SELECT tag, previous, min(cursor) FROM events WHERE repository = ? AND tag <> ''"
+        "SELECT tag, previous, min(cursor) FROM events WHERE repository = ? AND tag <> '' AND type GLOB 'tag.*'"
         " AND time_ms > ? AND time_ms <= ? GROUP BY tag"
     )
     rows = txn.query(query, repository, time_ms, now_ms + MAX_CLOCK_SKEW_MS)

@@ -7,32 +7,42 @@ them. Until then garbage collection keeps its blobs, and `MoveTags` can restore 
 from __future__ import annotations
 
 import sqlite3
+from itertools import zip_longest
 from typing import NamedTuple
 
 import msgpack
 
 from consensus.model.history import HISTORY_POLICY_KIND
 from consensus.model.manifest import ManifestFacts
-from consensus.model.names import Digest
-from consensus.state import events, manifests, resources, tags
+from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.model.rules import RULES_VERSION
+from consensus.state import events, manifests, reachability, resources, tags
 from consensus.state.commands import (
     CommandResult,
     ExpireManifests,
     MoveTags,
+    RemovalStep,
+    RestoreImages,
     ResultReason,
     SaveCursor,
     TrimEvents,
 )
 from consensus.state.context import ApplyContext, find_repository
 from consensus.state.events import EventType
+from consensus.state.images import removal
 
 EXPIRE_BATCH_SIZE = 100
 MAX_EXPIRED_ROWS = 50_000  # From cluster version 3 on, a batch ends once it has deleted this many rows.
 MAX_TREE_MANIFESTS = 100_000  # A manifest with more descendants than this cannot be the target of a rollback.
 MAX_TREE_MANIFESTS_V2 = 10_000  # The same limit before cluster version 3.
+RETENTION_REASON = "retention run"  # The start of the detail of the events that retention policies cause.
 
+_TAG_EVENTS = (
+    "SELECT type, digest, detail, time_ms FROM events WHERE repository = ?1 AND tag = ?2 AND tag <> ''"
+    " ORDER BY cursor DESC LIMIT 64"
+)
 _LIVE = "SELECT id FROM contents CROSS JOIN manifests ON content = id AND repository = ? WHERE digest = ?"
-_CHILDREN = "SELECT child FROM manifest_children WHERE content = ? AND repository = ? ORDER BY child"
+_ATTACHMENTS = "SELECT tag, digest FROM deleted_attachments WHERE content = ? AND repository = ? ORDER BY tag, digest"
 _DELETED = (
     "SELECT id, media_type, artifact_type, subject, annotations, children FROM contents"
     " CROSS JOIN deleted_manifests ON content = id AND repository = ? WHERE digest = ?"
@@ -45,10 +55,14 @@ _DELETED_BLOBS = (
 
 
 class RestorePlan(NamedTuple):
-    """The deleted manifests to restore for an image, children first, or the digest that makes this impossible."""
+    """The deleted manifests to restore for an image, children first, or the digest that makes this impossible.
+
+    `examined` is the number of references that were read before that digest was found.
+    """
 
     restores: list[manifests.ManifestRows]
     missing: Digest | None = None
+    examined: int = 0
 
 
 def plan_restore(
@@ -68,20 +82,21 @@ def plan_restore(
     restores: list[manifests.ManifestRows] = []
     seen: set[tuple[int, Digest]] = set()
     stack: list[Digest | manifests.ManifestRows] = [digest]
+    examined = 0
     while stack:
-        item = stack.pop()
+        item, examined = stack.pop(), examined + 1
         if not isinstance(item, Digest):  # Its children have been handled.
             restores.append(item)
         elif (repository, item) not in visited and (repository, item) not in seen:
             seen.add((repository, item))
             if len(seen) > (MAX_TREE_MANIFESTS if cluster_version >= 3 else MAX_TREE_MANIFESTS_V2):
-                return RestorePlan([], item)
+                return RestorePlan([], item, examined + len(stack))
             if live := connection.execute(_LIVE, (repository, item.packed)).fetchone():
-                stack += [Digest.from_bytes(child) for (child,) in connection.execute(_CHILDREN, (live[0], repository))]
+                stack += reachability.children_of(connection, repository, live[0])
             elif isinstance(deleted := _find_deleted(connection, repository, item), manifests.ManifestRows):
                 stack += [deleted, *deleted.facts.manifests]
             elif item == digest or not sparse:
-                return RestorePlan([], deleted)
+                return RestorePlan([], deleted, examined + len(stack))
             else:  # A sparse index can do without this child, but a tag that points at it cannot.
                 seen.remove((repository, item))
     visited |= seen
@@ -115,13 +130,79 @@ def move_tags(ctx: ApplyContext, command: MoveTags) -> CommandResult:
                 return ctx.not_found(ResultReason.MANIFEST_UNKNOWN, [plan.missing], mod_index=ctx.index)
             restores += plan.restores
         checked.append((repository, tag, move.target))
-    for rows in restores:
-        manifests.write_manifest(ctx, rows)
-        name = ctx.row("SELECT name FROM repositories WHERE id = ?", rows.repository)[0]
-        events.record(ctx, EventType.MANIFEST_RESTORED, name, digest=rows.digest, detail=command.reason)
+    attachments = _restore_manifests(ctx, restores, command.reason)
     for move, (repository, tag, target) in zip(command.moves, checked, strict=True):
-        tags.write_tag(ctx, (repository, move.repository), tag, target, command.reason)
+        _restore_tag(ctx, (repository, move.repository), tag, target, command.reason)
+    _restore_steps(ctx, attachments, command.reason, sparse=command.sparse)
     return ctx.done(ctx.index)
+
+
+def restore_images(ctx: ApplyContext, command: RestoreImages) -> CommandResult:
+    """Restore the listed manifests that have not expired, and the listed tags that do not exist."""
+    if repository := find_repository(ctx, command.repository):
+        _restore_steps(ctx, [(repository, step) for step in command.steps], command.reason, sparse=command.sparse)
+    return ctx.done(ctx.index)
+
+
+def _restore_steps(ctx: ApplyContext, steps: list[tuple[int, RemovalStep]], reason: str, *, sparse: bool) -> None:
+    """Undo each removal that can be undone. `steps` is extended by the attachments of the restored manifests.
+
+    Steps that fail can all examine the same large tree, so the remaining steps are skipped once they reach a limit.
+    """
+    visited: set[tuple[int, Digest]] = set()
+    failed: set[tuple[int, Digest]] = set()
+    remaining = MAX_TREE_MANIFESTS
+    for repository, step in steps:
+        if remaining <= 0 or (repository, step.digest) in failed:
+            continue
+        existing = tags.find_tags(ctx, repository, [step.tag] if step.tag else [])
+        plan = plan_restore(
+            ctx.connection, repository, step.digest, visited, sparse=sparse, cluster_version=ctx.cluster_version
+        )
+        if plan.missing:
+            failed.add((repository, step.digest))
+            remaining -= plan.examined
+        else:
+            steps += _restore_manifests(ctx, plan.restores, reason)  # noqa: B909
+            for tag in existing:
+                _restore_tag(ctx, (repository, _name(ctx, repository)), tag, tag.digest or step.digest, reason)
+
+
+def _restore_tag(
+    ctx: ApplyContext, repository: tuple[int, RepositoryName], tag: tags.TagRow, target: Digest | None, reason: str
+) -> None:
+    """Write a tag. If retention has removed it, it gets its former time back, or it would displace the newest tags."""
+    is_created = target and not tag.digest and ctx.cluster_version >= RULES_VERSION
+    history, former_ms = ctx.rows(_TAG_EVENTS, repository[1].value, tag.name) if is_created else [], None
+    for (event_type, packed, detail, _), earlier in zip_longest(history[::2], history[1::2]):
+        if event_type != EventType.TAG_DELETED or not detail.startswith(RETENTION_REASON):
+            break
+        if Digest.from_bytes(packed) != target:
+            break
+        former_ms = earlier[3] if earlier else ctx.row("SELECT time_ms FROM events ORDER BY cursor LIMIT 1")[0]
+    tags.write_tag(ctx, repository, tag, target, reason)
+    if former_ms is not None:
+        ctx.write("UPDATE tags SET time_ms = ? WHERE repository = ? AND name = ?", former_ms, repository[0], tag.name)
+
+
+def _restore_manifests(
+    ctx: ApplyContext, restores: list[manifests.ManifestRows], reason: str
+) -> list[tuple[int, RemovalStep]]:
+    """Restore deleted manifests, and return the attachments that were removed with them, by repository id."""
+    attachments = []
+    for rows in restores:
+        if ctx.cluster_version >= RULES_VERSION:
+            attachments += [
+                (rows.repository, RemovalStep(Tag(tag) if tag else None, Digest.from_bytes(packed)))
+                for tag, packed in ctx.rows(_ATTACHMENTS, rows.content, rows.repository)
+            ]
+        manifests.write_manifest(ctx, rows)
+        events.record(ctx, EventType.MANIFEST_RESTORED, _name(ctx, rows.repository), digest=rows.digest, detail=reason)
+    return attachments
+
+
+def _name(ctx: ApplyContext, repository: int) -> RepositoryName:
+    return RepositoryName(ctx.row("SELECT name FROM repositories WHERE id = ?", repository)[0])
 
 
 def expire_manifests(ctx: ApplyContext, command: ExpireManifests) -> CommandResult:
@@ -132,16 +213,15 @@ def expire_manifests(ctx: ApplyContext, command: ExpireManifests) -> CommandResu
         "SELECT content, repository FROM deleted_manifests WHERE time_ms <= ? ORDER BY time_ms, content, repository"
         " LIMIT ?"
     )
-    changes_before = ctx.connection.total_changes
+    changes_before, attachments = ctx.connection.total_changes, 0
     for content, repository in ctx.rows(query, command.before_ms, EXPIRE_BATCH_SIZE):
         if ctx.cluster_version >= 3 and ctx.connection.total_changes - changes_before >= MAX_EXPIRED_ROWS:
             break
-        manifests.forget_deleted(ctx, repository, content)
-        ctx.write(
-            "DELETE FROM contents WHERE id = ?1 AND NOT EXISTS (SELECT 1 FROM manifests WHERE content = ?1)"
-            " AND NOT EXISTS (SELECT 1 FROM deleted_manifests WHERE content = ?1)",
-            content,
-        )
+        if ctx.cluster_version >= RULES_VERSION:
+            attachments += removal.remove_attachments(ctx, repository, content)
+        manifests.expire_deleted(ctx, repository, content)
+        if attachments >= removal.MAX_EXPIRED_ATTACHMENTS:
+            break
     return ctx.done(ctx.index)
 
 

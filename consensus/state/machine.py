@@ -4,7 +4,9 @@ The state is a deterministic function of the log. Applying an entry uses no cloc
 and no row order that SQLite is free to choose. However the same entries are split into batches, they produce the same
 rows, which `hash` can confirm.
 
-Every handler validates before it writes, so a result other than DONE means that nothing visible to readers has changed.
+Every handler validates before it writes, and a command that breaks a rule is rolled back. A result other than DONE
+therefore means that nothing visible to readers has changed.
+
 A result that reports a missing record still has a mod index. It is 0 for records that are never deleted (repositories
 and rows of `blobs`). For other records it is the index of the current entry, because they may have been deleted
 earlier.
@@ -48,7 +50,10 @@ from consensus.state import (
 )
 from consensus.state.codec import command_name, decode
 from consensus.state.commands import Command, CommandResult, Envelope, ResultStatus
-from consensus.state.context import ApplyContext
+from consensus.state.context import ApplyContext, CompiledCache
+from consensus.state.images import promotion, removal
+from consensus.state.notifications import replicated, webhooks
+from consensus.state.rules.enforcement import apply_within_rules
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 
 MAX_TIME_STEP_MS = 60_000  # Limit per command, so that one wrong clock cannot advance log time and expire everything.
@@ -65,9 +70,17 @@ HANDLERS: dict[type[Command], Callable[[ApplyContext, Any], CommandResult]] = {
     commands.DeleteManifest: manifests.delete_manifest,
     commands.DeleteTag: tags.delete_tag,
     commands.MoveTags: history.move_tags,
+    commands.RemoveImages: removal.remove_images,
+    commands.RestoreImages: history.restore_images,
+    commands.PurgeImages: removal.purge_images,
+    commands.RecordPulls: removal.record_pulls,
+    commands.PromoteImages: promotion.promote_images,
     commands.ExpireManifests: history.expire_manifests,
     commands.TrimEvents: history.trim_events,
     commands.SaveCursor: history.save_cursor,
+    commands.RecordDeliveries: webhooks.record_deliveries,
+    commands.MoveWebhookCursor: webhooks.move_cursor,
+    commands.RecordReplicated: replicated.record_replicated,
     commands.WriteResources: resources.write_resources,
     commands.MarkBlobs: gc.mark_blobs,
     commands.SweepBlobs: gc.sweep_blobs,
@@ -146,7 +159,7 @@ class StateMachine:
         results: list[CommandResult] = []
         while len(results) < len(entries):
             self._checkpointer.step()
-            ctx = ApplyContext(self._connection, self._meta)
+            ctx = ApplyContext(self._connection, self._meta, self._compiled)
             with self._transaction():
                 applied, unsupported = self._apply_all(ctx, entries[len(results) :])
                 meta = files.read_meta(self._connection)
@@ -261,6 +274,7 @@ class StateMachine:
     def _open_generation(self, path: Path) -> None:
         self._connection = files.open_writer(path, self._cluster_id)
         self._checker.reset()
+        self._compiled: CompiledCache = {}
         self._generation = files.generation_number(path)
         self._checkpointer = Checkpointer(self._connection, partial(files.open_writer, path, self._cluster_id))
         self._meta = files.read_meta(self._connection)  # Safe to cache, because there is no other writer.
@@ -275,6 +289,7 @@ class StateMachine:
         except BaseException:
             if self._connection.in_transaction:
                 self._connection.execute("ROLLBACK")
+            self._compiled.clear()
             raise
 
     def _abandon_backup(self) -> None:
@@ -341,6 +356,6 @@ def _apply_envelope(ctx: ApplyContext, envelope: Envelope[Command]) -> CommandRe
         return sessions.register(ctx.connection, ctx.index, ctx.now_ms, command.name)
     result = sessions.check_request(ctx.connection, ctx.index, ctx.now_ms, envelope)
     if result is None:
-        result = HANDLERS[type(command)](ctx, command)
+        result = apply_within_rules(ctx, HANDLERS[type(command)], command)
         sessions.store_result(ctx.connection, envelope, result)
     return result

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from consensus.errors import InvalidCommand
 from consensus.model.manifest import ManifestFacts, is_opaque
 from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.model.rules import RULES_VERSION
 from consensus.state import events, gc, reachability, tags, tombstones
 from consensus.state.codec import decode_staged_put
 from consensus.state.commands import (
@@ -36,7 +37,8 @@ MAX_STAGED_PARTS = 2048
 
 _MAX_IMAGE_BYTES = 2**62  # Nested indexes that share children could otherwise overflow the total.
 _PUT = (
-    "INSERT INTO manifests VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET"
+    "INSERT INTO manifests (content, repository, media_type, subject, mod_index, artifact_type, image_bytes, time_ms,"
+    " actor) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET"
     " (media_type, subject, mod_index, artifact_type, image_bytes)"
     " = (excluded.media_type, excluded.subject, excluded.mod_index, excluded.artifact_type, excluded.image_bytes)"
 )
@@ -51,6 +53,16 @@ _KEEP_DELETED = (
     "INSERT INTO deleted_manifests SELECT content, repository, ?3, media_type, artifact_type, subject, (SELECT"
     " annotations FROM referrers f WHERE f.repository = ?2 AND f.subject = m.subject AND f.digest = ?4), ?5"
     " FROM manifests m WHERE content = ?1 AND repository = ?2"
+)
+_REPEAT_PUSH = (
+    "UPDATE manifests SET used_index = ?, repushed_ms = max(repushed_ms, ?) WHERE content = ? AND repository = ?"
+)
+_TOUCH_OWN_REFERRERS = (
+    "UPDATE subjects SET mod_index = ? WHERE repository = ? AND digest = (SELECT digest FROM contents WHERE id = ?)"
+)
+_FORGET_REFERRER = (
+    "DELETE FROM deleted_attachments WHERE content = (SELECT id FROM contents WHERE digest = ?) AND repository = ?"
+    " AND tag = '' AND digest = ?"
 )
 _COUNT = "UPDATE repositories SET manifests = manifests + ?, updated_ms = ? WHERE id = ?"
 _REPOSITORY_MANIFESTS = "SELECT manifests FROM repositories WHERE id = ?"
@@ -153,6 +165,8 @@ def put_manifest(ctx: ApplyContext, command: PutManifest) -> CommandResult:
     mod_index, created = write_manifest(ctx, rows)
     if mod_index == ctx.index:
         events.record(ctx, EventType.MANIFEST_PUSHED, command.repository, digest=command.digest)
+    if not created and ctx.cluster_version >= RULES_VERSION:
+        record_repeated_push(ctx, repository, content_id, by_digest=not command.tags)
     tag_indexes = [tags.write_tag(ctx, (repository, command.repository), tag, command.digest) for tag in tag_rows]
     return ctx.done(max(mod_index, references.mod_index, *tag_indexes), created=created)
 
@@ -177,34 +191,63 @@ def delete_manifest(ctx: ApplyContext, command: DeleteManifest) -> CommandResult
     repository = find_repository(ctx, command.repository)
     if repository is None:
         return ctx.not_found(ResultReason.REPOSITORY_UNKNOWN, mod_index=0)
-    row = ctx.row(
-        "SELECT id, subject FROM contents CROSS JOIN manifests ON content = id AND repository = ? WHERE digest = ?",
-        repository,
-        command.digest.packed,
-    )
+    query = "SELECT id FROM contents CROSS JOIN manifests ON content = id AND repository = ? WHERE digest = ?"
+    row = ctx.row(query, repository, command.digest.packed)
     if row is None:
         return ctx.not_found(ResultReason.MANIFEST_UNKNOWN, [command.digest], mod_index=ctx.index)
-    content, subject = row
     if ctx.cluster_version >= 3 and (refusal := _check_not_in_use(ctx, repository, command.digest)):
         return refusal
-    _keep_deleted(ctx, repository, content, command.digest)
-    query = (
-        "SELECT name, mod_index FROM tags INDEXED BY tags_by_content WHERE repository = ? AND content = ? ORDER BY name"
-    )
-    for name, mod_index in ctx.rows(query, repository, content):
-        tags.write_tag(ctx, (repository, command.repository), tags.TagRow(name, command.digest, mod_index), None)
-    _remove_references(ctx, repository, content, command.digest, subject)
-    ctx.write("DELETE FROM manifests WHERE content = ? AND repository = ?", content, repository)
-    tombstones.add(ctx, repository, tombstones.MANIFEST, command.digest.packed)
-    _count_manifest(ctx, repository, -1, events.event_time(ctx))
-    events.record(ctx, EventType.MANIFEST_DELETED, command.repository, digest=command.digest)
+    remove_manifest(ctx, (repository, command.repository), row[0], command.digest)
     return ctx.done(ctx.index)
 
 
-def forget_deleted(ctx: ApplyContext, repository: int, content: int) -> None:
-    """Remove the record of a deleted manifest, if there is one."""
-    if ctx.write("DELETE FROM deleted_manifests WHERE content = ? AND repository = ?", content, repository):
-        ctx.write("DELETE FROM deleted_manifest_blobs WHERE content = ? AND repository = ?", content, repository)
+def remove_manifest(
+    ctx: ApplyContext, repository: tuple[int, RepositoryName], content: int, digest: Digest, detail: str = ""
+) -> None:
+    """Delete a manifest and its tags, and keep it for a rollback. `repository` is the repository's id and name."""
+    repository_id, name = repository
+    key = (content, repository_id)
+    _keep_deleted(ctx, repository_id, content, digest)
+    query = (
+        "SELECT name, mod_index FROM tags INDEXED BY tags_by_content WHERE repository = ? AND content = ? ORDER BY name"
+    )
+    for tag, mod_index in ctx.rows(query, repository_id, content):
+        tags.write_tag(ctx, repository, tags.TagRow(tag, digest, mod_index), None)
+    ((subject,),) = ctx.rows("DELETE FROM manifests WHERE content = ? AND repository = ? RETURNING subject", *key)
+    _remove_references(ctx, repository_id, content, digest, subject)
+    tombstones.add(ctx, repository_id, tombstones.MANIFEST, digest.packed)
+    if ctx.cluster_version >= RULES_VERSION:  # The referrers of a deleted manifest are not listed.
+        ctx.write(_TOUCH_OWN_REFERRERS, ctx.index, repository_id, content)
+        ctx.write(_FORGET_REFERRER, subject, repository_id, digest.packed)  # The record of an earlier removal.
+    _count_manifest(ctx, repository_id, -1, events.event_time(ctx))
+    events.record(ctx, EventType.MANIFEST_DELETED, name, digest=digest, detail=detail)
+
+
+def record_repeated_push(ctx: ApplyContext, repository: int, content: int, *, by_digest: bool) -> None:
+    """Keep retention from removing a manifest that was pushed again. After a push by digest, an index may follow."""
+    ctx.write(_REPEAT_PUSH, ctx.index, events.event_time(ctx) if by_digest else 0, content, repository)
+
+
+def expire_deleted(ctx: ApplyContext, repository: int, content: int) -> bool:
+    """Remove a deleted manifest permanently, and its content if nothing else uses it. Return whether it existed."""
+    existed = _forget_deleted(ctx, repository, content)
+    ctx.write(
+        "DELETE FROM contents WHERE id = ?1 AND NOT EXISTS (SELECT 1 FROM manifests WHERE content = ?1)"
+        " AND NOT EXISTS (SELECT 1 FROM deleted_manifests WHERE content = ?1)",
+        content,
+    )
+    return existed
+
+
+def _forget_deleted(ctx: ApplyContext, repository: int, content: int) -> bool:
+    """Remove the record of a deleted manifest, and return whether there was one."""
+    if not ctx.write("DELETE FROM deleted_manifests WHERE content = ? AND repository = ?", content, repository):
+        return False
+    ctx.write("DELETE FROM deleted_manifest_blobs WHERE content = ? AND repository = ?", content, repository)
+    if ctx.cluster_version >= RULES_VERSION:
+        ctx.write("DELETE FROM deleted_attachments WHERE content = ? AND repository = ?", content, repository)
+        ctx.write(_TOUCH_OWN_REFERRERS, ctx.index, repository, content)
+    return True
 
 
 def _check_pullable(
@@ -226,6 +269,9 @@ def _check_pullable(
     own_tags = reachability.tags_of(ctx.connection, repository, stored[0], len(command.tags) + 1)
     if other_tags := [tag for tag in own_tags if tag not in command.tags]:
         return _in_use(ctx, other_tags)
+    for tag in own_tags:
+        if violation := ctx.rules().check_tag(command.repository.value, tag.value, "move"):
+            raise tags.TagRuleBroken(violation)
     return _check_not_in_use(ctx, repository, command.digest)
 
 
@@ -328,7 +374,7 @@ def write_manifest(ctx: ApplyContext, rows: ManifestRows) -> tuple[int, bool]:
     ctx.write(_PUT, content, repository, facts.media_type, subject, ctx.index, *details)
     if row is None:
         _count_manifest(ctx, repository, 1, time_ms)
-        forget_deleted(ctx, repository, content)
+        _forget_deleted(ctx, repository, content)
     if subject:
         annotations = msgpack.packb(facts.annotations)
         referrer = (repository, subject, digest.packed, content, facts.artifact_type, annotations)

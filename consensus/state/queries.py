@@ -168,3 +168,7 @@ CHANGED_NAMES = (
 NEEDS_FULL_INVALIDATION = (
     "SELECT 1 FROM meta WHERE compacted_index > ?1 OR (SELECT max(mod_index) FROM resource_kinds) > ?1"
 )
+IS_DELETED = (
+    "SELECT 1 FROM repositories r CROSS JOIN contents c CROSS JOIN deleted_manifests d"
+    " ON d.content = c.id AND d.repository = r.id WHERE r.name = ? AND c.digest = ?"
+)

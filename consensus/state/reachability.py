@@ -30,6 +30,30 @@ _CHILDREN = (
     " LEFT JOIN manifests m ON m.content = c.id AND m.repository = ?1 WHERE k.content = ?2 AND k.repository = ?1"
     " ORDER BY k.child"
 )
+_OWN_CHILDREN = "SELECT child FROM manifest_children WHERE content = ? AND repository = ? ORDER BY child"
+_REFERRERS = "SELECT digest FROM referrers WHERE repository = ? AND subject = ? ORDER BY digest LIMIT ?"
+_ATTACHMENT_TAGS = (
+    "SELECT name, digest FROM tags CROSS JOIN contents ON id = content WHERE repository = ?1 AND name = ?2 UNION ALL"
+    " SELECT name, digest FROM tags CROSS JOIN contents ON id = content"
+    " WHERE repository = ?1 AND name > ?2 || '.' AND name < ?2 || '/' ORDER BY name LIMIT ?3"
+)
+
+
+def children_of(connection: sqlite3.Connection, repository: int | None, content: int) -> list[Digest]:
+    """Return the manifests that an index lists, whether or not the repository has them."""
+    return [Digest.from_bytes(child) for (child,) in connection.execute(_OWN_CHILDREN, (content, repository))]
+
+
+def attachments(
+    connection: sqlite3.Connection, repository: int | None, subject: Digest, limit: int
+) -> list[tuple[Tag | None, Digest]]:
+    """Return up to `limit` tags of the form `sha256-<hex>.sig` with their targets, and up to `limit` referrers."""
+    tagged = connection.execute(_ATTACHMENT_TAGS, (repository, f"sha256-{subject.hex}", limit)).fetchall()
+    referrers = connection.execute(_REFERRERS, (repository, subject.packed, limit)).fetchall()
+    return [
+        *((Tag(name), Digest.from_bytes(packed)) for name, packed in tagged),
+        *((None, Digest.from_bytes(packed)) for (packed,) in referrers),
+    ]
 
 
 def tags_of(connection: sqlite3.Connection, repository: int | None, content: int, limit: int) -> list[Tag]:

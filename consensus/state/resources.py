@@ -9,13 +9,21 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+import msgspec
+
+from consensus.errors import DECODE_ERRORS
+from consensus.model.rules import ENFORCED_SPECS, QUOTA_KIND, RULES_VERSION
 from consensus.state import events
 from consensus.state.commands import CommandResult, ResourceWrite, ResultReason, ResultStatus, WriteResources
 from consensus.state.context import ApplyContext
 from consensus.state.events import EventType
+from consensus.state.notifications import webhooks
+from consensus.state.rules import quotas
 from consensus.state.view import ReadTxn
 
 _SELECT = "SELECT kind, name, spec, version, owner, time_ms, actor FROM resources"
+# The kinds that have state besides their spec. Each function takes a resource's name and its old and new specs.
+_ON_WRITE = {QUOTA_KIND: quotas.write_quota, webhooks.WEBHOOK_KIND: webhooks.write_webhook}
 
 
 class StoredResource(NamedTuple):
@@ -34,6 +42,8 @@ def write_resources(ctx: ApplyContext, command: WriteResources) -> CommandResult
     """Make all of the writes or none of them. A write that changes nothing keeps the version and creates no event."""
     if len({(write.kind, write.name) for write in command.writes}) < len(command.writes):
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
+    if ctx.cluster_version >= RULES_VERSION and not all(map(_can_be_enforced, command.writes)):
+        return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
     if any(kind_mod_index(ctx, kind) != mod_index for kind, mod_index in command.unchanged.items()):
         return conflict(ctx)
     changed = []
@@ -43,10 +53,18 @@ def write_resources(ctx: ApplyContext, command: WriteResources) -> CommandResult
         if write.expected not in (None, version):
             return conflict(ctx)
         if spec != write.spec or owner != write.owner:
-            changed.append(write)
-    for write in changed:
+            changed.append((write, spec))
+    for write, old_spec in changed:
         _write(ctx, write)
+        if ctx.cluster_version >= RULES_VERSION and write.kind in _ON_WRITE:
+            _ON_WRITE[write.kind](ctx, write.name, old_spec, write.spec)
     return ctx.done(ctx.index, created=bool(changed))
+
+
+def delete_kind(ctx: ApplyContext, kind: str) -> None:
+    """Delete all resources of a kind that has no state besides its specs."""
+    for (name,) in ctx.rows("SELECT name FROM resources WHERE kind = ? ORDER BY name", kind):
+        _write(ctx, ResourceWrite(kind, name, None))
 
 
 def kind_mod_index(ctx: ApplyContext, kind: str) -> int:
@@ -72,6 +90,16 @@ def list_resources(txn: ReadTxn, kind: str, after: str = "", limit: int = -1) ->
     txn.kind_mod_index(kind)
     rows = txn.rows(f"{_SELECT} WHERE kind = ? AND name > ? ORDER BY name LIMIT ?", kind, after, limit)
     return [StoredResource(*row) for row in rows]
+
+
+def _can_be_enforced(write: ResourceWrite) -> bool:
+    """Return false for a spec that later commands would fail to decode, which would stop every member."""
+    try:
+        if write.spec is not None and write.kind in ENFORCED_SPECS:
+            msgspec.json.decode(write.spec, type=ENFORCED_SPECS[write.kind])
+    except DECODE_ERRORS:
+        return False
+    return True
 
 
 def _write(ctx: ApplyContext, write: ResourceWrite) -> None:

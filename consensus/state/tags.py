@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.model.rules import RULES_VERSION, TagChange, Violation, attachment_subject
 from consensus.state import events, tombstones
 from consensus.state.commands import CommandResult, DeleteTag, ResultReason
 from consensus.state.context import ApplyContext, find_repository, select_in
@@ -22,6 +23,22 @@ _TOUCH_REPOSITORY = (
     "UPDATE repositories SET updated_ms = ?1, tags = tags + ?3, tags_mod_index = iif(?3, ?2, tags_mod_index)"
     " WHERE id = ?4"
 )
+_UNTAG = (
+    "UPDATE manifests SET untagged_ms = ?, used_index = ? WHERE repository = ?"
+    " AND content = (SELECT id FROM contents WHERE digest = ?)"
+)
+_FORGET_ATTACHMENT = (
+    "DELETE FROM deleted_attachments WHERE content = (SELECT id FROM contents WHERE digest = ?) AND repository = ?"
+    " AND tag = ?"
+)
+
+
+class TagRuleBroken(Exception):
+    """A rule forbids a change to a tag. `consensus.state.rules.enforcement` catches this and undoes the command."""
+
+    def __init__(self, violation: Violation) -> None:
+        super().__init__(violation)
+        self.violation = violation
 
 
 class TagRow(NamedTuple):
@@ -46,15 +63,32 @@ def find_tags(ctx: ApplyContext, repository: int | None, tags: Sequence[Tag]) ->
 
 
 def write_tag(
-    ctx: ApplyContext, repository: tuple[int, RepositoryName], tag: TagRow, target: Digest | None, detail: str = ""
+    ctx: ApplyContext,
+    repository: tuple[int, RepositoryName],
+    tag: TagRow,
+    target: Digest | None,
+    detail: str = "",
+    *,
+    is_expiry: bool = False,
 ) -> int:
     """Point a tag at a manifest of the repository, or delete it if `target` is None. Return the tag's mod index.
 
-    `repository` is the repository's id and name. `detail` is recorded in the event.
+    `repository` is the repository's id and name. `detail` is recorded in the event. The former target counts as
+    recently used, which delays its removal by retention policies, unless the change `is_expiry`.
+
+    Raises:
+        TagRuleBroken: one of `ctx.tag_rules` forbids the change.
     """
     if tag.digest == target:
         return tag.mod_index
     (repository_id, name), time_ms = repository, events.event_time(ctx)
+    change: TagChange = "delete" if target is None else "move" if tag.digest else "create"
+    if ctx.tag_rules and (violation := ctx.tag_rules.check_tag(name.value, tag.name, change)):
+        raise TagRuleBroken(violation)
+    if tag.digest and not is_expiry and ctx.cluster_version >= RULES_VERSION:
+        ctx.write(_UNTAG, time_ms, ctx.index, repository_id, tag.digest.packed)
+    if ctx.cluster_version >= RULES_VERSION and (subject := attachment_subject(tag.name)):
+        ctx.write(_FORGET_ATTACHMENT, subject.packed, repository_id, tag.name)  # A rollback must not undo this change.
     if target:
         ctx.write(_SET, repository_id, tag.name, ctx.index, time_ms, ctx.actor.name, target.packed)
     else:

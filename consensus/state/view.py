@@ -13,7 +13,7 @@ The mod index of each kind of read is:
 - A repository, store or row of `blobs` that does not exist: 0, because these are never deleted.
 - `tags`, `repositories`, `referrers` and `lease_holders`: the mod index of the list, which also covers the item fields
   that the list returns.
-- `kind_mod_index`, `compiled` and `policy`: the last change to any resource of the kinds that were read.
+- `kind_mod_index`, `compiled`, `policy` and `rules`: the last change to any resource of the kinds that were read.
 - `blob_locations` and `blob_metadata`: the mod index of the blob, which covers both.
 - `missing` and `check_references`: the highest mod index of all requested items, whether present or missing.
 - `query`, `repositories_with`, `manifests_referencing`, `image_blobs`, `related_manifests`, `manifest_tags`,
@@ -39,15 +39,15 @@ from consensus.db.hash import state_hash
 from consensus.db.reader import DatabaseReader, open_reader
 from consensus.model.names import Digest, Reference, RepositoryName, StoreId, Tag
 from consensus.model.policy import NO_POLICY, POLICY_KINDS, CurrentPolicy, ManifestSelectors, build_policy
+from consensus.model.rules import RULE_KINDS, RULES_VERSION, Rules
 from consensus.state import queries, tombstones
-from consensus.state.context import select_in
+from consensus.state.context import CompiledCache, select_in
+from consensus.state.context import ResourceRows as ResourceRows  # noqa: PLC0414
 
 MAX_REFERENCING_MANIFESTS = 4
 MAX_REFERRERS_BYTES = 1024 * 1024
 
 T = TypeVar("T")
-ResourceRows = list[tuple[str, str, bytes]]  # The kind, name and JSON spec of each resource.
-_CompiledCache = dict[object, tuple[int, Any]]  # Maps kinds and a function to a mod index and the function's result.
 
 _POLICY_KINDS = tuple(POLICY_KINDS)
 
@@ -130,7 +130,7 @@ class ReadTxn:
 
     __slots__ = ("_applied", "_compiled", "_connection", "_kinds", "_meta", "generation", "mod_index")
 
-    def __init__(self, connection: sqlite3.Connection, generation: int, compiled: _CompiledCache) -> None:
+    def __init__(self, connection: sqlite3.Connection, generation: int, compiled: CompiledCache) -> None:
         self._connection = connection
         self._compiled = compiled
         self._meta: _Meta | None = None
@@ -289,7 +289,8 @@ class ReadTxn:
         """Return the manifests that were pushed or tagged at an index in the range (`after`, `upto`].
 
         Only the latest change to each manifest or tag is listed. The result holds the oldest matches or, if `last` is
-        true, the newest matches in descending order. It has up to twice `limit` items.
+        true, the newest matches in descending order. It has up to twice `limit` items, and more if that is needed to
+        include all matches of its last index. A promotion or a rollback can have thousands.
         """
         self.observe(self.applied)
         matches: set[tuple[int, str, bytes]] = set()
@@ -299,6 +300,7 @@ class ReadTxn:
             # Narrow the range, because results beyond this query's last row would be incomplete.
             if len(rows) == limit:
                 after, upto = (rows[-1][0] - 1, upto) if last else (after, rows[-1][0])
+                rows += self.rows(query, rows[-1][0] - 1, rows[-1][0], -1)
             matches.update(rows)
         ordered = sorted((row for row in matches if after < row[0] <= upto), reverse=last)
         return [
@@ -342,6 +344,8 @@ class ReadTxn:
 
         The result is filtered by `artifact_type` unless that is None. The subject need not exist. The result ends
         early once its annotations exceed MAX_REFERRERS_BYTES, so only an empty result marks the end of the list.
+
+        From cluster version 7 on, the list is empty while the subject is deleted. Its referrers expire with it.
         """
         values = [repository.value, subject.packed, after.packed if after else b"", limit]
         query = queries.ALL_REFERRERS
@@ -349,6 +353,9 @@ class ReadTxn:
             query = queries.REFERRERS_OF_TYPE
             values.append(_text(artifact_type))
         self.observe(*(self._row(queries.SUBJECT, repository.value, subject.packed) or ()))
+        if self.cluster_version >= RULES_VERSION and self._row(queries.IS_DELETED, repository.value, subject.packed):
+            self.observe(self._read_meta().catalog_mod_index)  # It is at least the index of the upgrade to version 7.
+            return []
         referrers, size_bytes = list[Referrer](), 0
         with closing(self._connection.execute(query, values)) as rows:
             for digest, *fields in rows:
@@ -393,6 +400,10 @@ class ReadTxn:
             return NO_POLICY
         version, set_ms = max(changes.get(kind, (0, 0)) for kind in _POLICY_KINDS)
         return CurrentPolicy(version, set_ms, self.compiled(_POLICY_KINDS, build_policy))
+
+    def rules(self) -> Rules:
+        """Return the immutability rules, the tag naming rules and the quotas."""
+        return self.compiled(RULE_KINDS, Rules)
 
     def kind_mod_index(self, *kinds: str) -> int:
         """Return the index of the last change to any resource of the given kinds, or 0 if there has been none."""
@@ -471,7 +482,7 @@ class StateReader:
     def __init__(self, directory: Path, commit_count: Callable[[], int | None] = lambda: None) -> None:
         self._directory = directory
         self._reader = DatabaseReader(directory, commit_count)
-        self._compiled: tuple[object, _CompiledCache] = (None, {})  # The cache, and the connection that filled it.
+        self._compiled: tuple[object, CompiledCache] = (None, {})  # The cache, and the connection that filled it.
         self.version = self._reader.version
         self.cluster_id = files.read_meta(self._reader.connection()).cluster_id
 

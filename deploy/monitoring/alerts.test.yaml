@@ -10,6 +10,22 @@ tests:
         eval_time: 6m
         exp_samples:
           - {value: 1, labels: '{alertname="MeridianNoMetrics", severity="critical"}'}
+  - name: One webhook fails for half an hour, and another for five minutes.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x40}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x40}
+      - {series: 'meridian_webhook_failing_seconds{job="meridian", instance="eu-1", webhook="deploy"}',
+         values: 0+60x30 0x9}
+      - {series: 'meridian_webhook_failing_seconds{job="meridian", instance="eu-1", webhook="chat"}',
+         values: 0x11 60+60x4 0x23}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 14m}
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianWebhookFailing", severity="warning", webhook="deploy"}'}
+      - {expr: *firing, eval_time: 32m}
   - name: A follower stops at minute 1, and is removed from the cluster and from the targets at minute 20.
     interval: 1m
     input_series:
@@ -211,6 +227,37 @@ tests:
           - {value: 1, labels: '{alertname="MeridianBackupOverdue", severity="critical", schedule="hourly"}'}
           - {value: 1, labels: '{alertname="MeridianVersionSkew", severity="warning"}'}
           - {value: 1, labels: '{alertname="MeridianReplicationSloBurn", severity="warning", instance="eu-1", rule="prod"}'}
+  - name: A retention run is held, and someone confirms it after 20 minutes.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x30}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x30}
+      - {series: 'meridian_retention_held{job="meridian", instance="eu-1", policy="ci"}', values: 1x19 0x10}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 9m}
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianRetentionHeld", severity="warning", policy="ci"}'}
+      - {expr: *firing, eval_time: 25m}
+  - name: One quota runs out of bytes and one out of tags. A third has a limit of 0 by design.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x30}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x30}
+      - {series: 'meridian_quota_used_bytes{job="meridian", instance="eu-1", quota="team"}', values: 90x9 91x20}
+      - {series: 'meridian_quota_limit_bytes{job="meridian", instance="eu-1", quota="team"}', values: 100x30}
+      - {series: 'meridian_quota_used_tags{job="meridian", instance="eu-1", quota="ci"}', values: 9x9 10x20}
+      - {series: 'meridian_quota_limit_tags{job="meridian", instance="eu-1", quota="ci"}', values: 10x30}
+      - {series: 'meridian_quota_used_bytes{job="meridian", instance="eu-1", quota="frozen"}', values: 50x30}
+      - {series: 'meridian_quota_limit_bytes{job="meridian", instance="eu-1", quota="frozen"}', values: 0x30}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 20m}
+      - expr: *firing
+        eval_time: 26m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianQuotaNearlyFull", severity="warning", quota="team"}'}
+          - {value: 1, labels: '{alertname="MeridianQuotaNearlyFull", severity="warning", quota="ci"}'}
   - name: A healthy standalone node with daily backups restarts once.
     interval: 1m
     input_series:

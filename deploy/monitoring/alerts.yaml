@@ -181,6 +181,14 @@ groups:
           summary: A disk has damaged a blob.
           description: "{{ $labels.instance }} has quarantined a corrupt blob in the last hour."
           runbook_url: https://docs.example.com/meridian/reference/alerts/#meridiancorruptblobs
+      - alert: MeridianWebhookFailing
+        expr: max by (job, webhook) (meridian_webhook_failing_seconds{job="meridian"}) > 600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A webhook is not receiving events.
+          description: Every attempt to send the next event to the webhook {{ $labels.webhook }} has failed.
+          runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianwebhookfailing
       - alert: MeridianBackupFailed
         expr: max by (job, schedule) (meridian_backup_last_run_failed{job="meridian"}) == 1
         for: 30m
@@ -199,6 +207,24 @@ groups:
           summary: There is no recent backup.
           description: The schedule {{ $labels.schedule }} has had no successful backup for two intervals.
           runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianbackupoverdue
+      - alert: MeridianRetentionHeld
+        expr: max by (job, policy) (meridian_retention_held{job="meridian"}) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A retention run needs confirmation.
+          description: The policy {{ $labels.policy }} would remove an unusual share of a repository.
+          runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianretentionheld
+      - alert: MeridianQuotaNearlyFull
+        expr: |
+          max by (job, quota) (meridian_quota_used_bytes{job="meridian"} / (meridian_quota_limit_bytes > 0)) > 0.9
+            or max by (job, quota) (meridian_quota_used_tags{job="meridian"} / (meridian_quota_limit_tags > 0)) > 0.9
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: A quota is nearly full.
+          description: The quota {{ $labels.quota }} is at {{ $value | humanizePercentage }} of a limit.
+          runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianquotanearlyfull
   - name: meridian-replication
     rules:
       - alert: MeridianBlobsLost

@@ -14,6 +14,7 @@ import click
 from consensus.model.names import RepositoryName
 from consensus.system import clock
 from node.cli.client import SLOW_TIMEOUT_SECONDS, ApiClient, pass_client, registry_option
+from node.cli.lifecycle.rules import show_rules
 from node.cli.output import json_option, row_of, show_json, show_table
 from node.features.catalog import api
 from node.features.history.events import TagHistoryQuery, list_tag_history
@@ -83,6 +84,9 @@ def list_manifests(client: ApiClient, repository: str, untagged: bool, as_json: 
 @click.group("tag")
 def tag() -> None:
     """Inspect tags and roll them back."""
+
+
+tag.add_command(show_rules)
 
 
 @tag.command("list")

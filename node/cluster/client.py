@@ -59,6 +59,11 @@ class ClusterClient:
         self._members = others
         self._peers = peers
 
+    @property
+    def local(self) -> LocalMember:
+        """This member."""
+        return self._local
+
     async def call(self, member: str, call: PeerCall[Any, Q, R], request: Q) -> R | UnreachableMember:
         """Send a request to another member and return its reply, or the reason why there is none."""
         seconds = REQUEST_TIMEOUT_SECONDS + call.processing_seconds(request)

@@ -1,6 +1,6 @@
 """The on-disk inventory of cached blobs: those that this node advertises, and those that its peers advertise.
 
-Each start of the node uses a new SQLite file. Only the replicator writes it, and gateways also read it. The file must
+Each start of the node uses a new SQLite file. Only the replicator writes it, and other processes read it. The file must
 survive a process restart but not a power loss, so it is never synced to disk.
 """
 
@@ -95,6 +95,11 @@ class InventoryReader:
             added=tuple(digest for digest, _, present in rows if present),
             removed=tuple(digest for digest, _, present in rows if not present),
         )
+
+    def advertised(self, digests: Iterable[Digest]) -> set[Digest]:
+        """Return those of the blobs that this node advertises."""
+        query = "SELECT 1 FROM local_blobs WHERE digest = ? AND present"
+        return {each for each in digests if self._connection.execute(query, (each.packed,)).fetchone()}
 
     def locations(self, digest: Digest) -> tuple[StoreId, ...]:
         """Return the stores whose nodes advertise a copy of the blob."""

@@ -385,5 +385,6 @@ def _scan_batch(scan: PolicyScan, max_index: int, txn: ReadTxn) -> tuple[list[tu
     end).
     """
     result = txn.pushed_manifests(0, max_index, PLAN_BATCH_SIZE, last=True)
-    fetches = [(str(pushed.repository), fetch) for pushed in result for fetch in scan.fetches_for(txn, pushed)]
-    return fetches, result[-1].entry - 1 if result else 0
+    # One log entry can have thousands of manifests that share their blobs, so duplicates are dropped at once.
+    fetches = dict.fromkeys((str(each.repository), fetch) for each in result for fetch in scan.fetches_for(txn, each))
+    return [*fetches], result[-1].entry - 1 if result else 0

@@ -16,7 +16,19 @@ from consensus.errors import InvalidName
 from consensus.system import clock
 from node.config.schema import Config
 from node.console.client import ConsoleClient, Refusal, SessionTokens
-from node.console.pages import access, activity, images, login, operations, overview, repositories, settings
+from node.console.pages import (
+    access,
+    activity,
+    images,
+    login,
+    operations,
+    overview,
+    repositories,
+    retention,
+    rules,
+    settings,
+    webhooks,
+)
 from node.console.rendering import STATIC_FILES, STATIC_VERSION
 from node.console.session import BrowserSession
 from node.console.view import PREFIX, ConsolePage, View, page
@@ -55,7 +67,19 @@ async def static_file(view: View) -> Response:
     )
 
 
-_MODULES = (login, overview, repositories, images, activity, access, settings, operations)
+_MODULES = (
+    login,
+    rules,
+    retention,
+    overview,
+    repositories,
+    images,
+    activity,
+    access,
+    settings,
+    operations,
+    webhooks,
+)
 PAGES = (static_file, *(each for module in _MODULES for each in vars(module).values() if isinstance(each, ConsolePage)))
 _ROUTES = [(compile_path(PREFIX + each.path)[0], each) for each in PAGES]
 

@@ -15,7 +15,7 @@ import jinja2
 from consensus.system import clock
 from consensus.version import RELEASE
 from node.telemetry.logs import timestamp
-from node.units import format_duration, format_size
+from node.units import format_count, format_duration, format_size
 
 STATIC_FILES = {file.name: file.read_bytes() for file in sorted(Path(__file__).with_name("static").iterdir())}
 STATIC_VERSION = hashlib.sha256(b"".join(STATIC_FILES.values())).hexdigest()[:12]
@@ -33,17 +33,12 @@ def short_digest(digest: str) -> str:
     return digest[:19]
 
 
-def plural(count: int, noun: str) -> str:
-    """Return a count with its noun, such as "2 tags"."""
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
-
-
 def relative_time(time: str) -> str:
     """Format an RFC 3339 time as, for example, "3 hours ago" or "in 2 days"."""
     seconds = clock.wall_ms() / 1000 - datetime.fromisoformat(time).timestamp()
     for unit, length in _TIME_UNITS:
         if abs(seconds) >= length:
-            amount = plural(round(abs(seconds) / length), unit)
+            amount = format_count(round(abs(seconds) / length), unit)
             return f"{amount} ago" if seconds > 0 else f"in {amount}"
     return "just now" if seconds > -5 else "within a minute"
 
@@ -72,7 +67,7 @@ _environment.filters |= {
     "size": format_size,
     "duration": format_duration,
     "short": short_digest,
-    "plural": plural,
+    "plural": format_count,
     "relative": relative_time,
     "timestamp": timestamp,
     "sentence": lambda text: text[:1].upper() + text[1:] + ("" if text.endswith(".") else "."),

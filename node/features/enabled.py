@@ -14,9 +14,13 @@ from node.features.enrollment import FEATURE as ENROLLMENT
 from node.features.faults import FEATURE as FAULTS
 from node.features.gc import FEATURE as GC
 from node.features.history import FEATURE as HISTORY
+from node.features.promotion import FEATURE as PROMOTION
 from node.features.regions import FEATURE as REGIONS
 from node.features.replication import FEATURE as REPLICATION
 from node.features.resources import FEATURE as RESOURCES
+from node.features.retention import FEATURE as RETENTION
+from node.features.rules import FEATURE as RULES
+from node.features.webhooks import FEATURE as WEBHOOKS
 
 FEATURES = (
     ACCESS,
@@ -31,9 +35,13 @@ FEATURES = (
     FAULTS,
     GC,
     HISTORY,
+    PROMOTION,
     REGIONS,
     REPLICATION,
     RESOURCES,
+    RETENTION,
+    RULES,
+    WEBHOOKS,
 )
 
 KINDS = tuple(kind for feature in FEATURES for kind in feature.kinds)

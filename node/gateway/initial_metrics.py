@@ -51,9 +51,12 @@ def initial_series() -> dict[Any, Iterable[tuple[str, ...]]]:
         all_metrics.reads: product(ReadMode),
         all_metrics.read_wait_seconds: product(ReadMode),
         all_metrics.policy.prefetch_images: product(("pulled", "wasted")),
+        all_metrics.lifecycle.retention_removed: product(("tag", "manifest")),
+        all_metrics.lifecycle.rule_refusals: product(("move", "delete", "name", "bytes", "tags")),
         # These labels name resources. Their series are created when the node first sees the resource.
         all_metrics.policy.images: (),
         all_metrics.backup_failures: (),
+        all_metrics.lifecycle.webhook_attempts: (),
     }
 
 

@@ -37,6 +37,7 @@ from node.cluster.membership import MemberView
 from node.config.schema import Config, LimitsConfig
 from node.console.app import with_console
 from node.features.enabled import KINDS, OPERATIONS
+from node.features.retention.pulls import PullRecorder
 from node.gateway.initial_metrics import initialize_metrics
 from node.http.forwarded import TrustedProxies
 from node.http.server import HttpServer
@@ -234,7 +235,7 @@ async def _open_registry(
 def _control_access(
     launch: ProcessSpec, services: Services, consistency: Consistency, stack: AsyncExitStack, identity: NodeIdentity
 ) -> tuple[Services, AccessControl]:
-    """Add audit and authentication to both APIs, as far as they are configured."""
+    """Add audit and authentication to both APIs, as far as they are configured, and the recording of pulls."""
     config, issue_token = launch.config, None
     if config.audit.enabled:
         services = replace(services, audit=stack.enter_context(contextlib.closing(AuditLog(config, launch.name))))
@@ -243,7 +244,8 @@ def _control_access(
 
         throttle_file = Path(launch.runtime, THROTTLE_FILE)
         services, issue_token = with_authentication(services, consistency, stack, throttle_file, identity.upload_secret)
-    control = AccessControl(services.authenticator, issue_token, services.audit)
+    recorder = stack.enter_context(contextlib.closing(PullRecorder(services.audit, config.data, services.state)))
+    control = AccessControl(services.authenticator, issue_token, recorder)
     if config.cluster.members:
         control = replace(control, refusal=FaultFile(Path(launch.runtime)).refusal)
     return services, control

@@ -23,6 +23,7 @@ from consensus.errors import LogError, LogUnavailable
 from consensus.model.names import Digest, StoreId
 from consensus.proposer import Proposer
 from consensus.state.commands import DropBlobLocations
+from consensus.state.events import EventType, latest_cursor, read_events
 from consensus.state.gc_queries import grace_seconds, orphaned_blobs, unlinked_and_unknown_blobs
 from consensus.state.view import ReadTxn
 from consensus.system import clock
@@ -42,6 +43,7 @@ RETRY_SECONDS = 60.0  # The longest pause after a log or store error.
 MIN_AGE_SECONDS = 3600.0  # Every newly stored blob is recorded in the log within this time.
 UNKNOWN_BLOB_GRACE_SECONDS = 7 * 86400.0  # A log that lacks a blob may be from an old backup.
 CATCH_UP_POLL_SECONDS = 0.1
+PURGE_POLL_SECONDS = 1.0
 
 AsyncPredicate = Callable[[], Awaitable[bool]]
 
@@ -101,7 +103,21 @@ class GarbageCollector:
 
     async def run(self) -> None:
         """Run collection rounds until cancelled."""
-        await run_with_reader(self._state, self._collect, "garbage collection")
+        async with asyncio.TaskGroup() as group:
+            group.create_task(run_with_reader(self._state, self._collect, "garbage collection"))
+            group.create_task(run_with_reader(self._state, self._delete_purged, "deletion of purged blobs"))
+
+    async def _delete_purged(self, read_state: BackgroundReader) -> None:
+        """Delete each purged blob without a grace period. The regular rounds delete any blob that this misses."""
+        cursor = await read_state(latest_cursor)
+        while True:
+            batch = await read_state(partial(read_events, after=cursor, limit=100, types=EventType.BLOB_PURGED))
+            if batch.events and await self._blobs.is_maintainer():
+                # A file that is newer than the purge belongs to a later push.
+                digests = [*{Digest.parse(event.digest) for event in batch.events}]
+                await self._remove(read_state, digests, min(batch.events[-1].time_ms, clock.wall_ms()) / 1000)
+            cursor = batch.cursor
+            await asyncio.sleep(0 if batch.more else PURGE_POLL_SECONDS)
 
     async def _collect(self, read_state: BackgroundReader) -> None:
         pause = round_seconds(self._keep_seconds)
@@ -155,10 +171,13 @@ class GarbageCollector:
         protection_expired = clock.wall_ms() / 1000 >= restored_ms / 1000 + UNKNOWN_BLOB_GRACE_SECONDS
         self._protected_before = 0.0 if protection_expired else restored_ms / 1000
 
-    async def _remove(self, read_state: BackgroundReader, digests: list[Digest]) -> int:
-        """Delete those of `digests` that belong to no repository, and return their number."""
+    async def _remove(self, read_state: BackgroundReader, digests: list[Digest], before: float = 0.0) -> int:
+        """Delete those of `digests` that belong to no repository, and return their number.
+
+        Only files that are older than the Unix time `before` are deleted. By default, it is up to an hour ago.
+        """
         started, store = clock.monotonic(), self._blobs.store_id
-        before = clock.wall_ms() / 1000 - min(MIN_AGE_SECONDS, await read_state(self._grace_seconds))
+        before = before or clock.wall_ms() / 1000 - min(MIN_AGE_SECONDS, await read_state(self._grace_seconds))
         unreferenced, unknown = await read_state(partial(unlinked_and_unknown_blobs, digests=digests))
         old = await threads.run(self._blobs.readers, partial(self._blobs.older_than, unreferenced, before))
         old += await threads.run(

@@ -18,6 +18,7 @@ import uvloop
 
 from consensus.proposer import Proposer
 from node.cluster.client import ClusterClient
+from node.cluster.inventory_db import inventory_file
 from node.cluster.local import LocalMember
 from node.cluster.membership import open_member_view
 from node.config.schema import Config
@@ -110,6 +111,7 @@ def _metadata_jobs(
             cluster=cluster,
             keyring=Keyring(KeyFiles(config), read, proposer, cluster),
             is_clock_in_sync=is_clock_in_sync,
+            inventory=inventory_file(config, launch.incarnation) if config.cluster.members else None,
         )
         await run_controllers(CONTROLLERS, context)
 

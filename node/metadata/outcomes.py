@@ -30,6 +30,7 @@ from node.errors import (
     OutcomeUnknown,
     RegistryError,
     RepositoryUnknown,
+    RuleViolated,
     SizeConflict,
     TagConflict,
     TooManyReferences,
@@ -52,6 +53,8 @@ async def propose(proposer: Proposer, command: Command) -> CommandResult:
 def error_for_result(command: Command, result: CommandResult) -> RegistryError:
     """Return the error to raise for an outcome whose status is not DONE."""
     match command, result.reason:
+        case (_, ResultReason.RULE_VIOLATED) if result.violation:
+            return RuleViolated(result.violation)
         case (_, ResultReason.TAG_MOVED):
             return TagConflict(result.digests[0] if result.digests else None)
         case (PutManifest(), ResultReason.BLOB_UNKNOWN):

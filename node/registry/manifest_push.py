@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
@@ -41,6 +41,7 @@ from node.errors import (
     ManifestDigestMismatch,
     ManifestIncomplete,
     OutcomeUnknown,
+    RuleViolated,
     TagConflict,
     UpgradeUnfinished,
     WriteQuorumNotMet,
@@ -50,6 +51,7 @@ from node.metadata.consistency import Consistency
 from node.metadata.outcomes import error_for_result, propose
 from node.registry.conditions import UNCONDITIONAL, Condition
 from node.registry.policy import durability_policy
+from node.registry.rules import Addition, check_additions
 from replication.placement.rules import durability_of
 
 T = TypeVar("T")
@@ -150,10 +152,23 @@ class ManifestPusher:
 
         `Registry.push_manifest` lists the errors.
         """
-        if len(push.content) <= _MAX_SIMPLE_VALUES or complexity(push.content) <= _MAX_SIMPLE_VALUES:
-            return await self._push(repository, push)
-        async with _slot(self._complex):
-            return await self._push(repository, push)
+        is_simple = len(push.content) <= _MAX_SIMPLE_VALUES or complexity(push.content) <= _MAX_SIMPLE_VALUES
+        try:
+            async with nullcontext() if is_simple else _slot(self._complex):
+                return await self._push(repository, push)
+        except RuleViolated as error:
+            raise RuleViolated(error.violation, self._views.read(ReadTxn.rules)) from None
+
+    async def ensure_copies(
+        self, repository: RepositoryName, blobs: tuple[Digest, ...], policy: ReplicationPolicy, client: str
+    ) -> Sequence[RecordBlobs]:
+        """Wait for the copies that a push of these blobs would need, as `CopyWaiter.ensure_copies` does."""
+        if not durability_of(policy, repository.value):
+            return ()
+        facts = ManifestFacts(
+            media_type="", artifact_type=None, subject=None, blobs=blobs, manifests=(), annotations=()
+        )
+        return await self._ensure_copies(repository, ManifestPush(b"", "", None, (), client=client), facts, policy)
 
     async def _push(self, repository: RepositoryName, push: ManifestPush) -> ManifestPushResult:
         if len(push.content) <= _INLINE_BYTES:
@@ -169,6 +184,9 @@ class ManifestPusher:
         previous_targets, is_late = list[Digest | None](), False
         if lookup.policy:
             previous_targets = await self._consistency.read(partial(_require_condition, repository, push, digest))
+            blobs = {each: parsed.sizes.get(each, 0) for each in lookup.facts.blobs[:_LOOKUP_BATCH]}
+            addition = Addition(repository, dict.fromkeys(push.tags, digest), {digest: len(push.content)}, blobs)
+            await self._check_rules(addition)
             started_at = clock.monotonic()
             location_commands = await _cancel_on_disconnect(
                 push, self._ensure_copies(repository, push, lookup.facts, lookup.policy)
@@ -191,6 +209,14 @@ class ManifestPusher:
             put_operation = self._propose(command.expecting(push.condition.expected(None)))
         await (self._propose_with_locations(location_commands, put_operation) if location_commands else put_operation)
         return ManifestPushResult(digest, parsed.facts.subject)
+
+    async def _check_rules(self, addition: Addition) -> None:
+        """Refuse a push before it waits for copies. Only a refusal needs a consistent read."""
+        check = partial(check_additions, [addition])
+        try:
+            self._views.read(check)
+        except RuleViolated:
+            await self._consistency.read(check)
 
     async def _look_up(self, repository: RepositoryName, parsed: ParsedManifest, tag: Tag | None) -> _Lookup:
         """Check the manifest's references, and return the state that the push depends on."""

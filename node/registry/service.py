@@ -42,6 +42,7 @@ from node.errors import (
     OperationDisabled,
     RegionDenied,
     RepositoryUnknown,
+    RuleViolated,
     StateUnconfirmed,
     TagConflict,
     TooManyReferences,
@@ -55,6 +56,7 @@ from node.registry.fast_pull import FastPulls
 from node.registry.manifest_cache import ManifestCache
 from node.registry.manifest_push import CopyWaiter, ManifestPush, ManifestPusher, ManifestPushResult
 from node.registry.policy import ResidencyCheck, check_residency, durability_policy
+from node.registry.rules import QuotaCheck, check_tags_deletable
 from node.registry.upload_ids import UploadIds
 from node.registry.uploads import UploadLimits, UploadListener, UploadService
 from replication.fetch.sources import BlobRequest, HoldersUnreachable, SourcesUnreachable
@@ -114,9 +116,9 @@ class RemoteRegions:
 class Registry:
     """The registry operations of one node.
 
-    Besides the errors that each method lists, reads can raise StateUnconfirmed, writes can raise LogFull and
-    LogUnavailable, and blob access can raise StoreError. Any method can raise sqlite3.Error if the disk that holds the
-    state database fails.
+    Besides the errors that each method lists, reads can raise StateUnconfirmed, writes can raise RuleViolated,
+    LogFull and LogUnavailable, and blob access can raise StoreError. Any method can raise sqlite3.Error if the disk
+    that holds the state database fails.
 
     Reads see every write that was acknowledged in any region before the call. If that cannot be confirmed, blobs are
     still looked up in the local state so that pulls keep working. This is safe because the content behind a digest
@@ -154,6 +156,7 @@ class Registry:
             sparse=config.registry.sparse_indexes,
             durability=remote.durability if remote else None,
         )
+        self.ensure_copies = self._pushes.ensure_copies
         self.fast_pulls = FastPulls(self._region, views, self._consistency, self._manifest_cache, blobs)
         self.residency = ResidencyCheck(self._region, views, self._consistency)
         configured = config.limits
@@ -166,6 +169,7 @@ class Registry:
             upload_ids=upload_ids,
             limits=limits,
             residency=self.residency,
+            quotas=QuotaCheck(views, self._consistency),
             listener_for=self._upload_listener,
             check_accepting=self._check_accepting,
         )
@@ -247,9 +251,12 @@ class Registry:
     async def _delete_excess_tags(self, repository: RepositoryName, digest: Digest) -> None:
         """Delete a manifest's tags in batches until few remain, so that no single command delays all other writes."""
         batch = MAX_TAGS_PER_DELETE
+        await check_tags_deletable(self._views, repository, digest, batch)
         while len(tags := self._views.read(lambda txn: txn.manifest_tags(repository, digest, batch + 1))) > batch:
             moves = tuple(TagMove(repository, Tag(name), digest, None) for name in tags[:batch])
-            await self._proposer.propose(MoveTags(moves, "manifest deletion"))  # A conflict means that a tag moved.
+            result = await self._proposer.propose(MoveTags(moves, "manifest deletion"))
+            if result.violation:  # Any other failure means that a tag moved.
+                raise RuleViolated(result.violation)
 
     # Blobs
 

@@ -20,6 +20,7 @@ from consensus.state.commands import BlobDescriptor, RecordBlobs
 from consensus.system import clock
 from node.errors import (
     ContentTooLarge,
+    RuleViolated,
     TooManyUploads,
     UploadLengthMismatch,
     UploadOutOfOrder,
@@ -28,6 +29,7 @@ from node.errors import (
 )
 from node.metadata.outcomes import propose
 from node.registry.policy import ResidencyCheck
+from node.registry.rules import QuotaCheck
 from node.registry.upload_ids import UploadIds, split_offset
 from node.registry.upload_retries import (
     BodyWriter,
@@ -92,6 +94,7 @@ class UploadService:
         upload_ids: UploadIds,
         limits: UploadLimits,
         residency: ResidencyCheck,
+        quotas: QuotaCheck,
         listener_for: Callable[[RepositoryName], UploadListener | None] = lambda repository: None,
         check_accepting: Callable[[], None] = lambda: None,
     ) -> None:
@@ -103,28 +106,41 @@ class UploadService:
         self._upload_ids = upload_ids
         self._limits = limits
         self._residency = residency
+        self._quotas = quotas
         self._listener_for = listener_for
         self._check_accepting = check_accepting
         self._lock_waiters = 0
 
-    async def begin(self, repository: RepositoryName, algorithm: str, client: str = "") -> UploadProgress:
-        """Start an empty upload that counts against the client's limit.
+    async def begin(
+        self, repository: RepositoryName, algorithm: str, client: str = "", digest: Digest | None = None
+    ) -> UploadProgress:
+        """Start an empty upload that counts against the client's limit. `digest` is the blob that it may be for.
 
         Raises:
+            RuleViolated: a quota is full, and does not count that blob yet.
             TooManyUploads: the node or the client has reached its limit.
             RegionDenied: a residency rule denies this region.
             StateUnconfirmed: this node is partitioned, so the upload could not be completed.
         """
+        await self._quotas.check(repository, digest, 1, is_start=True)
         upload = await self._begin(repository, algorithm, client)
         await upload.suspend()
         return self._progress(repository, upload)
 
     async def append(
-        self, repository: RepositoryName, signed_id: str, chunks: Chunks, span: ChunkRange | None
+        self,
+        repository: RepositoryName,
+        signed_id: str,
+        chunks: Chunks,
+        span: ChunkRange | None,
+        declared_bytes: int = 0,
     ) -> UploadProgress:
         """Append data to an upload, except for any that it already has from a failed attempt.
 
+        `declared_bytes` is the length of the data, or 0 if it is unknown.
+
         Raises:
+            RuleViolated: the blob cannot fit in a quota. The upload has been removed.
             UploadUnknown: the upload does not exist.
             UploadBusy: another request is using the upload.
             UploadOutOfOrder: `span` neither starts at the upload's current offset nor repeats a failed request.
@@ -135,6 +151,7 @@ class UploadService:
             if upload.is_committed:
                 raise UploadUnknown
             body, is_received = self._body_writer(repository, upload, signed_id, span), False
+            chunks = self._within_quotas(repository, None, chunks, _start(upload, signed_id, span), declared_bytes)
             try:
                 await self._receive(repository, upload, chunks, span, body=body)
                 is_received = True
@@ -144,7 +161,14 @@ class UploadService:
         return replace(self._progress(repository, upload), next_offset=body.stop if body.size_bytes else upload.offset)
 
     async def finish(
-        self, repository: RepositoryName, signed_id: str, chunks: Chunks, *, span: ChunkRange | None, digest: Digest
+        self,
+        repository: RepositoryName,
+        signed_id: str,
+        chunks: Chunks,
+        *,
+        span: ChunkRange | None,
+        digest: Digest,
+        declared_bytes: int = 0,
     ) -> None:
         """Append the final data, if any, and add the blob to the repository.
 
@@ -159,6 +183,9 @@ class UploadService:
                     await self._commit(repository, upload, digest)
                     return
                 body = self._body_writer(repository, upload, signed_id, span)
+                chunks = self._within_quotas(
+                    repository, digest, chunks, _start(upload, signed_id, span), declared_bytes
+                )
                 try:
                     await self._receive(repository, upload, chunks, span, body=body)
                 finally:
@@ -170,8 +197,11 @@ class UploadService:
                 raise UploadUnknown from error
             await _discard(chunks)  # The upload was already completed, but the response was lost.
 
-    async def push(self, repository: RepositoryName, chunks: Chunks, digest: Digest, client: str = "") -> None:
+    async def push(
+        self, repository: RepositoryName, chunks: Chunks, digest: Digest, client: str = "", declared_bytes: int = 0
+    ) -> None:
         """Upload a whole blob in one call. On failure the upload is removed. Errors are as for `begin` and `finish`."""
+        chunks = self._within_quotas(repository, digest, chunks, 0, declared_bytes)
         await self._fill_and_commit(repository, await self._begin(repository, digest.algorithm, client), chunks, digest)
 
     async def _fill_and_commit(
@@ -243,6 +273,9 @@ class UploadService:
             raise UploadUnknown from error
         try:
             yield upload
+        except RuleViolated:
+            await upload.abort()
+            raise
         finally:
             await upload.suspend()
 
@@ -274,6 +307,17 @@ class UploadService:
             raise ContentTooLarge("a blob", self._limits.blob_bytes)
         offsets = [start] if span and start < upload.offset else resend_offsets(upload, start)
         return BodyWriter(upload, offsets, is_placed=span is not None, max_bytes=self._limits.blob_bytes)
+
+    async def _within_quotas(
+        self, repository: RepositoryName, digest: Digest | None, chunks: Chunks, start: int, declared_bytes: int
+    ) -> Chunks:
+        """Yield the chunks that follow the first `start` bytes of a blob, and raise as soon as it cannot fit."""
+        size_bytes, allowed_bytes = start, await self._quotas.check(repository, digest, start + declared_bytes)
+        async for chunk in chunks:
+            size_bytes += len(chunk)
+            if size_bytes > allowed_bytes:
+                allowed_bytes = await self._quotas.check(repository, digest, size_bytes)
+            yield chunk
 
     async def _receive(
         self, repository: RepositoryName, upload: Upload, chunks: Chunks, span: ChunkRange | None, *, body: BodyWriter
@@ -311,11 +355,12 @@ class UploadService:
             await upload.abort()
 
     async def _commit(self, repository: RepositoryName, upload: Upload, digest: Digest) -> None:
-        """Check residency again, commit the upload, and record the blob in the log.
+        """Check residency and quotas again, commit the upload, and record the blob in the log.
 
         A residency rule may have been added since the upload started. If one is added after this check, residency
         enforcement finds the blob in the log and removes it like any existing blob.
         """
+        await self._quotas.check(repository, digest, upload.offset)
         self._residency.check(repository)
         fact = await upload.commit(digest)
         if listener := self._listener_for(repository):
@@ -328,6 +373,14 @@ class UploadService:
     def _progress(self, repository: RepositoryName, upload: Upload) -> UploadProgress:
         signed_id = self._upload_ids.sign(upload.upload_id, repository)
         return UploadProgress(repository, signed_id, upload.upload_id, upload.offset, upload.offset)
+
+
+def _start(upload: Upload, signed_id: str, span: ChunkRange | None) -> int:
+    """Return the offset of a request's data in the blob, or 0 if the request may be sending earlier data again."""
+    if span:
+        return span.start
+    is_in_order = split_offset(signed_id)[1] == upload.offset and all(body.acknowledged for body in upload.bodies)
+    return upload.offset if is_in_order else 0
 
 
 async def _discard(chunks: Chunks) -> None:

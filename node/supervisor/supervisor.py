@@ -64,7 +64,7 @@ MEMBER_MODULES = (
     "node.gateway.cluster_wiring",
     "node.replicator.process",
 )
-AUTH_MODULES = ("node.gateway.auth_wiring",)
+AUTH_MODULES = ("node.gateway.auth_wiring", "aiohttp")
 S3_MODULES = (
     "node.storage.s3.cleanup",
     "node.storage.s3.identity",

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from node.config import loader
+from node.telemetry.lifecycle_metrics import LifecycleMetrics
 from replication.placement.slo import SloTracker
 from replication.reports import BacklogReport
 
@@ -172,10 +173,12 @@ class Metrics:
         self._add_lease_metrics()
         self._add_audit_metrics()
         self.policy = PolicyMetrics()
+        self.lifecycle = LifecycleMetrics()
 
     def collectors(self) -> list[Any]:
         """Return all declared metrics."""
-        return [each for group in (self, self.policy) for each in vars(group).values() if hasattr(each, "describe")]
+        groups = (self, self.policy, self.lifecycle)
+        return [each for group in groups for each in vars(group).values() if hasattr(each, "describe")]
 
     def _add_node_metrics(self) -> None:
         self.build_info: Gauge = _gauge(

@@ -38,12 +38,17 @@ class ScanCursor:
 
     The log has been scanned up to index `newest`, except for the entries at or below `oldest`. Those older entries are
     scanned once for each priority, the highest first. `level` is the number of priorities that are finished.
+
+    One entry can have more manifests than a step can scan. `new_rest` and `old_rest` hold those that remain of the next
+    entry in each direction.
     """
 
     version: int = 0
     newest: int = 0
     oldest: int = 0
     level: int = 0
+    new_rest: tuple[PushedManifest, ...] = ()
+    old_rest: tuple[PushedManifest, ...] = ()
 
 
 def ignore_push(requirement: RegionRequirement, missing: list[PlannedFetch]) -> None:
@@ -76,40 +81,38 @@ class PolicyScan:
         priority and newest first, while there are fewer than `old_limit`. The cursor is unchanged if nothing is left.
         """
         fetches_for: list[PlannedFetch] = []
-        newest = cursor.newest
-        for pushed in txn.pushed_manifests(newest, txn.applied, BATCH_SIZE):
+        batch = cursor.new_rest or txn.pushed_manifests(cursor.newest, txn.applied, BATCH_SIZE)
+        for pushed, rest in _with_rest(tuple(batch)):
             if len(fetches_for) >= new_limit:
                 break
             if requirement := self._requirement(txn, pushed):
                 fetches_for += (missing := self._missing_blobs(txn, pushed, requirement))
                 self.on_push(requirement, missing)
-            newest = pushed.entry
-        oldest, level = self._scan_older(txn, replace(cursor, newest=newest), old_limit, fetches_for)
-        return ScanCursor(cursor.version, newest, oldest, level), fetches_for
+            cursor = replace(cursor, newest=pushed.entry - 1 if rest else pushed.entry, new_rest=rest)
+        return self._scan_older(txn, cursor, old_limit, fetches_for), fetches_for
 
     def fetches_for(self, txn: ReadTxn, pushed: PushedManifest) -> list[PlannedFetch]:
         """Return fetches for the missing blobs that this manifest requires in the region."""
         requirement = self._requirement(txn, pushed)
         return self._missing_blobs(txn, pushed, requirement) if requirement else []
 
-    def _scan_older(
-        self, txn: ReadTxn, cursor: ScanCursor, limit: int, fetches_for: list[PlannedFetch]
-    ) -> tuple[int, int]:
-        """Scan older manifests and append to `fetches`. Return the cursor's new `oldest` and `level`."""
-        oldest, level, scanned, is_present = cursor.oldest, cursor.level, 0, self.was_present or self.is_present
+    def _scan_older(self, txn: ReadTxn, cursor: ScanCursor, limit: int, fetches_for: list[PlannedFetch]) -> ScanCursor:
+        """Scan older manifests and append to `fetches_for`. Return the new cursor."""
+        scanned, is_present = 0, self.was_present or self.is_present
         levels = sorted({rule.priority for rule in self.policy.rules if self.region in rule.regions}, reverse=True)
-        while oldest and level < len(levels) and scanned < BATCH_SIZE:
-            rules = tuple(rule for rule in self.policy.rules if rule.priority == levels[level])
+        while cursor.oldest and cursor.level < len(levels) and scanned < BATCH_SIZE:
+            rules = tuple(rule for rule in self.policy.rules if rule.priority == levels[cursor.level])
             scan = PolicyScan(ReplicationPolicy(rules=rules, residency=self.policy.residency), self.region, is_present)
-            batch = txn.pushed_manifests(0, oldest, BATCH_SIZE, last=True)
-            for pushed in batch:
+            batch = cursor.old_rest or txn.pushed_manifests(0, cursor.oldest, BATCH_SIZE, last=True)
+            for pushed, rest in _with_rest(tuple(batch)):
                 if len(fetches_for) >= limit:
-                    return oldest, level
+                    return cursor
                 fetches_for += scan.fetches_for(txn, pushed)
-                oldest, scanned = pushed.entry - 1, scanned + 1
-            if not batch or not oldest:
-                oldest, level = cursor.newest, level + 1
-        return (oldest, level) if level < len(levels) else (0, 0)
+                scanned += 1
+                cursor = replace(cursor, oldest=pushed.entry if rest else pushed.entry - 1, old_rest=rest)
+            if not batch or not cursor.oldest:
+                cursor = replace(cursor, oldest=cursor.newest, level=cursor.level + 1)
+        return cursor if cursor.level < len(levels) else replace(cursor, oldest=0, level=0)
 
     def _requirement(self, txn: ReadTxn, pushed: PushedManifest) -> RegionRequirement | None:
         return placement_of(txn, self.policy, pushed.repository, pushed.digest).requirements.get(self.region)
@@ -142,6 +145,13 @@ class PolicyScan:
             self.region in placement_of(txn, self.policy, RepositoryName(name), manifest).requirements
             for name, manifest in referencing
         )
+
+
+def _with_rest(batch: tuple[PushedManifest, ...]) -> Iterator[tuple[PushedManifest, tuple[PushedManifest, ...]]]:
+    """Yield as many manifests as one step may scan, each with the later ones of the same log entry."""
+    ends = {pushed.entry: position + 1 for position, pushed in enumerate(batch)}
+    for position, pushed in enumerate(batch[: 2 * BATCH_SIZE]):
+        yield pushed, batch[position + 1 : ends[pushed.entry]]
 
 
 def placement_of(txn: ReadTxn, policy: ReplicationPolicy, repository: RepositoryName, digest: Digest) -> Placement:

@@ -20,7 +20,7 @@ from consensus.state import queries
 from consensus.state.view import ReadTxn
 from replication.placement.pull_model import TagPattern, tag_pattern_of
 
-BATCH_SIZE = 256  # Tags per read. This is more than one log entry can set.
+BATCH_SIZE = 256  # Tags per read. If one log entry sets more, the others are skipped.
 MAX_PLATFORMS = 64
 MAX_PLATFORM_CHARACTERS = 64  # Limits the platform string, because the pull model stores it.
 # The digest of `{}`, the OCI empty descriptor.
@@ -73,7 +73,7 @@ def read_tag_events(txn: ReadTxn, after: int, since_ms: int) -> tuple[int, list[
     rows = txn.query(queries.TAGGED, after, txn.applied, BATCH_SIZE)
     last_index = txn.applied
     if len(rows) == BATCH_SIZE:  # The last log entry may have set more tags than were returned.
-        last_index = rows[-1][0] - 1
+        last_index = max(rows[0][0], rows[-1][0] - 1)
     events = []
     for index, name, packed, tag in rows:
         if index <= last_index:

@@ -47,6 +47,7 @@ from node.errors import (
     NotFound,
     OutcomeUnknown,
     Problem,
+    RuleViolated,
     StateUnconfirmed,
     TooLarge,
     TooManyRequests,
@@ -62,6 +63,7 @@ from node.resources.validation import explain
 from node.schemas.api import ErrorDetail, ErrorResponse
 from node.telemetry import logs
 from node.telemetry.audit import AuditType
+from node.telemetry.metrics import metrics
 from replication.stores import StoreError
 
 MAX_BODY_BYTES = 2 * 1024 * 1024
@@ -294,6 +296,9 @@ def _error_response(error: Exception) -> Response:
     match error:
         case ManagementError():
             status, code, problems = error.status, error.code, error.problems
+        case RuleViolated():
+            status, code = 409, "DENIED"
+            metrics().lifecycle.rule_refusals.labels(error.violation.kind).inc()
         case InvalidCommand() | InvalidName() | MalformedRequest():
             status, code = InvalidRequest.status, InvalidRequest.code
         case Unauthenticated():

@@ -45,6 +45,7 @@ An exception class that is not listed uses the rule of its nearest base class.
     ├── ManifestIncomplete      400 MANIFEST_BLOB_UNKNOWN, one error per missing digest
     ├── WriteQuorumNotMet       503 UNAVAILABLE, Retry-After, lists the blobs that each member is missing
     ├── RegionDenied            403 DENIED
+    ├── RuleViolated            403 DENIED, names the rule
     ├── SizeConflict            409 SIZE_INVALID
     ├── TagConflict             412 DENIED, ETag
     ├── ConditionFailed         412 DENIED, ETag
@@ -96,6 +97,7 @@ from node.api.oci.uploads import progress_headers
 from node.http import errors as http_errors
 from node.http.request import Request
 from node.http.response import JSON, Header, Response
+from node.telemetry.metrics import metrics
 from replication import stores
 from replication.durability.quorum import MissingCopies
 from replication.fetch import sources
@@ -183,6 +185,7 @@ RULES: dict[type[BaseException], ErrorRule] = {
     errors.ManifestIncomplete: ErrorRule(400, "MANIFEST_BLOB_UNKNOWN"),
     errors.WriteQuorumNotMet: ErrorRule(503, "UNAVAILABLE", 5),
     errors.RegionDenied: ErrorRule(403, "DENIED"),
+    errors.RuleViolated: ErrorRule(403, "DENIED"),
     errors.SizeConflict: ErrorRule(409, "SIZE_INVALID"),
     errors.TagConflict: ErrorRule(412, "DENIED"),
     errors.ConditionFailed: ErrorRule(412, "DENIED"),
@@ -221,6 +224,8 @@ def error_response(request: Request, error: Exception) -> Response:
     rule = rule_for(error)
     if rule.logged:
         log.error("request_failed", exc_info=error, extra={"route": request.route, "repository": request.repository})
+    if isinstance(error, errors.RuleViolated):
+        metrics().lifecycle.rule_refusals.labels(error.violation.kind).inc()
     message = rule.message or str(error)
     if isinstance(error, errors.ManifestIncomplete):
         entries = [_error(rule, message, {"digest": str(digest)}) for digest in error.missing]
@@ -258,6 +263,9 @@ def _detail(request: Request, error: Exception, rule: ErrorRule) -> dict[str, An
             return {"current": str(error.current) if error.current else None}
         case errors.ManifestDigestMismatch() | stores.DigestMismatch():
             return {"expected": str(error.expected), "actual": str(error.actual)}
+        case errors.RuleViolated(violation=violation):
+            fields = ("repository", "tag") if violation.tag else ("usage", "needed", "limit")
+            return {name: getattr(violation, name) for name in ("kind", "rule", *fields)}
         case errors.ContentTooLarge():
             return {"limit": error.limit}
         case errors.UploadOutOfOrder():

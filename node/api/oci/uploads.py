@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -38,15 +39,17 @@ async def post_upload(context: Context, request: Request, repository: Repository
     text = request.parameter("digest")
     digest = Digest.parse(text) if text else None
     if digest and (request.has_body or digest in _EMPTY_DIGESTS):
-        _check_size(context, request)
+        length = _check_size(context, request)
         try:
-            await context.registry.uploads.push(repository, request.chunks(), digest, request.client)
+            await context.registry.uploads.push(repository, request.chunks(), digest, request.client, length)
         except DigestMismatch:
             if request.bytes_in:  # A chunked body can turn out to be empty.
                 raise
         else:
             return _created(repository, digest)
-    return _accepted(await context.registry.uploads.begin(repository, _algorithm(request), request.client))
+    with suppress(InvalidName):  # Like any mount that is impossible, a malformed one starts an upload.
+        digest = digest or Digest.parse(_first(request, "mount"))
+    return _accepted(await context.registry.uploads.begin(repository, _algorithm(request), request.client, digest))
 
 
 def route_to_owner(handle: Handler) -> Handler:
@@ -74,9 +77,9 @@ def route_to_owner(handle: Handler) -> Handler:
 
 async def patch_upload(context: Context, request: Request, repository: RepositoryName, signed_id: str) -> Response:
     """Append a chunk (end-5). Without Content-Range, the body starts at the offset in the upload's URL."""
-    _check_size(context, request)
+    length = _check_size(context, request)
     span = parse_content_range(request.header(b"content-range"), request.content_length)
-    progress = await context.registry.uploads.append(repository, signed_id, request.chunks(), span)
+    progress = await context.registry.uploads.append(repository, signed_id, request.chunks(), span, length)
     return _accepted(progress)
 
 
@@ -86,9 +89,11 @@ async def put_upload(context: Context, request: Request, repository: RepositoryN
     if text is None:
         raise InvalidName("digest", "", "the 'digest' query parameter is required to complete an upload")
     digest = Digest.parse(text)
-    _check_size(context, request)
+    length = _check_size(context, request)
     span = parse_content_range(request.header(b"content-range"), request.content_length) if request.has_body else None
-    await context.registry.uploads.finish(repository, signed_id, request.chunks(), span=span, digest=digest)
+    await context.registry.uploads.finish(
+        repository, signed_id, request.chunks(), span=span, digest=digest, declared_bytes=length
+    )
     return _created(repository, digest)
 
 
@@ -125,8 +130,8 @@ def with_absolute_location(response: Response, base_url: str) -> Response:
     return replace(response, headers=headers)
 
 
-def _check_size(context: Context, request: Request) -> None:
-    """Reject an oversized Content-Length before the body is read.
+def _check_size(context: Context, request: Request) -> int:
+    """Reject an oversized Content-Length before the body is read. Return the length, or 0 if there is none.
 
     Raises:
         ContentTooLarge: the declared length exceeds the blob size limit.
@@ -135,6 +140,7 @@ def _check_size(context: Context, request: Request) -> None:
     limit = context.limits.blob_bytes
     if (request.content_length or 0) > limit:
         raise ContentTooLarge("a blob", limit)
+    return request.content_length or 0
 
 
 async def _mount(context: Context, request: Request, repository: RepositoryName) -> Digest | None:

@@ -1,4 +1,4 @@
-"""The page of one image, and its actions: replicate, delete and roll back."""
+"""The page of one image, and its actions: replicate, promote, delete and roll back."""
 
 from __future__ import annotations
 
@@ -8,13 +8,16 @@ from starlette.responses import Response
 
 from node.console.client import Refusal
 from node.console.pages.repositories import copies_by_region
-from node.console.rendering import image_path, plural, short_digest
+from node.console.rendering import image_path, short_digest
 from node.console.view import View, page
 from node.features.access.sessions import PermissionQuery, check_permission
 from node.features.catalog import images
 from node.features.history import events, rollback
+from node.features.promotion.api import ImagePair, PromotionRequest, promote_images
 from node.features.replication import api as replication
 from node.features.replication.api import ImageQuery
+from node.features.rules.api import RulesQuery, get_repository_rules
+from node.units import format_count
 
 HISTORY_LENGTH = 5
 
@@ -26,9 +29,11 @@ async def show_image(view: View) -> Response:
     call, history = view.api.call, None
     may_push, may_delete = await asyncio.gather(*(_may(view, each, repository) for each in ("push", "delete")))
     values = {"repository": repository, "reference": reference, "may_push": may_push, "may_delete": may_delete}
+    values["rules"] = None
     if ":" not in reference:
         query = events.TagHistoryQuery(repository, reference, view["after"], HISTORY_LENGTH)
         history = await call(events.list_tag_history, query)
+        values["rules"] = await call(get_repository_rules, RulesQuery(repository, reference))
     try:
         image = shown = await call(images.describe_image, ImageQuery(repository, reference))
     except Refusal as refusal:
@@ -55,8 +60,29 @@ async def replicate(view: View) -> Response:
         elif each.denied:
             results.append(f"A residency rule keeps the image out of {each.region}.")
         elif each.queued:
-            results.append(f"Region {each.region} is fetching {plural(each.queued, 'blob')}.")
+            results.append(f"Region {each.region} is fetching {format_count(each.queued, 'blob')}.")
     return view.redirect(image_path(repository, reference), " ".join(results) or "No blob was queued for fetching.")
+
+
+@page("POST", "/promote")
+async def promote(view: View) -> Response:
+    """Promote the image that the user saw. Ask first if that moves a tag or leaves an attachment behind."""
+    repository, tag, is_preview = view["repository"], view["tag"], not view.form.get("confirmed")
+    pairs = (ImagePair(f"{repository}{tag and ':'}{tag}@{view['digest']}", view["target"].strip()),)
+    if is_preview:
+        (image,) = (await view.api.call(promote_images, PromotionRequest(pairs, dry_run=True))).images
+        moved = [each for each in image.tags if each.previous not in (None, image.digest)]
+        effects = [f"The tag {each.name} now points to {short_digest(each.previous or '')}." for each in moved]
+        back, title = image_path(repository, tag or image.digest), f"Promote to {pairs[0].target}?"
+        if (moved or image.warnings) and (
+            question := view.confirm(title, "Promote", back, [*effects, *image.warnings])
+        ):
+            return question
+    (image,) = (await view.api.call(promote_images, PromotionRequest(pairs))).images
+    path = image_path(image.target, image.tags[0].name if image.tags else image.digest)
+    return view.redirect(
+        path, f"Promoted the image from {repository}, with {format_count(image.attachments, 'attachment')}."
+    )
 
 
 @page("POST", "/delete-image")
@@ -91,7 +117,9 @@ async def roll_back(view: View) -> Response:
     view.form["plan"] = result.plan
     effects = [f"Clients in every region get {target} the next time that they pull this tag."]
     effects += [f"The tag now points to {short_digest(change.current)}."] if change.current else []
-    effects += [f"This restores {plural(change.restored_manifests, 'manifest')}."] if change.restored_manifests else []
+    effects += (
+        [f"This restores {format_count(change.restored_manifests, 'manifest')}."] if change.restored_manifests else []
+    )
     question = view.confirm(f"Roll back {repository}:{tag}?", "Roll back", back, effects)
     return question or view.redirect(back, f"Rolled back {repository}:{tag} to {target}.")
 

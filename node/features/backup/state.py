@@ -20,9 +20,11 @@ from consensus.db.migrations import migrate
 from consensus.db.reader import open_reader
 from consensus.errors import InvalidName, StateRejected, VersionUnsupported
 from consensus.model.names import Digest
+from consensus.model.rules import RULES_VERSION
 from consensus.state.cluster import stored_membership
 from consensus.state.resources import list_resources
 from consensus.state.view import ReadTxn
+from consensus.system import clock
 from consensus.version import INITIAL_CLUSTER_VERSION
 from node.auth.state import EXTERNAL_USER
 from node.features.audit.checkpoints import CHECKPOINT_KIND, SIGNER_KIND
@@ -136,6 +138,8 @@ def detach(path: Path, blobs: Iterable[Digest], store_id: str = "", cluster_id: 
         for table in ("lease_holders", "proposers", "results", "staged", "stores", "blob_locations"):
             connection.execute(f"DELETE FROM {table}")  # noqa: S608
         connection.execute("UPDATE meta SET cluster_id = ?", (cluster_id,))
+        if cluster_id and files.read_meta(connection).cluster_version >= RULES_VERSION:
+            connection.execute("UPDATE meta SET tracked_since_ms = ?", (clock.wall_ms(),))  # Later pulls are unknown.
         connection.execute("INSERT INTO stores SELECT 1, ?, applied FROM meta", (store_id,))
         insert = "INSERT INTO blob_locations SELECT id, 1 FROM blobs WHERE digest = ?"
         connection.executemany(insert, ((digest.packed,) for digest in blobs))

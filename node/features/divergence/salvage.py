@@ -9,13 +9,14 @@ safe to repeat.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from typing import Literal
 
 import httpx
 import msgspec
 
+from consensus.errors import DECODE_ERRORS
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state import events
 from consensus.state.events import Event, EventType
@@ -24,7 +25,7 @@ from consensus.state.view import ReadTxn
 from node.features.enabled import KINDS
 from node.features.history.events import EventPage, EventRecord
 from node.management.operation import PREFIX
-from node.schemas.api import MAX_PAGE_SIZE
+from node.schemas.api import MAX_PAGE_SIZE, ErrorResponse
 from node.schemas.replication import Schema
 from node.telemetry.logs import timestamp
 from replication.stores import BlobNotFound, BlobReader, BlobStore, StoreError
@@ -122,7 +123,7 @@ class Salvage:
         while True:
             response = _checked(await self._get_events(self._cursor, MAX_PAGE_SIZE))
             page = msgspec.json.decode(response.content, type=EventPage)
-            self._changed |= {_name(each): each.type for each in page.items}
+            self._changed |= {_name(each): each.type for each in page.items if each.type != EventType.IMAGE_REPLICATED}
             self._tagged |= {f"{each.repository}@{each.digest}" for each in page.items if each.type == "tag.set"}
             self._cursor = int(page.cursor)
             if page.next is None:
@@ -133,6 +134,8 @@ class Salvage:
             return await self._salvage_resource(event)
         if not event.repository:
             return "skipped", "changes to the cluster itself are not replayed; see `meridian cluster status`"
+        if event.type.endswith(".purged"):
+            return "failed", "purges are not replayed, so purge the image again on the cluster"
         repository, digest = RepositoryName(event.repository), Digest.parse(event.digest)
         is_blob, is_deletion = event.type == EventType.BLOB_DELETED, event.type.endswith(".deleted")
         if is_blob and self._txn.blob(repository, digest):
@@ -188,6 +191,8 @@ class Salvage:
         self, repository: RepositoryName, digest: Digest, tag: Tag | None, condition: dict[str, str]
     ) -> httpx.Response:
         """Push a manifest after the blobs and the children that the cluster lacks. `condition` applies to the tag."""
+        if self._changed.get(f"{repository}@{digest}") == EventType.MANIFEST_PURGED:
+            raise SalvageError(f"the cluster has purged the manifest {digest} since, so it is not pushed again")
         found = self._txn.manifest(repository, digest)
         if found is None:
             raise SalvageError(f"this member does not have the manifest {digest}")
@@ -230,7 +235,7 @@ def _name(event: Event | EventRecord) -> str:
 
 def _events_after(txn: ReadTxn, cursor: int) -> Iterator[Event]:
     while (batch := events.read_events(txn, cursor, MAX_PAGE_SIZE)).events:
-        yield from batch.events
+        yield from (each for each in batch.events if each.type != EventType.IMAGE_REPLICATED)  # It changes nothing.
         cursor = batch.cursor
 
 
@@ -250,8 +255,8 @@ def _outcome(response: httpx.Response, *, conflict_status: int) -> tuple[Status,
 
 def _checked(response: httpx.Response) -> httpx.Response:
     if not response.is_success:
-        request = response.request
-        raise SalvageError(
-            f"{request.method} {request.url.path} returned {response.status_code}: {response.text[:300]}"
-        )
+        request, reason = response.request, response.text[:300]
+        with suppress(*DECODE_ERRORS, IndexError):
+            reason = msgspec.json.decode(response.content, type=ErrorResponse).errors[0].message
+        raise SalvageError(f"{request.method} {request.url.path} returned {response.status_code}: {reason}")
     return response

@@ -1,7 +1,7 @@
 """The controller that trims old events, by age and by count.
 
-Trimming waits for controllers that have not handled an event yet, but only up to a limit, so that a stuck controller
-cannot fill the disk. Beyond that limit the controller misses events, and this is logged and counted.
+Trimming waits for controllers and webhooks that have not handled an event yet, but only up to a limit, so that a stuck
+one cannot fill the disk. Beyond that limit it misses events, and this is logged and counted.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import msgspec
 from consensus.model.history import DAY_SECONDS, HISTORY_POLICY_KIND, HistoryPolicy
 from consensus.state import events
 from consensus.state.commands import TrimEvents
+from consensus.state.notifications.webhooks import webhook_progress
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.controllers import Controller, ControllerContext
@@ -75,7 +76,8 @@ def plan_trim(txn: ReadTxn, controllers: tuple[str, ...], now_ms: int) -> Trim |
         return upto
 
     cursors = {name: cursor for name in controllers if (cursor := events.controller_cursor(txn, name)) is not None}
-    handled = min([last_expired(policy.event_retention_seconds, policy.max_events), *cursors.values()])
+    webhooks = [each.cursor for each in webhook_progress(txn).values()]  # Their senders report the events they miss.
+    handled = min([last_expired(policy.event_retention_seconds, policy.max_events), *cursors.values(), *webhooks])
     forced = last_expired(policy.event_retention_seconds + MAX_WAIT_SECONDS, MAX_WAIT_FACTOR * policy.max_events)
     upto = max(handled, forced)
     missed = {name: upto - max(cursor, oldest) for name, cursor in cursors.items() if cursor < upto}

@@ -17,6 +17,7 @@ from msgspec import Meta
 from consensus.errors import CursorExpired, InvalidCommand
 from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.model.rules import TagChange
 from consensus.state import catalog, events
 from consensus.state.codec import encode_command
 from consensus.state.commands import MoveTags, ResultStatus, TagMove
@@ -25,7 +26,7 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.config.schema import RegistryConfig
-from node.errors import Conflict, Gone, InvalidRequest, NotFound, Problem, TooLarge
+from node.errors import Conflict, Gone, InvalidRequest, NotFound, Problem, RuleViolated, TooLarge
 from node.features.catalog.api import require_repository
 from node.management.operation import operation
 from node.management.services import Services
@@ -113,6 +114,8 @@ async def roll_back_tags(services: Services, request: RollbackRequest) -> Rollba
         if blocked := next((change for change in changes if change.problem), None):
             raise Conflict(f"cannot roll back {blocked.repository}:{blocked.tag}: {blocked.problem}; nothing changed")
         result = await services.proposer.propose(command)
+        if result.violation:
+            raise RuleViolated(result.violation)
         if result.status is not ResultStatus.DONE:
             raise Conflict(_CHANGED)
     return RollbackResult(dry_run=request.dry_run, changes=changes, plan=plan)
@@ -190,6 +193,11 @@ def _describe(txn: ReadTxn, move: TagMove, config: RegistryConfig, visited: set[
             problem = f"{plan.missing} is not in the repository and cannot be restored"
     elif not config.delete_tags:
         problem = "the tag would be deleted, but registry.delete_tags is false"
+    change: TagChange = "delete" if move.target is None else "move" if move.current else "create"
+    if move.current != move.target and (
+        violation := txn.rules().check_tag(move.repository.value, move.tag.value, change)
+    ):
+        problem = str(RuleViolated(violation, txn.rules())).partition(". ")[0]  # The advice is meant for pushes.
     return TagRollback(
         repository=move.repository.value,
         tag=move.tag.value,

@@ -1,10 +1,11 @@
-"""The resource kinds of the replication policy, and the operations that show where blobs and images are."""
+"""The resource kinds of the replication policy, and the operations and events that show where blobs and images are."""
 
-from node.features.replication import api, policy
+from node.features.replication import api, policy, replicated
 from node.management.feature import Feature
 
 FEATURE = Feature(
     kinds=policy.KINDS,
+    controllers=(replicated.CONTROLLER,),
     operations=(
         api.get_replication,
         api.get_cluster_replication,

@@ -15,6 +15,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from chaos.harness.images import CONFIG, LAYER, build_index, build_manifest, descriptor, descriptor_of
@@ -23,9 +24,11 @@ from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST, parse_manifest
 from consensus.model.members import Member, Membership, TermStart
 from consensus.model.names import RepositoryName, StoreId, Tag
 from consensus.model.parts import PART_DIGEST_BYTES, part_count
+from consensus.model.policy import POLICY_KINDS
 from consensus.state import commands as c
 from consensus.state.codec import command_name, encode, encode_command
 from consensus.state.machine import StateMachine
+from consensus.state.view import StateReader
 from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
 from tests.support.consensus.commands import staged_put
 from tests.support.consensus.state_node import snapshot_of
@@ -34,6 +37,7 @@ from tests.support.upgrade.golden import CLUSTER_ID, MEMBERSHIP, GoldenData, Gol
 
 START_MS = 1_800_000_000_000
 APP, BASE, NESTED = (RepositoryName(f"v{MAX_CLUSTER_VERSION}/{name}") for name in ("app", "base", "nested"))
+PROD, CI = (RepositoryName(f"v{MAX_CLUSTER_VERSION}/{name}") for name in ("prod", "ci"))
 EU, US = StoreId("e" * 32), StoreId("f" * 32)
 STABLE, LATEST = Tag("stable"), Tag("latest")
 
@@ -41,9 +45,10 @@ STABLE, LATEST = Tag("stable"), Tag("latest")
 class LogWriter:
     """Applies commands to a state in one client session, and records the entries and their results."""
 
-    def __init__(self, state: StateMachine, log: list[GoldenEntry]) -> None:
+    def __init__(self, state: StateMachine, reader: StateReader, log: list[GoldenEntry]) -> None:
         self.log = log
         self._state = state
+        self._reader = reader
         self._sequence = 0
         state.apply([each.entry for each in log])
         self._append(Entry(len(log) + 1, b"", is_noop=True), "")
@@ -60,6 +65,15 @@ class LogWriter:
         result = self.append(c.Envelope(*session, self.now_ms, command, c.Actor("zoë", "192.0.2.1"), "eu"))
         assert result.status is status, (command, result)
         return result.index
+
+    def refuse(self, command: c.Command, violation: str) -> None:
+        """Append a command that must cause a violation of this kind."""
+        self.propose(command, c.ResultStatus.REJECTED)
+        assert self.log[-1].result["violation"]["kind"] == violation, self.log[-1].result
+
+    def version_of(self, *kinds: str) -> int:
+        """Return the index of the last change to any resource of these kinds."""
+        return self._reader.read(lambda txn: txn.kind_mod_index(*kinds))
 
     def append(self, envelope: c.Envelope[c.Command]) -> c.CommandResult:
         return self._append(Entry(len(self.log) + 1, encode(envelope)), command_name(envelope.command))
@@ -104,10 +118,24 @@ def write_commands(log: LogWriter) -> None:
     _write_nested_indexes(log)
     _write_mounts(log)
     _write_garbage_collection(log)
+    _write_rules(log)
+    _write_removals(log)
+    _write_webhooks(log)
     _write_resources(log)
     log.propose(c.SaveCursor("golden", 5))
     log.propose(c.TrimEvents(upto=2, policy_version=0))
     log.append(c.Envelope(10**6, 1, 0, log.now_ms, c.AddLeaseHolder("unknown-session")))
+
+
+def _write_webhooks(log: LogWriter) -> None:
+    log.propose(c.WriteResources((c.ResourceWrite("Webhook", "deploy", b'{"url":"https://ci.example.com/hook"}'),)))
+    log.propose(c.MoveWebhookCursor("deploy", 3))
+    delivered = c.DeliveryAttempt(log.now_ms, 4, "tag.set", "team/app:stable", 204, "", 12, "eu-1")
+    failed = replace(delivered, cursor=5, status=503, error="the receiver returned 503")
+    log.propose(c.RecordDeliveries("deploy", len(log.log), 4, (delivered, failed)))
+    manifest = replace(put(build_index([]), Tag("replicated"), media_type=OCI_INDEX), repository=CI)
+    log.propose(manifest)
+    log.propose(c.RecordReplicated((c.TaggedImage(CI, Tag("replicated"), manifest.digest),)))
 
 
 def _write_members(log: LogWriter) -> None:
@@ -202,6 +230,62 @@ def _write_garbage_collection(log: LogWriter) -> None:
     log.propose(c.DropBlobLocations(US, (blob("large").digest,), denied=True))
 
 
+def _rule(kind: str, **spec: object) -> c.WriteResources:
+    return c.WriteResources((c.ResourceWrite(kind, f"v{MAX_CLUSTER_VERSION}", msgspec.json.encode(spec)),))
+
+
+def _write_rules(log: LogWriter) -> None:
+    """Append a promotion, every kind of rule, and every kind of violation."""
+    scope, multi = [PROD.value], put(build_index([]), media_type=OCI_INDEX)
+    large, small = (put(image(each)).digest for each in (blob("large", 5 * MIB), blob("small", algorithm="sha512")))
+    log.propose(_rule("Quota", repositories=scope, max_bytes=MIB, max_tags=2))
+    log.propose(_rule("ImmutabilityRule", repositories=scope, tags=["*"], except_tags=["latest"]))
+    log.propose(
+        _rule("TagNamingRule", repositories=scope, allow=["stable", "latest"], allow_versions=True, deny=["0*"])
+    )
+    log.propose(_rule("Quota", repositories=[]), c.ResultStatus.REJECTED)
+    version = log.version_of(*POLICY_KINDS)
+    log.propose(c.PromoteImages((c.Promotion(APP, small, PROD, (STABLE, LATEST)),), version))
+    too_large = c.PromoteImages((c.Promotion(APP, large, PROD, (LATEST,)),), version, sparse=True)
+    log.refuse(too_large, "bytes")
+    log.repeat_last_entry()
+    for tag, violation in ((STABLE, "move"), (Tag("0.1.0"), "name"), (Tag("1.0.0"), "tags")):
+        log.refuse(replace(multi, repository=PROD, tags=(tag,)), violation)
+    log.refuse(c.DeleteManifest(PROD, small), "delete")
+    log.propose(_rule("Quota", repositories=[*scope, BASE.value, CI.value]))
+    log.propose(too_large)
+    log.propose(c.PurgeImages(PROD, (c.RemovalStep(STABLE, small),), ()))
+    log.propose(c.PurgeImages(PROD, (c.RemovalStep(STABLE, small), c.RemovalStep(None, small)), (), force=True))
+
+
+def _write_removals(log: LogWriter) -> None:
+    """Append the removal, restoration, expiry and purge of signed images."""
+    layer = blob("ci")
+    log.propose(c.RecordBlobs(CI, EU, (blob("config"), layer, blob("leaked"))))
+    steps: dict[str, tuple[c.RemovalStep, ...]] = {}
+    for name in ("expired", "pulled", "pinned", "restored", "removed"):
+        content = image(layer, annotations={"name": name})
+        pushes = (
+            put(content, Tag(name)),
+            put(image(layer, annotations={"signs": name}), Tag(f"sha256-{typed_digest(content).hex}.sig")),
+            put(image(layer, subject=descriptor_of(content, OCI_MANIFEST))),
+        )
+        for push in (*pushes, pushes[-1]):
+            log.propose(replace(push, repository=CI))
+        steps[name] = tuple(c.RemovalStep(tag, push.digest) for push in pushes for tag in (*push.tags, None))
+    log.propose(c.DeleteManifest(CI, steps["expired"][0].digest))
+    log.propose(c.ExpireManifests(before_ms=log.now_ms, policy_version=0))
+    pinned = str(steps["pinned"][0].digest)
+    log.propose(_rule("Pin", repository=CI.value, digest=pinned, expires="2100-01-01T00:00:00Z", reason="in use"))
+    every_step = tuple(step for each in steps.values() for step in each)
+    removal = c.RemoveImages(CI, every_step, len(log.log), log.now_ms, log.version_of("RetentionPolicy"), "retention")
+    log.propose(c.RecordPulls((c.LastPull(CI, steps["pulled"][0].digest, log.now_ms + 1),)))
+    log.propose(replace(removal, policy_version=len(log.log)), c.ResultStatus.CONFLICT)
+    log.propose(removal)
+    log.propose(c.RestoreImages(CI, (steps["expired"][0], steps["restored"][0]), "undo", sparse=True))
+    log.propose(c.PurgeImages(CI, steps["expired"], (layer.digest, blob("leaked").digest)))
+
+
 def _write_resources(log: LogWriter) -> None:
     spec = b'{"repositories":["**"],"regions":["eu"]}'
     kept, removed = (c.ResourceWrite("ReplicationRule", f"{name}-{len(log.log)}", spec, 0, "ci") for name in "ab")
@@ -217,8 +301,9 @@ def main() -> None:
     with (
         tempfile.TemporaryDirectory() as directory,
         closing(StateMachine.open(Path(directory, "state"), CLUSTER_ID)) as state,
+        closing(StateReader(Path(directory, "state"))) as reader,
     ):
-        writer = LogWriter(state, previous)
+        writer = LogWriter(state, reader, previous)
         write_commands(writer)
         golden.write(writer.log, state.hash(), snapshot_of(state, Path(directory, "snapshot")))
     sys.stdout.write(f"wrote {golden.directory}\n")

@@ -22,6 +22,7 @@ from consensus.log.port import Entry
 from consensus.model.history import HISTORY_POLICY_KIND
 from consensus.model.names import Digest, Tag
 from consensus.model.parts import MIN_MULTIPART_BYTES, part_count
+from consensus.model.rules import RULES_VERSION, Rules
 from consensus.state import catalog, events, gc_queries, queries, resources, tombstones
 from consensus.state.commands import (
     AddLeaseHolder,
@@ -112,6 +113,7 @@ QUERIES: list[Query] = [
     *(("missing", (name, NONE, (digest,))) for name in NAMES for digest in DIGESTS),
     ("lease_holders", ()),
     ("policy", ()),
+    ("rules", ()),
     *(("repository_id", (name,)) for name in NAMES),
     *(("kind_mod_index", (kind,)) for kind in KINDS),
     ("compiled", (KINDS, sorted)),
@@ -149,6 +151,8 @@ def run_query(reader: StateReader, query: Query) -> tuple[object, int]:
             result = type(error)
         assert txn.applied == files.read_meta(txn._connection).applied
     assert txn.mod_index <= txn.applied
+    if isinstance(result, Rules):
+        result = result.immutability.all, result.naming.all, result.quotas.all
     return result, txn.mod_index
 
 
@@ -266,6 +270,25 @@ def test_list_has_the_index_of_its_last_change(node: StateNode) -> None:
     assert node.mod_index(lambda txn: txn.referrers(REPOSITORY, DIGESTS[0], None, None, 9)) == 0
     deleted = node.apply(DeleteManifest(REPOSITORY, typed_digest(b"signature of index")))
     assert node.mod_index(lambda txn: txn.referrers(REPOSITORY, DIGESTS[2], None, None, 9)) == deleted
+
+
+def test_referrers_list_has_the_index_at_which_its_subject_was_deleted_restored_or_expired(tmp_path: Path) -> None:
+    def referrers(txn: ReadTxn) -> int:
+        return len(txn.referrers(REPOSITORY, DIGESTS[2], None, None, 9))
+
+    with closing(StateNode(tmp_path / "old", cluster_version=RULES_VERSION - 1)) as node:
+        node.apply(put(b"index"))
+        node.apply(put(b"signature of index", "tagged"))
+        node.apply(DeleteManifest(REPOSITORY, DIGESTS[2]))
+        assert node.views.read(referrers) == 1
+        for command, count in (
+            (RaiseClusterVersion(RULES_VERSION), 0),
+            (put(b"index"), 1),
+            (DeleteManifest(REPOSITORY, DIGESTS[2]), 0),
+            (ExpireManifests(99, 0), 1),
+        ):
+            index = node.apply(command)
+            assert (node.views.read(referrers), node.mod_index(referrers)) == (count, index)
 
 
 def list_catalog(txn: ReadTxn) -> list[str]:

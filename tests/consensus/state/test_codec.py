@@ -231,6 +231,17 @@ FIELDS: dict[str, tuple[dict[str, Any], dict[str, list[object]]]] = {
         {"moves": [MOVE], "reason": "rollback"},
         {"moves": [[MOVE[:3]], [[*MOVE, None]], [["team/app", "-", None, None]]], "reason": ["", "a\nb"]},
     ),
+    "remove_images": (
+        {"repository": "a", "steps": [], "planned_index": 1, "planned_ms": 1, "policy_version": 0, "reason": "r"},
+        {"steps": [[["v1"]], [["-", PACKED]], [[None, None]]], "planned_ms": [MAX_TIME_MS + 1], "reason": ["a\nb"]},
+    ),
+    "restore_images": ({"repository": "a", "steps": [[None, PACKED]], "reason": "undo"}, {"reason": ["", "a\nb"]}),
+    "purge_images": ({"repository": "a", "steps": [["v1", PACKED]], "blobs": []}, {"blobs": [[b""]], "force": [1]}),
+    "record_pulls": ({"pulls": [["a", PACKED, 1]]}, {"pulls": [[["a", PACKED, -1]], [["a", PACKED, 2**63]]]}),
+    "promote_images": (
+        {"images": [["a", PACKED, "b", ["v1"]]], "policy_version": 0},
+        {"images": [[["a", PACKED, "B", []]], [["a", PACKED, "b", ["-"]]]], "policy_version": [-1]},
+    ),
     "write_resources": (
         {"writes": [WRITE], "unchanged": {"Kind": 0}},
         {

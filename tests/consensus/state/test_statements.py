@@ -14,12 +14,16 @@ import pytest
 
 from consensus import state
 from consensus.db import files
+from consensus.db.migrations import MIGRATIONS
+from consensus.model.rules import RULES_VERSION
 from consensus.version import INITIAL_CLUSTER_VERSION
 from tests.support.consensus.state_node import create_state
 
 # These tables may be scanned, because they have one row or a small size limit.
-BOUNDED_TABLES = {"meta", "staged", "proposers", "lease_holders", "resource_kinds"}
+BOUNDED_TABLES = {"meta", "staged", "proposers", "lease_holders", "resource_kinds", "webhooks"}
 _STATEMENT = re.compile(r"(?:SELECT|WITH RECURSIVE|DELETE FROM|UPDATE|INSERT) .*", re.DOTALL)
+# The tables and columns that cluster version 7 adds.
+_VERSION_7_NAMES = re.findall(r"(?:CREATE TABLE|ADD COLUMN) (\w+)", " ".join(MIGRATIONS[RULES_VERSION]))
 _FIRST_OR_LAST_EVENT = re.compile(r"FROM events ORDER BY cursor( DESC)? LIMIT 1$")
 
 
@@ -44,11 +48,18 @@ def expand(piece: ast.expr, texts: dict[str, str]) -> str:
 
 def statements() -> list[str]:
     """Return the SQL statements of the state modules, including the ones that are composed from fragments."""
-    modules = [import_module(each.name) for each in pkgutil.iter_modules(state.__path__, f"{state.__name__}.")]
+    modules = [import_module(each.name) for each in pkgutil.walk_packages(state.__path__, f"{state.__name__}.")]
     return sorted({text for module in (*modules, files) for text in strings(module) if _STATEMENT.fullmatch(text)})
 
 
-STATEMENTS = statements()
+def trigger_statements() -> list[str]:
+    """Return the statements inside the triggers that the migrations create, with parameters for the changed row."""
+    triggers = [each for migration in MIGRATIONS.values() for each in migration if each.startswith("CREATE TRIGGER")]
+    bodies = [each.partition(" BEGIN ")[2].removesuffix("; END") for each in triggers]
+    return [re.sub(r"\b(?:new|old)\.\w+", "?", statement) for body in bodies for statement in body.split("; ")]
+
+
+STATEMENTS = statements() + trigger_statements()
 
 
 def parameters(statement: str) -> int:
@@ -69,7 +80,9 @@ def query_plan(connection: sqlite3.Connection, statement: str) -> list[str]:
 
 
 def test_sql_statements_are_found() -> None:
-    assert len(STATEMENTS) > 130
+    assert len(statements()) > 160
+    assert any("FROM quotas q" in statement for statement in statements())  # This one is in a sub-package.
+    assert len(trigger_statements()) >= 8
 
 
 @pytest.mark.parametrize("statement", STATEMENTS)
@@ -88,7 +101,8 @@ def test_statements_also_run_on_the_initial_schema(tmp_path: Path) -> None:
     """A new build uses the old schema until all members have been upgraded."""
     with closing(files.open_reader(create_state(tmp_path, "cluster", INITIAL_CLUSTER_VERSION))) as connection:
         for statement in STATEMENTS:
-            query_plan(connection, statement)
+            if not any(name in statement for name in _VERSION_7_NAMES):
+                query_plan(connection, statement)
 
 
 @pytest.mark.parametrize(
@@ -115,6 +129,13 @@ def test_statements_also_run_on_the_initial_schema(tmp_path: Path) -> None:
         ("FROM manifest_children g", "SEARCH g USING PRIMARY KEY (content=? AND repository=?)"),
         ("k LEFT JOIN contents", "SEARCH k USING PRIMARY KEY (content=? AND repository=?)"),
         ("AND manifests > 0", "repositories_with_manifests (name>?)"),
+        ("UPDATE quota_items", "quota_items USING PRIMARY KEY (quota=? AND item=?)"),
+        ("AND uses = 0", "quota_items USING PRIMARY KEY (quota=? AND item=?)"),
+        ("FROM quota_repositories WHERE repository", "quota_repositories USING PRIMARY KEY (repository=?)"),
+        ("FROM deleted_attachments", "PRIMARY KEY (content=? AND repository=?"),
+        ("WHERE repository = ? AND child = ?", "manifest_children_by_child (repository=? AND child=?)"),
+        ("UPDATE manifests SET", "PRIMARY KEY (content=? AND repository=?)"),
+        ("|| '/'", "PRIMARY KEY (repository=? AND name>? AND name<?)"),
     ],
 )
 def test_statement_uses_its_most_selective_index(empty: sqlite3.Connection, fragment: str, search: str) -> None:

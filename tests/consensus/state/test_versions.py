@@ -26,8 +26,13 @@ from consensus.state.commands import (
     Command,
     Envelope,
     MountBlobIfUnchanged,
+    PromoteImages,
+    PurgeImages,
     PutStagedManifest,
     RaiseClusterVersion,
+    RecordPulls,
+    RemoveImages,
+    RestoreImages,
     SaveCursor,
 )
 from consensus.state.lookup_cache import LookupCache
@@ -97,6 +102,11 @@ UNSUPPORTED = {
     "command too new": (entry(3, NEW_COMMAND).payload, "entry 3 is a save_cursor command, which cluster version"),
     "staged put": (entry(3, PutStagedManifest(REPOSITORY, DIGESTS[0])).payload, "version 2 does not allow"),
     "checked mount": (entry(3, MountBlobIfUnchanged(REPOSITORY, DIGESTS[0], None, 0)).payload, "2 does not allow"),
+    "removal": (entry(3, RemoveImages(REPOSITORY, (), 0, 0, 0, "retention")).payload, "2 does not allow"),
+    "restore": (entry(3, RestoreImages(REPOSITORY, (), "undo")).payload, "2 does not allow"),
+    "purge": (entry(3, PurgeImages(REPOSITORY, (), ())).payload, "2 does not allow"),
+    "pulls": (entry(3, RecordPulls(())).payload, "2 does not allow"),
+    "promotion": (entry(3, PromoteImages((), 0)).payload, "2 does not allow"),
 }
 
 

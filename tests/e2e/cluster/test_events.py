@@ -9,7 +9,7 @@ import threading
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from random import Random
@@ -19,6 +19,8 @@ import httpx
 import pytest
 
 from chaos.harness.images import digest_of
+from chaos.harness.node import NodeProcess
+from consensus.state.view import StateReader
 from tests.support.oci_client import retry_on_503
 from tests.support.regions import AP, EU, US, IsolatedRegions, isolated_regions
 from tests.support.registries import PLAIN_MEDIA_TYPE
@@ -156,6 +158,13 @@ def list_events(client: httpx.Client, after: str = "") -> list[Event]:
     return [*page["items"], *(list_events(client, page["next"]) if page["next"] else ())]
 
 
+def has_reported_all_tags(node: NodeProcess) -> bool:
+    """Return whether the node has applied the `image.replicated` event of every region for every tag."""
+    with closing(StateReader(node.data_dir / "state")) as reader:
+        rows = reader.read(lambda txn: txn.query("SELECT replicated FROM tags"))
+    return all(sorted(regions.split()) == sorted(REGIONS) for (regions,) in rows)
+
+
 def current_tags(client: httpx.Client) -> dict[tuple[str, str], str]:
     return {
         (repository, tag): digest_of(get(client, f"/v2/{repository}/manifests/{tag}").content)
@@ -201,6 +210,7 @@ def test_regions_and_a_reconnecting_consumer_see_the_same_events_despite_leader_
                 writer.result()
             for region in (EU, US, AP):  # These follow any write whose outcome the clients did not learn.
                 retry_on_503(partial(regions.put, region, b"last")).raise_for_status()
+            eventually(lambda: all(map(has_reported_all_tags, regions.nodes)))
             events = list_events(regions.clients[EU])
             eventually(lambda: consumer.done() or len(workload.consumed) >= len(events))
         finally:
@@ -223,7 +233,7 @@ def test_events_name_the_actor_address_and_region(regions: IsolatedRegions) -> N
     for region in (EU, US, AP):
         regions.push(region, b"from %d" % region, repository="origin")
     regions.nodes[US].api("/rollbacks", {"repositories": "origin", "tags": "v1"}).raise_for_status()
-    events = [each for each in list_events(regions.clients[AP], cursor) if each["tag"]]
+    events = [each for each in list_events(regions.clients[AP], cursor) if each["type"] == "tag.set"]
     assert [(each["actor"], each["address"], each["region"]) for each in events] == [
         *(("anonymous", "127.0.0.1", region) for region in REGIONS),
         ("system:socket", "", "us"),
@@ -244,7 +254,8 @@ def test_rollback_near_the_size_limit_reaches_every_region_as_one_entry(regions:
     assert len(follower.post("/api/v1/rollbacks", json=body).raise_for_status().json()["changes"]) == len(names)
     for client in regions.clients:
         assert get(client, "/v2/bulk/tags/list").json()["tags"] == ["v1"]
-    assert [*Counter(each["index"] for each in list_events(client, cursor)).values()] == [len(names)]
+    changes = [each for each in list_events(client, cursor) if each["type"] != "image.replicated"]
+    assert [*Counter(each["index"] for each in changes).values()] == [len(names)]
 
 
 @pytest.mark.slow
@@ -254,7 +265,7 @@ def test_open_stream_does_not_delay_a_graceful_stop(regions: IsolatedRegions) ->
         stream = messages(response.raise_for_status())
         next(stream)
         digest = regions.push(EU, b"live", repository="stop")
-        assert next(event for _, event in stream if event)["digest"] == digest
+        assert next(event for _, event in stream if event and event["type"] != "image.replicated")["digest"] == digest
         assert node.stop() == 0
         list(stream)  # This raises an error if the connection was cut before the end of the response.
     assert [each["clean"] for each in node.events("gateway_stopped")] == [True, True]
@@ -265,6 +276,7 @@ def test_open_stream_does_not_delay_a_graceful_stop(regions: IsolatedRegions) ->
 def test_region_without_a_quorum_ends_streams_and_serves_stale_pages(regions: IsolatedRegions) -> None:
     client = regions.clients[EU]
     regions.push(EU, b"before", repository="quorum")
+    eventually(lambda: all(map(has_reported_all_tags, regions.nodes)))
     page = get(client, EVENTS, limit=5).json()
     with client.stream("GET", EVENTS, params={"after": "latest"}, headers=STREAM) as response:
         stream = messages(response.raise_for_status())

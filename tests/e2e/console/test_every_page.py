@@ -28,6 +28,7 @@ from tests.e2e.console.conftest import (
     submit,
 )
 from tests.support.identity.issuer import CLIENT_ID, running_issuer
+from tests.support.lifecycle.retention import policy
 from tests.support.management import drill_summary
 from tests.support.waiting import eventually
 
@@ -56,6 +57,12 @@ PATHS = {
     "resources": "/settings/ReplicationRule",
     "new-resource": "/settings/ReplicationRule/new",
     "editor": "/settings/ReplicationRule/resources/demo-web",
+    "retention": "/policies",
+    "retention-preview": "/policies/preview?show=all",
+    "tag-rules": "/policies/tags",
+    "quotas": "/policies/quotas",
+    "webhooks": "/policies/webhooks",
+    "webhook": "/policies/webhooks/deploy",
     "members": "/operations",
     "backups": "/operations/backups",
     "drills": "/operations/drills",
@@ -74,6 +81,16 @@ def test_list_of_paths_covers_every_page() -> None:
 def test_every_page_is_accessible_at_both_widths_and_in_both_themes(page: Page, site: Site) -> None:
     site.push_samples()
     site.cluster["eu"].apply(*sample_resources(["eu", "us"]))
+    site.cluster["eu"].apply({"kind": "Webhook", "name": "deploy", "spec": {"url": "http://127.0.0.1:9/hook"}})
+    call(site.cluster["eu"], "POST", "/webhooks/deploy/replay", after="0")
+    site.cluster["eu"].apply(policy(repositories=["demo/**"], keep_last=3))
+    call(
+        site.cluster["eu"],
+        "POST",
+        "/retention/undo",
+        run=call(site.cluster["eu"], "POST", "/retention/runs", confirm=True)["id"],
+    )
+    call(site.cluster["eu"], "POST", "/pins", images=[{"repository": "demo/web", "reference": "latest"}])
     drill = call(site.cluster["eu"], "POST", "/drill-reports", report=drill_summary())["id"]
     problems: list[str] = []
 

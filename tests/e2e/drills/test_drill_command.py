@@ -220,6 +220,14 @@ def test_live_drill_needs_confirmation_a_permission_and_its_own_repository(machi
 
 
 @pytest.mark.slow
+def test_drill_does_not_start_if_its_tags_cannot_be_moved(machine: Machine) -> None:
+    rule = "{kind: ImmutabilityRule, name: fixed, spec: {repositories: [fixed], allow_delete: true}}"
+    (machine.directory / "rule.yaml").write_text(rule)
+    machine.cli("apply", "-f", "rule.yaml")
+    assert "fixed forbids moving it" in drill(machine, 3, "run", "partition", "--repository=fixed")
+
+
+@pytest.mark.slow
 def test_live_drill_is_refused_if_its_probes_cannot_observe_the_fault(machine: Machine) -> None:
     eu = f"http://127.0.0.1:{machine.base_port + 1}"
     assert "--nameserver" in drill(machine, 2, "run", "partition", "--nameserver=[::1")

@@ -191,6 +191,44 @@ def check_image_operations(call: ValidatingClient, manifest: bytes, layer: str) 
     call("POST /rollbacks", 409, rollback | {"plan": "outdated"})
 
 
+def check_rule_operations(call: ValidatingClient) -> None:
+    quota = {"kind": "Quota", "name": "team", "spec": {"repositories": ["team/**"], "max_tags": 1}}
+    call("POST /apply", 200, {"resources": [quota]})
+    assert call("GET /quotas", 200)["items"][0]["tags"] == 1
+    assert call("GET /repositories/{repository}/rules?tag=v1", 200, **APP)["rules"]
+    for target, status in (("team/app:v2", 409), ("team/app", 200)):
+        call("POST /promotions", status, {"images": [{"source": "team/app:v1", "target": target}]})
+    call("DELETE /resources/{kind}/{name}", 200, kind="Quota", name="team")
+
+
+def check_retention_operations(call: ValidatingClient, layer: str) -> None:
+    """Remove a second tag of the image, and restore it."""
+    call("POST /promotions", 200, {"images": [{"source": "team/app:v1", "target": "team/app:old"}]})
+    call("POST /promotions", 200, {"images": [{"source": "team/app:v1", "target": "team/app:older"}]})
+    spec = {"repositories": ["team/**"], "tags": ["old*"], "keep_last": 1}
+    call(f"PUT {RESOURCE}", 200, {"spec": spec}, kind="RetentionPolicy", name="old")
+    run = call("POST /retention/runs", 200, {"plan": call("GET /retention/preview", 200)["plan"]})
+    assert call("GET /retention/runs", 200)["items"] == [run]
+    assert call("POST /retention/undo", 200, {"run": run["id"]})["tags"] == 1
+    (pin,) = call("POST /pins", 200, {"images": [{"repository": "team/app", "reference": "v1"}]})["items"]
+    assert call("GET /pins", 200)["items"] == [pin]
+    call("DELETE /pins/{name}", 200, name=pin["name"])
+    assert call("POST /purges", 200, {"digest": layer, "dry_run": True})["repositories"]
+    call(f"DELETE {RESOURCE}", 200, kind="RetentionPolicy", name="old")
+    for tag in ("old", "older"):
+        call("DELETE /images/{repository}/manifests/{reference}", 200, repository="team/app", reference=tag)
+
+
+def check_webhook_operations(call: ValidatingClient) -> None:
+    call(f"PUT {RESOURCE}", 200, {"spec": {"url": "http://127.0.0.1:9/", "paused": True}}, kind="Webhook", name="hook")
+    assert call("GET /webhooks", 200)["items"][0]["state"] == "paused"
+    assert call("POST /webhooks/{name}/test", 200, {}, name="hook")["error"]
+    assert len(call("GET /webhooks/{name}/deliveries", 200, name="hook")["items"]) == 1
+    assert call("POST /webhooks/{name}/replay", 200, {"after": "0"}, name="hook")["pending"]
+    call(f"DELETE {RESOURCE}", 200, kind="Webhook", name="hook")
+    call("GET /webhooks/{name}/deliveries", 404, name="hook")
+
+
 def check_catalog_operations(call: ValidatingClient, manifest: bytes) -> None:
     """Find and describe the image, and then delete its tag."""
     image, repository = "/images/{repository}/manifests/{reference}", "/repositories/{repository}"
@@ -300,6 +338,9 @@ def test_every_operation_of_a_cluster_responds_as_documented(pair: ProcessCluste
         check_image_operations(call, manifest, layer)
         check_policy_operations(call)
         check_audit_operations(call)
+        check_webhook_operations(call)
+        check_rule_operations(call)
+        check_retention_operations(call, layer)
         check_catalog_operations(call, manifest)
         check_region_operations(call)
         check_fault_operations(call)

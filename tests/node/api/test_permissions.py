@@ -69,6 +69,13 @@ _OPERATION_GROUPS = {
     "list_images describe_image locate_images": PULLERS,
     "search_repositories search_tags": holders("reader writer maintainer admin", ALL, OWN, OTHER),
     "fetch_image": PUSHERS,
+    "get_repository_rules": PULLERS,
+    "list_quotas": holders("reader writer maintainer admin", ALL, OWN, OTHER) | INSPECTORS,
+    "list_pins": holders("reader writer maintainer admin", ALL, OWN, OTHER),
+    "preview_retention run_retention undo_retention_run": holders("maintainer admin", ALL, OWN, OTHER),
+    "list_retention_runs": INSPECTORS,
+    "purge_digest": ADMINS,
+    "promote_images pin_images remove_pin": holders("writer maintainer admin", ALL, OWN, OTHER),
     "delete_image": DELETERS,
     "list_faults list_drill_reports": INSPECTORS,
     "inject_fault clear_fault record_drill": ADMINS,
@@ -78,6 +85,8 @@ _OPERATION_GROUPS = {
     "list_all_resources list_resources get_resource": MAINTAINERS | INSPECTORS,
     """put_resource delete_resource apply_resources roll_back_tags
        create_robot_key list_robot_keys delete_robot_key""": MAINTAINERS,
+    "list_webhooks list_webhook_deliveries": INSPECTORS,
+    "send_webhook_test replay_webhook": ADMINS,
     """list_users list_backup_schedules get_blob_safety get_removal get_status get_cluster_status get_leases
        get_cluster_version get_check get_ca get_gc_status get_replication get_cluster_replication get_blob
        list_regions get_drain get_replication_policy""": INSPECTORS,

@@ -25,6 +25,8 @@ LIST_PARAMETERS = {  # Each is sent alone, because a refused parameter would hid
 }
 FORM = {"name": "ci", "repository": "team/app", "reference": "v1", "region": "eu", "days": "1", "version": "1"}
 FORM |= {"role": "admin", "repositories": "**", "password": "a new long password", "digest": "", "member": ""}
+FORM |= {"run": "1"}
+FORM |= {"target": "team/other"}
 
 
 def check(response: httpx.Response) -> None:

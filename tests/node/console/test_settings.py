@@ -32,6 +32,12 @@ SPECS: dict[str, dict[str, Any]] = {  # A kind that is not listed needs no field
     "DurabilityRule": {"copies": 2, **TEAM},
     "PullOnlyRule": {"regions": ["sa"]},
     "PrefetchRule": TEAM,
+    "ImmutabilityRule": {"except_tags": ["latest"], "allow_delete": True, **TEAM},
+    "TagNamingRule": {"allow": ["ci-*"], "allow_versions": True, **TEAM},
+    "Quota": {"max_bytes": 0, **TEAM},
+    "RetentionPolicy": {"tags": [], "remove_untagged_after_seconds": 60, "interval_seconds": 0, **TEAM},
+    "Pin": {"repository": "team/app", "digest": f"sha256:{'0' * 64}", "expires": "2099-01-01T00:00:00Z"},
+    "Webhook": {"url": URL, "events": ["tag.*"], "secret": SECRET, "timeout_seconds": 0.5},
     "Toy": {"text": "\nfirst\r\nsecond\n"},
 }
 TOY_PAGE, HOOK_PAGE = "/ui/settings/Toy/resources/a", "/ui/settings/Hook/resources/a"

@@ -41,6 +41,7 @@ def test_first_scrape_has_every_counter_at_zero_and_no_removed_series(tmp_path: 
     assert {each.name for each in counters if not each.samples} == {
         "meridian_backup_failures",
         "meridian_policy_images",
+        "meridian_webhook_attempts",
     }
     assert 'meridian_http_requests_total{method="PUT",route="manifest",status="503"} 0.0' in body
     assert f'meridian_build_info{{cluster_id="",node="eu-1",region="eu",release="{RELEASE}"}} 1.0' in body

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import math
 import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
@@ -148,6 +149,7 @@ def memory_client(style: Style, blob_bytes: int = MIB) -> ModelClient:
         upload_ids=UploadIds("1" * 32, b"s" * 32),
         limits=UploadLimits(1, 1, blob_bytes),
         residency=RESIDENCY,
+        quotas=Mock(check=lambda *_, **__: asyncio.sleep(0, math.inf)),
     )
     return ModelClient(service, blobs, style)
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from consensus.model.manifest import MAX_INTEGER, MAX_MANIFEST_BYTES, ManifestFacts
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
 from consensus.model.parts import MIN_MULTIPART_BYTES, PART_BYTES, part_count
+from consensus.model.rules import PIN_KIND, RULE_KINDS, Violation
 from consensus.state import commands
 from consensus.state.commands import MAX_BLOB_BYTES, MAX_TIME_MS, BlobDescriptor, Command, PutManifest
 from tests.support.consensus import strategies
@@ -42,7 +43,7 @@ DIGESTS = st.one_of(
 REPOSITORIES = strategies.REPOSITORIES | st.from_regex(r"\A[a-z0-9]{1,9}([._-][a-z0-9]{1,9})?(/[a-z]{1,9}){0,3}\Z").map(
     RepositoryName.parse
 )
-TAGS = strategies.TAGS | st.from_regex(r"\A[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}\Z").map(Tag.parse)
+TAGS = strategies.ANY_TAG | st.from_regex(r"\A[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}\Z").map(Tag.parse)
 STORES = strategies.STORES | st.binary(min_size=16, max_size=16).map(lambda raw: StoreId(raw.hex()))
 COUNTS = up_to(MAX_INTEGER)
 TIMES = up_to(MAX_TIME_MS)
@@ -92,8 +93,14 @@ STAGES = st.integers(1, commands.MAX_PARTS).flatmap(
     )
 )
 MOVES = st.builds(commands.TagMove, REPOSITORIES, TAGS, st.none() | DIGESTS, st.none() | DIGESTS)
+STEPS = short_tuples(st.builds(commands.RemovalStep, st.none() | TAGS, DIGESTS))
+PROMOTIONS = st.builds(commands.Promotion, REPOSITORIES, DIGESTS, REPOSITORIES, short_tuples(TAGS))
+KINDS = st.sampled_from([*RULE_KINDS, PIN_KIND]) | LABELS
 WRITES = st.builds(
-    commands.ResourceWrite, LABELS, LABELS, st.none() | st.binary(max_size=50), st.none() | COUNTS, OPTIONAL_LABELS
+    commands.ResourceWrite, KINDS, LABELS, st.none() | st.binary(max_size=50), st.none() | COUNTS, OPTIONAL_LABELS
+)
+ATTEMPTS = st.builds(
+    commands.DeliveryAttempt, TIMES, COUNTS, OPTIONAL_LABELS, TEXT, COUNTS, OPTIONAL_LABELS, COUNTS, OPTIONAL_LABELS
 )
 _FIELDS: dict[type[Command], tuple[st.SearchStrategy[Any], ...]] = {
     commands.RegisterProposer: (LABELS,),
@@ -105,6 +112,11 @@ _FIELDS: dict[type[Command], tuple[st.SearchStrategy[Any], ...]] = {
     commands.DeleteManifest: (REPOSITORIES, DIGESTS),
     commands.DeleteBlob: (REPOSITORIES, DIGESTS),
     commands.MoveTags: (short_tuples(MOVES), LABELS, st.booleans()),
+    commands.RemoveImages: (REPOSITORIES, STEPS, COUNTS, TIMES, COUNTS, LABELS),
+    commands.RestoreImages: (REPOSITORIES, STEPS, LABELS, st.booleans()),
+    commands.PurgeImages: (REPOSITORIES, STEPS, short_tuples(DIGESTS), st.booleans()),
+    commands.RecordPulls: (short_tuples(st.builds(commands.LastPull, REPOSITORIES, DIGESTS, TIMES)),),
+    commands.PromoteImages: (short_tuples(PROMOTIONS), COUNTS, st.booleans()),
     commands.AddLeaseHolder: (LABELS,),
     commands.RemoveLeaseHolder: (LABELS,),
     commands.WriteResources: (short_tuples(WRITES), st.dictionaries(LABELS, COUNTS, max_size=1)),
@@ -114,6 +126,9 @@ _FIELDS: dict[type[Command], tuple[st.SearchStrategy[Any], ...]] = {
     commands.ExpireManifests: (TIMES, COUNTS),
     commands.TrimEvents: (COUNTS, COUNTS),
     commands.SaveCursor: (LABELS, COUNTS),
+    commands.RecordDeliveries: (LABELS, COUNTS, COUNTS, short_tuples(ATTEMPTS)),
+    commands.MoveWebhookCursor: (LABELS, COUNTS),
+    commands.RecordReplicated: (short_tuples(st.builds(commands.TaggedImage, REPOSITORIES, TAGS, DIGESTS)),),
     commands.RaiseClusterVersion: (COUNTS,),
     commands.CheckState: (),
 }
@@ -129,6 +144,8 @@ ACTORS = st.builds(
     OPTIONAL_LABELS,
 )
 ENVELOPES = st.builds(commands.Envelope, COUNTS, COUNTS, COUNTS, TIMES, COMMANDS, ACTORS, OPTIONAL_LABELS)
+_VIOLATION_KINDS = st.sampled_from(["move", "delete", "name", "bytes", "tags"])
+VIOLATIONS = st.builds(Violation, _VIOLATION_KINDS, LABELS, OPTIONAL_LABELS, OPTIONAL_LABELS, COUNTS, COUNTS, COUNTS)
 RESULTS = st.builds(
     commands.CommandResult,
     status=st.sampled_from(commands.ResultStatus),
@@ -138,4 +155,5 @@ RESULTS = st.builds(
     digests=short_tuples(DIGESTS),
     created=st.booleans(),
     tags=short_tuples(TAGS),
+    violation=st.none() | VIOLATIONS,
 )

@@ -4,10 +4,13 @@ Each query selects the rows that violate one invariant. An empty result means th
 """
 
 import hashlib
+import json
 import sqlite3
 from itertools import pairwise
 
+from consensus.model import globs
 from consensus.model.names import Digest
+from consensus.model.rules import RULES_VERSION
 from consensus.state.codec import decode_result
 
 _VIOLATION_QUERIES = {
@@ -128,6 +131,17 @@ _INCOMPLETE_TAGS = """
     SELECT repository, name, root FROM reached r WHERE r.digest NOT IN (
         SELECT digest FROM manifests m JOIN contents c ON c.id = m.content WHERE m.repository = r.repository)"""
 
+_QUOTA_CONTENT = """
+    SELECT r.name, 'manifest', c.digest, c.size_bytes FROM manifests m JOIN contents c ON c.id = m.content
+    JOIN repositories r ON r.id = m.repository
+    UNION ALL SELECT r.name, 'blob', b.digest, b.size_bytes FROM manifest_blobs n JOIN blobs b ON b.id = n.blob
+    JOIN repositories r ON r.id = n.repository"""
+_ORPHANS = """
+    SELECT quota FROM quota_items UNION SELECT quota FROM quota_repositories EXCEPT SELECT id FROM quotas
+    UNION ALL SELECT item FROM quota_items WHERE uses < 1
+    UNION ALL SELECT content FROM deleted_attachments
+    WHERE (content, repository) NOT IN (SELECT content, repository FROM deleted_manifests)"""
+
 ModIndexes = dict[tuple[str, int, str | int], int]
 
 
@@ -148,6 +162,36 @@ def check(connection: sqlite3.Connection) -> None:
         assert decode_result(result).index <= index
     _check_event_chain(connection)
     _check_tag_events(connection)
+    if connection.execute("SELECT cluster_version FROM meta").fetchone()[0] >= RULES_VERSION:
+        assert not connection.execute(_ORPHANS).fetchall(), "a quota or a deleted manifest has left rows behind"
+        rows = connection.execute("SELECT name, size_bytes, logical_bytes, tags FROM quotas").fetchall()
+        assert {name: tuple(usage) for name, *usage in rows} == recount_quotas(connection)
+
+
+def recount_quotas(connection: sqlite3.Connection) -> dict[str, tuple[int, int, int]]:
+    """Return the distinct bytes, the logical bytes and the tags of each quota, without using the quota tables."""
+    usages = {}
+    for name, spec in connection.execute("SELECT name, spec FROM resources WHERE kind = 'Quota'").fetchall():
+        patterns = tuple(json.loads(spec)["repositories"])
+        items = [row[1:] for row in connection.execute(_QUOTA_CONTENT) if globs.matches(patterns, row[0])]
+        tag_count = sum(globs.matches(patterns, row[0]) for row in connection.execute(_TAGS))
+        usages[name] = sum(size for *_, size in set(items)), sum(size for *_, size in items), tag_count
+    return usages
+
+
+def tags(connection: sqlite3.Connection) -> dict[tuple[str, str], bytes]:
+    """Return the packed digest of each tag, by repository and name."""
+    return {(repository, tag): digest for repository, tag, digest in connection.execute(_TAGS)}
+
+
+def visible_rows(connection: sqlite3.Connection) -> list[tuple[object, ...]]:
+    """Return all rows except those that track client sessions, staged content, log time and the hash of the log."""
+    hidden = {"meta", "proposers", "results", "staged", "log_hashes"}
+    tables = sorted(
+        {name for (name,) in connection.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")} - hidden
+    )
+    rows = connection.execute("SELECT catalog_mod_index FROM meta").fetchall()
+    return rows + [(table, *row) for table in tables for row in connection.execute(f"SELECT * FROM {table}")]
 
 
 def mod_indexes(connection: sqlite3.Connection) -> ModIndexes:
@@ -198,6 +242,6 @@ def _check_tag_events(connection: sqlite3.Connection) -> None:
         assert previous == expected, f"an event of {repository}:{tag} has the wrong former target"
         replayed[repository, tag] = digest if event_type == "tag.set" else b""
         assert replayed[repository, tag] != previous, f"an event of {repository}:{tag} changes nothing"
-    current = {(repository, tag): digest for repository, tag, digest in connection.execute(_TAGS)}
+    current = tags(connection)
     for key in replayed if is_trimmed else {*replayed, *current}:
         assert replayed.get(key, b"") == current.get(key, b""), f"the events do not lead to the current tag {key}"

@@ -1,10 +1,11 @@
 """Hypothesis strategies for logs of commands.
 
-They use two repositories, two tags, and a few blobs and manifests that refer to each other, so that commands interact.
+They use two repositories, and a few tags, blobs and manifests that refer to each other, so that commands interact.
 """
 
 from __future__ import annotations
 
+import msgspec
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -12,9 +13,11 @@ from consensus.log.port import Entry
 from consensus.model.history import HISTORY_POLICY_KIND
 from consensus.model.manifest import MAX_INTEGER, OCI_INDEX, OCI_MANIFEST, ManifestFacts
 from consensus.model.names import RepositoryName, StoreId, Tag
+from consensus.model.rules import IMMUTABILITY_KIND, NAMING_KIND, PIN_KIND, QUOTA_KIND
 from consensus.state.codec import encode, encode_command, split_manifest
 from consensus.state.commands import (
     ABSENT,
+    MAX_TIME_MS,
     SYSTEM,
     Actor,
     AddLeaseHolder,
@@ -26,16 +29,24 @@ from consensus.state.commands import (
     DropBlobLocations,
     Envelope,
     ExpireManifests,
+    LastPull,
     MarkBlobs,
     MountBlob,
     MountBlobIfUnchanged,
     MoveTags,
+    PromoteImages,
+    Promotion,
+    PurgeImages,
     PutManifest,
     RaiseClusterVersion,
     RecordBlobs,
+    RecordPulls,
     RegisterProposer,
+    RemovalStep,
+    RemoveImages,
     RemoveLeaseHolder,
     ResourceWrite,
+    RestoreImages,
     SaveCursor,
     StageContent,
     SweepBlobs,
@@ -179,6 +190,80 @@ def races(draw: st.DrawFn) -> tuple[Command, ...]:
     return RecordBlobs(repository, draw(STORES), tuple(BLOBS)), *pushes, *draw(st.permutations(racing))
 
 
+# Two signature tags. Any manifest can be their target, so subjects and their attachments can form cycles.
+ATTACHMENT_TAGS = (Tag(f"sha256-{DIGESTS[1].hex}.sig"), Tag(f"sha256-{DIGESTS[2].hex}"))
+_ALL_TAGS = (Tag("latest"), Tag("v1"), *ATTACHMENT_TAGS)
+ANY_TAG = st.sampled_from(_ALL_TAGS)
+_SOME_TAGS = st.lists(ANY_TAG, max_size=2).map(tuple)
+_EVERY_STEP = [RemovalStep(tag, digest) for tag in (*_ALL_TAGS, None) for digest in reversed(DIGESTS)]
+_STEPS = st.one_of(
+    st.lists(st.sampled_from(_EVERY_STEP), max_size=8).map(tuple),
+    st.sets(DIGEST).map(lambda kept: tuple(step for step in _EVERY_STEP if step.digest not in kept)),
+)
+_GLOBS = st.sampled_from([["r"], ["s"], ["r", "s"], ["**"], ["r*", "?"]])
+_RULE_SPECS = {
+    QUOTA_KIND: st.fixed_dictionaries(
+        {"repositories": _GLOBS}, optional={"max_bytes": st.integers(0, 70), "max_tags": st.integers(0, 5)}
+    ),
+    IMMUTABILITY_KIND: st.builds(
+        lambda globs, fields: {"repositories": globs, **fields},
+        _GLOBS,
+        st.sampled_from([{}, {"tags": ["v*"]}, {"allow_move": True}, {"allow_delete": True}]),
+    ),
+    NAMING_KIND: st.fixed_dictionaries({"repositories": _GLOBS, "deny": st.just(["latest"])}),
+    PIN_KIND: st.fixed_dictionaries(
+        {"repository": st.just("r"), "digest": DIGEST.map(str), "expires": st.just("1990-01-01T00:00:00Z")}
+    ),
+}
+
+
+def rule_writes(kind: str) -> st.SearchStrategy[tuple[Command, ...]]:
+    """Generate the creation, change or deletion of one of two resources of a kind that the state machine enforces."""
+    specs = st.tuples(_RULE_SPECS[kind], st.integers(0, 4)).map(
+        lambda drawn: msgspec.json.encode(drawn[0]) if drawn[1] < 4 else None
+    )
+    writes = st.builds(ResourceWrite, st.just(kind), st.sampled_from("ab"), specs)
+    return writes.map(lambda write: (WriteResources((write,)),))
+
+
+@st.composite
+def signed_images(draw: st.DrawFn) -> tuple[Command, ...]:
+    """Generate the push of an image or index with its signatures, and perhaps its deletion and its expiry."""
+    repository, contents = draw(REPOSITORIES), CONTENTS[: draw(st.integers(4, 6))]
+    pushes = [
+        PutManifest(repository, typed_digest(content), len(content), content, FACTS[content], draw(_SOME_TAGS))
+        for content in contents
+    ]
+    ending = [
+        DeleteManifest(repository, DIGESTS[2]),
+        DeleteManifest(repository, DIGESTS[1]),
+        ExpireManifests(10**12, 0),
+    ]
+    return RecordBlobs(repository, draw(STORES), tuple(BLOBS)), *pushes, *ending[: draw(st.integers(0, 3))]
+
+
+_PROMOTIONS = st.builds(Promotion, REPOSITORIES, DIGEST, REPOSITORIES, _SOME_TAGS)
+_SPARSE = st.sampled_from([False, False, True])
+_IMAGE_COMMANDS: st.SearchStrategy[Command] = st.one_of(
+    st.builds(
+        RemoveImages,
+        REPOSITORIES,
+        _STEPS,
+        st.just(MAX_INTEGER) | INDEXES,
+        st.just(MAX_TIME_MS) | CUTOFFS_MS,
+        st.just(0),
+        st.just("retention"),
+    ),
+    st.builds(RestoreImages, REPOSITORIES, _STEPS, st.just("undo"), _SPARSE),
+    st.builds(PurgeImages, REPOSITORIES, _STEPS, SOME_BLOBS, st.booleans()),
+    st.builds(PromoteImages, st.lists(_PROMOTIONS, min_size=1, max_size=3).map(tuple), st.just(0), _SPARSE),
+    st.builds(RecordPulls, st.lists(st.builds(LastPull, REPOSITORIES, DIGEST, CUTOFFS_MS), max_size=3).map(tuple)),
+)
+_IMAGE_OPERATIONS: list[st.SearchStrategy[tuple[Command, ...]]] = [
+    *[signed_images()] * 2,
+    *[_IMAGE_COMMANDS.map(lambda command: (command,))] * 5,
+    *map(rule_writes, (QUOTA_KIND, *_RULE_SPECS)),
+]
 COMMANDS: st.SearchStrategy[Command] = st.one_of(
     RECORDS,
     st.builds(MountBlobIfUnchanged, REPOSITORIES, BLOB, st.none() | REPOSITORIES, VERSIONS),
@@ -208,18 +293,21 @@ COMMANDS: st.SearchStrategy[Command] = st.one_of(
 )
 _SINGLE_COMMANDS = COMMANDS.map(lambda command: (command,))
 # `one_of` would ignore the repetitions that give the weights.
-OPERATIONS: st.SearchStrategy[tuple[Command, ...]] = st.sampled_from(
-    [puts()] * 4 + [_SINGLE_COMMANDS] * 12 + [rollbacks()] * 3 + [races()] * 2
-).flatmap(lambda strategy: strategy)
+_OTHER_OPERATIONS = [puts()] * 4 + [_SINGLE_COMMANDS] * 12 + [rollbacks()] * 3 + [races()] * 2
+OPERATIONS = st.sampled_from(_OTHER_OPERATIONS + _IMAGE_OPERATIONS).flatmap(lambda strategy: strategy)
+MOSTLY_IMAGE_OPERATIONS = st.sampled_from(_IMAGE_OPERATIONS * 4 + _OTHER_OPERATIONS).flatmap(lambda strategy: strategy)
 
 
 @st.composite
-def logs(draw: st.DrawFn) -> list[Entry]:
+def logs(
+    draw: st.DrawFn, operations: st.SearchStrategy[tuple[Command, ...]] = OPERATIONS, min_size: int = 0
+) -> list[Entry]:
     """Generate a log that registers two proposers and then has any commands, duplicates, clock jumps and no-ops.
 
     Most logs raise the cluster version at once. The others raise it later or never.
     """
-    commands = [command for group in draw(st.lists(OPERATIONS, max_size=MAX_OPERATIONS)) for command in group]
+    groups = draw(st.lists(operations, min_size=min_size, max_size=MAX_OPERATIONS))
+    commands = [command for group in groups for command in group]
     payloads = [encode(Envelope(0, 0, 0, 5_000, RegisterProposer(name))) for name in ("one", "two")]
     sequences, version = {1: 0, 2: 0}, INITIAL_CLUSTER_VERSION
     if draw(st.integers(0, 3)) < 3:

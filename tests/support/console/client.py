@@ -98,6 +98,7 @@ class Browser(httpx.AsyncClient):
 def paths(method: str, **values: list[str]) -> list[str]:
     """Return the path of every page with this method, with each combination of the values of its parameters."""
     known = {"name": ["team/app:v1", "ci"], "repository": ["team/app"], "kind": ["Robot"], "id": ["1"]} | values
+    known.setdefault("webhook", ["deploy"])
     return [
         "/ui" + re.sub(r"\{.*?\}", "{}", each.path).format(*chosen)
         for each in PAGES

@@ -46,6 +46,8 @@ FIELDS: dict[str, Any] = {
     "faults": ["isolate"],
     "seconds": 1,
     "index": 1,
+    "run": 1,
+    "after": "latest",
     "id": "0" * 24,
     "user": "alice",
     "password": "a long password",
@@ -56,6 +58,7 @@ FIELDS: dict[str, Any] = {
     "state": "state",
     "certificate": CA["ca.crt"].decode(),
     "key": CA["ca.key"].decode(),
+    "images": [{"source": "team/app:v1", "target": "team/other"}],
     "report": drill_summary(),
     "resources": [document("UpgradePolicy", "default")],
 }
@@ -85,6 +88,8 @@ async def call(client: httpx.AsyncClient, operation: Operation[Any, Any], **head
     body = {name: FIELDS[name] for name in operation.request_type.__struct_fields__ if name in FIELDS}
     if operation.name == "create_personal_token":
         body["repositories"] = [FIELDS["repositories"]]
+    if operation.name == "pin_images":
+        body["images"] = [{"repository": "team/app", "reference": "v1"}]
     path = operation.path.removeprefix(PREFIX).format(**FIELDS)
     if operation.has_body:
         return await client.request(operation.method, path, json=body, headers=headers)
@@ -122,7 +127,7 @@ async def test_request_is_authorized_before_it_is_parsed(data_dir: Path) -> None
 def test_no_operation_that_can_write_needs_only_a_read_permission() -> None:
     writers = [each for each in OPERATIONS if each.method != "GET"]
     assert {each.permission for each in writers} <= {Action.MANAGE, Action.DRILL, Action.PUSH, Action.DELETE, *NO_ROLE}
-    assert {each.delegated for each in writers} <= {None, Action.GRANT, Action.DELETE}
+    assert {each.delegated for each in writers} <= {None, Action.GRANT, Action.PUSH, Action.DELETE}
     assert {each.name for each in writers if each.permission in NO_ROLE} == {
         *("start_authorization", "start_device_login", "log_out"),  # These concern only the caller's own account.
         *("set_password", "create_personal_token", "delete_personal_token"),

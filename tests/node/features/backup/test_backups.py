@@ -16,10 +16,25 @@ import msgspec
 import pytest
 
 from chaos.harness.images import descriptor_of
+from consensus.db.reader import open_reader
+from consensus.log.port import Entry
 from consensus.model.manifest import OCI_MANIFEST
 from consensus.model.names import Digest, RepositoryName, StoreId
-from consensus.state.commands import BlobDescriptor, DeleteBlob, RecordBlobs, ResourceWrite, WriteResources
+from consensus.model.rules import Violation
+from consensus.state.codec import encode
+from consensus.state.commands import (
+    BlobDescriptor,
+    DeleteBlob,
+    Envelope,
+    RecordBlobs,
+    RegisterProposer,
+    ResourceWrite,
+    WriteResources,
+)
+from consensus.state.machine import StateMachine
+from consensus.state.rules import quotas
 from consensus.state.view import StateReader
+from consensus.system import clock
 from node.config.schema import Config, NodeConfig, StorageConfig
 from node.features.backup.archive import BackupArchive, open_archive
 from node.features.backup.create import CreatedBackup, create_backup
@@ -31,6 +46,8 @@ from node.features.backup.verify import DamagedFile, verify_backups
 from node.resources.keys import KeyFiles, id_of
 from node.runtime.identity import IdentityError, NodeIdentity
 from node.storage.filesystem import FilesystemStore
+from tests.support.consensus.images import manifest
+from tests.support.consensus.invariants import recount_quotas
 from tests.support.consensus.manifests import APP, apply_manifest
 from tests.support.consensus.state_node import StateNode
 from tests.support.content import typed_digest
@@ -268,3 +285,19 @@ async def test_unsuitable_destinations_are_refused(registry: Registry) -> None:
     await refused("backup", "", "upgrade Meridian")
     header.unlink()
     await refused("backup", "passphrase", "must be empty")
+
+
+async def test_restore_keeps_quotas_and_treats_later_pulls_as_unknown(registry: Registry) -> None:
+    registry.push("v1")
+    registry.put_resource("Quota", repositories=["team/*"], max_tags=2)
+    registry.push("v2")
+    await registry.create()
+    started_ms, restored = clock.wall_ms(), await registry.restore()
+    directory = registry.root / "new" / "state"
+    with closing(StateMachine.open(directory, restored.cluster_id)) as state, closing(open_reader(directory)) as db:
+        assert {"a": quotas.usage(db, "a")} == recount_quotas(db)
+        assert db.execute("SELECT tracked_since_ms FROM meta").fetchone()[0] >= started_ms
+        index, push = state.applied + 1, manifest("app", "v3", into="team/new")
+        envelopes = (Envelope(0, 0, 0, 1, RegisterProposer("test")), Envelope(index, 1, 0, 1, push))
+        _, result = state.apply([Entry(number, encode(each)) for number, each in enumerate(envelopes, index)])
+        assert result.violation == Violation("tags", "a", usage=2, needed=1, limit=2)

@@ -1,0 +1,215 @@
+"""The resource kinds that the state machine enforces: immutable tags, tag names, quotas and pins.
+
+Every member makes these decisions when it applies a command, so they must never change after their release.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from functools import lru_cache
+from typing import Annotated, Generic, Literal, NamedTuple, TypeVar
+
+import msgspec
+from msgspec import Meta
+
+from consensus.model import globs
+from consensus.model.manifest import MAX_INTEGER
+from consensus.model.names import Digest
+from consensus.model.spec import ResourceSpec
+
+RULES_VERSION = 7  # The cluster version that introduces these kinds.
+IMMUTABILITY_KIND, NAMING_KIND, QUOTA_KIND = "ImmutabilityRule", "TagNamingRule", "Quota"
+RULE_KINDS = (IMMUTABILITY_KIND, NAMING_KIND, QUOTA_KIND)
+PIN_KIND, RETENTION_KIND = "Pin", "RetentionPolicy"
+
+RepositoryGlobs = Annotated[
+    tuple[globs.RepositoryGlob, ...], Meta(min_length=1, max_length=64, description="Repository globs.")
+]
+TagGlob = Annotated[str, Meta(max_length=128, pattern=f"^[A-Za-z0-9*?._-]+{globs.END}", examples=["v*"])]
+TagGlobs = Annotated[tuple[TagGlob, ...], Meta(max_length=64)]
+TagChange = Literal["create", "move", "delete"]
+
+_NUMBER = "(0|[1-9][0-9]{0,17})"
+_VERSION = re.compile(rf"v?{_NUMBER}\.{_NUMBER}\.{_NUMBER}([-_].+)?")
+_ATTACHMENT = re.compile(r"sha256-([0-9a-f]{64})(\..+)?")
+_EPOCH = datetime.fromtimestamp(0, UTC)
+
+
+class ScopedSpec(ResourceSpec, frozen=True):
+    """The base class of the kinds that apply to some repositories."""
+
+    repositories: RepositoryGlobs
+
+
+class ImmutabilityRule(ScopedSpec, frozen=True):
+    """A rule that keeps tags from being moved or deleted. Pushing the same digest again always succeeds.
+
+    Tags of the form `sha256-<digest>`, in which cosign and other tools store signatures, are exempt.
+    """
+
+    tags: Annotated[TagGlobs, Meta(min_length=1, description="Globs of the protected tags.")] = ("*",)
+    except_tags: Annotated[TagGlobs, Meta(description="Globs of the tags that this rule does not protect.")] = ()
+    allow_move: Annotated[bool, Meta(description="Whether a protected tag can be pointed at another image.")] = False
+    allow_delete: Annotated[
+        bool, Meta(description="Whether clients and retention policies can delete a protected tag.")
+    ] = False
+
+    def __post_init__(self) -> None:
+        if self.allow_move and self.allow_delete:
+            raise ValueError("allow_move and allow_delete are both true, so the rule would have no effect")
+
+    def protects(self, tag: str) -> bool:
+        """Return whether the rule selects a tag."""
+        return globs.matches(self.tags, tag) and not globs.matches(self.except_tags, tag)
+
+
+class TagNamingRule(ScopedSpec, frozen=True):
+    """A rule on the names of the tags that can be created or moved. A tag must satisfy every rule of its repository.
+
+    Tags of the form `sha256-<digest>`, in which cosign and other tools store signatures, are exempt.
+    """
+
+    allow: Annotated[TagGlobs, Meta(description="Globs of the allowed tags. Other tags are refused.")] = ()
+    allow_versions: Annotated[
+        bool,
+        Meta(description="Whether to allow semantic versions, such as v1.2.3 and 1.2.3-rc.1. Other tags are refused."),
+    ] = False
+    deny: Annotated[TagGlobs, Meta(description="Globs of the tags to refuse, even if they are allowed.")] = ()
+
+    def __post_init__(self) -> None:
+        if not (self.allow or self.allow_versions or self.deny):
+            raise ValueError("allow, allow_versions or deny is required")
+
+    def accepts(self, tag: str) -> bool:
+        """Return whether a tag satisfies the rule."""
+        is_allowed = globs.matches(self.allow, tag) or (self.allow_versions and parse_version(tag) is not None)
+        return (is_allowed or not (self.allow or self.allow_versions)) and not globs.matches(self.deny, tag)
+
+
+class Quota(ScopedSpec, frozen=True):
+    """Limits on the total content of some repositories, in all regions together. Without limits, it only measures."""
+
+    max_bytes: Annotated[
+        Annotated[int, Meta(ge=0, le=MAX_INTEGER)] | None,
+        Meta(description="The limit on the size of all manifests and their blobs. Shared content counts once."),
+    ] = None
+    max_tags: Annotated[
+        Annotated[int, Meta(ge=0, le=MAX_INTEGER)] | None, Meta(description="The limit on the number of tags.")
+    ] = None
+
+
+class Pin(ResourceSpec, frozen=True):
+    """A protection of one image and its tags from retention policies. `meridian pin add` creates and renews pins."""
+
+    repository: Annotated[
+        globs.RepositoryGlob, Meta(description="The repository's name, without wildcards.", examples=["team/app"])
+    ]
+    digest: Annotated[
+        str,
+        Meta(pattern=f"^(sha256:[0-9a-f]{{64}}|sha512:[0-9a-f]{{128}}){globs.END}"),
+        Meta(description="The digest of the manifest or index."),
+    ]
+    expires: Annotated[datetime, Meta(tz=True, description="The time at which the protection ends.")]
+    reason: Annotated[str, Meta(max_length=200, description="A note for people, such as where the image runs.")] = ""
+
+    def __post_init__(self) -> None:
+        if globs.literal_prefix(self.repository) != self.repository:
+            raise ValueError("repository must be a name, not a glob")
+
+    @property
+    def expires_ms(self) -> int:
+        """The Unix time in milliseconds at which the protection ends."""
+        return (self.expires - _EPOCH) // timedelta(milliseconds=1)
+
+
+# The kinds whose specs the state machine decodes.
+ENFORCED_SPECS = {IMMUTABILITY_KIND: ImmutabilityRule, NAMING_KIND: TagNamingRule, QUOTA_KIND: Quota, PIN_KIND: Pin}
+
+
+class Violation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """A change that the resource named `rule` forbids. It has no text, because it becomes part of the state.
+
+    For a quota, `usage` is the number of bytes or tags before the change, and `needed` is the increase.
+    """
+
+    kind: Literal["move", "delete", "name", "bytes", "tags"]
+    rule: str
+    repository: str = ""
+    tag: str = ""
+    usage: int = 0
+    needed: int = 0
+    limit: int = 0
+
+
+class Version(NamedTuple):
+    """A semantic version (semver.org). `suffix` is the pre-release or build part with its separator, or ""."""
+
+    major: int
+    minor: int
+    patch: int
+    suffix: str
+
+
+def parse_version(tag: str) -> Version | None:
+    """Parse a tag such as `1.2.3` or `v1.2.3-rc.1`. Tags cannot contain `+`, so Helm writes `_` in its place."""
+    match = _VERSION.fullmatch(tag)
+    return Version(int(match[1]), int(match[2]), int(match[3]), match[4] or "") if match else None
+
+
+def attachment_subject(tag: str) -> Digest | None:
+    """Return the image to which a tag such as `sha256-<hex>.sig` attaches an artifact, or None for an ordinary tag."""
+    match = _ATTACHMENT.fullmatch(tag)
+    return Digest("sha256", match[1]) if match else None
+
+
+S = TypeVar("S", bound=ScopedSpec)
+
+
+class RuleIndex(Generic[S]):
+    """The resources of one kind. `of(repository)` returns those that apply to a repository, sorted by name."""
+
+    def __init__(self, rows: Iterable[tuple[str, str, bytes]], kind: str, spec_type: type[S]) -> None:
+        self.all = {name: msgspec.json.decode(spec, type=spec_type) for of, name, spec in sorted(rows) if of == kind}
+        self._prefixes = {name: (*map(globs.literal_prefix, spec.repositories),) for name, spec in self.all.items()}
+        self.of = lru_cache(maxsize=4096)(self._select)
+
+    def _select(self, repository: str) -> Mapping[str, S]:
+        return {
+            name: spec
+            for name, spec in self.all.items()
+            if repository.startswith(self._prefixes[name]) and globs.matches(spec.repositories, repository)
+        }
+
+
+class Rules:
+    """The resources of the kinds in RULE_KINDS, given as their kind, name and JSON spec. It is false if empty."""
+
+    def __init__(self, rows: Sequence[tuple[str, str, bytes]]) -> None:
+        self.immutability = RuleIndex(rows, IMMUTABILITY_KIND, ImmutabilityRule)
+        self.naming = RuleIndex(rows, NAMING_KIND, TagNamingRule)
+        self.quotas = RuleIndex(rows, QUOTA_KIND, Quota)
+
+    def __bool__(self) -> bool:
+        return bool(self.immutability.all or self.naming.all or self.quotas.all)
+
+    def check_tag(self, repository: str, tag: str, change: TagChange) -> Violation | None:
+        """Return the first rule that forbids a change to a tag, or None."""
+        if attachment_subject(tag):
+            return None
+        if change != "create":
+            for name, rule in self.immutability.of(repository).items():
+                if not (rule.allow_move if change == "move" else rule.allow_delete) and rule.protects(tag):
+                    return Violation(change, name, repository, tag)
+        if change != "delete":
+            for name, naming in self.naming.of(repository).items():
+                if not naming.accepts(tag):
+                    return Violation("name", name, repository, tag)
+        return None
+
+
+def pin_expiries(rows: Sequence[tuple[str, str, bytes]]) -> Mapping[tuple[str, bytes], int]:
+    """Return the latest `expires_ms` of the pins of each repository and packed digest."""
+    pins = sorted((msgspec.json.decode(spec, type=Pin) for _, _, spec in rows), key=lambda pin: pin.expires_ms)
+    return {(pin.repository, Digest.parse(pin.digest).packed): pin.expires_ms for pin in pins}

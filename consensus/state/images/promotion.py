@@ -1,0 +1,159 @@
+"""The command handler that copies images between repositories. It links their blobs, so no bytes move."""
+
+from __future__ import annotations
+
+import sqlite3
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import msgpack
+
+from consensus.model.manifest import ManifestFacts
+from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.model.policy import POLICY_KINDS
+from consensus.state import events, manifests, reachability, resources, tags
+from consensus.state.commands import CommandResult, PromoteImages, Promotion, ResultReason
+from consensus.state.context import ApplyContext, get_or_create_repository
+from consensus.state.events import EventType
+
+MAX_PROMOTED_ROWS = 20_000  # Manifests and their references in one promotion. More would delay all other writes.
+
+_REPOSITORY = "SELECT id FROM repositories WHERE name = ?"
+_MANIFEST = (
+    "SELECT id, media_type, artifact_type, subject FROM contents"
+    " CROSS JOIN manifests ON content = id AND repository = ? WHERE digest = ?"
+)
+_ANNOTATIONS = "SELECT annotations FROM referrers WHERE repository = ? AND subject = ? AND digest = ?"
+_BLOBS = "SELECT blob FROM manifest_blobs INDEXED BY manifest_blobs_by_content WHERE content = ? AND repository = ?"
+
+
+class PromotionRefused(Exception):
+    """A promotion is impossible because of the manifest `digest`."""
+
+    def __init__(self, reason: ResultReason, digest: Digest) -> None:
+        super().__init__(reason, digest)
+        self.reason, self.digest = reason, digest
+
+
+class CopiedManifest(NamedTuple):
+    """A manifest of the source repository, with the ids of its content and its blobs."""
+
+    content: int
+    digest: Digest
+    facts: ManifestFacts
+    blobs: list[int]
+
+
+@dataclass
+class PromotionPlan:
+    """Everything that belongs to one image: its manifests, with children first, and the tags of its attachments."""
+
+    manifests: list[CopiedManifest] = field(default_factory=list)
+    attachment_tags: list[tuple[Tag, Digest]] = field(default_factory=list)
+
+
+def plan_promotions(connection: sqlite3.Connection, command: PromoteImages) -> list[PromotionPlan]:
+    """Return the plan of each image in the command. This changes nothing.
+
+    Raises:
+        PromotionRefused: the source lacks a manifest (MANIFEST_UNKNOWN), the target has one under another media type
+            (MANIFEST_IN_USE), or the images are too large together (TOO_MANY_REFERENCES).
+    """
+    planner = _Planner(connection, sparse=command.sparse)
+    return [planner.plan(image) for image in command.images]
+
+
+def promote_images(ctx: ApplyContext, command: PromoteImages) -> CommandResult:
+    """Copy and tag all of the images or none of them.
+
+    An attachment's tag that the target already has is left alone, because moving it could drop signatures.
+    """
+    targets = [(image.target, tag) for image in command.images for tag in image.tags]
+    if len({*targets}) < len(targets):
+        return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
+    if max(resources.kind_mod_index(ctx, kind) for kind in POLICY_KINDS) != command.policy_version:
+        return resources.conflict(ctx)
+    try:
+        plans = plan_promotions(ctx.connection, command)
+    except PromotionRefused as error:
+        return ctx.rejected(error.reason, [error.digest], mod_index=ctx.index)
+    cursor = events.last_event(ctx)[0]
+    for image, plan in zip(command.images, plans, strict=True):
+        _write(ctx, image, plan)
+    return ctx.done(ctx.index, created=events.last_event(ctx)[0] > cursor)
+
+
+def _write(ctx: ApplyContext, image: Promotion, plan: PromotionPlan) -> None:
+    repository, detail = get_or_create_repository(ctx, image.target), f"promoted from {image.source}"
+    for each in plan.manifests:
+        ctx.write_many("INSERT OR IGNORE INTO links VALUES (?, ?, ?)", [(repository, b, ctx.index) for b in each.blobs])
+        if manifests.write_manifest(ctx, manifests.ManifestRows(repository, *each))[1]:
+            events.record(ctx, EventType.MANIFEST_PUSHED, image.target, digest=each.digest, detail=detail)
+        else:
+            manifests.record_repeated_push(ctx, repository, each.content, by_digest=False)
+    for name, digest in plan.attachment_tags:  # These come first, so that a signature is there when `tag.set` is.
+        (tag,) = tags.find_tags(ctx, repository, [name])
+        tags.write_tag(ctx, (repository, image.target), tag, tag.digest or digest, detail)
+    for tag in tags.find_tags(ctx, repository, image.tags):
+        tags.write_tag(ctx, (repository, image.target), tag, image.digest, detail)
+
+
+class _Planner:
+    """A walk through the descendants and attachments of images, with one limit for all of them."""
+
+    def __init__(self, connection: sqlite3.Connection, *, sparse: bool) -> None:
+        self._connection, self._sparse, self._remaining = connection, sparse, MAX_PROMOTED_ROWS
+        self._media_types: dict[tuple[RepositoryName, Digest], str] = {}  # Those that the targets will have.
+
+    def plan(self, image: Promotion) -> PromotionPlan:
+        source, target = self._repository(image.source), self._repository(image.target)
+        plan, seen = PromotionPlan(), set[Digest]()
+        stack: list[Digest | CopiedManifest] = [image.digest]
+        while stack:
+            item = stack.pop()
+            if not isinstance(item, Digest):  # Its children have been handled.
+                plan.manifests.append(item)
+                found = reachability.attachments(self._connection, source, item.digest, MAX_PROMOTED_ROWS)
+                self._spend(len(found), image)
+                plan.attachment_tags += [(tag, digest) for tag, digest in found if tag]
+                stack[:0] = [digest for _, digest in found]
+            elif item not in seen:
+                seen.add(item)
+                if manifest := self._read(source, target, item):
+                    media_type = manifest.facts.media_type
+                    if self._media_types.setdefault((image.target, item), media_type) != media_type:
+                        raise PromotionRefused(ResultReason.MANIFEST_IN_USE, item)
+                    self._spend(1 + len(manifest.blobs) + len(manifest.facts.manifests), image)
+                    stack += [manifest, *manifest.facts.manifests]
+                elif item == image.digest or not self._sparse:
+                    raise PromotionRefused(ResultReason.MANIFEST_UNKNOWN, item)
+        return plan
+
+    def _spend(self, rows: int, image: Promotion) -> None:
+        self._remaining -= rows
+        if self._remaining < 0:
+            raise PromotionRefused(ResultReason.TOO_MANY_REFERENCES, image.digest)
+
+    def _repository(self, name: RepositoryName) -> int | None:
+        row = self._connection.execute(_REPOSITORY, (name.value,)).fetchone()
+        return row[0] if row else None
+
+    def _read(self, source: int | None, target: int | None, digest: Digest) -> CopiedManifest | None:
+        execute = self._connection.execute
+        row, existing = (execute(_MANIFEST, (each, digest.packed)).fetchone() for each in (source, target))
+        if row is None:
+            return None
+        content, media_type, artifact_type, subject = row
+        if existing and existing[1] != media_type:
+            raise PromotionRefused(ResultReason.MANIFEST_IN_USE, digest)
+        annotations = execute(_ANNOTATIONS, (source, subject, digest.packed)).fetchone()
+        self._remaining -= len(annotations[0]) // 1024 if annotations else 0  # They can have megabytes.
+        facts = ManifestFacts(
+            media_type=media_type,
+            artifact_type=artifact_type,
+            subject=Digest.from_bytes(subject) if subject else None,
+            blobs=(),
+            manifests=tuple(reachability.children_of(self._connection, source, content)),
+            annotations=msgpack.unpackb(annotations[0], use_list=False) if annotations else (),
+        )
+        return CopiedManifest(content, digest, facts, sorted(blob for (blob,) in execute(_BLOBS, (content, source))))

@@ -1,0 +1,174 @@
+"""The command handlers that remove images for retention policies and purges, and that record pulls.
+
+The proposer lists the steps of a removal in an order that it has planned on an earlier state. Each step is checked
+again here, and is skipped if it is no longer safe. A command therefore removes what it lists, or less.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.model.rules import PIN_KIND, RETENTION_KIND, attachment_subject, pin_expiries
+from consensus.state import events, gc, manifests, reachability, resources, tags, tombstones
+from consensus.state.commands import CommandResult, PurgeImages, RecordPulls, RemovalStep, RemoveImages
+from consensus.state.context import ApplyContext, find_content, find_repository
+from consensus.state.events import EventType
+
+MAX_EXPIRED_ATTACHMENTS = 1000  # Per subject and per batch. Retention policies remove any others.
+MAX_REMOVED_ROWS = 100_000  # A removal ends once it has changed this many rows. A later run removes the rest.
+PURGE_REASON = "purge"
+SUBJECT_EXPIRED_REASON = "its subject was deleted"
+
+_MANIFEST = (
+    "SELECT id, subject, max(mod_index, used_index), pulled_ms FROM contents"
+    " CROSS JOIN manifests ON content = id AND repository = ? WHERE digest = ?"
+)
+_HAS_PARENT = "SELECT 1 FROM manifest_children WHERE repository = ? AND child = ? LIMIT 1"
+_REMEMBER_ATTACHMENT = (
+    "INSERT OR REPLACE INTO deleted_attachments SELECT content, repository, ?, ? FROM contents"
+    " CROSS JOIN deleted_manifests ON content = id AND repository = ? WHERE digest = ?"
+)
+_UNUSED_LINK = (
+    "SELECT b.id FROM blobs b CROSS JOIN links l ON l.repository = ?1 AND l.blob = b.id WHERE b.digest = ?2"
+    " AND NOT EXISTS (SELECT 1 FROM manifest_blobs n WHERE n.repository = ?1 AND n.blob = b.id)"
+    " AND NOT EXISTS (SELECT 1 FROM deleted_manifest_blobs d WHERE d.repository = ?1 AND d.blob = b.id)"
+)
+_RECORD_PULL = (
+    "UPDATE manifests SET pulled_ms = max(pulled_ms, ?) WHERE repository = (SELECT id FROM repositories WHERE name = ?)"
+    " AND content = (SELECT id FROM contents WHERE digest = ?)"
+)
+
+
+class _Manifest(NamedTuple):
+    content: int
+    subject: bytes | None
+    changed_index: int  # The last index at which it was pushed or lost a tag.
+    pulled_ms: int
+
+
+class _Remover:
+    """The removal of tags and manifests from one repository. `reason` becomes the detail of the events."""
+
+    def __init__(self, ctx: ApplyContext, repository: int, name: RepositoryName, reason: str) -> None:
+        self._ctx, self._id, self._name, self._reason = ctx, repository, name, reason
+        self._changes_before = ctx.connection.total_changes
+
+    def is_exhausted(self) -> bool:
+        return self._ctx.connection.total_changes - self._changes_before >= MAX_REMOVED_ROWS
+
+    def find(self, packed: bytes | None) -> _Manifest | None:
+        row = self._ctx.row(_MANIFEST, self._id, packed)
+        return _Manifest(*row) if row else None
+
+    def find_tag(self, tag: Tag, digest: Digest) -> tags.TagRow | None:
+        (row,) = tags.find_tags(self._ctx, self._id, [tag])
+        return row if row.digest == digest else None
+
+    def is_protected(self, tag: Tag) -> bool:
+        return self._ctx.rules().check_tag(self._name.value, tag.value, "delete") is not None
+
+    def is_pinned(self, digest: Digest) -> bool:
+        expiries = self._ctx.compiled((PIN_KIND,), pin_expiries)
+        return expiries.get((self._name.value, digest.packed), 0) > self._ctx.proposed_ms
+
+    def is_referenced(self, digest: Digest, manifest: _Manifest) -> bool:
+        """Return whether a tag or an index references the manifest."""
+        has_tag = reachability.tags_of(self._ctx.connection, self._id, manifest.content, 1)
+        return bool(has_tag or self._ctx.row(_HAS_PARENT, self._id, digest.packed))
+
+    def remove_tag(self, tag: tags.TagRow) -> None:
+        tags.write_tag(self._ctx, (self._id, self._name), tag, None, self._reason, is_expiry=True)
+        if tag.digest and (subject := attachment_subject(tag.name)):
+            self._ctx.write(_REMEMBER_ATTACHMENT, tag.name, tag.digest.packed, self._id, subject.packed)
+
+    def remove_manifest(self, digest: Digest, manifest: _Manifest) -> None:
+        manifests.remove_manifest(self._ctx, (self._id, self._name), manifest.content, digest, self._reason)
+        if manifest.subject:
+            self._ctx.write(_REMEMBER_ATTACHMENT, "", digest.packed, self._id, manifest.subject)
+
+    def remove_if_unused(self, digest: Digest, manifest: _Manifest) -> list[Digest]:
+        """Remove a manifest unless a tag, an index, its subject or a pin keeps it. Return the children it releases."""
+        if self.is_referenced(digest, manifest) or self.find(manifest.subject) or self.is_pinned(digest):
+            return []
+        children = reachability.children_of(self._ctx.connection, self._id, manifest.content)
+        self.remove_manifest(digest, manifest)
+        return children
+
+
+def remove_images(ctx: ApplyContext, command: RemoveImages) -> CommandResult:
+    """Delete the listed tags and manifests that nothing has used or protected since they were planned."""
+    if resources.kind_mod_index(ctx, RETENTION_KIND) != command.policy_version:
+        return resources.conflict(ctx)
+    repository = find_repository(ctx, command.repository)
+    if repository is None:
+        return ctx.done(0)
+    remover = _Remover(ctx, repository, command.repository, command.reason)
+    for step in command.steps:
+        if remover.is_exhausted():
+            break
+        manifest = remover.find(step.digest.packed)
+        if not manifest or manifest.changed_index > command.planned_index or manifest.pulled_ms > command.planned_ms:
+            continue
+        if step.tag is None:
+            remover.remove_if_unused(step.digest, manifest)
+        elif (tag := remover.find_tag(step.tag, step.digest)) and tag.mod_index <= command.planned_index:
+            subject = attachment_subject(tag.name)
+            has_subject = subject and remover.find(subject.packed)
+            if not (has_subject or remover.is_protected(step.tag) or remover.is_pinned(step.digest)):
+                remover.remove_tag(tag)
+    return ctx.done(ctx.index)
+
+
+def purge_images(ctx: ApplyContext, command: PurgeImages) -> CommandResult:
+    """Permanently delete the listed tags and manifests, and unlink the listed blobs that nothing references then."""
+    repository = find_repository(ctx, command.repository)
+    if repository is None:
+        return ctx.done(0)
+    remover = _Remover(ctx, repository, command.repository, PURGE_REASON)
+    for step in command.steps:
+        if step.tag is None:
+            _purge_manifest(ctx, remover, (repository, command.repository), step)
+        elif (tag := remover.find_tag(step.tag, step.digest)) and (command.force or not remover.is_protected(step.tag)):
+            remover.remove_tag(tag)
+    for digest in command.blobs:
+        for (blob,) in ctx.rows(_UNUSED_LINK, repository, digest.packed):
+            ctx.write("DELETE FROM links WHERE repository = ? AND blob = ?", repository, blob)
+            gc.unmark(ctx, repository, [blob])
+            tombstones.add(ctx, repository, tombstones.LINK, digest.packed)
+            events.record(ctx, EventType.BLOB_PURGED, command.repository, digest=digest)
+    return ctx.done(ctx.index)
+
+
+def _purge_manifest(
+    ctx: ApplyContext, remover: _Remover, repository: tuple[int, RepositoryName], step: RemovalStep
+) -> None:
+    if manifest := remover.find(step.digest.packed):
+        if remover.is_referenced(step.digest, manifest):
+            return
+        remover.remove_manifest(step.digest, manifest)
+    content = find_content(ctx, step.digest)
+    if content and manifests.expire_deleted(ctx, repository[0], content[0]):
+        events.record(ctx, EventType.MANIFEST_PURGED, repository[1], digest=step.digest)
+
+
+def remove_attachments(ctx: ApplyContext, repository: int, content: int) -> int:
+    """Delete the unused attachments of a deleted manifest that is about to expire. Return the number examined."""
+    (name,) = ctx.row("SELECT name FROM repositories WHERE id = ?", repository)
+    subject = Digest.from_bytes(ctx.row("SELECT digest FROM contents WHERE id = ?", content)[0])
+    remover = _Remover(ctx, repository, RepositoryName(name), SUBJECT_EXPIRED_REASON)
+    found = reachability.attachments(ctx.connection, repository, subject, MAX_EXPIRED_ATTACHMENTS)
+    for tag, digest in found:
+        if tag and not remover.is_pinned(digest) and (row := remover.find_tag(tag, digest)):
+            remover.remove_tag(row)
+    pending = [digest for _, digest in found]
+    while pending and not remover.is_exhausted():
+        if manifest := remover.find((digest := pending.pop()).packed):
+            pending += remover.remove_if_unused(digest, manifest)
+    return len(found)
+
+
+def record_pulls(ctx: ApplyContext, command: RecordPulls) -> CommandResult:
+    """Advance the last-pull times of the manifests that still exist."""
+    ctx.write_many(_RECORD_PULL, [(pull.time_ms, pull.repository.value, pull.digest.packed) for pull in command.pulls])
+    return ctx.done(0)

@@ -1,0 +1,1 @@
+"""The enforcement of immutable tags, tag naming rules and quotas while commands are applied."""

@@ -1,0 +1,72 @@
+"""The check that a command breaks no rule. The log orders all commands, so the rules hold when regions race.
+
+A command that changes tags or manifests runs inside a savepoint. `tags.write_tag` raises `TagRuleBroken` for a
+forbidden change, and the usage of quotas is compared when the command has finished. In both cases its writes are
+rolled back. A command is thus judged by its net effect, and one that lowers the usage is never refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from consensus.model.rules import Violation
+from consensus.state import commands
+from consensus.state.commands import Command, CommandResult, ResultReason
+from consensus.state.context import ApplyContext
+from consensus.state.rules import quotas
+from consensus.state.tags import TagRuleBroken
+
+
+def apply_within_rules(
+    ctx: ApplyContext, handler: Callable[[ApplyContext, Any], CommandResult], command: Command
+) -> CommandResult:
+    """Run a command's handler, and undo its changes if they break a rule."""
+    repositories = _checked_repositories(command)
+    if not repositories or not (rules := ctx.rules()):
+        return handler(ctx, command)
+    limits = {name: quota for each in sorted(repositories) for name, quota in rules.quotas.of(each).items()}
+    before = {name: quotas.usage(ctx.connection, name) for name in limits}
+    saved = ctx.last_event, ctx.catalog_mod_index
+    ctx.write("SAVEPOINT command")
+    ctx.tag_rules = rules
+    try:
+        result = handler(ctx, command)
+        excesses = (
+            quotas.excess(name, limits[name], old, quotas.usage(ctx.connection, name)) for name, old in before.items()
+        )
+        violation = next(filter(None, excesses), None)
+    except TagRuleBroken as error:
+        violation = error.violation
+    ctx.tag_rules = None
+    if violation:
+        ctx.write("ROLLBACK TO command")
+        ctx.last_event, ctx.catalog_mod_index = saved
+        result = refusal(ctx, violation)
+    ctx.write("RELEASE command")
+    return result
+
+
+def refusal(ctx: ApplyContext, violation: Violation) -> CommandResult:
+    """Return the result of a command that breaks a rule."""
+    return replace(ctx.rejected(ResultReason.RULE_VIOLATED, mod_index=ctx.index), violation=violation)
+
+
+def _checked_repositories(command: Command) -> set[str]:
+    """Return the repositories that a command changes. Retention and purges check the rules themselves."""
+    match command:
+        case (
+            commands.PutManifest()
+            | commands.PutStagedManifest()
+            | commands.DeleteManifest()
+            | commands.DeleteTag()
+            | commands.RestoreImages()
+        ):
+            return {command.repository.value}
+        case commands.MoveTags():
+            return {move.repository.value for move in command.moves}
+        case commands.PromoteImages():
+            return {image.target.value for image in command.images}
+    return set()

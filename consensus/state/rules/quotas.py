@@ -1,0 +1,93 @@
+"""The usage of each quota: the distinct manifests in its repositories, the blobs that they reference, and the tags.
+
+`quota_items` counts the references to each manifest and blob. Triggers keep it and the totals in `quotas` up to date
+(see `consensus.db.migrations`). Uploaded blobs that no manifest references, and deleted manifests, are not counted.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import NamedTuple
+
+import msgspec
+
+from consensus.model import globs
+from consensus.model.names import Digest
+from consensus.model.rules import Quota, Violation
+from consensus.state.context import ApplyContext
+
+_COUNT = " ON CONFLICT DO UPDATE SET uses = uses + 1"
+_ADD_BLOBS = (
+    "INSERT INTO quota_items SELECT ?1, n.blob, 1, b.size_bytes FROM manifest_blobs n"  # noqa: S608
+    f" CROSS JOIN blobs b ON b.id = n.blob WHERE n.repository = ?2{_COUNT}"
+)
+_ADD_MANIFESTS = (
+    "INSERT INTO quota_items SELECT ?1, -m.content, 1, c.size_bytes FROM manifests m"  # noqa: S608
+    f" CROSS JOIN contents c ON c.id = m.content WHERE m.repository = ?2{_COUNT}"
+)
+
+
+class Usage(NamedTuple):
+    """The usage of a quota. `logical_bytes` is what `size_bytes` would be if no manifests shared any content."""
+
+    size_bytes: int
+    logical_bytes: int
+    tags: int
+
+
+def usage(connection: sqlite3.Connection, name: str) -> Usage:
+    """Return the usage of a quota that exists."""
+    query = "SELECT size_bytes, logical_bytes, tags FROM quotas WHERE name = ?"
+    return Usage(*connection.execute(query, (name,)).fetchone())
+
+
+def is_counted(connection: sqlite3.Connection, name: str, blob: Digest) -> bool:
+    """Return whether a blob is already part of a quota's usage, so that another reference to it is free."""
+    query = (
+        "SELECT 1 FROM quotas q CROSS JOIN blobs b CROSS JOIN quota_items i ON i.quota = q.id AND i.item = b.id"
+        " WHERE q.name = ? AND b.digest = ?"
+    )
+    return connection.execute(query, (name, blob.packed)).fetchone() is not None
+
+
+def is_manifest_counted(connection: sqlite3.Connection, name: str, manifest: Digest) -> bool:
+    """Return whether a manifest is already part of a quota's usage."""
+    query = (
+        "SELECT 1 FROM quotas q CROSS JOIN contents c CROSS JOIN quota_items i ON i.quota = q.id AND i.item = -c.id"
+        " WHERE q.name = ? AND c.digest = ?"
+    )
+    return connection.execute(query, (name, manifest.packed)).fetchone() is not None
+
+
+def excess(name: str, quota: Quota, before: Usage, after: Usage) -> Violation | None:
+    """Return a violation if a change has raised the usage and left it above a limit."""
+    if quota.max_bytes is not None and after.size_bytes > max(before.size_bytes, quota.max_bytes):
+        needed = after.size_bytes - before.size_bytes
+        return Violation("bytes", name, usage=before.size_bytes, needed=needed, limit=quota.max_bytes)
+    if quota.max_tags is not None and after.tags > max(before.tags, quota.max_tags):
+        return Violation("tags", name, usage=before.tags, needed=after.tags - before.tags, limit=quota.max_tags)
+    return None
+
+
+def write_quota(ctx: ApplyContext, name: str, old_spec: bytes | None, new_spec: bytes | None) -> None:
+    """Count the usage of a quota that is new or has other repositories, and forget that of a deleted one.
+
+    The time taken is proportional to the content of the repositories. A change to the limits alone takes none.
+    """
+    old, new = (msgspec.json.decode(spec, type=Quota).repositories if spec else () for spec in (old_spec, new_spec))
+    if old == new:
+        return
+    for (quota,) in ctx.rows("DELETE FROM quotas WHERE name = ? RETURNING id", name):
+        ctx.write("DELETE FROM quota_repositories WHERE quota = ?", quota)
+        ctx.write("DELETE FROM quota_items WHERE quota = ?", quota)
+    if not new:
+        return
+    quota = ctx.insert("INSERT INTO quotas (name) VALUES (?)", name)
+    query = "SELECT id, name, tags FROM repositories WHERE name >= ?1 AND name < ?1 || '~'"
+    candidates = {row for prefix in {*map(globs.literal_prefix, new)} for row in ctx.rows(query, prefix)}
+    for repository, repository_name, tags in sorted(candidates):
+        if globs.matches(new, repository_name):
+            ctx.write("INSERT INTO quota_repositories VALUES (?, ?)", repository, quota)
+            ctx.write("UPDATE quotas SET tags = tags + ? WHERE id = ?", tags, quota)
+            ctx.write(_ADD_BLOBS, quota, repository)
+            ctx.write(_ADD_MANIFESTS, quota, repository)

@@ -1,0 +1,1 @@
+"""The commands for retention, pins, purges, quotas, promotion and webhooks."""

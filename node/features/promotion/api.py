@@ -1,0 +1,151 @@
+"""The operation that promotes images. One `PromoteImages` command makes all of the changes, or none of them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from functools import partial
+from typing import Annotated, NamedTuple
+
+from msgspec import Meta
+
+from consensus.errors import InvalidName
+from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.state.commands import PromoteImages, Promotion, RecordBlobs, ResultReason, ResultStatus
+from consensus.state.view import ReadTxn
+from node import errors
+from node.access import Action
+from node.errors import Conflict, InvalidRequest, NotDurable, NotFound, Problem
+from node.features.promotion.plan import PromotedImage, PromotionPreview, preview_promotion, refusal_error
+from node.http.errors import ClientLimitExceeded, Overloaded
+from node.management.operation import operation
+from node.management.services import Services
+from node.schemas.api import ApiRequest
+from node.schemas.replication import Schema
+from node.telemetry.metrics import metrics
+
+MAX_IMAGES = 100
+MAX_ATTEMPTS = 5  # For a replication policy that keeps changing.
+COPY_WAIT_SECONDS = 45.0  # For all targets together. A durability rule can have a shorter deadline.
+
+
+class ImagePair(ApiRequest, frozen=True):
+    """An image and its destination.
+
+    Attributes:
+        source: `REPOSITORY:TAG`, `REPOSITORY@DIGEST`, or `REPOSITORY:TAG@DIGEST` to check where the tag points.
+        target: `REPOSITORY:TAG`, or `REPOSITORY` to keep the source's tag, if it has one.
+    """
+
+    source: Annotated[str, Meta(max_length=600, examples=["staging/app:v1"])]
+    target: Annotated[str, Meta(max_length=400, examples=["prod/app"])]
+
+
+class PromotionRequest(ApiRequest, frozen=True):
+    """A request to promote images. Repeat a source to give it several tags."""
+
+    images: Annotated[tuple[ImagePair, ...], Meta(min_length=1, max_length=MAX_IMAGES)]
+    dry_run: bool = False
+
+
+class PromotionResult(Schema, frozen=True):
+    """The images that were promoted, or would be if it is a dry run."""
+
+    dry_run: bool
+    images: tuple[PromotedImage, ...]
+
+
+class _Pair(NamedTuple):
+    source: RepositoryName
+    reference: Tag | Digest
+    expected: Digest | None
+    target: RepositoryName
+    tag: Tag | None
+
+
+@operation("POST", "/promotions", Action.PUSH, NotFound, Conflict, NotDurable, delegated=Action.PUSH)
+async def promote_images(services: Services, request: PromotionRequest) -> PromotionResult:
+    """Copy or retag images, with their children and attachments, as one atomic change that uploads nothing.
+
+    The caller needs the permission pull on each source and push on each target.
+    """
+    pairs = [_parse(pair, f"images[{number}]") for number, pair in enumerate(request.images)]
+    for pair in pairs:
+        services.caller.authorize(Action.PULL, pair.source.value)
+        services.caller.authorize(Action.PUSH, pair.target.value)
+    _check_distinct(request, pairs)
+    for _ in range(MAX_ATTEMPTS):
+        images = await services.read(partial(_resolve, pairs))
+        sparse = services.config.registry.sparse_indexes
+        preview = await services.local.read(partial(preview_promotion, images, sparse=sparse))
+        if request.dry_run or await _commit(services, preview):
+            return PromotionResult(dry_run=request.dry_run, images=tuple(preview.images))
+    raise Conflict("the replication policy keeps changing, so nothing was promoted. Retry later.")
+
+
+def _parse(pair: ImagePair, field: str) -> _Pair:
+    name, has_digest, digest = pair.source.partition("@")
+    (source, has_tag, tag), (target, has_new_tag, new_tag) = name.partition(":"), pair.target.partition(":")
+    try:
+        expected = Digest.parse(digest) if has_digest else None
+        source_tag = Tag.parse(tag) if has_tag else None
+        if not (reference := source_tag or expected):
+            raise InvalidRequest(Problem(f"the source {pair.source!r} needs a tag or a digest", f"{field}.source"))
+        target_tag = Tag.parse(new_tag) if has_new_tag else source_tag
+        return _Pair(RepositoryName.parse(source), reference, expected, RepositoryName.parse(target), target_tag)
+    except InvalidName as error:
+        raise InvalidRequest(Problem(str(error), field)) from error
+
+
+def _check_distinct(request: PromotionRequest, pairs: list[_Pair]) -> None:
+    first: dict[tuple[RepositoryName, Tag], int] = {}
+    for number, pair in enumerate(pairs):
+        if pair.tag and (other := first.setdefault((pair.target, pair.tag), number)) != number:
+            sources = f"{request.images[other].source} and {request.images[number].source}"
+            message = f"{sources} would both set {pair.target}:{pair.tag}. Give them different targets."
+            raise InvalidRequest(Problem(message, f"images[{number}].target"))
+
+
+def _resolve(pairs: list[_Pair], txn: ReadTxn) -> tuple[Promotion, ...]:
+    txn.observe(txn.applied)  # The preview that follows relies on the whole local state being up to date.
+    if txn.cluster_version < PromoteImages.since:
+        raise Conflict(str(errors.UpgradeUnfinished("promotion", PromoteImages.since)))
+    tags = defaultdict[tuple[RepositoryName, Digest, RepositoryName], list[Tag]](list)
+    for pair in pairs:
+        if (view := txn.resolve(pair.source, pair.reference)) is None:
+            raise NotFound(str(errors.ManifestUnknown(pair.source, pair.reference)))
+        if pair.expected not in (None, view.digest):
+            raise Conflict(
+                f"{pair.source}:{pair.reference} points to {view.digest} and not to {pair.expected}, so nothing was "
+                "promoted. Check which image you want."
+            )
+        tags[pair.source, view.digest, pair.target] += [pair.tag] if pair.tag else []
+    return tuple(Promotion(*image, tuple(names)) for image, names in tags.items())
+
+
+async def _commit(services: Services, preview: PromotionPreview) -> bool:
+    """Wait for any required copies and propose the promotion. Return False if the replication policy has changed."""
+    ensure_copies, locations = services.registry.ensure_copies, list[RecordBlobs]()
+    try:
+        async with asyncio.timeout(COPY_WAIT_SECONDS):
+            for each in preview.additions:
+                locations += await ensure_copies(each.repository, (*each.blobs,), preview.policy, services.address)
+    except (TimeoutError, errors.WriteQuorumNotMet) as error:
+        raise NotDurable(
+            f"nothing was promoted: the blobs are not yet in as many regions as the durability rule of "
+            f"{each.repository} requires. Check that enough regions are up, and retry; copied data is kept."
+        ) from error
+    except (Overloaded, ClientLimitExceeded) as error:
+        raise errors.TooManyRequests(str(error)) from error
+    result = await services.proposer.propose(preview.command)
+    if result.status is ResultStatus.DONE:
+        metrics().lifecycle.promoted_images.inc(len(preview.images))
+        for command in locations:  # These apply only to blobs that the target has.
+            await services.proposer.propose(command)
+    elif result.violation:
+        raise errors.RuleViolated(result.violation, services.state.read(ReadTxn.rules))
+    elif result.digests:
+        raise refusal_error(result.reason, result.digests[0])
+    elif result.reason is not ResultReason.RESOURCE_CHANGED:
+        raise errors.OutcomeUnknown(f"the command was rejected: {result.reason}")
+    return result.status is ResultStatus.DONE

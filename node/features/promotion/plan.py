@@ -1,0 +1,130 @@
+"""The preview of a promotion: what it would change, and whether the rules allow that."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from functools import partial
+from typing import NamedTuple
+
+from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.model.policy import CurrentPolicy, ReplicationPolicy
+from consensus.state.commands import PromoteImages, Promotion, ResultReason
+from consensus.state.images.promotion import MAX_PROMOTED_ROWS, PromotionPlan, PromotionRefused, plan_promotions
+from consensus.state.view import ReadTxn
+from node.errors import Conflict, ManagementError, TooLarge
+from node.registry.rules import Addition, check_additions
+from node.schemas.replication import Schema
+from replication.placement.rules import denied_regions
+
+_SIZES = "SELECT digest, size_bytes FROM {} WHERE id IN"
+
+
+class PromotedTag(Schema, frozen=True):
+    """A tag in the target. `previous` is its digest just before the promotion was proposed, or null if it is new."""
+
+    name: str
+    previous: str | None
+
+
+class PromotedImage(Schema, frozen=True):
+    """An image that is copied from the repository `source` to the repository `target`.
+
+    Attributes:
+        manifests: The number of its manifests, including children, attachments and those that the target already has.
+        attachments: The number of those that are signatures, SBOMs or other artifacts attached to a manifest.
+        warnings: A warning for each `sha256-*` tag that the target keeps, because it has other content there.
+    """
+
+    source: str
+    target: str
+    digest: str
+    tags: tuple[PromotedTag, ...]
+    manifests: int
+    attachments: int
+    warnings: tuple[str, ...]
+
+
+class PromotionPreview(NamedTuple):
+    """The command of a promotion, its effects by image and by target, and the policy that it was checked against."""
+
+    command: PromoteImages
+    images: list[PromotedImage]
+    additions: list[Addition]
+    policy: ReplicationPolicy
+
+
+def preview_promotion(images: tuple[Promotion, ...], txn: ReadTxn, *, sparse: bool) -> PromotionPreview:
+    """Plan a promotion and check it.
+
+    Raises:
+        Conflict, TooLarge, RuleViolated: the promotion is impossible.
+    """
+    current = txn.policy()
+    for image in images:
+        _check_residency(current, image)
+    command = PromoteImages(images, current.version, sparse)
+    try:
+        plans = txn.inspect(partial(plan_promotions, command=command))
+    except PromotionRefused as error:
+        raise refusal_error(error.reason, error.digest) from error
+    tags = defaultdict[RepositoryName, dict[Tag, Digest]](dict)
+    described = [_describe(txn, image, plan, tags[image.target]) for image, plan in zip(images, plans, strict=True)]
+    additions = []
+    for target, new_tags in tags.items():
+        copied = [each for i, plan in zip(images, plans, strict=True) if i.target == target for each in plan.manifests]
+        manifests = _sizes(txn, "contents", {each.content for each in copied})
+        blobs = _sizes(txn, "blobs", {blob for each in copied for blob in each.blobs})
+        additions.append(Addition(target, new_tags, manifests, blobs))
+    check_additions(additions, txn)
+    return PromotionPreview(command, described, additions, current.policy)
+
+
+def refusal_error(reason: ResultReason | None, digest: Digest) -> ManagementError:
+    """Return the error for a promotion that is impossible because of one manifest."""
+    if reason is ResultReason.TOO_MANY_REFERENCES:
+        return TooLarge(
+            f"cannot promote more than {MAX_PROMOTED_ROWS} manifests and layers at once, and {digest} exceeds that "
+            "limit. Promote fewer images."
+        )
+    if reason is ResultReason.MANIFEST_IN_USE:
+        return Conflict(f"cannot promote {digest}: the target has it under another media type. Delete it there first.")
+    return Conflict(f"cannot promote: manifest {digest} is missing from the source. Push the image again.")
+
+
+def _check_residency(current: CurrentPolicy, image: Promotion) -> None:
+    source, target = (denied_regions(current.policy, each.value) for each in (image.source, image.target))
+    if regions := ", ".join(sorted(source - target)):
+        raise Conflict(
+            f"cannot promote from {image.source} to {image.target}: a residency rule keeps the source out of "
+            f"{regions}, but not the target. Add the target to that rule, or choose another target."
+        )
+
+
+def _describe(txn: ReadTxn, image: Promotion, plan: PromotionPlan, new_tags: dict[Tag, Digest]) -> PromotedImage:
+    """Describe one image, and add the tags that it sets to `new_tags`."""
+
+    def digest_of(tag: Tag) -> Digest | None:
+        view = txn.resolve(image.target, tag)
+        return view.digest if view else None
+
+    warnings = [
+        f"{image.target}:{tag} already has other content and is kept, so what {image.source}:{tag} attaches to the "
+        "image is not found in the target. Sign or attach it again there."
+        for tag, digest in plan.attachment_tags
+        if new_tags.setdefault(tag, digest_of(tag) or digest) != digest
+    ]
+    new_tags |= dict.fromkeys(image.tags, image.digest)
+    attached = {digest for _, digest in plan.attachment_tags} | {m.digest for m in plan.manifests if m.facts.subject}
+    return PromotedImage(
+        source=image.source.value,
+        target=image.target.value,
+        digest=str(image.digest),
+        tags=tuple(PromotedTag(tag.value, str(old) if (old := digest_of(tag)) else None) for tag in image.tags),
+        manifests=len(plan.manifests),
+        attachments=len(attached - {image.digest}),
+        warnings=tuple(warnings),
+    )
+
+
+def _sizes(txn: ReadTxn, table: str, ids: set[int]) -> dict[Digest, int]:
+    return {Digest.from_bytes(packed): size_bytes for packed, size_bytes in txn.rows_in(_SIZES.format(table), [*ids])}

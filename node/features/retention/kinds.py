@@ -1,0 +1,103 @@
+"""The resource kinds of retention: policies, and the pins that protect images from them."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from consensus.model import globs
+from consensus.model.history import DAY_SECONDS, MAX_SECONDS
+from consensus.model.rules import PIN_KIND, RETENTION_KIND, RULES_VERSION, Pin, RuleIndex, ScopedSpec, TagGlobs
+from consensus.state.view import ReadTxn, ResourceRows
+from node.errors import Conflict
+from node.resources.kinds import ResourceKind
+
+_Count = Annotated[int, Meta(ge=1, le=1_000_000)] | None
+_Seconds = Annotated[int, Meta(ge=1, le=MAX_SECONDS)] | None
+_Principal = Annotated[str, Meta(pattern=f"^(user|robot|workload):.{{1,254}}{globs.END}", examples=["robot:scanner"])]
+
+
+class RetentionPolicy(ScopedSpec, frozen=True):
+    """A policy that removes old tags and images.
+
+    A selected tag stays if any rule of any policy that selects it keeps it. An image is removed with its last tag,
+    together with its children and signatures. Preview the effect with `meridian retention preview`.
+    """
+
+    tags: Annotated[TagGlobs, Meta(description="Globs of the tags that the policy selects. It can be empty.")] = ("*",)
+    keep_tags: Annotated[TagGlobs, Meta(description="Globs of the tags that no policy may remove.")] = ()
+    keep_last: Annotated[_Count, Meta(description="Keep this many of the most recently set tags per repository.")] = (
+        None
+    )
+    keep_younger_than_seconds: Annotated[_Seconds, Meta(description="Keep the tags that were set this recently.")] = (
+        None
+    )
+    keep_pulled_within_seconds: Annotated[
+        _Seconds, Meta(description="Keep the tags and images that were pulled in any region, or set, this recently.")
+    ] = None
+    keep_majors: Annotated[_Count, Meta(description="Keep only this many of the highest major versions.")] = None
+    keep_minors: Annotated[_Count, Meta(description="Keep only this many minor versions of each major version.")] = None
+    keep_patches: Annotated[_Count, Meta(description="Keep only this many patches of each minor version.")] = None
+    remove_untagged_after_seconds: Annotated[
+        _Seconds, Meta(description="Remove the images that have had no tag for this long. By default they stay.")
+    ] = None
+    ignore_pulls_by: Annotated[
+        tuple[_Principal, ...],
+        Meta(
+            max_length=64, description="Principals, such as scanners, whose pulls of these repositories do not count."
+        ),
+    ] = ()
+    max_removed_percent: Annotated[
+        int,
+        Meta(ge=0, le=100),
+        Meta(description="The share of a repository above which a run needs confirmation. With 100 it never does."),
+    ] = 50
+    interval_seconds: Annotated[
+        int,
+        Meta(ge=0, le=MAX_SECONDS),
+        Meta(
+            description="The time from a change or run of the policy to its next run. With 0 it runs only on request."
+        ),
+    ] = DAY_SECONDS
+
+    def __post_init__(self) -> None:
+        if not (self.selects_tags or self.remove_untagged_after_seconds or self.keep_tags):
+            raise ValueError(
+                "keep_last or another keep rule for some tags, or remove_untagged_after_seconds, is required"
+            )
+
+    @property
+    def has_version_rule(self) -> bool:
+        """Whether the policy keeps tags by their semantic version."""
+        return bool(self.keep_majors or self.keep_minors or self.keep_patches)
+
+    @property
+    def has_recency_rule(self) -> bool:
+        """Whether the policy keeps tags by when they were set or pulled."""
+        return bool(self.keep_last or self.keep_younger_than_seconds or self.keep_pulled_within_seconds)
+
+    @property
+    def selects_tags(self) -> bool:
+        """Whether the policy can remove tags."""
+        return bool(self.tags) and (self.has_version_rule or self.has_recency_rule)
+
+
+RETENTION_POLICY = ResourceKind(RETENTION_KIND, RetentionPolicy, since=RULES_VERSION, max_count=1000)
+PIN = ResourceKind(PIN_KIND, Pin, since=RULES_VERSION)
+
+
+def index_policies(rows: ResourceRows) -> RuleIndex[RetentionPolicy]:
+    """Index the retention policies among some resources."""
+    return RuleIndex(rows, RETENTION_KIND, RetentionPolicy)
+
+
+def retention_policies(txn: ReadTxn) -> RuleIndex[RetentionPolicy]:
+    """Return all retention policies."""
+    return txn.compiled((RETENTION_KIND,), index_policies)
+
+
+def require_version(txn: ReadTxn) -> None:
+    """Raise Conflict unless the cluster version allows retention."""
+    if txn.cluster_version < RULES_VERSION:
+        raise Conflict(f"this needs cluster version {RULES_VERSION}; finish upgrading all members, and retry")

@@ -1,0 +1,138 @@
+"""The operations that show the usage of quotas, and the rules that apply to a repository."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from typing import Annotated
+
+from msgspec import Meta
+
+from consensus.model.names import RepositoryName, Tag
+from consensus.model.rules import (
+    IMMUTABILITY_KIND,
+    NAMING_KIND,
+    QUOTA_KIND,
+    Rules,
+    TagChange,
+    attachment_subject,
+)
+from consensus.state.rules import quotas
+from consensus.state.view import ReadTxn
+from node.access import Action
+from node.errors import describe_naming_rule
+from node.management.operation import operation
+from node.management.services import Services
+from node.schemas.api import ApiRequest, Limit, NameCursor, Page, Repository, page_of
+from node.schemas.replication import Schema
+from node.units import format_size
+
+
+class QuotaQuery(ApiRequest, frozen=True):
+    """A request for a page of quotas."""
+
+    after: NameCursor = ""
+    limit: Limit = 100
+
+
+class QuotaStatus(Schema, frozen=True):
+    """A quota and its usage. A limit is null if the quota has none.
+
+    Attributes:
+        size_bytes: The size of all manifests and their blobs, each counted once. `max_bytes` applies to this.
+        logical_bytes: The size that they would have if no manifests shared any content.
+        saved_bytes: The difference, which deduplication saves.
+    """
+
+    name: str
+    repositories: tuple[str, ...]
+    size_bytes: int
+    max_bytes: int | None
+    tags: int
+    max_tags: int | None
+    logical_bytes: int
+    saved_bytes: int
+
+
+class RulesQuery(ApiRequest, frozen=True):
+    """A request for the rules of a repository, or of one of its tags. Neither needs to exist."""
+
+    repository: Repository
+    tag: Annotated[str, Meta(max_length=128)] = ""
+
+
+class AppliedRule(Schema, frozen=True):
+    """An ImmutabilityRule, a TagNamingRule or a Quota. `effect` describes it for people."""
+
+    kind: str
+    name: str
+    effect: str
+
+
+class RepositoryRules(Schema, frozen=True):
+    """The rules that apply to a repository or a tag.
+
+    Attributes:
+        forbidden: The changes to the tag that the immutability and naming rules forbid. It is empty without a tag.
+    """
+
+    rules: tuple[AppliedRule, ...]
+    forbidden: tuple[TagChange, ...]
+
+
+@operation("GET", "/quotas", Action.INSPECT, delegated=Action.PULL)
+async def list_quotas(services: Services, query: QuotaQuery) -> Page[QuotaStatus]:
+    """List the quotas with their usage, sorted by name.
+
+    A caller without the permission inspect sees the quotas whose repositories it can all pull.
+    """
+    caller, rules = services.caller, await services.read(ReadTxn.rules)
+    names = [
+        name
+        for name, quota in rules.quotas.all.items()
+        if name > query.after
+        and (caller.allows(Action.INSPECT) or all(caller.allows(Action.PULL, each) for each in quota.repositories))
+    ]
+    statuses = await services.read(lambda txn: [*quota_statuses(txn, names[: query.limit + 1])])
+    return page_of(statuses, query.limit, lambda item: item.name)
+
+
+@operation("GET", "/repositories/{repository}/rules", Action.PULL)
+async def get_repository_rules(services: Services, query: RulesQuery) -> RepositoryRules:
+    """Show the immutability rules, tag naming rules and quotas that apply to a repository, or to one of its tags."""
+    repository, tag = RepositoryName.parse(query.repository).value, query.tag and Tag.parse(query.tag).value
+    rules = await services.read(ReadTxn.rules)
+    changes: tuple[TagChange, ...] = ("create", "move", "delete") if tag else ()
+    forbidden = tuple(change for change in changes if rules.check_tag(repository, tag, change))
+    return RepositoryRules(rules=(*_applied_rules(rules, repository, tag),), forbidden=forbidden)
+
+
+def quota_statuses(txn: ReadTxn, names: list[str] | None = None) -> Iterator[QuotaStatus]:
+    """Yield the status of the named quotas, or of all of them."""
+    specs = txn.rules().quotas.all
+    for name in filter(specs.__contains__, specs if names is None else names):
+        usage = txn.inspect(partial(quotas.usage, name=name))
+        yield QuotaStatus(
+            name=name,
+            repositories=specs[name].repositories,
+            max_bytes=specs[name].max_bytes,
+            max_tags=specs[name].max_tags,
+            saved_bytes=usage.logical_bytes - usage.size_bytes,
+            **usage._asdict(),
+        )
+
+
+def _applied_rules(rules: Rules, repository: str, tag: str) -> Iterator[AppliedRule]:
+    """Describe the rules without their repository globs, which can name repositories that the caller may not see."""
+    if not attachment_subject(tag):
+        for name, rule in rules.immutability.of(repository).items():
+            if not tag or rule.protects(tag):
+                verbs = "deleting" if rule.allow_move else "moving" if rule.allow_delete else "moving and deleting"
+                exceptions = f" except {', '.join(rule.except_tags)}" if rule.except_tags else ""
+                yield AppliedRule(IMMUTABILITY_KIND, name, f"forbids {verbs} {', '.join(rule.tags)}{exceptions}")
+        for name, naming in rules.naming.of(repository).items():
+            yield AppliedRule(NAMING_KIND, name, describe_naming_rule(naming))
+    for name, quota in rules.quotas.of(repository).items():
+        limits = [] if quota.max_bytes is None else [format_size(quota.max_bytes)]
+        limits += [] if quota.max_tags is None else [f"{quota.max_tags} tags"]
+        yield AppliedRule(QUOTA_KIND, name, f"allows {' and '.join(limits)}" if limits else "has no limit")

@@ -1,0 +1,40 @@
+"""The resource kinds for immutable tags, tag names and quotas."""
+
+from __future__ import annotations
+
+import msgspec
+
+from consensus.model import globs
+from consensus.model.rules import (
+    IMMUTABILITY_KIND,
+    NAMING_KIND,
+    QUOTA_KIND,
+    RULES_VERSION,
+    ImmutabilityRule,
+    Quota,
+    ScopedSpec,
+    TagNamingRule,
+)
+from node.resources.kinds import ResourceKind, Review
+
+MAX_RULES = 1000  # Of each kind.
+
+
+async def review_globs(review: Review) -> None:
+    """Warn about each repository glob of a new or changed resource that leaves out nested repositories."""
+    for kind, name, spec in sorted({*review.after} - {*review.before}):
+        for glob in filter(globs.ends_in_single_star, dict.fromkeys(msgspec.json.decode(spec)["repositories"])):
+            review.warnings.append(
+                f"pattern {glob} of {kind} {name} does not match nested repositories; use {glob}* to include them"
+            )
+
+
+_TYPES: dict[str, type[ScopedSpec]] = {
+    IMMUTABILITY_KIND: ImmutabilityRule,
+    NAMING_KIND: TagNamingRule,
+    QUOTA_KIND: Quota,
+}
+KINDS = tuple(
+    ResourceKind(name, spec_type, since=RULES_VERSION, max_count=MAX_RULES, review=review_globs, related=(*_TYPES,))
+    for name, spec_type in _TYPES.items()
+)

@@ -1,0 +1,120 @@
+"""The resource kind Webhook, and the signatures that its secret produces."""
+
+from __future__ import annotations
+
+import base64
+import hmac
+import ssl
+from contextlib import suppress
+from typing import Annotated
+from urllib.parse import urlsplit
+
+import msgspec
+from msgspec import Meta
+
+from consensus.model import globs
+from consensus.model.globs import END, Glob, RepositoryGlob
+from consensus.model.spec import ResourceSpec
+from consensus.state.events import EventType
+from consensus.state.notifications.webhooks import WEBHOOK_KIND, WEBHOOKS_VERSION
+from node.outbound import client_context
+from node.resources.kinds import ResourceKind, Review, Secret
+
+SECRET_PREFIX = "whsec_"  # noqa: S105
+MIN_DECODED_KEY_BYTES = 6
+
+
+class Webhook(ResourceSpec, frozen=True):
+    """A URL that receives events as signed CloudEvents, in order and at least once."""
+
+    url: Annotated[
+        str,
+        Meta(max_length=2048, pattern=f"^https?://[!-~]+{END}", examples=["https://ci.example.com/hook"]),
+        Meta(description="The URL to which each event is posted. Anyone with the permission inspect can read it."),
+    ]
+    events: Annotated[
+        tuple[Glob, ...], Meta(max_length=32, description="The event types to send, such as `tag.*`. By default, all.")
+    ] = ()
+    repositories: Annotated[
+        tuple[RepositoryGlob, ...], Meta(max_length=32, description="If set, only events of these repositories match.")
+    ] = ()
+    tags: Annotated[tuple[Glob, ...], Meta(max_length=32, description="If set, only events of these tags match.")] = ()
+    secret: Annotated[Secret, Meta(description="The signing key: `whsec_` followed by base64, or any other text.")] = ""
+    authorization: Annotated[Secret, Meta(description="The Authorization header, such as `Bearer <token>`.")] = ""
+    ca_certificate: Annotated[
+        str, Meta(max_length=16_384, description="PEM certificates to trust instead of the system's authorities.")
+    ] = ""
+    paused: Annotated[bool, Meta(description="Whether to hold back events until this is cleared.")] = False
+    timeout_seconds: Annotated[float, Meta(ge=0.1, le=60, description="How long an attempt waits for a response.")] = 10
+    max_backoff_seconds: Annotated[
+        float, Meta(ge=0.05, le=3600, description="The longest pause between two attempts to send an event.")
+    ] = 60
+
+    def __post_init__(self) -> None:
+        if not _is_valid_url(self.url):
+            raise ValueError("url must have a valid host and port, and no user name or password (use authorization)")
+        if self.secret.startswith(SECRET_PREFIX) and not _decoded_key(self.secret):
+            raise ValueError(f"secret must continue with base64 after {SECRET_PREFIX}")
+        if not (self.authorization.isascii() and self.authorization.isprintable()):
+            raise ValueError("authorization must be one line of ASCII text")
+        if self.ca_certificate:
+            try:
+                client_context(self.ca_certificate)
+            except (ssl.SSLError, TypeError, ValueError):
+                raise ValueError("ca_certificate must contain certificates in PEM format") from None
+
+    def selects(self, event_type: str, repository: str, tag: str) -> bool:
+        """Return whether an event passes all filters. An event without a repository or tag fails a filter on it."""
+        filters = ((self.events, event_type), (self.repositories, repository), (self.tags, tag))
+        return all(value and globs.matches(patterns, value) for patterns, value in filters if patterns)
+
+    def signature(self, message_id: str, timestamp: int, body: bytes) -> str:
+        """Return the `webhook-signature` header (Standard Webhooks 1.0), which is empty without a secret.
+
+        A secret without the prefix is used as UTF-8. The libraries decode such a string as base64 unless it is passed
+        as bytes, so a second signature uses the key that they derive.
+        """
+        decoded = _decoded_key(self.secret)
+        if self.secret.startswith(SECRET_PREFIX):
+            keys = [decoded]
+        else:
+            keys = [self.secret.encode(), decoded if len(decoded) >= MIN_DECODED_KEY_BYTES else b""]
+        content = f"{message_id}.{timestamp}.".encode() + body
+        return " ".join(f"v1,{base64.b64encode(hmac.digest(key, content, 'sha256')).decode()}" for key in keys if key)
+
+
+def _is_valid_url(text: str) -> bool:
+    with suppress(ValueError):
+        url = urlsplit(text)
+        return bool(url.hostname) and url.port != 0 and "@" not in url.netloc
+    return False
+
+
+def _decoded_key(secret: str) -> bytes:
+    with suppress(ValueError):
+        return base64.b64decode(secret.removeprefix(SECRET_PREFIX) + "==")
+    return b""
+
+
+async def review_webhooks(review: Review) -> None:
+    """Warn about each new or changed webhook that has no secret, or a pattern that matches no event type."""
+    for _, name, stored in sorted(set(review.after) - set(review.before)):
+        spec = msgspec.json.decode(stored)
+        review.warnings.extend(
+            f"Webhook/{name}: {pattern} matches no event type. The types are {', '.join(EventType)}"
+            for pattern in spec.get("events", ())
+            if not any(globs.matches((pattern,), each) for each in EventType)
+        )
+        if "secret" not in spec:
+            review.warnings.append(f"Webhook/{name} has no secret, so its receiver cannot verify the sender")
+
+
+WEBHOOK = ResourceKind(
+    WEBHOOK_KIND,
+    Webhook,
+    since=WEBHOOKS_VERSION,
+    max_count=100,
+    secret_scope=("url", "ca_certificate"),
+    review=review_webhooks,
+    related=(WEBHOOK_KIND,),
+)

@@ -1,0 +1,114 @@
+"""The body of a delivery: an event in the structured JSON format of CloudEvents 1.0, with details of its image."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+import msgspec
+
+from consensus.errors import InvalidName
+from consensus.model.names import Digest, RepositoryName
+from consensus.state.events import Event, EventType
+from consensus.state.view import ReadTxn
+from consensus.system import clock
+from node.cluster.local import LocalMember
+from node.features.catalog.content import JsonValue, kind_of, platform_of
+from node.features.catalog.images import MAX_DOCUMENT_BYTES
+from node.metadata.background_reads import BackgroundReader
+from node.telemetry.logs import timestamp
+from replication.stores import StoreError
+
+CONTENT_TYPE = "application/cloudevents+json"
+PARENT_WAIT_SECONDS = 2.0  # Clients push an index after its children.
+PARENT_POLL_SECONDS = 0.1
+MAX_PARENTS = 10
+
+_FIELDS = ("actor", "region", "repository", "tag", "digest", "previous", "resource", "detail")
+_MANIFEST = (
+    "SELECT c.bytes, m.media_type, m.artifact_type, m.image_bytes, m.subject IS NOT NULL"
+    " OR EXISTS (SELECT 1 FROM tags INDEXED BY tags_by_content WHERE repository = ?1 AND content = c.id)"
+    " FROM contents c CROSS JOIN manifests m ON m.content = c.id AND m.repository = ?1 WHERE c.digest = ?2"
+)
+_PARENTS = (
+    "SELECT c.digest FROM manifest_children k INDEXED BY manifest_children_by_child"
+    " CROSS JOIN contents c ON c.id = k.content WHERE k.repository = ? AND k.child = ? ORDER BY k.content DESC LIMIT ?"
+)
+
+
+class _Image(NamedTuple):
+    """The `image` field of an event. `may_get_parent` is true without a tag, a parent and a subject."""
+
+    fields: dict[str, Any]
+    config: str
+    may_get_parent: bool
+
+
+def message_id(event: Event) -> str:
+    """Return the id of an event. The hash tells apart events that got the same cursor before and after a restore."""
+    return f"{event.cursor}-{event.hash[:6].hex()}"
+
+
+def subject_of(event: Event) -> str:
+    """Return the name of what an event is about, or "" for the cluster itself."""
+    if not event.repository:
+        return event.resource
+    return f"{event.repository}:{event.tag}" if event.tag else f"{event.repository}@{event.digest}"
+
+
+async def build_body(read: BackgroundReader, local: LocalMember, event: Event) -> bytes:
+    """Return the body for an event. For a manifest that was just pushed by digest, this waits for its index."""
+    data: dict[str, Any] = {"cursor": str(event.cursor), **{name: getattr(event, name) for name in _FIELDS}}
+    age_seconds = max(0, clock.wall_ms() - event.time_ms) / 1000
+    deadline = clock.monotonic() + (PARENT_WAIT_SECONDS - age_seconds if event.type == EventType.MANIFEST_PUSHED else 0)
+    while (image := await read(partial(_describe, event))) and image.may_get_parent and clock.monotonic() < deadline:  # noqa: ASYNC110
+        await asyncio.sleep(PARENT_POLL_SECONDS)
+    if image:
+        data["image"] = image.fields
+        if image.config and not image.fields["platform"]:
+            with suppress(StoreError, InvalidName):
+                config = await local.read_blob(Digest.parse(image.config), MAX_DOCUMENT_BYTES)
+                image.fields["platform"] = platform_of(_parse(config))
+    ((cluster_id,),) = await read(lambda txn: txn.rows("SELECT cluster_id FROM meta"))
+    attributes = {
+        "specversion": "1.0",
+        "id": message_id(event),
+        "source": f"/meridian/clusters/{cluster_id}",
+        "type": event.type,
+        "subject": subject_of(event),
+        "time": timestamp(event.time_ms),
+        "datacontenttype": "application/json",
+        "data": data,
+    }
+    return msgspec.json.encode({name: value for name, value in attributes.items() if value})
+
+
+def _describe(event: Event, txn: ReadTxn) -> _Image | None:
+    """Describe the manifest that an event names, if its repository has it now."""
+    if not event.digest or event.type.startswith("blob."):
+        return None
+    key = txn.repository_id(RepositoryName(event.repository)), Digest.parse(event.digest).packed
+    if not (rows := txn.rows(_MANIFEST, *key)):
+        return None
+    ((content, media_type, artifact_type, size_bytes, is_referenced),) = rows
+    manifest, parents = _parse(content), [packed for (packed,) in txn.rows(_PARENTS, *key, MAX_PARENTS)]
+    siblings = _children(_parse(txn.rows(_MANIFEST, key[0], parents[0])[0][0])) if parents else []
+    fields = {
+        "media_type": media_type,
+        "size_bytes": size_bytes,
+        "platform": next((each["platform"] for each in siblings if each["digest"] == event.digest), ""),
+        "parents": [str(Digest.from_bytes(each)) for each in parents],
+        "children": _children(manifest),
+    }
+    config = manifest["config"]["digest"].text if kind_of(artifact_type, manifest) == "image" else ""
+    return _Image(fields, config, not (is_referenced or parents))
+
+
+def _children(index: JsonValue) -> list[dict[str, str]]:
+    return [{"digest": each["digest"].text, "platform": platform_of(each["platform"])} for each in index["manifests"]]
+
+
+def _parse(content: bytes) -> JsonValue:
+    return JsonValue.parse(content if len(content) <= MAX_DOCUMENT_BYTES else None, MAX_DOCUMENT_BYTES)

@@ -1,0 +1,67 @@
+"""The metrics of retention, tag rules, quotas, promotion and webhooks. Access them as `metrics().lifecycle`."""
+
+from __future__ import annotations
+
+
+class LifecycleMetrics:
+    """The declarations. Only `node.telemetry.metrics` may create an instance, because doing so imports the library."""
+
+    def __init__(self) -> None:
+        self._add_retention_metrics()
+        self._add_webhook_metrics()
+        self._add_rule_metrics()
+
+    def _add_retention_metrics(self) -> None:
+        from prometheus_client import Counter, Gauge
+
+        self.retention_removed = Counter(
+            "meridian_retention_removed_total", "Tags and manifests that retention runs removed, by type.", ["type"]
+        )
+        self.retention_held = Gauge(
+            "meridian_retention_held",
+            "1 if the policy's last run left a repository alone because it would have removed an unusual share, "
+            "otherwise 0. Only the leader reports it.",
+            ["policy"],
+            multiprocess_mode="livemostrecent",
+        )
+        self.purged_manifests = Counter("meridian_purged_manifests_total", "Manifests that administrators purged.")
+
+    def _add_rule_metrics(self) -> None:
+        from prometheus_client import Counter, Gauge
+
+        self.rule_refusals = Counter(
+            "meridian_rule_refusals_total",
+            "Requests refused by an immutability rule (move, delete), a naming rule (name) or a quota (bytes, tags).",
+            ["kind"],
+        )
+
+        def quota_gauge(name: str, help_text: str) -> Gauge:
+            help_text += " Only the leader reports it."
+            return Gauge(name, help_text, ["quota"], multiprocess_mode="livemostrecent")
+
+        self.quota_used_bytes = quota_gauge("meridian_quota_used_bytes", "Bytes that count towards a quota.")
+        self.quota_limit_bytes = quota_gauge("meridian_quota_limit_bytes", "The max_bytes of a quota that has one.")
+        self.quota_used_tags = quota_gauge("meridian_quota_used_tags", "Tags that count towards a quota.")
+        self.quota_limit_tags = quota_gauge("meridian_quota_limit_tags", "The max_tags of a quota that has one.")
+        self.promoted_images = Counter("meridian_promoted_images_total", "Images that were promoted.")
+
+    def _add_webhook_metrics(self) -> None:
+        from prometheus_client import Counter, Gauge
+
+        self.webhook_attempts = Counter(
+            "meridian_webhook_attempts_total",
+            "Attempts to send an event to a webhook, by result: delivered or failed.",
+            ["webhook", "result"],
+        )
+        self.webhook_lag = Gauge(
+            "meridian_webhook_lag_seconds",
+            "Age of the event that is being sent to a webhook, or 0. Only the leader reports it.",
+            ["webhook"],
+            multiprocess_mode="livemostrecent",
+        )
+        self.webhook_failing = Gauge(
+            "meridian_webhook_failing_seconds",
+            "Time since the first failed attempt to send a webhook's next event, or 0. Only the leader reports it.",
+            ["webhook"],
+            multiprocess_mode="livemostrecent",
+        )

@@ -1,0 +1,95 @@
+"""Tests for the specs of immutability rules, tag naming rules, quotas and pins."""
+
+import msgspec
+import pytest
+
+from consensus.model.names import Digest
+from consensus.model.rules import (
+    IMMUTABILITY_KIND,
+    NAMING_KIND,
+    PIN_KIND,
+    ImmutabilityRule,
+    Pin,
+    Quota,
+    Rules,
+    TagChange,
+    TagNamingRule,
+    Version,
+    Violation,
+    attachment_subject,
+    parse_version,
+    pin_expiries,
+)
+
+DIGEST = Digest("sha256", "ab" * 32)
+PIN = {"repository": "app", "digest": str(DIGEST), "expires": "1970-01-01T00:00:01Z"}
+RULES = Rules(
+    [
+        (IMMUTABILITY_KIND, "releases", b'{"repositories":["**/app"],"tags":["v*"],"except_tags":["*-rc"]}'),
+        (IMMUTABILITY_KIND, "all", b'{"repositories":["prod/*"],"allow_delete":true}'),
+        (NAMING_KIND, "names", b'{"repositories":["prod/*"],"allow":["rc-*"],"allow_versions":true,"deny":["*-dev"]}'),
+    ]
+)
+
+
+@pytest.mark.parametrize(
+    ("repository", "tag", "change", "rule"),
+    [
+        ("app", "v1", "create", None),
+        ("app", "v1", "move", "releases"),
+        ("team/app", "v1", "delete", "releases"),
+        ("app", "v1-rc", "move", None),
+        ("app", "latest", "move", None),
+        ("other", "v1", "move", None),
+        ("prod/app", "v1.0.0", "move", "all"),
+        ("prod/app", "v1.0.0", "delete", "releases"),
+        ("prod/web", "latest", "delete", None),
+        ("prod/web", "rc-1", "create", None),
+        ("prod/web", "1.0.0", "create", None),
+        ("prod/web", "1.0.0-dev", "create", "names"),
+        ("prod/web", "latest", "create", "names"),
+        ("prod/web", f"sha256-{DIGEST.hex}.sig", "move", None),
+        ("prod/web", "sha256-ab.sig", "move", "all"),
+    ],
+)
+def test_first_rule_by_name_refuses_a_change(repository: str, tag: str, change: TagChange, rule: str | None) -> None:
+    expected = rule and Violation("name" if change == "create" else change, rule, repository, tag)
+    assert RULES.check_tag(repository, tag, change) == expected
+
+
+def test_parse_version() -> None:
+    assert parse_version("v1.20.3") == Version(1, 20, 3, "")
+    assert parse_version("0.0.0-rc.1_build") == Version(0, 0, 0, "-rc.1_build")
+    assert not any(map(parse_version, ("1.2", "01.2.3", "1.2.3.4", "1.2.3-", "V1.2.3", f"1.2.{'9' * 19}")))
+
+
+def test_attachment_subject() -> None:
+    tag = f"sha256-{DIGEST.hex}"
+    assert {attachment_subject(tag + suffix) for suffix in ("", ".sig", ".att")} == {DIGEST}
+    assert not any(map(attachment_subject, (tag[:-1], f"{tag}0", f"{tag}.", f"{tag}-x", f"x{tag}", tag.upper())))
+
+
+@pytest.mark.parametrize(
+    ("spec_type", "spec", "message"),
+    [
+        (ImmutabilityRule, {"repositories": ["a"], "allow_move": True, "allow_delete": True}, "no effect"),
+        (ImmutabilityRule, {"repositories": ["a"], "tags": []}, "length >= 1"),
+        (TagNamingRule, {"repositories": ["a"]}, "is required"),
+        (TagNamingRule, {"repositories": ["a"], "allow": ["a/b"]}, "matching regex"),
+        (Quota, {"repositories": []}, "length >= 1"),
+        (Quota, {"repositories": ["a"], "max_bytes": -1}, ">= 0"),
+        (Quota, {"repositories": ["a"], "max_tags": 2**63}, "<="),
+        (Pin, PIN | {"repository": "team/*"}, "not a glob"),
+        (Pin, PIN | {"digest": "sha256:ab"}, "matching regex"),
+        (Pin, PIN | {"expires": "2030-01-01T00:00:00"}, "timezone"),
+    ],
+)
+def test_invalid_spec_is_rejected(spec_type: type, spec: dict[str, object], message: str) -> None:
+    with pytest.raises(msgspec.ValidationError, match=message):
+        msgspec.json.decode(msgspec.json.encode(spec), type=spec_type)
+
+
+def test_pin_that_expires_last_counts() -> None:
+    times = ("0001-01-01T00:00:00+23:00", "9999-12-31T23:59:59-01:00", "2030-01-01T00:00:00Z")
+    rows = [(PIN_KIND, time, msgspec.json.encode(PIN | {"expires": time})) for time in times]
+    assert pin_expiries(rows) == {("app", DIGEST.packed): 253_402_304_399_000}

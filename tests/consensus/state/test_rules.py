@@ -1,0 +1,202 @@
+"""Tests that applying commands enforces immutable tags, tag naming rules and quotas."""
+
+import json
+import sqlite3
+import tempfile
+from contextlib import closing
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from consensus.db.reader import open_reader
+from consensus.log.port import Entry
+from consensus.model import globs
+from consensus.model.manifest import OCI_INDEX
+from consensus.model.names import RepositoryName
+from consensus.model.rules import (
+    IMMUTABILITY_KIND,
+    NAMING_KIND,
+    PIN_KIND,
+    QUOTA_KIND,
+    RULE_KINDS,
+    RULES_VERSION,
+    Violation,
+)
+from consensus.state import commands as c
+from consensus.state.codec import decode, encode_command
+from consensus.state.machine import StateMachine
+from consensus.state.rules import quotas
+from tests.support.consensus import invariants
+from tests.support.consensus.commands import staged_put
+from tests.support.consensus.images import ImageNode, digest, manifest, resource, signature_tag, steps
+from tests.support.consensus.state_node import REPOSITORY, V1, snapshot_of
+from tests.support.consensus.strategies import MOSTLY_IMAGE_OPERATIONS, logs
+from tests.support.seeds import examples
+
+
+def move(current: str, target: str) -> c.MoveTags:
+    digests = (digest(name) if name else None for name in (current, target))
+    return c.MoveTags((c.TagMove(REPOSITORY, V1, *digests),), "rollback")
+
+
+def promotion(name: str, source: str) -> c.PromoteImages:
+    return c.PromoteImages((c.Promotion(RepositoryName(source), digest(name), REPOSITORY, (V1,)),), 0)
+
+
+CHANGES: dict[str, tuple[str, c.Command]] = {
+    "push": ("move", manifest("new", "other", "v1")),
+    "media type": ("move", manifest("old", "v1", media_type=OCI_INDEX)),
+    "rollback": ("move", move("old", "spare")),
+    "promotion": ("move", promotion("spare", "r")),
+    "delete tag": ("delete", c.DeleteTag(REPOSITORY, V1, None)),
+    "delete manifest": ("delete", c.DeleteManifest(REPOSITORY, digest("old"))),
+    "rollback to nothing": ("delete", move("old", "")),
+}
+
+
+@pytest.mark.parametrize("allowed", ["", "move", "delete"])
+@pytest.mark.parametrize("case", CHANGES)
+def test_immutable_tag_changes_only_as_its_rule_allows(images: ImageNode, case: str, allowed: str) -> None:
+    change, command = CHANGES[case]
+    allowances: dict[str, Any] = {f"allow_{allowed}": True} if allowed else {}
+    rule = resource(IMMUTABILITY_KIND, repositories=["r"], tags=["v*"], **allowances)
+    images.run(rule, manifest("old", "v1"), manifest("spare"))
+    if change == allowed:
+        images.run(command)
+    else:
+        result = images.refuse(command)
+        assert result.reason is c.ResultReason.RULE_VIOLATED
+        assert result.violation is not None
+        assert (result.violation.kind, result.violation.rule, result.violation.tag) == (change, "rule", "v1")
+
+
+def test_immutable_tag_can_be_pushed_again_and_signed_twice(images: ImageNode) -> None:
+    images.run(resource(IMMUTABILITY_KIND, repositories=["**"]), manifest("app", "v1"), manifest("app", "v1"))
+    images.run(manifest("one", signature_tag("app")), manifest("two", signature_tag("app")))
+    assert images.tags() == {"v1": "app", signature_tag("app"): "two"}
+
+
+def test_staged_push_obeys_the_rules_until_they_are_deleted(images: ImageNode) -> None:
+    *parts, staged = staged_put(REPOSITORY, encode_command(manifest("new", "v1")))
+    images.run(resource(IMMUTABILITY_KIND, repositories=["r"]), manifest("old", "v1"), *parts)
+    assert images.refuse(staged).violation == Violation("move", "rule", "r", "v1")
+    images.run(resource(IMMUTABILITY_KIND), staged)
+    assert images.tags() == {"v1": "new"}
+
+
+def test_naming_rule_refuses_new_tags_but_old_ones_can_be_deleted(images: ImageNode) -> None:
+    images.run(manifest("old", "v1"), resource(NAMING_KIND, repositories=["*"], allow_versions=True))
+    assert images.refuse(manifest("new", "1.0.0", "v2", into="s")).violation == Violation("name", "rule", "s", "v2")
+    images.run(manifest("new", "1.0.0"), c.DeleteTag(REPOSITORY, V1, None))
+
+
+def test_quota_counts_shared_content_once_and_no_history(images: ImageNode) -> None:
+    images.run(manifest("a", "v1", into="t/a", blobs=["base"]), manifest("x", "v1", blobs=["base", "x"]))
+    images.run(resource(QUOTA_KIND, repositories=["t/**", "t/a"]))
+    assert quotas.usage(images.connection, "rule") == (101, 101, 1)
+    second = manifest("b", "v1", "v2", into="t/b", blobs=["base", "own"])
+    images.run(second, manifest("a", into="t/b", blobs=["base"]))
+    assert quotas.usage(images.connection, "rule") == (202, 403, 3)
+    assert [quotas.is_counted(images.connection, "rule", digest(each)) for each in ("own", "x")] == [True, False]
+    images.run(c.DeleteManifest(second.repository, second.digest))
+    assert quotas.usage(images.connection, "rule") == (101, 202, 1)
+
+
+def test_quota_can_be_reached_but_not_exceeded(images: ImageNode) -> None:
+    images.run(resource(QUOTA_KIND, repositories=["**"], max_bytes=102, max_tags=1), manifest("a", "v1", blobs=["x"]))
+    assert images.refuse(manifest("bb", into="new")).violation == Violation("bytes", "rule", "", "", 101, 2, 102)
+    assert images.refuse(manifest("b", "v2")).violation == Violation("tags", "rule", "", "", 1, 1, 1)
+    images.run(manifest("b", "v1", blobs=["x"]))
+
+
+def test_quota_that_is_exceeded_allows_whatever_adds_nothing(images: ImageNode) -> None:
+    images.run(manifest("a", "v1", "v2"), manifest("b"), manifest("c", into="s"))
+    images.run(resource(QUOTA_KIND, repositories=["r"], max_bytes=0, max_tags=0))
+    images.run(manifest("a", "v1"), move("a", "b"), c.DeleteManifest(REPOSITORY, digest("a")))
+    for command in (move("b", "a"), c.RestoreImages(REPOSITORY, steps("a"), "undo"), promotion("c", "s")):
+        assert images.refuse(command).violation == Violation("bytes", "rule", usage=1, needed=1)
+
+
+def test_installed_snapshot_brings_its_own_rules(images: ImageNode, tmp_path: Path) -> None:
+    with closing(ImageNode(tmp_path / "other")) as other:
+        other.run(resource(NAMING_KIND, repositories=["r"], deny=["v1"]), manifest("a"))
+        images.run(resource(NAMING_KIND, repositories=["r"], deny=["v2"]), manifest("a"), manifest("b"))
+        other.state.install(snapshot_of(images.state, tmp_path / "snapshot"))
+        assert [other.propose(manifest("a", tag)).violation is None for tag in ("v1", "v2")] == [True, False]
+
+
+@pytest.mark.parametrize("kind", [*RULE_KINDS, PIN_KIND])
+@pytest.mark.parametrize("spec", [b"", b"{}", b"\xff", b'{"repositories":["r"],"unknown":1}'])
+def test_spec_that_would_stop_every_member_is_refused(images: ImageNode, kind: str, spec: bytes) -> None:
+    assert images.refuse(c.WriteResources((c.ResourceWrite(kind, "bad", spec),))).reason is c.ResultReason.MALFORMED
+
+
+def test_rules_from_before_their_cluster_version_have_no_effect(tmp_path: Path) -> None:
+    with closing(ImageNode(tmp_path, RULES_VERSION - 1)) as images:
+        images.run(resource(QUOTA_KIND, repositories=["r"], max_tags=0), resource(NAMING_KIND, invalid=True))
+        images.run(manifest("a", "v1"), c.RaiseClusterVersion(RULES_VERSION), manifest("b", "v2"))
+
+
+def specs(connection: sqlite3.Connection, kind: str) -> dict[str, Any]:
+    rows = connection.execute("SELECT name, spec FROM resources WHERE kind = ?", (kind,))
+    return {name: json.loads(spec) for name, spec in rows}
+
+
+def check_tag_change(connection: sqlite3.Connection, repository: str, tag: str, change: str) -> None:
+    """Assert that the rules allow a tag to be created, moved or deleted."""
+    for kind in (IMMUTABILITY_KIND, NAMING_KIND):
+        for spec in specs(connection, kind).values():
+            if tag.startswith("sha256-") or not globs.matches(tuple(spec["repositories"]), repository):
+                continue
+            if kind == NAMING_KIND:
+                assert change == "delete" or tag not in spec["deny"]
+            elif change != "create" and globs.matches(tuple(spec.get("tags", "*")), tag):
+                assert spec.get(f"allow_{change}"), f"{change} of {repository}:{tag}"
+
+
+def apply_and_check(state: StateMachine, connection: sqlite3.Connection, entry: Entry) -> c.CommandResult:
+    """Apply an entry to a state that has reached RULES_VERSION, and assert that it has broken no rule."""
+    rows, tags = invariants.visible_rows(connection), invariants.tags(connection)
+    usages, incomplete = invariants.recount_quotas(connection), invariants.incomplete_tags(connection)
+    (result,) = state.apply([entry])
+    invariants.check(connection)  # This compares the usage with a recount, and verifies the events and the counters.
+    command = None if entry.is_noop else decode(entry.payload).command
+    if result.status is not c.ResultStatus.DONE:
+        assert invariants.visible_rows(connection) == rows
+    if not getattr(command, "sparse", False):
+        assert invariants.incomplete_tags(connection) <= incomplete
+    if not isinstance(command, c.WriteResources):
+        for name, usage in invariants.recount_quotas(connection).items():
+            spec = specs(connection, QUOTA_KIND)[name]
+            for position, limit in ((0, "max_bytes"), (2, "max_tags")):
+                assert usage[position] <= max(usages[name][position], spec.get(limit, usage[position]))
+    after = invariants.tags(connection)
+    for key in {key for key, _ in tags.items() ^ after.items()}:
+        if not (isinstance(command, c.PurgeImages) and command.force):
+            check_tag_change(connection, *key, "create" if key not in tags else "move" if key in after else "delete")
+    return result
+
+
+@pytest.mark.filterwarnings("ignore:Generating overly large repr")  # As an error, it would hide a failure.
+@settings(max_examples=examples(120))
+@given(logs(MOSTLY_IMAGE_OPERATIONS, min_size=15), st.data())
+def test_no_sequence_of_commands_breaks_a_rule(entries: list[Entry], data: st.DataObject) -> None:
+    with tempfile.TemporaryDirectory() as name:
+        single, batched = Path(name, "single"), Path(name, "batched")
+        with closing(StateMachine.open(single, "cluster")) as state, closing(open_reader(single)) as connection:
+            results = [
+                apply_and_check(state, connection, entry)
+                if state.cluster_version >= RULES_VERSION
+                else state.apply([entry])[0]
+                for entry in entries
+            ]
+            expected = state.hash()
+        boundaries = sorted(data.draw(st.sets(st.integers(0, len(entries)), max_size=3)) | {0, len(entries)})
+        for start, end in pairwise(boundaries):
+            with closing(StateMachine.open(batched, "cluster")) as state:
+                assert state.apply(entries[start:end]) == results[start:end]
+                assert end < len(entries) or state.hash() == expected

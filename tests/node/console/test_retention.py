@@ -1,0 +1,34 @@
+"""The console previews, runs and undoes retention, pins an image, and purges one."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.support.console.client import Browser, Document
+from tests.support.lifecycle.retention import Repo, policy
+from tests.support.management import managed_node
+
+
+async def test_pin_preview_run_undo_and_purge(data_dir: Path) -> None:
+    async with managed_node(data_dir) as api:
+        repo, browser = Repo(api), Browser(api, "http://localhost")
+        digests = await repo.images("ci-1", "ci-2", "ci-3")
+        await api.apply(policy(keep_last=1))
+        await browser.submit(await browser.get("/ui/images/team/app:ci-1"), "Pin", days="2", reason="in production")
+        preview = await browser.get("/ui/policies/preview?show=all")
+        assert "A run removes 1 tag and 1 manifest" in Document(preview).text
+        assert "Pinned." in Document(preview).text
+
+        question = await browser.submit(preview, "Run now")
+        await repo.image("ci-4")  # The run must not remove more than the preview showed.
+        await browser.submit(question, "Remove")
+        assert [*await repo.tags()] == ["ci-1", "ci-3", "ci-4"]
+
+        await browser.submit(await browser.submit(await browser.get("/ui/policies"), "Undo"), "Undo")
+        assert len(await repo.tags()) == 4
+
+        question = await browser.submit(await browser.get("/ui/policies"), "Review the purge", digest=digests[1])
+        assert "From team/app: 1 manifest, 1 blob and 1 tag (ci-2)" in Document(question).text
+        assert len(await repo.tags()) == 4
+        await browser.submit(question, "Purge")
+        assert [*await repo.tags()] == ["ci-1", "ci-3", "ci-4"]

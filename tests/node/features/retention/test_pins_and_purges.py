@@ -1,0 +1,84 @@
+"""The operations on pins, and the purge of a digest."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from chaos.harness.images import digest_of
+from consensus.system import clock
+from node.features.retention import pins
+from tests.support.access import secured_node
+from tests.support.lifecycle.retention import Repo, signature_tag
+from tests.support.management import document, problems
+
+SECRET = digest_of(b"layer secret")
+
+
+async def test_each_principal_has_its_own_pins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with secured_node(tmp_path) as node:
+        await Repo(node.admin).images("v1", "v2")
+        await Repo(node.admin, "hidden/app").image("v1")
+        await Repo(node.admin, "hidden/app").pin("v1")
+        first, second = [await node.robot(name, "writer", "team/**") for name in ("first", "second")]
+        v1, v2 = ({"repository": "team/app", "reference": tag} for tag in ("v1", "v2"))
+        monkeypatch.setattr(pins, "MAX_PINS_PER_PRINCIPAL", 1)
+        for robot, seconds in ((first, 10), (second, 10), (first, 10**6)):
+            (pin,) = (await node.call(robot, "POST", "/pins", images=[v1], seconds=seconds)).json()["items"]
+        assert "at most 1 pins" in problems(await node.call(first, "POST", "/pins", images=[v2]), 409)[""]
+        assert problems(await node.call(first, "POST", "/pins", images=[v1 | {"repository": "hidden/app"}]), 403)
+        assert problems(await node.call(first, "POST", "/pins", images=[v1 | {"reference": "absent"}]), 404)
+        listed = (await node.call(second, "GET", "/pins")).json()["items"]
+        assert sorted(each["actor"] for each in listed) == ["robot:first", "robot:second"]
+        expired = node.admin.node.state_reader.read(partial(pins.expired_pins, clock.wall_ms() + 60_000))
+        assert expired
+        assert [write.name for write in expired.writes] == [each["name"] for each in listed if each != pin]
+        assert problems(await node.call(second, "DELETE", f"/pins/{pin['name']}"), 403)
+        assert (await node.call(first, "DELETE", f"/pins/{pin['name']}")).is_success
+
+
+async def test_purge_of_a_layer_deletes_every_image_that_contains_it_for_good(repo: Repo) -> None:
+    copy, client = Repo(repo.api, "other/copy"), repo.api.node.client
+    leaked, sibling, shared = await repo.image(seed="secret"), await repo.image(), await repo.image("shared")
+    await repo.image(signature_tag(await repo.index("v1", leaked, sibling, shared)))
+    await repo.image(subject=leaked)
+    await repo.pin("v1")
+    await copy.delete(await copy.image("v1", seed="secret"))
+    preview = await repo.api.post("/purges", digest=SECRET, dry_run=True)
+    assert await repo.manifests() == {*repo.pushed}
+    result = await repo.api.post("/purges", digest=SECRET)
+    assert result == preview | {"dry_run": False}
+    assert [(each["repository"], len(each["manifests"])) for each in result["repositories"]] == [
+        ("other/copy", 1),
+        ("team/app", 5),
+    ]
+    assert result["shared_blobs"] == [{"digest": digest_of(b"{}"), "repository": "team/app"}]
+    assert (await repo.manifests(), await repo.pull("shared")) == ({shared}, {shared})
+    for each in (repo, copy):
+        assert (await client.get(f"/v2/{each.name}/blobs/{SECRET}")).status_code == 404
+        assert problems(await repo.api.client.post("/rollbacks", json={"repositories": each.name, "tags": "v1"}), 409)
+    assert repo.api.node.state_reader.read(lambda txn: txn.query("SELECT count(*) FROM contents")) == [(1,)]
+    assert problems(await repo.api.client.post("/purges", json={"digest": SECRET}), 404)
+
+
+async def test_purge_of_a_deleted_index_includes_its_children_and_reports_other_copies(repo: Repo) -> None:
+    index = await repo.index("v1", await repo.image(seed="secret"))
+    await repo.api.node.push_blob("other/app", b"layer secret")
+    await repo.delete(index)
+    result = await repo.api.post("/purges", digest=index)
+    assert await repo.manifests() == set()
+    assert result["shared_blobs"] == [{"digest": SECRET, "repository": "other/app"}]
+
+
+async def test_immutable_tags_are_purged_only_by_force(repo: Repo) -> None:
+    digest = await repo.image("v1")
+    await repo.push_again(digest, "latest")
+    await repo.api.apply(document("ImmutabilityRule", "rule", {"repositories": ["**"], "tags": ["v*"]}))
+    assert (
+        "team/app:v1 is immutable" in problems(await repo.api.client.post("/purges", json={"digest": digest}), 409)[""]
+    )
+    assert len(await repo.tags()) == 2
+    await repo.api.post("/purges", digest=digest, force=True)
+    assert await repo.tags() == {}

@@ -1,0 +1,127 @@
+"""A state machine whose manifests are named by words, for tests of rules, removal and promotion."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import closing
+from pathlib import Path
+
+import msgspec
+
+from consensus.db.reader import open_reader
+from consensus.log.port import Entry
+from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST, ManifestFacts
+from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.state import commands as c
+from consensus.state.codec import encode
+from consensus.version import MAX_CLUSTER_VERSION
+from tests.support.consensus import invariants
+from tests.support.consensus.state_node import REPOSITORY, STORES, StateNode
+from tests.support.content import typed_digest
+
+BLOB_BYTES = 100
+
+_OF_REPOSITORY = (
+    "SELECT {} FROM {} t JOIN contents c ON c.id = t.content JOIN repositories r ON r.id = t.repository"
+    " WHERE r.name = ?"
+)
+
+
+def digest(name: str) -> Digest:
+    """Return the digest of the manifest or blob whose content is `name`."""
+    return typed_digest(name.encode())
+
+
+def signature_tag(name: str) -> str:
+    """Return the tag in which cosign stores the signatures of a manifest."""
+    return f"sha256-{digest(name).hex}.sig"
+
+
+def steps(*words: str) -> tuple[c.RemovalStep, ...]:
+    """Return a step for each `MANIFEST` or `TAG=MANIFEST`."""
+    parts = [word.rpartition("=") for word in words]
+    return tuple(c.RemovalStep(Tag(tag) if tag else None, digest(name)) for tag, _, name in parts)
+
+
+def manifest(
+    name: str,
+    *tags: str,
+    into: str = REPOSITORY.value,
+    blobs: Sequence[str] = (),
+    children: Sequence[str] = (),
+    subject: str = "",
+    media_type: str = "",
+) -> c.PutManifest:
+    """Return a command that pushes a manifest, which is an index if it has children."""
+    facts = ManifestFacts(
+        media_type or (OCI_INDEX if children else OCI_MANIFEST),
+        None,
+        digest(subject) if subject else None,
+        tuple(map(digest, blobs)),
+        tuple(map(digest, children)),
+        (("name", name),) if subject else (),
+    )
+    return c.PutManifest(RepositoryName(into), digest(name), len(name), name.encode(), facts, tuple(map(Tag, tags)))
+
+
+def resource(kind: str, name: str = "rule", **spec: object) -> c.WriteResources:
+    """Return a command that puts a resource, or deletes it if the spec is empty."""
+    return c.WriteResources((c.ResourceWrite(kind, name, msgspec.json.encode(spec) if spec else None),))
+
+
+class ImageNode(StateNode):
+    """A `StateNode` that checks the invariants when it is closed. `now_ms` is the proposer's clock."""
+
+    def __init__(self, directory: Path, cluster_version: int = MAX_CLUSTER_VERSION) -> None:
+        super().__init__(directory, cluster_version=cluster_version)
+        self.connection = open_reader(directory)
+        self.now_ms = 1
+
+    def propose(self, command: c.Command) -> c.CommandResult:
+        """Apply a command, and return its result."""
+        index = self.state.applied + 1
+        return self.state.apply([Entry(index, encode(c.Envelope(1, index, index - 1, self.now_ms, command)))])[0]
+
+    def run(self, *commands: c.Command) -> None:
+        """Apply commands that must succeed. The blobs of each manifest are recorded first."""
+        for command in commands:
+            if isinstance(command, c.PutManifest) and command.facts.blobs:
+                blobs = tuple(c.BlobDescriptor(each, BLOB_BYTES) for each in command.facts.blobs)
+                self.run(c.RecordBlobs(command.repository, STORES[0], blobs))
+            result = self.propose(command)
+            assert result.status is c.ResultStatus.DONE, result
+
+    def refuse(self, command: c.Command) -> c.CommandResult:
+        """Apply a command that must fail and change nothing, and return its result."""
+        before = invariants.visible_rows(self.connection)
+        result = self.propose(command)
+        assert result.status is not c.ResultStatus.DONE
+        assert invariants.visible_rows(self.connection) == before
+        return result
+
+    def removal(self, *words: str) -> c.RemoveImages:
+        """Return a command with the given steps that was planned on the current state."""
+        return c.RemoveImages(REPOSITORY, steps(*words), self.state.applied, self.now_ms, 0, "retention")
+
+    def count_statements(self, command: c.Command) -> int:
+        """Apply a command, and return the number of SQL statements that it ran, as a measure of its work."""
+        statements: list[str] = []
+        self.state._connection.set_trace_callback(statements.append)
+        self.propose(command)
+        self.state._connection.set_trace_callback(None)
+        return len(statements)
+
+    def manifests(self, repository: str = REPOSITORY.value, table: str = "manifests") -> set[str]:
+        """Return the names of the repository's manifests."""
+        rows = self.connection.execute(_OF_REPOSITORY.format("c.bytes", table), (repository,))
+        return {content.decode() for (content,) in rows}
+
+    def tags(self, repository: str = REPOSITORY.value) -> dict[str, str]:
+        """Return the name of the manifest at which each of the repository's tags points."""
+        rows = self.connection.execute(_OF_REPOSITORY.format("t.name, c.bytes", "tags"), (repository,))
+        return {tag: content.decode() for tag, content in rows}
+
+    def close(self) -> None:
+        super().close()
+        with closing(self.connection):
+            invariants.check(self.connection)

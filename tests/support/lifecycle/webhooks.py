@@ -1,0 +1,71 @@
+"""Runs the webhook controller on an in-process node, and makes the changes that it reports."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+from types import SimpleNamespace
+from typing import Any, cast
+
+import httpx
+
+from chaos.harness.images import digest_of
+from node.features.webhooks.controller import deliver_webhooks
+from node.metadata.rpc import MetadataClient
+from tests.support.gateway.audit import controller_context
+from tests.support.lifecycle.receiver import SECRET
+from tests.support.management import Json, ManagedNode, document
+from tests.support.registries import PLAIN_MEDIA_TYPE
+
+
+@dataclass
+class FakeLeases:
+    """A metadata server that reports the stable index `stable`, or is standalone while that is None."""
+
+    stable: int | None = None
+
+    async def leases(self) -> SimpleNamespace | None:
+        return None if self.stable is None else SimpleNamespace(stable=self.stable)
+
+
+@asynccontextmanager
+async def delivering(api: ManagedNode, leases: FakeLeases | None = None) -> AsyncIterator[None]:
+    """Run the controller for the duration of the block, as one leader would."""
+    context = replace(controller_context(api, "webhooks"), metadata=cast(MetadataClient, leases or FakeLeases()))
+    task = asyncio.create_task(deliver_webhooks(context))
+    try:
+        yield
+    finally:
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await task
+
+
+def webhook(url: str, name: str = "deploy", **spec: Any) -> Json:
+    """Return a webhook that has a secret and selects `tag.*`, unless `spec` overrides that."""
+    return document("Webhook", name, {"url": url, "events": ["tag.*"], "secret": SECRET, **spec})
+
+
+async def put_manifest(
+    api: ManagedNode, content: bytes, tag: str = "", media_type: str = PLAIN_MEDIA_TYPE, repository: str = "team/app"
+) -> str:
+    """Push a manifest, by digest unless there is a tag, and return its digest."""
+    url = f"http://localhost/v2/{repository}/manifests/{tag or digest_of(content)}"
+    response = await api.client.put(url, content=content, headers={"content-type": media_type})
+    assert response.status_code == 201, response.text
+    return digest_of(content)
+
+
+async def put_blob(api: ManagedNode, content: bytes) -> httpx.Response:
+    """Upload a blob to team/app."""
+    url = f"http://localhost/v2/team/app/blobs/uploads/?digest={digest_of(content)}"
+    return (await api.client.post(url, content=content)).raise_for_status()
+
+
+async def set_tags(api: ManagedNode, *tags: str, repository: str = "team/app") -> list[str]:
+    """Point each tag at a manifest of its own, and return the subjects of the `tag.set` events."""
+    for tag in tags:
+        await put_manifest(api, tag.encode(), tag, repository=repository)
+    return [f"{repository}:{tag}" for tag in tags]

@@ -251,9 +251,9 @@ def _describe_tag_rule(violation: Violation, rules: Rules | None) -> str:
 
 def describe_naming_rule(rule: TagNamingRule) -> str:
     """Return the patterns of a rule as a phrase that follows its name."""
-    allowed = (*rule.allow, "semantic versions such as v1.2.3") if rule.allow_versions else rule.allow
-    lists = {"allows only": allowed, "denies": rule.deny}
-    return " and ".join(f"{verb} {', '.join(items)}" for verb, items in lists.items() if items)
+    allowed, denied = ([f'"{each}"' for each in patterns] for patterns in (rule.allow, rule.deny))
+    lists = {"allows only": allowed + ["semantic versions such as v1.2.3"] * rule.allow_versions, "denies": denied}
+    return ", and ".join(f"{verb} {' or '.join(items)}" for verb, items in lists.items() if items)
 
 
 def _describe_quota(violation: Violation) -> str:

@@ -14,7 +14,7 @@ import socket
 import ssl
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     import aiohttp
 
 MAX_DISCARDED_BYTES, MAX_DISCARD_SECONDS = 64 * 1024, 0.1  # The effort that keeping a connection open is worth.
+MAX_OVERHEAD_BYTES = 128 * 1024  # What a host may send for one request besides the expected body.
 
 _NAT64 = IPv6Network("64:ff9b::/96")
 _GLOBAL_UNICAST = IPv6Network("2000::/3")
@@ -82,7 +83,7 @@ class Outbound:
         headers = {"Accept-Encoding": "identity", **headers}
         with _translated_errors():
             async with (
-                self._open_client(ca_certificate) as client,
+                self._open_client(ca_certificate, 2 * max_bytes) as client,
                 asyncio.timeout(seconds),
                 client.request(method, url, headers=headers, data=body, allow_redirects=False) as response,
             ):
@@ -95,12 +96,13 @@ class Outbound:
 
     def session(self, ca_certificate: str = "") -> OutboundSession:
         """Return a client that reuses its connection. The caller must close it."""
-        return OutboundSession(lambda: self._open_client(ca_certificate))
+        return OutboundSession(lambda: self._open_client(ca_certificate, MAX_DISCARDED_BYTES))
 
-    def _open_client(self, ca_certificate: str) -> aiohttp.ClientSession:
+    def _open_client(self, ca_certificate: str, body_bytes: int) -> aiohttp.ClientSession:
         import aiohttp
 
         connector = aiohttp.TCPConnector(socket_factory=self._open_socket, ssl=client_context(ca_certificate))
+        connector._factory = partial(_limited_protocol(body_bytes + MAX_OVERHEAD_BYTES), asyncio.get_running_loop())
         return aiohttp.ClientSession(connector=connector, auto_decompress=False, cookie_jar=aiohttp.DummyCookieJar())
 
     def _open_socket(self, address_info: tuple[Any, ...]) -> socket.socket:
@@ -138,6 +140,31 @@ class OutboundSession:
         client, self._client = self._client, None
         if client:
             await client.close()
+
+
+@lru_cache(maxsize=16)
+def _limited_protocol(max_bytes: int) -> Any:
+    """Return a protocol class that drops its connection once it has received `max_bytes` for one request.
+
+    aiohttp limits neither informational (1xx) nor unrequested responses, and has no public way to do so. Without this,
+    a host could fill the memory and occupy the event loop.
+    """
+    from aiohttp.client_proto import ResponseHandler
+
+    class LimitedProtocol(ResponseHandler):
+        _received_bytes = 0
+
+        def set_response_params(self, **parameters: Any) -> None:
+            self._received_bytes = 0
+            super().set_response_params(**parameters)
+
+        def data_received(self, data: bytes) -> None:
+            remaining, self._received_bytes = max_bytes - self._received_bytes, self._received_bytes + len(data)
+            super().data_received(data[: max(remaining, 0)])
+            if len(data) > remaining and self.transport:
+                self.transport.abort()
+
+    return LimitedProtocol
 
 
 @contextmanager

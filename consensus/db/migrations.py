@@ -53,6 +53,11 @@ _RETENTION = (
     "ALTER TABLE manifests ADD COLUMN untagged_ms INTEGER NOT NULL DEFAULT 0",  # When a client last took a tag from it.
     "ALTER TABLE manifests ADD COLUMN repushed_ms INTEGER NOT NULL DEFAULT 0",  # When it was pushed again by digest.
     "ALTER TABLE manifests ADD COLUMN used_index INTEGER NOT NULL DEFAULT 0",  # The last untagging or repeated push.
+    "ALTER TABLE deleted_manifests ADD COLUMN pulled_ms INTEGER NOT NULL DEFAULT 0",
+    # The tags that retention has removed within the rollback window, with the times at which they had been set.
+    "CREATE TABLE removed_tags (repository INTEGER NOT NULL, name TEXT NOT NULL, digest BLOB NOT NULL,"
+    " time_ms INTEGER NOT NULL, removed_ms INTEGER NOT NULL, PRIMARY KEY (repository, name)) STRICT, WITHOUT ROWID",
+    "CREATE INDEX removed_tags_by_time ON removed_tags (removed_ms)",
     # The attachments that were removed because of the deleted manifest `content`, and are restored with it. `tag` is
     # empty for a referrer.
     "CREATE TABLE deleted_attachments (content INTEGER NOT NULL, repository INTEGER NOT NULL, tag TEXT NOT NULL,"

@@ -32,7 +32,8 @@ TagGlobs = Annotated[tuple[TagGlob, ...], Meta(max_length=64)]
 TagChange = Literal["create", "move", "delete"]
 
 _NUMBER = "(0|[1-9][0-9]{0,17})"
-_VERSION = re.compile(rf"v?{_NUMBER}\.{_NUMBER}\.{_NUMBER}([-_].+)?")
+_IDENTIFIERS = r"[0-9A-Za-z-]+(?:\.[0-9A-Za-z-]+)*"
+_VERSION = re.compile(rf"v?{_NUMBER}\.{_NUMBER}\.{_NUMBER}((?:-{_IDENTIFIERS})?(?:_{_IDENTIFIERS})?)")
 _ATTACHMENT = re.compile(r"sha256-([0-9a-f]{64})(\..+)?")
 _EPOCH = datetime.fromtimestamp(0, UTC)
 
@@ -155,7 +156,7 @@ class Version(NamedTuple):
 def parse_version(tag: str) -> Version | None:
     """Parse a tag such as `1.2.3` or `v1.2.3-rc.1`. Tags cannot contain `+`, so Helm writes `_` in its place."""
     match = _VERSION.fullmatch(tag)
-    return Version(int(match[1]), int(match[2]), int(match[3]), match[4] or "") if match else None
+    return Version(int(match[1]), int(match[2]), int(match[3]), match[4]) if match else None
 
 
 def attachment_subject(tag: str) -> Digest | None:

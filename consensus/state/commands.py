@@ -271,7 +271,10 @@ class RestoreImages(Command, frozen=True):
 
 
 class PurgeImages(Command, frozen=True):
-    """A command that permanently deletes tags, manifests and blobs. It skips immutable tags unless `force` is true."""
+    """A command that permanently deletes tags, manifests and blobs.
+
+    It skips immutable tags unless `force` is true. With `delete_only`, the manifests stay restorable for now.
+    """
 
     since: ClassVar[int] = RULES_VERSION
 
@@ -279,6 +282,7 @@ class PurgeImages(Command, frozen=True):
     steps: tuple[RemovalStep, ...]
     blobs: tuple[Digest, ...]
     force: bool = False
+    delete_only: bool = False
 
 
 class LastPull(_Item, frozen=True):

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName, StoreId
+from consensus.model.rules import RULES_VERSION
 from consensus.state import queries
 from consensus.state.commands import MAX_TIME_MS
 from consensus.state.context import in_chunks
@@ -93,7 +94,10 @@ def marked_blobs(
 
 
 def has_expired_manifests(txn: ReadTxn, before_ms: int) -> bool:
-    """Return whether any manifest that was deleted at or before `before_ms` is still kept."""
+    """Return whether any manifest or tag that was removed at or before `before_ms` is still kept."""
+    query = "SELECT 1 FROM removed_tags WHERE removed_ms <= ? LIMIT 1"
+    if txn.cluster_version >= RULES_VERSION and txn.query(query, before_ms):
+        return True
     return bool(txn.query("SELECT 1 FROM deleted_manifests WHERE time_ms <= ? LIMIT 1", before_ms))
 
 

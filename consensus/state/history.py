@@ -7,7 +7,6 @@ them. Until then garbage collection keeps its blobs, and `MoveTags` can restore 
 from __future__ import annotations
 
 import sqlite3
-from itertools import zip_longest
 from typing import NamedTuple
 
 import msgpack
@@ -35,11 +34,12 @@ EXPIRE_BATCH_SIZE = 100
 MAX_EXPIRED_ROWS = 50_000  # From cluster version 3 on, a batch ends once it has deleted this many rows.
 MAX_TREE_MANIFESTS = 100_000  # A manifest with more descendants than this cannot be the target of a rollback.
 MAX_TREE_MANIFESTS_V2 = 10_000  # The same limit before cluster version 3.
-RETENTION_REASON = "retention run"  # The start of the detail of the events that retention policies cause.
+EXPIRE_TAGS_BATCH_SIZE = 2000
 
-_TAG_EVENTS = (
-    "SELECT type, digest, detail, time_ms FROM events WHERE repository = ?1 AND tag = ?2 AND tag <> ''"
-    " ORDER BY cursor DESC LIMIT 64"
+_TAKE_REMOVED_TAG = "DELETE FROM removed_tags WHERE repository = ? AND name = ? AND digest = ? RETURNING time_ms"
+_EXPIRE_REMOVED_TAGS = (
+    "DELETE FROM removed_tags WHERE (repository, name) IN (SELECT repository, name FROM removed_tags"
+    " WHERE removed_ms <= ? ORDER BY removed_ms, repository, name LIMIT ?)"
 )
 _LIVE = "SELECT id FROM contents CROSS JOIN manifests ON content = id AND repository = ? WHERE digest = ?"
 _ATTACHMENTS = "SELECT tag, digest FROM deleted_attachments WHERE content = ? AND repository = ? ORDER BY tag, digest"
@@ -172,17 +172,12 @@ def _restore_tag(
     ctx: ApplyContext, repository: tuple[int, RepositoryName], tag: tags.TagRow, target: Digest | None, reason: str
 ) -> None:
     """Write a tag. If retention has removed it, it gets its former time back, or it would displace the newest tags."""
-    is_created = target and not tag.digest and ctx.cluster_version >= RULES_VERSION
-    history, former_ms = ctx.rows(_TAG_EVENTS, repository[1].value, tag.name) if is_created else [], None
-    for (event_type, packed, detail, _), earlier in zip_longest(history[::2], history[1::2]):
-        if event_type != EventType.TAG_DELETED or not detail.startswith(RETENTION_REASON):
-            break
-        if Digest.from_bytes(packed) != target:
-            break
-        former_ms = earlier[3] if earlier else ctx.row("SELECT time_ms FROM events ORDER BY cursor LIMIT 1")[0]
     tags.write_tag(ctx, repository, tag, target, reason)
-    if former_ms is not None:
-        ctx.write("UPDATE tags SET time_ms = ? WHERE repository = ? AND name = ?", former_ms, repository[0], tag.name)
+    if target and not tag.digest and ctx.cluster_version >= RULES_VERSION:
+        for (time_ms,) in ctx.rows(_TAKE_REMOVED_TAG, repository[0], tag.name, target.packed):
+            # Among tags with the same time, the one that was written last would otherwise count as the newest.
+            query = "UPDATE tags SET time_ms = max(? - 1, 0) WHERE repository = ? AND name = ?"
+            ctx.write(query, time_ms, repository[0], tag.name)
 
 
 def _restore_manifests(
@@ -213,6 +208,8 @@ def expire_manifests(ctx: ApplyContext, command: ExpireManifests) -> CommandResu
         "SELECT content, repository FROM deleted_manifests WHERE time_ms <= ? ORDER BY time_ms, content, repository"
         " LIMIT ?"
     )
+    if ctx.cluster_version >= RULES_VERSION:
+        ctx.write(_EXPIRE_REMOVED_TAGS, command.before_ms, EXPIRE_TAGS_BATCH_SIZE)
     changes_before, attachments = ctx.connection.total_changes, 0
     for content, repository in ctx.rows(query, command.before_ms, EXPIRE_BATCH_SIZE):
         if ctx.cluster_version >= 3 and ctx.connection.total_changes - changes_before >= MAX_EXPIRED_ROWS:

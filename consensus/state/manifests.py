@@ -50,9 +50,18 @@ _SIZES = (
     " CROSS JOIN manifests m ON m.content = c.id AND m.repository = ?2 WHERE k.content = ?1 AND k.repository = ?2"
 )
 _KEEP_DELETED = (
-    "INSERT INTO deleted_manifests SELECT content, repository, ?3, media_type, artifact_type, subject, (SELECT"
+    "INSERT INTO deleted_manifests (content, repository, time_ms, media_type, artifact_type, subject, annotations,"
+    " children) SELECT content, repository, ?3, media_type, artifact_type, subject, (SELECT"
     " annotations FROM referrers f WHERE f.repository = ?2 AND f.subject = m.subject AND f.digest = ?4), ?5"
     " FROM manifests m WHERE content = ?1 AND repository = ?2"
+)
+_SAVE_PULL = (
+    "UPDATE deleted_manifests SET pulled_ms = (SELECT pulled_ms FROM manifests WHERE content = ?1 AND repository = ?2)"
+    " WHERE content = ?1 AND repository = ?2"
+)
+_RESTORE_PULL = (
+    "UPDATE manifests SET pulled_ms = d.pulled_ms FROM deleted_manifests d"
+    " WHERE d.content = ?1 AND d.repository = ?2 AND manifests.content = ?1 AND manifests.repository = ?2"
 )
 _REPEAT_PUSH = (
     "UPDATE manifests SET used_index = ?, repushed_ms = max(repushed_ms, ?) WHERE content = ? AND repository = ?"
@@ -263,7 +272,9 @@ def _check_pullable(
     if not stored:
         return None
     row = ctx.row("SELECT media_type FROM manifests WHERE content = ? AND repository = ?", stored[0], repository)
-    if row is None or row[0] == command.facts.media_type or is_opaque(row[0]):
+    if row is None or row[0] == command.facts.media_type:
+        return None
+    if is_opaque(row[0]) and not ctx.rules().immutability.of(command.repository.value):
         return None
     # With another media type, the manifest could lose its references, and clients could reject it.
     own_tags = reachability.tags_of(ctx.connection, repository, stored[0], len(command.tags) + 1)
@@ -302,6 +313,8 @@ def _keep_deleted(ctx: ApplyContext, repository: int, content: int, digest: Dige
     children = msgpack.packb([child for (child,) in rows])
     time_ms = max(ctx.proposed_ms, events.last_event(ctx)[1])  # A slow clock must not shorten the rollback window.
     ctx.write(_KEEP_DELETED, *key, time_ms, digest.packed, children)
+    if ctx.cluster_version >= RULES_VERSION:
+        ctx.write(_SAVE_PULL, *key)
     query = "INSERT INTO deleted_manifest_blobs SELECT * FROM manifest_blobs WHERE content = ? AND repository = ?"
     ctx.write(query, *key)
 
@@ -374,6 +387,8 @@ def write_manifest(ctx: ApplyContext, rows: ManifestRows) -> tuple[int, bool]:
     ctx.write(_PUT, content, repository, facts.media_type, subject, ctx.index, *details)
     if row is None:
         _count_manifest(ctx, repository, 1, time_ms)
+        if ctx.cluster_version >= RULES_VERSION:
+            ctx.write(_RESTORE_PULL, content, repository)
         _forget_deleted(ctx, repository, content)
     if subject:
         annotations = msgpack.packb(facts.annotations)

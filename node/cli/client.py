@@ -276,7 +276,11 @@ class ApiClient:
             advice = f"Run `meridian login {self.login.name if self.login else self.server}`"
             advice = "Check the password, or $MERIDIAN_PASSWORD" if self.password else advice
             problems = (ErrorDetail(code=code, message=f"{message}. {advice}."),)
-        elif code == "DENIED" and (self.login or self.password) and response.url.path != "/api/v1/auth/permission":
+        elif (
+            response.status_code == 403
+            and (self.login or self.password)
+            and response.url.path != "/api/v1/auth/permission"
+        ):
             problems = (ErrorDetail(code=code, message=f"{message}. See `meridian whoami` and `meridian auth can-i`."),)
         raise _ERROR_TYPES.get(response.status_code, ApiError)(*problems)
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import ssl
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -44,6 +46,29 @@ async def test_responses_are_bounded_and_redirects_are_not_followed() -> None:
         assert await LOOPBACK.request("GET", server.url, seconds=60, headers={}, max_bytes=5) == (302, b"12345")
         with pytest.raises(OutboundError, match="larger than 4 bytes"):
             await LOOPBACK.request("GET", server.url, seconds=60, headers={}, max_bytes=4)
+
+
+@pytest.mark.parametrize("status", [102, 500])
+async def test_endless_responses_end_the_connection(status: int) -> None:
+    closed = asyncio.Event()
+
+    async def flood(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        with suppress(ConnectionError):
+            for _ in range(1000):  # This is far more than the buffers of the sockets hold.
+                writer.write(b"HTTP/1.1 %d X\r\nContent-Length: 0\r\n\r\n" % status * 1000)
+                await writer.drain()
+                await asyncio.sleep(0)
+            return
+        writer.close()
+        closed.set()
+
+    async with await asyncio.start_server(flood, "127.0.0.1", 0) as server, AsyncExitStack() as stack:
+        session, url = LOOPBACK.session(), f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
+        stack.push_async_callback(session.close)
+        with suppress(OutboundError):
+            assert await session.post(url, {}, b"", seconds=30) == status
+        await asyncio.wait_for(closed.wait(), 30)
 
 
 async def test_certificate_and_host_name_are_verified(tmp_path: Path) -> None:

@@ -23,6 +23,9 @@ _MANIFEST = (
     "SELECT id, media_type, artifact_type, subject FROM contents"
     " CROSS JOIN manifests ON content = id AND repository = ? WHERE digest = ?"
 )
+_OTHER_TARGET = (
+    "SELECT 1 FROM tags CROSS JOIN contents ON id = content WHERE repository = ? AND name = ? AND digest <> ?"
+)
 _ANNOTATIONS = "SELECT annotations FROM referrers WHERE repository = ? AND subject = ? AND digest = ?"
 _BLOBS = "SELECT blob FROM manifest_blobs INDEXED BY manifest_blobs_by_content WHERE content = ? AND repository = ?"
 
@@ -116,7 +119,7 @@ class _Planner:
                 found = reachability.attachments(self._connection, source, item.digest, MAX_PROMOTED_ROWS)
                 self._spend(len(found), image)
                 plan.attachment_tags += [(tag, digest) for tag, digest in found if tag]
-                stack[:0] = [digest for _, digest in found]
+                stack[:0] = [digest for tag, digest in found if not (tag and self._has_other(target, tag, digest))]
             elif item not in seen:
                 seen.add(item)
                 if manifest := self._read(source, target, item):
@@ -128,6 +131,9 @@ class _Planner:
                 elif item == image.digest or not self._sparse:
                     raise PromotionRefused(ResultReason.MANIFEST_UNKNOWN, item)
         return plan
+
+    def _has_other(self, repository: int | None, tag: Tag, digest: Digest) -> bool:
+        return bool(self._connection.execute(_OTHER_TARGET, (repository, tag.value, digest.packed)).fetchone())
 
     def _spend(self, rows: int, image: Promotion) -> None:
         self._remaining -= rows

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.rules import PIN_KIND, RETENTION_KIND, attachment_subject, pin_expiries
 from consensus.state import events, gc, manifests, reachability, resources, tags, tombstones
-from consensus.state.commands import CommandResult, PurgeImages, RecordPulls, RemovalStep, RemoveImages
+from consensus.state.commands import CommandResult, PurgeImages, RecordPulls, RemoveImages
 from consensus.state.context import ApplyContext, find_content, find_repository
 from consensus.state.events import EventType
 
@@ -34,8 +34,16 @@ _UNUSED_LINK = (
     " AND NOT EXISTS (SELECT 1 FROM manifest_blobs n WHERE n.repository = ?1 AND n.blob = b.id)"
     " AND NOT EXISTS (SELECT 1 FROM deleted_manifest_blobs d WHERE d.repository = ?1 AND d.blob = b.id)"
 )
+_REMEMBER_TAG = (
+    "INSERT OR REPLACE INTO removed_tags SELECT repository, name, ?, time_ms, ? FROM tags"
+    " WHERE repository = ? AND name = ?"
+)
+_DELETED_BLOBS = (
+    "SELECT b.digest FROM deleted_manifest_blobs d INDEXED BY deleted_manifest_blobs_by_content"
+    " CROSS JOIN blobs b ON b.id = d.blob WHERE d.content = ? AND d.repository = ? ORDER BY d.blob"
+)
 _RECORD_PULL = (
-    "UPDATE manifests SET pulled_ms = max(pulled_ms, ?) WHERE repository = (SELECT id FROM repositories WHERE name = ?)"
+    "SET pulled_ms = max(pulled_ms, ?) WHERE repository = (SELECT id FROM repositories WHERE name = ?)"
     " AND content = (SELECT id FROM contents WHERE digest = ?)"
 )
 
@@ -114,42 +122,38 @@ def remove_images(ctx: ApplyContext, command: RemoveImages) -> CommandResult:
             remover.remove_if_unused(step.digest, manifest)
         elif (tag := remover.find_tag(step.tag, step.digest)) and tag.mod_index <= command.planned_index:
             subject = attachment_subject(tag.name)
-            has_subject = subject and remover.find(subject.packed)
+            has_subject = subject and subject != step.digest and remover.find(subject.packed)
             if not (has_subject or remover.is_protected(step.tag) or remover.is_pinned(step.digest)):
+                ctx.write(_REMEMBER_TAG, step.digest.packed, ctx.proposed_ms, repository, tag.name)
                 remover.remove_tag(tag)
     return ctx.done(ctx.index)
 
 
 def purge_images(ctx: ApplyContext, command: PurgeImages) -> CommandResult:
-    """Permanently delete the listed tags and manifests, and unlink the listed blobs that nothing references then."""
+    """Permanently delete the listed tags and manifests, with their blobs and the listed ones if nothing uses them."""
     repository = find_repository(ctx, command.repository)
     if repository is None:
         return ctx.done(0)
-    remover = _Remover(ctx, repository, command.repository, PURGE_REASON)
+    remover, blobs = _Remover(ctx, repository, command.repository, PURGE_REASON), [*command.blobs]
     for step in command.steps:
-        if step.tag is None:
-            _purge_manifest(ctx, remover, (repository, command.repository), step)
-        elif (tag := remover.find_tag(step.tag, step.digest)) and (command.force or not remover.is_protected(step.tag)):
-            remover.remove_tag(tag)
-    for digest in command.blobs:
+        if step.tag:
+            tag = remover.find_tag(step.tag, step.digest)
+            if tag and (command.force or not remover.is_protected(step.tag)):
+                remover.remove_tag(tag)
+            continue
+        if (manifest := remover.find(step.digest.packed)) and not remover.is_referenced(step.digest, manifest):
+            remover.remove_manifest(step.digest, manifest)
+        if not command.delete_only and (content := find_content(ctx, step.digest)):
+            blobs += [Digest.from_bytes(packed) for (packed,) in ctx.rows(_DELETED_BLOBS, content[0], repository)]
+            if manifests.expire_deleted(ctx, repository, content[0]):
+                events.record(ctx, EventType.MANIFEST_PURGED, command.repository, digest=step.digest)
+    for digest in dict.fromkeys(blobs):
         for (blob,) in ctx.rows(_UNUSED_LINK, repository, digest.packed):
             ctx.write("DELETE FROM links WHERE repository = ? AND blob = ?", repository, blob)
             gc.unmark(ctx, repository, [blob])
             tombstones.add(ctx, repository, tombstones.LINK, digest.packed)
             events.record(ctx, EventType.BLOB_PURGED, command.repository, digest=digest)
     return ctx.done(ctx.index)
-
-
-def _purge_manifest(
-    ctx: ApplyContext, remover: _Remover, repository: tuple[int, RepositoryName], step: RemovalStep
-) -> None:
-    if manifest := remover.find(step.digest.packed):
-        if remover.is_referenced(step.digest, manifest):
-            return
-        remover.remove_manifest(step.digest, manifest)
-    content = find_content(ctx, step.digest)
-    if content and manifests.expire_deleted(ctx, repository[0], content[0]):
-        events.record(ctx, EventType.MANIFEST_PURGED, repository[1], digest=step.digest)
 
 
 def remove_attachments(ctx: ApplyContext, repository: int, content: int) -> int:
@@ -169,6 +173,8 @@ def remove_attachments(ctx: ApplyContext, repository: int, content: int) -> int:
 
 
 def record_pulls(ctx: ApplyContext, command: RecordPulls) -> CommandResult:
-    """Advance the last-pull times of the manifests that still exist."""
-    ctx.write_many(_RECORD_PULL, [(pull.time_ms, pull.repository.value, pull.digest.packed) for pull in command.pulls])
+    """Advance the last-pull times of the manifests that exist or can be restored."""
+    rows = [(pull.time_ms, pull.repository.value, pull.digest.packed) for pull in command.pulls]
+    ctx.write_many(f"UPDATE manifests {_RECORD_PULL}", rows)
+    ctx.write_many(f"UPDATE deleted_manifests {_RECORD_PULL}", rows)
     return ctx.done(0)

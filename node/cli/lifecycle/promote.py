@@ -47,7 +47,7 @@ def promote(
         show_json(result)
         return
     rows = [
-        row_of(image, tag=each and each.name, previous=each and each.previous)
+        row_of(image, tag=each and each.name, digest=image.digest[:19], previous=each and (each.previous or "")[:19])
         for image in result.images
         for each in image.tags or (None,)
     ]

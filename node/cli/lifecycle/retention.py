@@ -10,7 +10,7 @@ from typing import Literal
 import click
 
 from node.access import ALL_REPOSITORIES
-from node.cli.client import SLOW_TIMEOUT_SECONDS, ApiClient, parse_image, pass_client
+from node.cli.client import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, parse_image, pass_client
 from node.cli.output import json_option, row_of, show_json, show_table, warn
 from node.cli.replication import parse_duration
 from node.features.retention import api, pins
@@ -45,7 +45,8 @@ def retention() -> None:
 def preview(client: ApiClient, repositories: str, removed_only: bool, limit: int, as_json: bool) -> None:
     """Show what a run would remove and keep, and why.
 
-    A row without a tag is a manifest: an untagged image, a child of an index, or a signature.
+    A row without a tag is a manifest: an untagged image, a child of an index, or a signature. --json has
+    the full digests.
 
     \b
     Examples:
@@ -124,7 +125,7 @@ def history(client: ApiClient, as_json: bool) -> None:
         show_json({"items": items})
     else:
         rows = [row_of(each, held=", ".join(held.repository for held in each.held)) for each in items]
-        show_table(["id", "started", "actor", "tags", "manifests", "finished", "held"], rows)
+        show_table(["id", "started", "actor", "tags", "manifests", "finished", "undone", "held"], rows)
 
 
 @retention.command("undo")
@@ -150,7 +151,7 @@ def undo(client: ApiClient, run_id: int, repositories: str, as_json: bool) -> No
     else:
         click.echo(f"restored {_counts(result.tags, result.manifests)}")
     if result.skipped:
-        warn(f"{result.skipped} tags and manifests were not restored, because they exist again or have expired")
+        warn(f"skipped {format_count(result.skipped, 'item')} that already exist or are beyond the rollback window")
 
 
 @click.group("pin")
@@ -176,18 +177,28 @@ def add_pins(client: ApiClient, images: tuple[str, ...], seconds: float, reason:
     """Pin images, or renew your pins on them.
 
     REF is REPOSITORY:TAG or REPOSITORY@DIGEST. A pin protects the image that the tag points to now, with its tags,
-    children and signatures.
+    children and signatures. If some images cannot be pinned, the others still are, and the exit code is 1.
 
     \b
     Example:
       meridian pin add team/app:ci-118 --for 7d --reason "runs in production"
     """
     parsed = [pins.PinnedImage(*map(str, parse_image(each))) for each in images]
-    client.timeout, items = SLOW_TIMEOUT_SECONDS, list[pins.PinRecord]()
+    client.timeout, items, problems = SLOW_TIMEOUT_SECONDS, list[pins.PinRecord](), list[str]()
     for start in range(0, len(parsed), MAX_IMAGES_PER_REQUEST):
         request = pins.PinRequest(tuple(parsed[start : start + MAX_IMAGES_PER_REQUEST]), round(seconds), reason)
-        items += client.call(pins.pin_images, request).items
+        try:
+            result = client.call(pins.pin_images, request)
+            items, problems = [*items, *result.items], [*problems, *result.problems]
+        except ApiError as error:
+            if len(parsed) <= MAX_IMAGES_PER_REQUEST:
+                raise
+            problems.append(error.message)
     _show_pins(items, as_json=as_json)
+    for problem in problems:
+        warn(problem)
+    if problems:
+        raise click.ClickException("some images were not pinned")
 
 
 @pin.command("list")

@@ -16,6 +16,7 @@ from node.features.history import events, rollback
 from node.features.promotion.api import ImagePair, PromotionRequest, promote_images
 from node.features.replication import api as replication
 from node.features.replication.api import ImageQuery
+from node.features.retention.pins import PinQuery, list_pins
 from node.features.rules.api import RulesQuery, get_repository_rules
 from node.units import format_count
 
@@ -45,6 +46,8 @@ async def show_image(view: View) -> Response:
         shown = await call(images.describe_image, ImageQuery(repository, child.digest))
     status = await view.soon(call(replication.get_image, ImageQuery(repository, image.summary.digest)))
     copies = copies_by_region(status) if status else None
+    pins = (await call(list_pins, PinQuery(repository))).items
+    values["pins"] = [each for each in pins if each.digest == image.summary.digest][:HISTORY_LENGTH]
     return view.render("image", image=image, shown=shown, history=history, copies=copies, **values)
 
 

@@ -121,7 +121,7 @@ def _describe(txn: ReadTxn, image: Promotion, plan: PromotionPlan, new_tags: dic
         digest=str(image.digest),
         tags=tuple(PromotedTag(tag.value, str(old) if (old := digest_of(tag)) else None) for tag in image.tags),
         manifests=len(plan.manifests),
-        attachments=len(attached - {image.digest}),
+        attachments=sum(each.digest in attached and each.digest != image.digest for each in plan.manifests),
         warnings=tuple(warnings),
     )
 

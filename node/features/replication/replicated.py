@@ -26,6 +26,7 @@ from consensus.system import clock
 from node.cluster.inventory_db import InventoryReader
 from node.controllers import Controller, ControllerContext
 from node.errors import RegistryError
+from replication.placement.rules import denied_regions
 from replication.stores import StoreError
 
 INTERVAL_SECONDS = 1.0
@@ -121,7 +122,9 @@ class ReplicatedImageTracker:
 
     def _examine_image(self, txn: ReadTxn, inventory: InventoryReader, image: _Image) -> None:
         rows = [row for row in txn.rows(_TAGS, *image, self._mark) if not attachment_subject(row[1])]
-        if not rows or len(found := txn.rows(_BLOBS, *image, MAX_BLOBS + 1)) > MAX_BLOBS:
+        if not rows or self._local.region in denied_regions(txn.policy().policy, rows[0][0]):
+            return
+        if len(found := txn.rows(_BLOBS, *image, MAX_BLOBS + 1)) > MAX_BLOBS:
             return
         blobs = list({Digest.from_bytes(packed) for (packed,) in found if packed})
         if missing := set(blobs) - self._listed(txn, inventory, blobs):

@@ -31,7 +31,7 @@ from node.schemas.replication import Schema
 MAX_ROWS = 250_000
 
 _Repositories = Annotated[globs.RepositoryGlob, Meta(description="A glob that limits the repositories.")]
-_CONFIRM = "Check the preview, and confirm the run with `meridian retention run --yes`"
+_CONFIRM = "Check the preview, and confirm the run with --yes"
 _REMOVALS = (
     "SELECT cursor, repository, tag, digest FROM events WHERE cursor > ? AND detail = ? ORDER BY cursor LIMIT 2000"
 )
@@ -137,9 +137,9 @@ async def undo_retention_run(services: Services, request: UndoRequest) -> UndoRe
     await services.read(require_version)
     first_cursor = await services.read(events.latest_cursor) + 1
     is_wanted = partial(_is_wanted, services, request.repositories, (Action.PULL, Action.PUSH, Action.DELETE))
-    cursor, total, reason = request.run - 1, 0, f"undo of {runs.reason_of(request.run)}"
+    cursor, found, total, reason = request.run - 1, 0, 0, f"undo of {runs.reason_of(request.run)}"
     while rows := await services.local.read(partial(_removals, request.run, cursor)):
-        cursor = rows[-1][0]
+        cursor, found = rows[-1][0], found + len(rows)
         for name, group in groupby((row for row in rows if is_wanted(row[1])), key=lambda row: row[1]):
             steps = [RemovalStep(Tag(tag) if tag else None, Digest.from_bytes(packed)) for _, _, tag, packed in group]
             total += len(steps)
@@ -149,7 +149,9 @@ async def undo_retention_run(services: Services, request: UndoRequest) -> UndoRe
                 await propose(services.proposer, RestoreImages(RepositoryName(name), batch, reason, sparse))
                 await throttle(started)
     if not total:
-        raise NotFound(f"retention run {request.run} removed nothing from the repositories that you may restore")
+        raise NotFound(f"retention run {request.run} not found, or it removed nothing that you may restore")
+    if total == found:
+        await runs.mark_undone(services.proposer, services.local.read, request.run)
     counts = await services.local.read(partial(runs.count_events, first_cursor, reason))
     tags, manifests = counts.get(events.EventType.TAG_SET, 0), counts.get(events.EventType.MANIFEST_RESTORED, 0)
     return UndoResult(tags, manifests, max(total - tags - manifests, 0))

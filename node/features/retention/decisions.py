@@ -65,6 +65,9 @@ class Decisions:
         self._kept: dict[Item, str] = {}
         self._reasons: dict[Item, str] = {}
         self._pull_seconds: dict[Item, int] = {}  # The last-pull rule that a removed item passes on to its children.
+        # An image that loses its last tag is left to the policies for untagged images while they would keep it.
+        expiring = (each for each in circumstances.policies.values() if each.remove_untagged_after_seconds)
+        self._untagged_pull_seconds = max((each.keep_pulled_within_seconds or 0 for each in expiring), default=0)
         self._decide_tags()
         for item in (*graph.tags, *graph.manifests):
             if item not in graph.referenced_by and (isinstance(item, bytes) or item in graph.subjects):
@@ -92,9 +95,9 @@ class Decisions:
         self._kept |= {tag.name: _CHANGED for tag in tags if tag.changed_index > given.index}
         candidates = [tag for tag in tags if tag.name not in self._kept]
         for name, policy in given.policies.items():
-            for tag in candidates if policy.keep_tags else ():
-                if globs.matches(policy.keep_tags, tag.name):
-                    self._kept.setdefault(tag.name, f"policy {name}: matches keep_tags")
+            for each in graph.tags if policy.keep_tags else ():
+                if globs.matches(policy.keep_tags, each):
+                    self._kept.setdefault(each, f"policy {name}: matches keep_tags")
             if policy.selects_tags:
                 self._apply(name, policy, [tag for tag in candidates if globs.matches(policy.tags, tag.name)])
         for tag in candidates:
@@ -147,17 +150,20 @@ class Decisions:
             reason = f"policy {name}: {state} for {format_duration(max(given.now_ms - used_ms, 0) / 1000)}"
             if subject and not deleted_ms and given.is_stored(subject):
                 keep = "attached to an image in another repository"
+            elif isinstance(item, str) and not globs.matches(given.policies[name].tags, item):
+                keep = "no policy selects this tag"
             elif not any(limit and each in given.active for each, limit in limits.items()):
                 keep = f"{state}, and no policy sets remove_untagged_after_seconds"
             elif self._is_within(used_ms, limits[name]):
-                keep = f"{reason} only"
+                keep = f"{reason}, which is less than {format_duration(limits[name])}"
         self._settle(item, keep or self._protection(stored.digest, seconds), reason, seconds)
 
     def _decide_dependent(self, item: Item) -> bool:
         """Decide about an item to which only removed items refer, and return whether it is removed."""
         graph, sources = self._graph, self._graph.referenced_by[item]
         manifest = graph.manifests[graph.tags[item].digest if isinstance(item, str) else item]
-        seconds = 0 if item in graph.subjects else max(self._pull_seconds[each] for each in sources)
+        inherited = max(self._untagged_pull_seconds, *(self._pull_seconds[each] for each in sources))
+        seconds = 0 if item in graph.subjects else inherited
         keep = self._protection(manifest.digest, seconds)
         if manifest.repushed_ms > self._given.now_ms - PUSH_GRACE_MS and item not in graph.subjects:
             stored = (graph.tags[each] if isinstance(each, str) else graph.manifests[each] for each in sources)
@@ -168,7 +174,7 @@ class Decisions:
     def _settle(self, item: Item, keep: str, removal: str, pull_seconds: int) -> bool:
         if isinstance(item, str) and self._graph.tags[item].changed_index > self._given.index:
             keep = _CHANGED
-        if keep:
+        if keep := self._kept.get(item, keep):
             self._kept[item] = keep
         else:
             self._reasons[item], self._pull_seconds[item] = removal, pull_seconds
@@ -228,12 +234,13 @@ def _version_rule(policy: RetentionPolicy, versions: Sequence[Version]) -> Calla
             numbers[release[:depth]].add(release[depth])
         lowest = {prefix: min(sorted(each, reverse=True)[:count]) for prefix, each in numbers.items()}
         kept = {release for release in kept if release[depth] >= lowest[release[:depth]]}
-    highest, kept_majors = {release[0]: release for release in sorted(releases)}, {release[0] for release in kept}
-    top_major = max(highest, default=-1)
+    highest = {release[0]: release for release in sorted(releases)}
+    is_limited = policy.keep_majors is not None and len(highest) >= policy.keep_majors
+    lowest_major = min(kept)[0] if is_limited else 0
 
     def is_kept(version: Version) -> bool:
-        is_upcoming = version.major in kept_majors and version[:3] > highest[version.major]
-        return version[:3] in kept or is_upcoming or version.major > top_major
+        is_ahead = version.major not in highest or version[:3] > highest[version.major]
+        return version[:3] in kept or (is_ahead and version.major >= lowest_major)
 
     return is_kept
 

@@ -34,6 +34,10 @@ _DELETED = (
     "SELECT c.digest, c.id, d.subject, d.artifact_type, d.time_ms, d.children FROM deleted_manifests d"
     " CROSS JOIN contents c ON c.id = d.content WHERE d.repository = ? ORDER BY d.content"
 )
+_REPLACED_ATTACHMENTS = (
+    "SELECT DISTINCT tag, previous FROM events WHERE repository = (SELECT name FROM repositories WHERE id = ?)"
+    " AND tag <> '' AND tag > 'sha256-' AND tag < 'sha256.' AND type = 'tag.set' AND previous <> x''"
+)
 _DELETED_ATTACHMENTS = (
     "SELECT c.digest, a.digest FROM deleted_attachments a CROSS JOIN contents c ON c.id = a.content"
     " WHERE a.repository = ? AND a.tag <> ''"
@@ -82,7 +86,9 @@ class ImageGraph:
                 children += [(row[0], child) for child in msgpack.unpackb(packed_children)]
             attached = txn.query(_DELETED_ATTACHMENTS, repository)
         self.subjects: dict[Item, bytes] = {key: each.subject for key, each in self.manifests.items() if each.subject}
-        self.subjects |= {name: subject.packed for name in self.tags if (subject := attachment_subject(name))}
+        for tag in self.tags.values():
+            if (subject := attachment_subject(tag.name)) and subject.packed != tag.digest:
+                self.subjects[tag.name] = subject.packed
         self.parents: defaultdict[bytes, list[bytes]] = defaultdict(list)
         for parent, child in children:
             self.parents[child].append(parent)
@@ -90,6 +96,11 @@ class ImageGraph:
         self._references: dict[Item, list[Item]] = {}
         self._add((tag.name, tag.digest) for tag in self.tags.values())
         self._add(children + attached)
+        # A client that adds a signature moves the tag `sha256-<hex>.sig`. The former target is still an attachment.
+        for name, previous in txn.query(_REPLACED_ATTACHMENTS, repository):
+            subject = attachment_subject(name)
+            if subject and subject.packed != previous and previous not in self.referenced_by:
+                self.subjects.setdefault(previous, subject.packed)
         self._add((subject, item) for item, subject in self.subjects.items() if subject in self.manifests)
 
     def cascade(self, roots: Iterable[Item], may_remove: Callable[[Item], bool]) -> Iterator[Item]:

@@ -17,10 +17,10 @@ from consensus.model.history import DAY_SECONDS
 from consensus.model.names import Digest, RepositoryName, parse_reference
 from consensus.model.rules import PIN_KIND, Pin
 from consensus.state.commands import MAX_TIME_MS, ResourceWrite, WriteResources
-from consensus.state.resources import StoredResource, get_resource, list_resources
+from consensus.state.resources import StoredResource, get_resource
 from consensus.state.view import ReadTxn
 from consensus.system import clock
-from node.access import ALL_REPOSITORIES, Action
+from node.access import ALL_REPOSITORIES, Action, Caller
 from node.errors import Conflict, NotFound
 from node.features.catalog.search import read_in_background
 from node.features.retention.kinds import PIN, require_version
@@ -32,6 +32,7 @@ from node.telemetry.logs import timestamp
 
 MAX_PINS_PER_PRINCIPAL = 2000  # For callers without the permission manage, so that one cannot use up all pins.
 MAX_DELETIONS = 1000
+_PINS = "SELECT kind, name, spec, version, owner, time_ms, actor FROM resources WHERE kind = ? AND instr(spec, ?)"
 _PREFIX = "auto-"  # Of the names of the pins that these operations create. Only those are deleted when they expire.
 
 
@@ -73,23 +74,29 @@ class PinRecord(Schema, frozen=True):
     actor: str
 
 
+class PinResult(Schema, frozen=True):
+    """The pins that were created or renewed, and the reason for each image that could not be pinned."""
+
+    items: tuple[PinRecord, ...]
+    problems: tuple[str, ...]
+
+
 @operation("POST", "/pins", Action.PUSH, NotFound, Conflict, delegated=Action.PUSH)
-async def pin_images(services: Services, request: PinRequest) -> Page[PinRecord]:
+async def pin_images(services: Services, request: PinRequest) -> PinResult:
     """Protect images from retention policies until a time. The caller needs the permissions pull and push on them.
 
-    Each principal has its own pin on an image, and pinning it again sets the new expiry.
+    Each principal has its own pin on an image, and pinning it again sets the new expiry. An image that is missing or
+    forbidden does not keep the others from being pinned. The request fails only if that is true of all images.
     """
-    caller = services.caller
-    for image in request.images:
-        for action in (Action.PULL, Action.PUSH):
-            caller.authorize(action, RepositoryName.parse(image.repository).value)
+    caller, pins = services.caller, dict[str, Pin]()
     expires = datetime.fromtimestamp((clock.wall_ms() + 999) // 1000 + request.seconds, UTC)
-    pins = {
-        _PREFIX + hashlib.sha256(f"{caller.name} {image.repository} {digest}".encode()).hexdigest()[:24]: Pin(
-            repository=image.repository, digest=str(digest), expires=expires, reason=request.reason
-        )
-        for image, digest in zip(request.images, await services.read(partial(_resolve, request.images)), strict=True)
-    }
+    resolved = await services.read(partial(_resolve, caller, request.images))
+    for image, digest in zip(request.images, resolved, strict=True):
+        if isinstance(digest, Digest):
+            name = _PREFIX + hashlib.sha256(f"{caller.name} {image.repository} {digest}".encode()).hexdigest()[:24]
+            pins[name] = Pin(repository=image.repository, digest=str(digest), expires=expires, reason=request.reason)
+    if not pins and isinstance(resolved[0], Exception):
+        raise resolved[0]
     actors = await read_in_background(services, _actors) | dict.fromkeys(pins, caller.name)
     if len(actors) > PIN.max_count:
         raise Conflict(f"a cluster can have at most {PIN.max_count} pins; remove some with `meridian pin remove`")
@@ -98,8 +105,10 @@ async def pin_images(services: Services, request: PinRequest) -> Page[PinRecord]
     writes = tuple(ResourceWrite(PIN_KIND, name, msgspec.json.encode(pin)) for name, pin in pins.items())
     await services.proposer.propose(WriteResources(writes))
     # A run may have removed an image just before its pin took effect.
-    await services.read(partial(_resolve, [PinnedImage(pin.repository, pin.digest) for pin in pins.values()]))
-    return Page(items=tuple(_record(name, pin, caller.name) for name, pin in pins.items()), next=None)
+    pinned = [PinnedImage(pin.repository, pin.digest) for pin in pins.values()]
+    resolved += await services.read(partial(_resolve, caller, pinned))
+    problems = tuple(str(each) for each in resolved if isinstance(each, Exception))
+    return PinResult(tuple(_record(name, pin, caller.name) for name, pin in pins.items()), problems)
 
 
 @operation("GET", "/pins", Action.PULL, delegated=Action.PULL)
@@ -107,7 +116,10 @@ async def list_pins(services: Services, query: PinQuery) -> Page[PinRecord]:
     """List the pins in the repositories that the caller may pull, in one page. Some of them may have expired."""
 
     def read(txn: ReadTxn) -> list[PinRecord]:
-        records = (_record(stored.name, pin, stored.actor) for stored, pin in _pins(txn))
+        records = (
+            _record(stored.name, pin, stored.actor)
+            for stored, pin in _pins(txn, globs.literal_prefix(query.repositories))
+        )
         matching = (each for each in records if globs.matches((query.repositories,), each.repository))
         visible = (each for each in matching if services.caller.allows(Action.PULL, each.repository))
         return sorted(visible, key=lambda each: (each.repository, each.digest, each.name))
@@ -136,23 +148,28 @@ def expired_pins(now_ms: int, txn: ReadTxn) -> WriteResources | None:
     return WriteResources(writes) if writes else None
 
 
-def _resolve(images: Sequence[PinnedImage], txn: ReadTxn) -> list[Digest]:
+def _resolve(caller: Caller, images: Sequence[PinnedImage], txn: ReadTxn) -> list[Digest | Exception]:
     require_version(txn)
-    digests = []
+    results: list[Digest | Exception] = []
     for image in images:
-        view = txn.resolve(RepositoryName.parse(image.repository), parse_reference(image.reference))
-        if view is None:
-            raise NotFound(f"image {image.reference} not found in repository {image.repository}")
-        digests.append(view.digest)
-    return digests
+        repository, reference = RepositoryName.parse(image.repository), parse_reference(image.reference)
+        if lacking := [each for each in (Action.PULL, Action.PUSH) if not caller.allows(each, repository.value)]:
+            results.append(caller.denial(lacking[0], repository.value))
+        elif view := txn.resolve(repository, reference):
+            results.append(view.digest)
+        else:
+            results.append(NotFound(f"image {reference} not found in repository {repository}"))
+    return results
 
 
 def _actors(txn: ReadTxn) -> dict[str, str]:
     return dict(txn.query("SELECT name, actor FROM resources WHERE kind = ?", PIN_KIND))
 
 
-def _pins(txn: ReadTxn) -> list[tuple[StoredResource, Pin]]:
-    return [(stored, msgspec.json.decode(stored.spec, type=Pin)) for stored in list_resources(txn, PIN_KIND)]
+def _pins(txn: ReadTxn, text: str = "") -> list[tuple[StoredResource, Pin]]:
+    """Return the pins whose stored spec contains a text."""
+    rows = txn.query(_PINS, PIN_KIND, b'"' + text.encode())
+    return [(StoredResource(*row), msgspec.json.decode(row[2], type=Pin)) for row in rows]
 
 
 def _record(name: str, pin: Pin, actor: str) -> PinRecord:

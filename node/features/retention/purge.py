@@ -90,7 +90,8 @@ class PurgeResult(Schema, frozen=True):
 
 class _Purge(NamedTuple):
     content: PurgedContent
-    steps: list[RemovalStep]
+    deletions: list[RemovalStep]
+    expiries: list[RemovalStep]
     shared: list[Digest]  # The blobs that other manifests of the repository need.
 
 
@@ -113,18 +114,19 @@ async def purge_digest(services: Services, request: PurgeRequest) -> PurgeResult
         if immutable and not request.force:
             raise Conflict(f"cannot purge {request.digest}: {immutable[0]} is immutable. Use `meridian purge --force`")
         for purge in purges:
-            await _apply(services, purge, force=request.force)
+            await _apply(services, purge, Digest.parse(request.digest), force=request.force)
         purges, _ = await read_in_background(services, partial(_plan, request))  # A client may have pushed meanwhile.
     raise Conflict(f"clients keep pushing {request.digest}; revoke their access and purge it again")
 
 
-async def _apply(services: Services, purge: _Purge, *, force: bool) -> None:
-    repository, blobs = RepositoryName(purge.content.repository), [*map(Digest.parse, purge.content.blobs)]
-    for start in range(0, len(purge.steps), BATCH_STEPS):
-        steps = tuple(purge.steps[start : start + BATCH_STEPS])
-        await propose(services.proposer, PurgeImages(repository, steps, (), force))
-    for start in range(0, len(blobs), BATCH_STEPS):
-        await propose(services.proposer, PurgeImages(repository, (), tuple(blobs[start : start + BATCH_STEPS])))
+async def _apply(services: Services, purge: _Purge, digest: Digest, *, force: bool) -> None:
+    """Delete the images, and then forget them and their blobs. The digest goes last, so a retry finds what remains."""
+    repository = RepositoryName(purge.content.repository)
+    for steps, delete_only in ((purge.deletions, True), (purge.expiries, False)):
+        for start in range(0, len(steps), BATCH_STEPS):
+            batch = tuple(steps[start : start + BATCH_STEPS])
+            await propose(services.proposer, PurgeImages(repository, batch, (), force, delete_only))
+    await propose(services.proposer, PurgeImages(repository, (), (digest,)))
     metrics().lifecycle.purged_manifests.inc(len(purge.content.manifests))
 
 
@@ -148,16 +150,16 @@ def _plan_repository(txn: ReadTxn, repository: int, name: str, digest: Digest) -
     graph = ImageGraph(txn, repository, with_deleted=True)
     users = {content for (content,) in txn.query(_USERS, repository, digest.packed)}
     pending = [key for key, each in graph.manifests.items() if key == digest.packed or each.content in users]
-    containing: dict[Item, None] = {}
+    containing: dict[bytes, list[bytes]] = {}  # The manifests that contain the digest, each with its parents.
     while pending:
         if (key := pending.pop()) not in containing:
-            containing[key] = None
+            containing[key] = graph.parents[key]
             pending += graph.parents[key]
-    roots = [*(tag.name for tag in graph.tags.values() if tag.digest in containing), *containing]
-    removed = dict.fromkeys(graph.cascade(roots, lambda _: True))
+    roots = [*TopologicalSorter(containing).static_order()]
+    root_tags = [tag.name for tag in graph.tags.values() if tag.digest in containing]
+    removed = [*graph.cascade([*root_tags, *roots], lambda _: True)]
     tags = sorted(item for item in removed if isinstance(item, str))
-    parents = {item: graph.parents[item] for item in removed if isinstance(item, bytes)}
-    manifests = [*TopologicalSorter(parents).static_order()]
+    manifests = [*(item for item in reversed(removed) if isinstance(item, bytes) and item not in containing), *roots]
     contents = msgspec.json.encode([graph.manifests[key].content for key in manifests]).decode()
     is_unused = {Digest.from_bytes(packed): bool(flag) for packed, flag in txn.query(_BLOBS, repository, contents)}
     is_unused |= {digest: True} if txn.blob(RepositoryName(name), digest) else {}
@@ -168,6 +170,11 @@ def _plan_repository(txn: ReadTxn, repository: int, name: str, digest: Digest) -
         manifests=tuple(str(Digest.from_bytes(key)) for key in manifests),
         blobs=tuple(str(blob) for blob, flag in is_unused.items() if flag),
     )
-    steps = [RemovalStep(Tag(tag), Digest.from_bytes(graph.tags[tag].digest)) for tag in tags]
-    steps += [RemovalStep(None, Digest.from_bytes(key)) for key in manifests]
-    return _Purge(content, steps, [blob for blob, flag in is_unused.items() if not flag])
+    shared = [blob for blob, flag in is_unused.items() if not flag]
+    return _Purge(content, [_step(graph, each) for each in removed], [_step(graph, each) for each in manifests], shared)
+
+
+def _step(graph: ImageGraph, item: Item) -> RemovalStep:
+    if isinstance(item, str):
+        return RemovalStep(Tag(item), Digest.from_bytes(graph.tags[item].digest))
+    return RemovalStep(None, Digest.from_bytes(item))

@@ -18,7 +18,6 @@ from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.proposer import Proposer, current_actor
 from consensus.state import events
 from consensus.state.commands import RemovalStep, RemoveImages, ResourceWrite, ResultStatus, WriteResources
-from consensus.state.history import RETENTION_REASON
 from consensus.state.resources import list_resources
 from consensus.state.view import ReadTxn
 from consensus.system import clock
@@ -50,6 +49,7 @@ class RetentionRun(Schema, frozen=True):
         held_policies: The policies that apply to any such repository.
         unknown_regions: The regions that had not reported their pulls, so that last-pull rules removed nothing.
         finished: Whether the run has ended. It stays false if the run was interrupted.
+        undone: Whether the run has been undone in all of its repositories.
     """
 
     id: int | None
@@ -63,6 +63,7 @@ class RetentionRun(Schema, frozen=True):
     held_policies: tuple[str, ...] = ()
     unknown_regions: tuple[str, ...] = ()
     finished: bool = False
+    undone: bool = False
 
 
 class Selection(NamedTuple):
@@ -158,7 +159,7 @@ async def execute(
 
 def reason_of(run_id: int) -> str:
     """Return the detail of a run's events. None of them has a cursor below the run's id."""
-    return f"{RETENTION_REASON} {run_id}"
+    return f"retention run {run_id}"
 
 
 def count_events(first_cursor: int, detail: str, txn: ReadTxn) -> dict[str, int]:
@@ -170,6 +171,13 @@ def count_events(first_cursor: int, detail: str, txn: ReadTxn) -> dict[str, int]
 def recorded_runs(txn: ReadTxn) -> list[RetentionRun]:
     """Return the records of the last runs, newest first."""
     return [msgspec.json.decode(each.spec, type=RetentionRun) for each in reversed(list_resources(txn, RUN_KIND))]
+
+
+async def mark_undone(proposer: Proposer, read: BackgroundReader, run_id: int) -> None:
+    """Update the record of a run, if it is still kept."""
+    for run in await read(recorded_runs):
+        if run.id == run_id:
+            await _record(proposer, read, replace(run, undone=True), expected=None)
 
 
 async def _record(proposer: Proposer, read: BackgroundReader, run: RetentionRun, expected: int | None) -> bool:

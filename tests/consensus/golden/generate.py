@@ -254,7 +254,7 @@ def _write_rules(log: LogWriter) -> None:
     log.refuse(c.DeleteManifest(PROD, small), "delete")
     log.propose(_rule("Quota", repositories=[*scope, BASE.value, CI.value]))
     log.propose(too_large)
-    log.propose(c.PurgeImages(PROD, (c.RemovalStep(STABLE, small),), ()))
+    log.propose(c.PurgeImages(PROD, (c.RemovalStep(STABLE, small),), (), delete_only=True))
     log.propose(c.PurgeImages(PROD, (c.RemovalStep(STABLE, small), c.RemovalStep(None, small)), (), force=True))
 
 

@@ -100,7 +100,7 @@ def test_parallel_pushes_never_exceed_a_quota(regions: IsolatedRegions, tmp_path
 @pytest.mark.parametrize(
     ("kind", "name", "spec", "message"),
     [
-        ("TagNamingRule", "named", {"allow": ["ci-*"]}, "TagNamingRule named allows only ci-"),
+        ("TagNamingRule", "named", {"allow": ["ci-*"]}, "TagNamingRule named allows only"),
         ("Quota", "full", {"max_bytes": 0}, "quota full exceeded"),
         ("Quota", "small", {"max_bytes": MIB}, "quota small exceeded"),
     ],

@@ -20,9 +20,9 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(500)]
 
-OLD_RELEASE, OLD_VERSION = "0.5.1", 5
+OLD_RELEASE, OLD_VERSION = "0.6.1", 6
 MEMBERS = ("eu", "us", "ap")
-NEW_ROLE = {"resources": [document("Role", "driller", {"actions": ["drill"]})]}
+NEW_KIND = {"resources": [document("Quota", "all", {"repositories": ["**"]})]}
 
 
 def install(build: Path | None, node: NodeProcess, load: RegistryLoad) -> None:
@@ -51,8 +51,8 @@ def test_releases_work_together_and_new_features_wait_for_the_last_member(tmp_pa
         eventually(lambda: call(eu, "GET", "/cluster/version")["cluster_version"] == OLD_VERSION)
         with RegistryLoad([node.address for node in nodes]) as load:
             install(None, eu, load)
-            refused = retry_on_503(lambda: eu.api("/apply", NEW_ROLE))
-            assert f"drill needs cluster version {OLD_VERSION + 1}" in refused.text
+            refused = retry_on_503(lambda: eu.api("/apply", NEW_KIND))
+            assert f"needs cluster version {OLD_VERSION + 1}" in refused.text
             eventually(lambda: reaches_all(eu) and reaches_all(us))  # Each release decodes the replies of the other.
             install(old_build, eu, load)
             for node in (us, ap, eu):
@@ -61,4 +61,5 @@ def test_releases_work_together_and_new_features_wait_for_the_last_member(tmp_pa
             load.wait_for_progress()
         assert not load.failures
         assert call(ap, "GET", "/cluster/version")["cluster_version"] == MAX_CLUSTER_VERSION
-        retry_on_503(lambda: ap.api("/apply", NEW_ROLE)).raise_for_status()
+        retry_on_503(lambda: ap.api("/apply", NEW_KIND)).raise_for_status()
+        assert call(us, "GET", "/quotas")["items"][0]["tags"] > 0  # It counts what the old release has stored.

@@ -57,11 +57,12 @@ async def test_index_is_copied_with_children_and_attachments(api: ManagedNode) -
 
 async def test_different_signature_tag_in_the_target_is_kept_with_a_warning(api: ManagedNode) -> None:
     tag = f"{(await api.node.push_image('stage/app', 'v1')).replace(':', '-')}.sig"
-    await api.node.push_image("stage/app", tag, "stage")
+    unused = await api.node.push_image("stage/app", tag, "stage")
     kept = await api.node.push_image("prod/app", tag, "prod")
     (warning,) = (await promote(api, "stage/app:v1 prod/app")).json()["images"][0]["warnings"]
     assert f"prod/app:{tag} already has other content" in warning
     assert await digest_at(api, "prod/app", tag) == kept
+    assert (await api.node.client.head(f"/v2/prod/app/manifests/{unused}")).status_code == 404
 
 
 PROD = {"repositories": ["prod/**"]}
@@ -76,7 +77,7 @@ PROD = {"repositories": ["prod/**"]}
         ("stage/b:v2 prod/b", None, 404, "v2 not found"),
         (f"stage/b:v1@sha256:{'0' * 64} prod/b", None, 409, "stage/b:v1 points to"),
         ("stage/b:v1 prod/b:old", ("ImmutabilityRule", PROD), 409, "prod/b:old is immutable"),
-        ("stage/b:v1 prod/b:x", ("TagNamingRule", PROD | {"allow": ["v*"]}), 409, "allows only v*"),
+        ("stage/b:v1 prod/b:x", ("TagNamingRule", PROD | {"allow": ["v*"]}), 409, 'allows only "v*"'),
         ("stage/b:v1 prod/b", ("Quota", PROD | {"max_tags": 2}), 409, "needs at least 2 tags more"),
         ("stage/b:v1 prod/b", ("ResidencyRule", {"repositories": ["stage/b"], "regions": ["us"]}), 409, "out of us"),
     ],

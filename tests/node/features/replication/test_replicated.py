@@ -22,7 +22,7 @@ from node.features.replication import replicated
 from tests.support.content import typed_digest
 from tests.support.gateway.audit import controller_context, tamper
 from tests.support.lifecycle.webhooks import put_blob, put_manifest, set_tags
-from tests.support.management import ManagedNode, managed_node
+from tests.support.management import ManagedNode, document, managed_node
 from tests.support.waiting import until
 
 
@@ -64,6 +64,12 @@ async def member(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     async with managed_node(data_dir) as api:
         with closing((result := Member(api, monkeypatch)).inventory):
             yield result
+
+
+async def test_region_that_may_not_serve_an_image_does_not_report_it(member: Member) -> None:
+    await set_tags(member.api, "a")
+    await member.api.apply(document("ResidencyRule", "rule", {"repositories": ["**"], "regions": ["eu"]}))
+    assert await member.reported() == []
 
 
 async def test_each_change_to_a_tag_is_reported_once(member: Member) -> None:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import count
 from pathlib import Path
 
 import pytest
 
 from chaos.harness.images import digest_of
+from consensus.errors import LogUnavailable
+from consensus.state.commands import Command, CommandResult
 from consensus.system import clock
-from node.features.retention import pins
+from node.features.retention import pins, purge
 from tests.support.access import secured_node
 from tests.support.lifecycle.retention import Repo, signature_tag
 from tests.support.management import document, problems
@@ -37,6 +40,37 @@ async def test_each_principal_has_its_own_pins(tmp_path: Path, monkeypatch: pyte
         assert [write.name for write in expired.writes] == [each["name"] for each in listed if each != pin]
         assert problems(await node.call(second, "DELETE", f"/pins/{pin['name']}"), 403)
         assert (await node.call(first, "DELETE", f"/pins/{pin['name']}")).is_success
+
+
+async def test_missing_image_does_not_keep_the_others_from_being_pinned(repo: Repo) -> None:
+    digest = await repo.image("v1")
+    result = await repo.api.post(
+        "/pins", images=[{"repository": repo.name, "reference": tag} for tag in ("gone", "v1")]
+    )
+    assert [each["digest"] for each in result["items"]] == [digest]
+    assert result["problems"] == ["image gone not found in repository team/app"]
+
+
+@pytest.mark.parametrize("target", ["index", "layer"])
+@pytest.mark.parametrize("commands", [1, 3, 5, 6, 8, 9])
+async def test_interrupted_purge_can_be_repeated(
+    repo: Repo, monkeypatch: pytest.MonkeyPatch, target: str, commands: int
+) -> None:
+    index = await repo.index("v1", await repo.image(seed="secret"), await repo.image())
+    await repo.image(signature_tag(index))
+    digest, propose, calls = index if target == "index" else SECRET, repo.api.services.proposer.propose, count()
+
+    async def fail_once(command: Command) -> CommandResult:
+        if next(calls) == commands:
+            raise LogUnavailable("no quorum")
+        return await propose(command)
+
+    monkeypatch.setattr(purge, "BATCH_STEPS", 1)
+    monkeypatch.setattr(repo.api.services.proposer, "propose", fail_once)
+    assert problems(await repo.api.client.post("/purges", json={"digest": digest}), 503)
+    await repo.api.post("/purges", digest=digest)
+    remaining = "SELECT (SELECT count(*) FROM contents), (SELECT count(*) FROM links)"
+    assert repo.api.node.state_reader.read(lambda txn: txn.query(remaining)) == [(0, 0)]
 
 
 async def test_purge_of_a_layer_deletes_every_image_that_contains_it_for_good(repo: Repo) -> None:

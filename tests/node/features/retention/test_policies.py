@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from consensus.state.commands import Command, CommandResult, RemoveImages
+from consensus.state.commands import Command, CommandResult, ExpireManifests, RemoveImages, TrimEvents
+from consensus.state.gc_queries import has_expired_manifests
+from consensus.system import clock
 from node.features.retention import planner, runs
 from tests.support.access import advance_wall_clock, secured_node
 from tests.support.lifecycle.retention import Repo, policy, signature_tag
@@ -107,6 +110,37 @@ async def test_signatures_without_their_subject(repo: Repo, monkeypatch: pytest.
     assert await repo.manifests() == {foreign}
 
 
+async def test_replaced_signatures_and_self_references_leave_nothing_behind(repo: Repo) -> None:
+    old = await repo.image("ci-1")
+    await repo.images(signature_tag(old), signature_tag(old))
+    first, second = await repo.image(subject=old), await repo.image(subject=old)
+    for referrers in ([first], [first, second]):  # A client without the referrers API maintains this index.
+        await repo.index(old.replace(":", "-"), *referrers)
+    await repo.push_again(own := await repo.image(), own.replace(":", "-"))
+    newest = await repo.image("ci-2")
+    await repo.api.apply(policy(keep_last=1))
+    await repo.run()
+    assert await repo.manifests() == {newest}
+
+
+@pytest.mark.parametrize("spec", [{"tags": []}, {"keep_tags": ["sha256-*"]}])
+async def test_foreign_signatures_can_be_kept(
+    repo: Repo, monkeypatch: pytest.MonkeyPatch, spec: dict[str, Any]
+) -> None:
+    await repo.image(signature_tag(f"sha256:{'0' * 64}"))
+    await repo.api.apply(policy(remove_untagged_after_seconds=1, **spec))
+    advance_wall_clock(monkeypatch, 10)
+    assert (await repo.run())["id"] is None
+
+
+@pytest.mark.parametrize(("majors", "kept"), [(1, 1), (5, 3)])
+async def test_major_version_without_a_release_is_kept_within_the_limit(repo: Repo, majors: int, kept: int) -> None:
+    await repo.images("0.9.0-beta", "1.9.0-alpine", "2.0.0")
+    await repo.api.apply(policy(keep_majors=majors))
+    await repo.run()
+    assert len(await repo.tags()) == kept
+
+
 async def test_child_that_was_pushed_again_waits_for_its_new_index(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
     child = await repo.image()
     await repo.index("ci-1", child)
@@ -185,14 +219,27 @@ async def test_changing_a_policy_ends_a_run(repo: Repo, monkeypatch: pytest.Monk
 
 
 async def test_restored_tags_do_not_displace_the_newest(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
+    now_ms = clock.wall_ms()
+    monkeypatch.setattr(clock, "wall_ms", lambda: now_ms)  # All tags get the same time.
     await repo.images(*builds(4))
     await repo.api.apply(policy(keep_last=2))
+    await repo.api.node.proposer.propose(TrimEvents(10**6, 0))
     for _ in range(3):
         advance_wall_clock(monkeypatch, 10)
         run = await repo.run()
         assert [*await repo.tags()] == ["ci-02", "ci-03"]
         assert await repo.api.post("/retention/undo", run=run["id"]) == {"tags": 2, "manifests": 2, "skipped": 0}
-    assert [each["tags"] for each in await repo.api.items("/retention/runs")] == [2, 2, 2]
+    assert [(each["tags"], each["undone"]) for each in await repo.api.items("/retention/runs")] == [(2, True)] * 3
+
+
+async def test_records_of_removed_tags_expire_with_the_rollback_window(repo: Repo) -> None:
+    await repo.push_again(await repo.image("ci-1"), "ci-2")
+    await repo.api.apply(policy(keep_last=1))
+    assert (await repo.run())["manifests"] == 0
+    has_expired = partial(has_expired_manifests, before_ms=clock.wall_ms())
+    assert repo.api.node.state_reader.read(has_expired)
+    await repo.api.node.proposer.propose(ExpireManifests(clock.wall_ms(), 0))
+    assert not repo.api.node.state_reader.read(has_expired)
 
 
 async def test_undo_leaves_new_tags_alone_and_obeys_quotas(repo: Repo) -> None:

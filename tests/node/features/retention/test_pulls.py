@@ -11,7 +11,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from consensus.state.commands import RaiseClusterVersion
+from consensus.model.names import Digest, RepositoryName
+from consensus.state.commands import LastPull, RaiseClusterVersion, RecordPulls
+from consensus.system import clock
 from node.features.retention import pulls
 from node.features.retention.decisions import CANARY_TYPE
 from node.features.retention.pulls import PULLS_FILE, PullRecorder
@@ -71,6 +73,26 @@ async def test_rules_wait_for_a_full_period_after_the_upgrade(tmp_path: Path, mo
         assert decisions[new].startswith("remove")
         advance_wall_clock(monkeypatch, 1000)
         assert (await repo.decisions())["old"].startswith("remove")
+
+
+async def test_restored_image_keeps_its_last_pull(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
+    pulled, _ = await repo.images("v1", "v2")
+    advance_wall_clock(monkeypatch, 5000)
+    pull = LastPull(RepositoryName(repo.name), Digest.parse(pulled), clock.wall_ms())
+    await repo.api.node.proposer.propose(RecordPulls((pull,)))
+    await repo.api.apply(policy(keep_last=1))
+    await repo.api.post("/retention/undo", run=(await repo.run())["id"])
+    await repo.api.apply(policy(keep_last=1, keep_pulled_within_seconds=1000))
+    assert (await repo.decisions())["v1"].startswith("keep: pulled")
+
+
+async def test_pulled_image_outlives_its_tag_under_a_rule_for_untagged_images(repo: Repo) -> None:
+    pulled, _, newest = await repo.images("ci-1", "ci-2", "ci-3")
+    untagged = policy("untagged", tags=[], remove_untagged_after_seconds=1000, keep_pulled_within_seconds=1000)
+    await repo.api.apply(policy(keep_last=1), untagged)
+    record(repo, pulled)
+    await repo.run()
+    assert ([*await repo.tags()], await repo.manifests()) == (["ci-3"], {pulled, newest})
 
 
 async def test_pulls_move_to_the_log_after_an_hour(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:

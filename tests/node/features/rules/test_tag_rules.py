@@ -56,11 +56,25 @@ async def test_push_to_an_immutable_tag_is_denied_unless_it_changes_nothing(api:
     assert "ImmutabilityRule releases forbids moving it" in error["message"]
 
 
+async def test_media_type_of_an_immutable_tag_cannot_be_changed(api: ManagedNode) -> None:
+    await api.apply(document("ImmutabilityRule", "all", {"repositories": ["any/**"]}))
+    content = b'{"a": 1}'
+    pushed = await api.node.push_manifest("any/app", "v1", content, media_type="application/x-a")
+    for reference, status in (("v1", 403), (pushed.headers["docker-content-digest"], 409)):
+        assert (
+            await api.node.push_manifest("any/app", reference, content, media_type="text/html")
+        ).status_code == status
+    assert (await api.node.client.get("/v2/any/app/manifests/v1")).headers["content-type"] == "application/x-a"
+
+
 async def test_refused_name_shows_the_patterns(api: ManagedNode) -> None:
     await api.node.push_image("team/app", "old")
     await api.apply(NAMING)
     response = await api.node.push_manifest("team/app", "latest", image())
-    assert "names allows only ci-*, semantic versions such as v1.2.3 and denies *-x." in response.text
+    assert (
+        'names allows only "ci-*" or semantic versions such as v1.2.3, and denies "*-x".'
+        in response.json()["errors"][0]["message"]
+    )
 
 
 async def test_deletion_is_refused_on_both_apis(api: ManagedNode) -> None:
@@ -93,7 +107,7 @@ async def test_rollback_preview_shows_violations(api: ManagedNode) -> None:
     first = await api.node.push_image("team/app", "v1", "first")
     await api.node.push_image("team/app", "v1", "second")
     await api.apply(immutable(), NAMING)
-    for tag, problem in (("v1", "releases forbids moving it"), ("new", "names allows only ci-*")):
+    for tag, problem in (("v1", "releases forbids moving it"), ("new", 'names allows only "ci-*"')):
         request = {"repositories": "team/app", "tags": tag, "to": first}
         assert problem in (await api.post("/rollbacks", **request, dry_run=True))["changes"][0]["problem"]
         assert problem in problems(await api.client.post("/rollbacks", json=request), 409)[""]

@@ -65,8 +65,8 @@ async def run_policies(context: ControllerContext) -> None:
                 if 0 < 1000 * each.interval_seconds <= now_ms - ran.get(name, (each.last_ms,))[0]
             )
             if due and await context.is_clock_in_sync():
-                run = await _run(context, due)
-                ran |= {name: (now_ms, name not in run.policies) for name in due}
+                affected = await _run(context, due, {name for name, is_held in held.items() if is_held})
+                ran |= {name: (now_ms, name not in affected) for name in due}
             if clock.monotonic() - cleaned_at > PIN_CLEANUP_SECONDS:
                 cleaned_at = clock.monotonic()
                 if command := await context.read(partial(expired_pins, now_ms)):
@@ -75,7 +75,8 @@ async def run_policies(context: ControllerContext) -> None:
         metrics.replace_series(gauge, {})  # The next leader reports the policies.
 
 
-async def _run(context: ControllerContext, due: frozenset[str]) -> runs.RetentionRun:
+async def _run(context: ControllerContext, due: frozenset[str], held: set[str]) -> set[str]:
+    """Run the policies that are due, and return those of the repositories that had something to remove."""
     reported = await collect_pulls(context.cluster)
     await context.metadata.sync()
     policies = await context.read(retention_policies)
@@ -83,11 +84,12 @@ async def _run(context: ControllerContext, due: frozenset[str]) -> runs.Retentio
     index = await context.read(lambda txn: txn.applied)
     request = PlanInputs(repositories=selection.repositories, index=index, active=due, **reported._asdict())
     plan = await runs.compute_plan(context.config.data / "state", context.read, request, selection.size)
-    run = await runs.execute(context.proposer, context.read, request, plan, is_confirmed=False)
-    if run.id:
+    affected = {name for each in plan.repositories for name in each.policies} & due
+    if affected - held or not all(each.unusual for each in plan.repositories):  # Otherwise the last record is current.
+        run = await runs.execute(context.proposer, context.read, request, plan, is_confirmed=False)
         fields = {"run": run.id, "tags": run.tags, "manifests": run.manifests, "held": len(run.held)}
         log.log(logging.WARNING if run.held else logging.INFO, "retention_completed", extra=fields)
-    return run
+    return affected
 
 
 def _time_ms(text: str) -> int:

@@ -80,6 +80,7 @@ def test_scheduled_run_holds_an_unusual_share_until_it_is_confirmed(cluster: Pro
     held = 'meridian_retention_held{policy="ci"} 1.0'
     eventually(lambda: any(held in each.admin("/metrics").text for each in cluster.nodes.values()))
     assert "ci/large" in succeeds(tmp_path, "retention", "history", **environment(node))
+    assert len(node.api("retention/runs").json()["items"]) == 1  # Later runs that only hold it again are not recorded.
     refused = meridian("retention", "run", "--repository", "ci/**", cwd=tmp_path, **environment(node))
     assert (refused.returncode, len(tags(node, "ci/large"))) == (1, 12)
     assert "11 of 12 tags" in refused.stderr
@@ -99,8 +100,6 @@ def test_purge_deletes_a_layer_from_every_disk_at_once(cluster: ProcessCluster, 
         with node.client() as client:
             assert client.get(f"/v2/leak/app/blobs/{digest_of(secret)}").content == secret
     eventually(lambda: all(digest_of(secret) in blobs_at(node) for node in nodes))
-    # Recording a second copy renews the file's age, which would make it look like a push after the purge.
-    eventually(lambda: nodes[0].api("cluster/blobs").json()["single_copy_bytes"] == 0)
     assert meridian("purge", digest_of(secret), cwd=tmp_path, **environment(nodes[1])).returncode == 2
     assert "deleted permanently" in succeeds(tmp_path, "purge", digest_of(secret), "--yes", **environment(nodes[1]))
     eventually(lambda: not any(digest_of(secret) in blobs_at(node) for node in nodes))

@@ -90,7 +90,7 @@ def test_every_page_is_accessible_at_both_widths_and_in_both_themes(page: Page, 
         "/retention/undo",
         run=call(site.cluster["eu"], "POST", "/retention/runs", confirm=True)["id"],
     )
-    call(site.cluster["eu"], "POST", "/pins", images=[{"repository": "demo/web", "reference": "latest"}])
+    call(site.cluster["eu"], "POST", "/pins", images=[{"repository": "demo/shop/web", "reference": "2.0.0"}])
     drill = call(site.cluster["eu"], "POST", "/drill-reports", report=drill_summary())["id"]
     problems: list[str] = []
 

@@ -175,6 +175,7 @@ def test_check_reports_each_problem(cluster: Cluster) -> None:
     assert cluster.problems("--subnet=eu=10.2.0.0/16", "--subnet=eu=10.1.0.0/16") == ["region eu is drained"]
     cluster.headers[US] = "sa"
     assert cluster.problems(SUBNETS[1]) == ["the response (200) does not come from a region of this cluster"]
+    cluster.drained, cluster.headers[US] = set(), "us"  # PowerDNS may answer with any region while they all fail.
     cluster.failing = dict.fromkeys(REGIONS, ("/healthz",))
     assert set(cluster.problems()) == {"/healthz returned 503"}
 

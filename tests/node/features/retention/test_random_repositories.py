@@ -100,5 +100,6 @@ async def test_run_follows_its_preview_and_keeps_every_remaining_image_whole(
     if not is_racing:
         assert before - after == planned
         assert (await api.get("/retention/preview"))["repositories"] == []  # Nothing was left for a second run.
-        await api.post("/retention/undo", run=run["id"])
+        if planned:
+            await api.post("/retention/undo", run=run["id"])
         assert await repo.tags() == tags_before

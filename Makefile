@@ -21,7 +21,7 @@ ARCH ?= x86_64
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help up down demo test test-e2e test-slow test-chaos test-chaos-smoke coverage conformance soak fuzz check \
-	test-drills test-identity test-deploy dist format docs docs-serve lock clean bench bench-compare bench-wan bench-layers bench-durable bench-s3 bench-pulls \
+	test-drills test-identity test-deploy test-security dist format docs docs-serve lock clean bench bench-compare bench-wan bench-layers bench-durable bench-s3 bench-pulls \
 	bench-leases bench-learners
 
 help: ## List the targets.
@@ -82,6 +82,11 @@ test-identity: $(DEV) ## Test logins with real Keycloak, Chromium and kube-apise
 test-deploy: $(DEV) dist ## Test everything in deploy/ with moto, containers, Kubernetes and Prometheus (needs root).
 	@.ci/install-clients deploy
 	MERIDIAN_REQUIRE_CLIENTS=1 $(BIN)/python -m pytest tests/deploy tests/e2e/node/test_tracing.py $(ARGS)
+
+test-security: $(DEV) ## Compare scans with real scanners, and verify signature vectors (needs MERIDIAN_TEST_DATA).
+	$(if $(MERIDIAN_TEST_DATA),,$(error set MERIDIAN_TEST_DATA to the directory that has osv/ and vectors/))
+	@.ci/install-clients security
+	MERIDIAN_REQUIRE_CLIENTS=1 $(BIN)/python -m pytest --tier=security tests/security $(ARGS)
 
 test-chaos: $(DEV) ## Run the fault injection and property tests with a fresh random seed (MERIDIAN_SEED).
 	MERIDIAN_SEED=$${MERIDIAN_SEED:-random} $(PYTEST) --tier=chaos

@@ -73,11 +73,15 @@ nav:
       - Follow events: how-to/follow-events.md
       - Send webhooks: how-to/send-webhooks.md
       - Audit a cluster: how-to/audit.md
+      - Detect unusual activity: how-to/detect-unusual-activity.md
       - Roll back tags: how-to/roll-back-tags.md
       - Remove old images: how-to/remove-old-images.md
       - Protect tags: how-to/protect-tags.md
       - Set quotas: how-to/set-quotas.md
       - Promote images: how-to/promote-images.md
+      - Load advisories: how-to/load-advisories.md
+      - Scan images: how-to/scan-images.md
+      - Enforce admission policies: how-to/enforce-admission-policies.md
       - Move the leader: how-to/move-the-leader.md
       - Run behind a load balancer: how-to/run-behind-a-load-balancer.md
       - Set up DNS: how-to/set-up-dns.md
@@ -103,9 +107,11 @@ nav:
       - Replication policy: reference/replication-policy.md
       - Events: reference/events.md
       - Audit records: reference/audit.md
+      - Signature formats: reference/signature-formats.md
       - HTTP API: reference/http-api.md
       - Differences from Distribution: reference/differences-from-distribution.md
       - Management API: reference/management-api.md
+      - Scanner coverage: reference/scanner-coverage.md
       - Drills: reference/drills.md
       - Metrics: reference/metrics.md
       - Alerts: reference/alerts.md
@@ -120,6 +126,7 @@ nav:
       - Storage: explanation/storage.md
       - Management: explanation/management.md
       - Access control: explanation/access-control.md
+      - Scanning and admission: explanation/scanning.md
       - Encryption at rest: explanation/encryption-at-rest.md
       - Sizing: explanation/sizing.md
       - Upgrades: explanation/upgrades.md
@@ -177,3 +184,5 @@ nav:
           - decisions/0045-rules-are-enforced-in-apply.md
           - decisions/0046-retention-plans-and-checks-again.md
           - decisions/0047-webhooks-follow-the-event-table.md
+          - decisions/0048-verdicts-from-replicated-results.md
+          - decisions/0049-unusual-activity-by-own-maximum.md

@@ -20,6 +20,7 @@ class Action(StrEnum):
     CONNECT = "connect"  # The route needs valid credentials, and no role.
     LIST = "list"  # Seeing a repository in the catalog.
     PULL = "pull"
+    PULL_UNVERIFIED = "pull-unverified"  # Pulling an image that an admission policy blocks.
     PUSH = "push"
     DELETE = "delete"
     GRANT = "grant"  # Managing the role bindings and robots of some repositories.
@@ -76,6 +77,10 @@ class Caller:
     def allows_some(self, action: Action) -> bool:
         """Return whether the action is granted on at least one repository."""
         return self.allows(action)
+
+    def is_exempt_from_admission(self, repository: str, *, is_signing: bool) -> bool:
+        """Return whether the caller may pull blocked images. `is_signing` means that its client is a signing tool."""
+        return is_signing
 
     def authorize(self, action: Action, repositories: str = ALL_REPOSITORIES) -> None:
         """Raise the result of `denial` unless the action is allowed."""

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from node.config.schema import Config
     from node.metadata.background_reads import BackgroundReader
     from node.metadata.rpc import MetadataClient
+    from node.registry.artifacts import ArtifactWriter
     from node.resources.keys import Keyring
     from node.resources.kinds import ResourceKind
 
@@ -83,6 +84,7 @@ class ControllerContext:
     keyring: Keyring
     is_clock_in_sync: Callable[[], Awaitable[bool]]
     inventory: Path | None = None
+    artifacts: ArtifactWriter | None = None
     controllers: tuple[str, ...] = ()
     name: str = ""
 

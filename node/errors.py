@@ -226,6 +226,10 @@ class RegionDenied(RegistryError):
         super().__init__(f"the replication policy does not allow {subject} in region {region}. Use another region.")
 
 
+class ImageRefused(RegistryError):
+    """An admission policy forbids pulling or promoting the image."""
+
+
 class RuleViolated(RegistryError):
     """A rule or a quota forbids the change. With `rules`, the message lists the patterns of a tag naming rule."""
 

@@ -16,7 +16,9 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
 from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address, ip_network
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
+from urllib.parse import urljoin, urlsplit
 
 from node.config.schema import Config
 
@@ -25,7 +27,9 @@ if TYPE_CHECKING:
 
 MAX_DISCARDED_BYTES, MAX_DISCARD_SECONDS = 64 * 1024, 0.1  # The effort that keeping a connection open is worth.
 MAX_OVERHEAD_BYTES = 128 * 1024  # What a host may send for one request besides the expected body.
+MAX_REDIRECTS, MAX_SILENCE_SECONDS = 5, 60.0  # Of a download.
 
+_CONDITIONS = {"If-None-Match": "ETag", "If-Modified-Since": "Last-Modified"}
 _NAT64 = IPv6Network("64:ff9b::/96")
 _GLOBAL_UNICAST = IPv6Network("2000::/3")
 
@@ -35,16 +39,25 @@ class OutboundError(Exception):
 
 
 class OutboundResponse(NamedTuple):
-    """The status and the complete body of a response."""
+    """The status, the complete body and the headers of a response. Header names are case-insensitive."""
 
     status: int
     body: bytes
+    headers: Mapping[str, str]
 
 
 @lru_cache(maxsize=64)
 def client_context(ca_certificate: str) -> ssl.SSLContext:
     """Return a TLS context that verifies host names, and trusts the given PEM certificates or else the system's."""
     return ssl.create_default_context(cadata=ca_certificate or None)
+
+
+def is_valid_url(text: str) -> bool:
+    """Return whether a URL has a valid host and port, and no credentials."""
+    with suppress(ValueError):
+        url = urlsplit(text)
+        return bool(url.hostname) and url.port != 0 and "@" not in url.netloc
+    return False
 
 
 class Outbound:
@@ -92,7 +105,43 @@ class Outbound:
                     content += chunk
                     if len(content) > max_bytes:
                         raise OutboundError(f"the response is larger than {max_bytes} bytes")
-                return OutboundResponse(response.status, bytes(content))
+                return OutboundResponse(response.status, bytes(content), response.headers)
+
+    async def download(
+        self, url: str, path: Path, conditions: Mapping[str, str], seconds: float, max_bytes: int
+    ) -> dict[str, str] | None:
+        """Download a file, following redirects, and raise OutboundError if that fails or exceeds a limit.
+
+        Return the headers to pass as `conditions` next time, or None if the file has not changed since then.
+        """
+        from aiohttp import ClientTimeout
+
+        deadline, headers = asyncio.get_running_loop().time() + seconds, {"Accept-Encoding": "identity", **conditions}
+        timeout = ClientTimeout(connect=MAX_SILENCE_SECONDS, sock_read=MAX_SILENCE_SECONDS)
+        with suppress(TimeoutError), _translated_errors(), path.open("wb") as file:
+            for _ in range(MAX_REDIRECTS + 1):
+                async with (
+                    self._open_client("", 2 * max_bytes) as client,
+                    asyncio.timeout_at(deadline),
+                    client.get(url, headers=headers, allow_redirects=False, timeout=timeout) as response,
+                ):
+                    if response.status in (301, 302, 303, 307, 308):
+                        url = urljoin(url, response.headers.get("Location", ""))
+                        if response.url.scheme == "https" and not url.startswith("https:"):
+                            raise OutboundError("the host redirects to a URL without TLS")
+                        continue
+                    if response.status == 304 and conditions:
+                        return None
+                    if response.status != 200:
+                        raise OutboundError(f"the host returned status {response.status}")
+                    async for chunk in response.content.iter_any():
+                        if file.tell() + len(chunk) > max_bytes:
+                            raise OutboundError(f"the response is larger than {max_bytes} bytes")
+                        await asyncio.to_thread(file.write, chunk)
+                    values = {name: response.headers.get(source, "") for name, source in _CONDITIONS.items()}
+                    return {name: value for name, value in values.items() if value and value.isascii()}
+            raise OutboundError(f"the host redirects more than {MAX_REDIRECTS} times")
+        raise OutboundError(f"the download took longer than {seconds:g} s")
 
     def session(self, ca_certificate: str = "") -> OutboundSession:
         """Return a client that reuses its connection. The caller must close it."""

@@ -44,8 +44,8 @@ hypothesis.settings.load_profile("meridian")
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 STRICT = os.environ.get("MERIDIAN_REQUIRE_CLIENTS") == "1"
-TIERS = ("fast", "e2e", "slow", "chaos", "identity", "deploy")
-TIER_OF_DIRECTORY = {"e2e": "e2e", "clients": "e2e", "chaos": "chaos", "identity": "identity", "deploy": "deploy"}
+TIERS = ("fast", "e2e", "slow", "chaos", "identity", "deploy", "security")
+TIER_OF_DIRECTORY = {"clients": "e2e"} | {name: name for name in ("e2e", "chaos", "identity", "deploy", "security")}
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -41,7 +41,7 @@ SUB_LAYERS = {
     "node": (
         "units",
         "access config errors schemas",
-        "outbound pki runtime telemetry",
+        "inspection outbound pki runtime telemetry",
         "http metadata storage supervisor",
         "cluster",
         "replicator",
@@ -111,7 +111,7 @@ BOUNDARIES = (
     ),
     Boundary(
         frozenset({"os.environ", "os.environb", "os.getenv", "os.putenv", "os.unsetenv"}),
-        ("node/config/loader.py", "node/cli/*.py"),
+        ("node/config/loader.py", "node/cli/*.py", "node/inspection/sandbox.py"),
     ),
     Boundary(frozenset({"os.fsync", "os.fdatasync", "os.sync"}), ("consensus/system/disk.py",)),
 )
@@ -354,7 +354,8 @@ BAD_EXAMPLES = {
         check_boundaries,
         "import uuid\nx = uuid.uuid4\n",
     ),
-    "node/a.py:2: os.environ is allowed only in node/config/loader.py and node/cli/*.py": (
+    "node/a.py:2: os.environ is allowed only in node/config/loader.py and node/cli/*.py and "
+    "node/inspection/sandbox.py": (
         check_boundaries,
         "import os\nos.environ['A']\n",
     ),

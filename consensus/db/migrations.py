@@ -72,6 +72,36 @@ _WEBHOOKS = (
     " duration_ms INTEGER NOT NULL, member TEXT NOT NULL, PRIMARY KEY (webhook, number)) STRICT, WITHOUT ROWID",
     "ALTER TABLE tags ADD COLUMN replicated TEXT NOT NULL DEFAULT ''",
 )
+# See `consensus.state.scans`.
+_SCANS = (
+    "CREATE TABLE jobs (digest BLOB NOT NULL, kind TEXT NOT NULL, scanner TEXT NOT NULL, repository TEXT NOT NULL,"
+    " member TEXT NOT NULL, priority INTEGER NOT NULL, time_ms INTEGER NOT NULL,"
+    " PRIMARY KEY (digest, kind, scanner, repository)) STRICT, WITHOUT ROWID",
+    "CREATE INDEX jobs_by_member ON jobs (member, kind, priority, time_ms)",
+    "CREATE TABLE job_results (content INTEGER NOT NULL, kind TEXT NOT NULL, scanner TEXT NOT NULL,"
+    " body BLOB NOT NULL, time_ms INTEGER NOT NULL, PRIMARY KEY (content, kind, scanner)) STRICT",
+    "CREATE TABLE layer_results (blob INTEGER PRIMARY KEY, body BLOB NOT NULL) STRICT",
+    # All images share one row per package version. `matches` is null until it has been matched against advisories.
+    "CREATE TABLE packages (id INTEGER PRIMARY KEY, url TEXT NOT NULL UNIQUE, matches BLOB) STRICT",
+    "CREATE INDEX unmatched_packages ON packages (url) WHERE matches IS NULL",
+    "CREATE TABLE image_packages (content INTEGER NOT NULL, package INTEGER NOT NULL,"
+    " PRIMARY KEY (content, package)) STRICT, WITHOUT ROWID",
+    "CREATE INDEX image_packages_by_package ON image_packages (package)",
+    # The last change to any `packages.matches`, and the feeds against which all packages have been matched.
+    "CREATE TABLE matching (one INTEGER PRIMARY KEY CHECK (one = 1), mod_index INTEGER NOT NULL,"
+    " feeds_version INTEGER NOT NULL, feeds_digest TEXT NOT NULL) STRICT",
+    "INSERT INTO matching VALUES (1, 0, 0, '')",
+    # The last change to the repository's manifests, to its tags, or to the results of its manifests.
+    "ALTER TABLE repositories ADD COLUMN changed_index INTEGER NOT NULL DEFAULT 0",
+    "CREATE TRIGGER repository_changed AFTER INSERT ON events WHEN new.type GLOB 'manifest.*' OR new.type GLOB 'tag.*'"
+    " BEGIN UPDATE repositories SET changed_index = new.entry WHERE name = new.repository; END",
+    "CREATE TRIGGER content_removed AFTER DELETE ON contents BEGIN DELETE FROM job_results WHERE content = old.id;"
+    " DELETE FROM image_packages WHERE content = old.id; END",
+    "CREATE TRIGGER image_package_removed AFTER DELETE ON image_packages BEGIN DELETE FROM packages"
+    " WHERE id = old.package AND NOT EXISTS (SELECT 1 FROM image_packages WHERE package = old.package); END",
+    "CREATE TRIGGER layer_removed AFTER DELETE ON links BEGIN DELETE FROM layer_results"
+    " WHERE blob = old.blob AND NOT EXISTS (SELECT 1 FROM links WHERE blob = old.blob); END",
+)
 
 # The SQL statements that lead to each cluster version from the one before it.
 MIGRATIONS: dict[int, tuple[str, ...]] = {
@@ -102,6 +132,7 @@ MIGRATIONS: dict[int, tuple[str, ...]] = {
     5: (),  # This version adds only resource kinds, those of access control.
     6: (),  # This version adds drained regions and the permission drill.
     7: (*_QUOTAS, *_RETENTION, *_WEBHOOKS),
+    8: _SCANS,
 }
 
 

@@ -29,6 +29,7 @@ from consensus.state.commands import (
     PutStagedManifest,
     StageContent,
 )
+from consensus.state.scans import commands as _scan_commands  # noqa: F401  # It declares further commands.
 
 T = TypeVar("T")
 

@@ -42,10 +42,17 @@ class LookupCache(Generic[R, T]):
     """A cache of lookups in one `StateReader`. Use it only from that reader's thread.
 
     The `lookup` function must return a small value that depends only on resources and on what `ReadTxn.resolve` or
-    `ReadTxn.blob` return for its arguments. It must return None when they find nothing.
+    `ReadTxn.blob` return for its arguments. It must return None when they find nothing. A value for which
+    `is_volatile` is true may depend on anything in the state, and is dropped at the next commit.
     """
 
-    def __init__(self, reader: StateReader, lookup: Callable[[ReadTxn, RepositoryName, R], T | None]) -> None:
+    def __init__(
+        self,
+        reader: StateReader,
+        lookup: Callable[[ReadTxn, RepositoryName, R], T | None],
+        is_volatile: Callable[[T], bool] = lambda _: False,
+    ) -> None:
+        self._is_volatile, self._volatile = is_volatile, set[_Key]()
         self._reader = reader
         self._lookup = lookup
         self._version: tuple[object, int] = (None, 0)
@@ -75,17 +82,25 @@ class LookupCache(Generic[R, T]):
             value = self._lookup(txn, repository, reference)
         entry = CachedLookup(value, txn.applied, txn.generation, txn.mod_index)
         if value is not None:
-            if len(self._entries) >= MAX_ENTRIES:
+            if len(self._entries) >= MAX_ENTRIES or len(self._volatile) >= MAX_ENTRIES:
                 self._entries.clear()
+                self._volatile.clear()
             self._entries[key] = entry
+            if self._is_volatile(value):
+                self._volatile.add(key)
         return entry
+
+    def forget(self, repository: RepositoryName, reference: R) -> None:
+        """Drop a result, so that the next call to `find` looks it up again."""
+        self._entries.pop((repository.value, str(reference)), None)
 
     def _invalidate(self, txn: ReadTxn) -> None:
         changed_keys = _changed_keys(txn, self._applied) if self._entries else None
         if changed_keys is None:
             self._entries.clear()
-        for key in changed_keys or ():
+        for key in (*(changed_keys or ()), *self._volatile):
             self._entries.pop(key, None)
+        self._volatile.clear()
         self._applied = txn.applied
 
 

@@ -54,6 +54,8 @@ from consensus.state.context import ApplyContext, CompiledCache
 from consensus.state.images import promotion, removal
 from consensus.state.notifications import replicated, webhooks
 from consensus.state.rules.enforcement import apply_within_rules
+from consensus.state.scans import commands as scan_commands
+from consensus.state.scans import handlers as scans
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 
 MAX_TIME_STEP_MS = 60_000  # Limit per command, so that one wrong clock cannot advance log time and expire everything.
@@ -81,6 +83,11 @@ HANDLERS: dict[type[Command], Callable[[ApplyContext, Any], CommandResult]] = {
     commands.RecordDeliveries: webhooks.record_deliveries,
     commands.MoveWebhookCursor: webhooks.move_cursor,
     commands.RecordReplicated: replicated.record_replicated,
+    scan_commands.AssignJobs: scans.assign_jobs,
+    scan_commands.FinishJob: scans.finish_job,
+    scan_commands.RecordLayer: scans.record_layer,
+    scan_commands.RecordMatches: scans.record_matches,
+    scan_commands.RecordNotices: scans.record_notices,
     commands.WriteResources: resources.write_resources,
     commands.MarkBlobs: gc.mark_blobs,
     commands.SweepBlobs: gc.sweep_blobs,

@@ -26,6 +26,54 @@ tests:
         exp_samples:
           - {value: 1, labels: '{alertname="MeridianWebhookFailing", severity="warning", webhook="deploy"}'}
       - {expr: *firing, eval_time: 32m}
+  - name: A mass delete and a new network are reported at minute 5.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x30}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x30}
+      - {series: 'meridian_unusual_activity_total{job="meridian", instance="eu-1", signal="mass-delete"}',
+         values: 0x4 1x25}
+      - {series: 'meridian_unusual_activity_total{job="meridian", instance="eu-1", signal="new-network"}',
+         values: 0x4 1x25}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m}
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianUnusualActivity", severity="warning", signal="mass-delete"}'}
+      - {expr: *firing, eval_time: 22m}
+  - name: One source of advisories fails for hours and another briefly. Matching fails for the first 20 minutes.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x130}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x130}
+      - {series: 'meridian_advisory_source_failures{job="meridian", instance="eu-1", source="osv"}', values: 3x130}
+      - {series: 'meridian_advisory_source_failures{job="meridian", instance="eu-1", source="kev"}', values: 1x60 0x69}
+      - {series: 'meridian_advisory_matching_failures{job="meridian", instance="eu-1"}', values: 1x20 0x109}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 9m}
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianAdvisoryMatchingFailing", severity="warning"}'}
+      - {expr: *firing, eval_time: 119m}
+      - expr: *firing
+        eval_time: 121m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianAdvisorySourceFailing", severity="warning", source="osv"}'}
+  - name: A scan is queued at minute 0, and finishes at minute 80.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x90}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x90}
+      - {series: 'meridian_scan_oldest_job_seconds{job="meridian", instance="eu-1"}', values: 0+60x79 0x10}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 69m}
+      - expr: *firing
+        eval_time: 72m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianScansStalled", severity="warning"}'}
+      - {expr: *firing, eval_time: 82m}
   - name: A follower stops at minute 1, and is removed from the cluster and from the targets at minute 20.
     interval: 1m
     input_series:

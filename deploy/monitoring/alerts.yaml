@@ -189,6 +189,40 @@ groups:
           summary: A webhook is not receiving events.
           description: Every attempt to send the next event to the webhook {{ $labels.webhook }} has failed.
           runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianwebhookfailing
+      - alert: MeridianUnusualActivity
+        expr: |
+          sum by (job, signal) (
+            increase(meridian_unusual_activity_total{job="meridian", signal!~"new-network|new-region"}[15m])
+          ) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A principal did something unusual.
+          description: The cluster has reported {{ $labels.signal }}. The command meridian anomalies shows the reason.
+          runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianunusualactivity
+      - alert: MeridianAdvisorySourceFailing
+        expr: max by (job, source) (meridian_advisory_source_failures{job="meridian"}) > 0
+        for: 2h
+        labels: {severity: warning}
+        annotations:
+          summary: A source of advisories cannot be synced.
+          description: Every attempt to sync the source {{ $labels.source }} has failed for two hours.
+          runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianadvisorysourcefailing
+      - alert: MeridianAdvisoryMatchingFailing
+        expr: max by (job) (meridian_advisory_matching_failures{job="meridian"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Packages cannot be matched against the advisories.
+          description: Findings are out of date, and new images may have none.
+          runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianadvisorymatchingfailing
+      - alert: MeridianScansStalled
+        expr: max by (job) (meridian_scan_oldest_job_seconds{job="meridian"}) > 3600
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A scan or a signature check does not finish.
+          description: A job for a push or a request has been unfinished for more than an hour.
+          runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianscansstalled
       - alert: MeridianBackupFailed
         expr: max by (job, schedule) (meridian_backup_last_run_failed{job="meridian"}) == 1
         for: 30m

@@ -15,7 +15,8 @@ from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
 from node.resources.kinds import ResourceKind, Review, items_since
 
 SINCE = 5
-ACTIONS_SINCE = {"drill": 6}  # The cluster version from which every member can decode the name of a later action.
+# The cluster version from which every member can decode the name of a later action.
+ACTIONS_SINCE = {"drill": 6, "pull-unverified": 8}
 AUTHENTICATED = "authenticated"
 MAX_DELEGATED_COUNT = 8000  # Of the 10,000 resources that a kind can have.
 MAX_NAMESPACE_POINTS = 5000
@@ -42,7 +43,9 @@ Subject = Annotated[
 ]
 Subjects = Annotated[tuple[Subject, ...], Meta(min_length=1, max_length=256)]
 Repositories = Annotated[tuple[RepositoryGlob, ...], Meta(min_length=1, max_length=64)]
-ActionName = Literal["list", "pull", "push", "delete", "grant", "audit", "inspect", "manage", "drill"]
+ActionName = Literal[
+    "list", "pull", "pull-unverified", "push", "delete", "grant", "audit", "inspect", "manage", "drill"
+]
 Description = Annotated[str, Meta(max_length=1000, description="A note for people.")]
 Disabled = Annotated[bool, Meta(description="Whether to refuse all of its credentials and tokens.")]
 

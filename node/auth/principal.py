@@ -85,6 +85,11 @@ class Principal(Caller):
         is_limited = self.scope is not None or any(action not in limit.actions for limit in self._limits)
         return not is_limited and self.grants.permissions.allows_some(action)
 
+    def is_exempt_from_admission(self, repository: str, *, is_signing: bool) -> bool:
+        """No built-in role has this permission. Administrators, who could grant it to themselves, can still sign."""
+        is_administrator = not self._limits and self.grants.permissions.allows(Action.MANAGE, ALL_REPOSITORIES)
+        return (is_signing and is_administrator) or self.allows(Action.PULL_UNVERIFIED, repository)
+
     def authorize_registry(self, action: Action) -> None:
         """Admit anyone to the version check or the catalog, but first challenge a client that sent no credentials.
 
@@ -140,6 +145,7 @@ class Principal(Caller):
         return self.grants.permissions.decide(action, repositories)
 
     def _in_scope(self, action: Action, repositories: str) -> bool:
+        action = Action.PULL if action is Action.PULL_UNVERIFIED else action  # Clients do not know this one.
         return self.scope is None or action in self.scope.get(
             ALL_REPOSITORIES if action is Action.LIST else repositories, ()
         )

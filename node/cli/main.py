@@ -23,6 +23,9 @@ from node.config.loader import ConfigError, environment, load
 EXIT_FAILED, EXIT_USAGE, EXIT_INTERRUPTED = 1, 2, 130
 ENTRY_POINTS = "meridian.commands"
 _LAZY = {
+    "admission": "node.cli.security.admission:admission",
+    "advisories": "node.cli.security.advisories:advisories",
+    "anomalies": "node.cli.security.anomalies:anomalies",
     "apply": "node.cli.resources:apply",
     "audit": "node.cli.audit:audit",
     "auth": "node.cli.auth.login:auth",
@@ -50,11 +53,13 @@ _LAZY = {
     "purge": "node.cli.lifecycle.retention:purge",
     "retention": "node.cli.lifecycle.retention:retention",
     "robot": "node.cli.auth.accounts:robot",
+    "scan": "node.cli.security.scan:scan",
     "state": "node.cli.query:state",
     "status": "node.cli.query:status",
     "tag": "node.cli.catalog:tag",
     "token": "node.cli.auth.accounts:token",
     "user": "node.cli.auth.accounts:user",
+    "vulnerabilities": "node.cli.security.scan:vulnerabilities",
     "webhook": "node.cli.lifecycle.webhooks:webhook",
     "whoami": "node.cli.auth.login:whoami",
 }

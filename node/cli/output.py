@@ -22,6 +22,11 @@ def warn(message: str) -> None:
     click.echo(f"warning: {message}", err=True)
 
 
+def printable(text: str) -> str:
+    """Escape control characters, so that text that other users have chosen cannot control the terminal."""
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
+
+
 def row_of(item: msgspec.Struct, **cells: object) -> dict[str, object]:
     """Return a table row with a column for each field, with spaces for underscores, and the additional `cells`."""
     return {name.replace("_", " "): value for name, value in msgspec.structs.asdict(item).items()} | cells
@@ -43,8 +48,7 @@ def _format_cell(value: object) -> str:
         return "-"
     if isinstance(value, bool):
         return "yes" if value else "no"
-    # Other users can choose some values, which must not be able to control the terminal.
-    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in str(value))
+    return printable(str(value))
 
 
 def _show_rich(columns: Sequence[str], cells: Sequence[Sequence[str]]) -> None:

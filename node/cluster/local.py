@@ -1,6 +1,6 @@
 """The local member's side of the management API and the peer API: its own store, state and replicator.
 
-Nothing in this module contacts another node's gateways. Only `request_fetch`, `queue_copies`, `confirm` and
+Nothing in this module contacts another node's gateways. Only `request_fetch`, `fetch`, `queue_copies`, `confirm` and
 `move_leader` have side effects.
 """
 
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Collection, Container, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Container, Mapping, Sequence
 from concurrent.futures import Executor
 from contextlib import closing, suppress
 from contextvars import copy_context
@@ -50,6 +50,8 @@ MAX_CONCURRENT_CONFIRMS = 2
 PLAN_SECONDS = 15.0
 PLAN_BATCH_SIZE = 256  # The number of manifests scanned per batch.
 MAX_PLAN_BLOBS = 250_000
+STREAM_CHUNK_BYTES = 1024 * 1024
+FETCH_POLL_SECONDS, FETCH_STALL_SECONDS = 0.2, 10.0
 STANDALONE_REASON = "this node is not a member of a cluster"
 UNRESPONSIVE_REASON = "the member's replicator is not responding"
 
@@ -331,6 +333,29 @@ class LocalMember:
             while remaining := min(reader.size_bytes, max_bytes) - len(content):
                 content += await reader.read(len(content), remaining)
             return content
+
+    async def stream_blob(self, digest: Digest) -> AsyncGenerator[bytes]:
+        """Yield the content of a blob in this member's store. It has the properties and errors of `read_blob`."""
+        with closing(await self._blobs.open(digest)) as reader:
+            offset = 0
+            while remaining := reader.size_bytes - offset:
+                yield (chunk := await reader.read(offset, min(remaining, STREAM_CHUNK_BYTES)))
+                offset += len(chunk)
+
+    async def fetch(self, digests: Sequence[Digest]) -> None:
+        """Fetch those of the blobs that this member lacks, and wait for as long as that makes progress.
+
+        Raises:
+            BlobNotFound: nothing has arrived for FETCH_STALL_SECONDS, or a blob cannot be fetched to this region.
+        """
+        progress, deadline = (-1, 0), 0.0
+        while missing := [*{*digests} - {*await self._present(digests)}]:
+            if (current := (len(missing), await self.received_bytes(missing))) != progress:
+                progress, deadline = current, clock.monotonic() + FETCH_STALL_SECONDS
+            reply = await self.request_fetch(missing)
+            if clock.monotonic() > deadline or reply.unknown or reply.denied or not self._replicator:
+                raise BlobNotFound(f"blob {missing[0]} could not be fetched to member {self.member}")
+            await asyncio.sleep(FETCH_POLL_SECONDS)
 
     async def read(self, query: Callable[[ReadTxn], T], executor: Executor | None = None) -> T:
         """Run a query against the local state. It may be slow, so it runs on `executor` or in a default thread.

@@ -19,6 +19,7 @@ from node.console.client import ConsoleClient, Refusal, SessionTokens
 from node.console.pages import (
     access,
     activity,
+    advisories,
     images,
     login,
     operations,
@@ -26,6 +27,7 @@ from node.console.pages import (
     repositories,
     retention,
     rules,
+    security,
     settings,
     webhooks,
 )
@@ -79,6 +81,8 @@ _MODULES = (
     settings,
     operations,
     webhooks,
+    advisories,
+    security,
 )
 PAGES = (static_file, *(each for module in _MODULES for each in vars(module).values() if isinstance(each, ConsolePage)))
 _ROUTES = [(compile_path(PREFIX + each.path)[0], each) for each in PAGES]

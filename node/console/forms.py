@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -28,6 +29,7 @@ class FormField:
     is_nullable: bool
     choices: tuple[str, ...]
     examples: tuple[str, ...]
+    nested: tuple[tuple[str, str], ...]  # The path and the description of each field inside it.
 
 
 def fields_of(schema: Mapping[str, Any], spec: Mapping[str, Any]) -> list[FormField]:
@@ -49,6 +51,7 @@ def fields_of(schema: Mapping[str, Any], spec: Mapping[str, Any]) -> list[FormFi
                 is_nullable=len(variants) < len(outer.get("anyOf", ())),
                 choices=tuple(inner.get("enum", ())),
                 examples=tuple(map(str, items.get("enum") or items.get("examples") or inner.get("examples", ()))),
+                nested=tuple(_nested_fields(inner, schema.get("$defs", {}))),
             )
         )
     return fields
@@ -72,6 +75,14 @@ def spec_from(fields: list[FormField], form: Mapping[str, str], current: Mapping
             elif text.strip() or (field.control == "lines" and not field.is_nullable):
                 spec[field.name] = _parse(field, text)
     return spec
+
+
+def _nested_fields(schema: Mapping[str, Any], types: Mapping[str, Any], path: str = "") -> Iterator[tuple[str, str]]:
+    target = types.get((schema.get("items") or schema).get("$ref", "").rpartition("/")[2], {})
+    for name, each in target.get("properties", {}).items() if path.count(".") < 2 else ():
+        key, choices = path + name + "[]" * (each.get("type") == "array"), ", ".join(map(str, each.get("enum", ())))
+        yield key, each.get("description", "") + (choices and f" One of: {choices}.")
+        yield from _nested_fields(each, types, f"{key}.")
 
 
 def _control(schema: Mapping[str, Any], items: Mapping[str, Any], value: object) -> Control:
@@ -105,8 +116,8 @@ def _parse(field: FormField, text: str) -> Any:
         return [line.strip() for line in text.splitlines() if line.strip()]
     if field.control not in ("number", "json"):
         return text
-    try:
-        return msgspec.json.decode(text)
+    try:  # PEM text may be pasted into a string with its line breaks.
+        return msgspec.json.decode(re.sub(r'"-----BEGIN [^"]*', lambda pem: pem[0].replace("\n", "\\n"), text))
     except DECODE_ERRORS as error:
         message = "expected a number" if field.control == "number" else f"expected JSON: {error}"
         raise Refusal(400, ErrorDetail("INVALID", message, field.key)) from error

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from node.features.access import FEATURE as ACCESS
+from node.features.admission import FEATURE as ADMISSION
+from node.features.advisories import FEATURE as ADVISORIES
+from node.features.anomalies import FEATURE as ANOMALIES
 from node.features.audit import FEATURE as AUDIT
 from node.features.backup import FEATURE as BACKUP
 from node.features.blob_safety import FEATURE as BLOB_SAFETY
@@ -20,10 +23,14 @@ from node.features.replication import FEATURE as REPLICATION
 from node.features.resources import FEATURE as RESOURCES
 from node.features.retention import FEATURE as RETENTION
 from node.features.rules import FEATURE as RULES
+from node.features.scanning import FEATURE as SCANNING
 from node.features.webhooks import FEATURE as WEBHOOKS
 
 FEATURES = (
     ACCESS,
+    ADMISSION,
+    ADVISORIES,
+    ANOMALIES,
     AUDIT,
     BACKUP,
     BLOB_SAFETY,
@@ -41,6 +48,7 @@ FEATURES = (
     RESOURCES,
     RETENTION,
     RULES,
+    SCANNING,
     WEBHOOKS,
 )
 

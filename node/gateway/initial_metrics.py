@@ -12,9 +12,11 @@ from typing import Any, get_args
 
 from consensus.errors import HaltKind
 from consensus.state.commands import Command, ResultStatus
+from consensus.state.scans.commands import JobKind
 from consensus.version import RELEASE
 from node.api.oci.routes import BASE, BLOB, CATALOG, MANIFEST, REFERRERS, TAGS, TOKEN, UPLOAD, UPLOADS
 from node.config.schema import Config
+from node.features.anomalies.detector import SIGNALS
 from node.features.enabled import CONTROLLERS
 from node.metadata.lease_reads import ReadMode
 from node.telemetry.audit import CATEGORIES
@@ -53,6 +55,9 @@ def initial_series() -> dict[Any, Iterable[tuple[str, ...]]]:
         all_metrics.policy.prefetch_images: product(("pulled", "wasted")),
         all_metrics.lifecycle.retention_removed: product(("tag", "manifest")),
         all_metrics.lifecycle.rule_refusals: product(("move", "delete", "name", "bytes", "tags")),
+        all_metrics.security.jobs: product(JobKind, ("ok", "failed")),
+        all_metrics.security.violations: product(("denied", "warned", "bypassed")),
+        all_metrics.security.unusual_activity: product(SIGNALS),
         # These labels name resources. Their series are created when the node first sees the resource.
         all_metrics.policy.images: (),
         all_metrics.backup_failures: (),

@@ -36,6 +36,7 @@ from node.cluster.local import LocalMember
 from node.cluster.membership import MemberView
 from node.config.schema import Config, LimitsConfig
 from node.console.app import with_console
+from node.features.admission.gate import AdmissionGate
 from node.features.enabled import KINDS, OPERATIONS
 from node.features.retention.pulls import PullRecorder
 from node.gateway.initial_metrics import initialize_metrics
@@ -213,6 +214,7 @@ async def _open_registry(
         )
         stack.push_async_callback(lease_reader.close)
     proposer = Proposer(metadata, f"{config.node.name}/{launch.name}")
+    member = (services.local, services.cluster, services.members) if services else _standalone_member(config, blobs)
     registry = Registry(
         views=views,
         proposer=proposer,
@@ -220,10 +222,10 @@ async def _open_registry(
         uploads=uploads,
         upload_ids=UploadIds(identity.node_id, identity.upload_secret),
         config=config,
+        admission=AdmissionGate(consistency.read, member[0], proposer),
         consistency=consistency,
         remote=services.remote if services else None,
     )
-    member = (services.local, services.cluster, services.members) if services else _standalone_member(config, blobs)
     management = _management_services(health, views, consistency, proposer, member, registry=registry)
     management, access_control = _control_access(launch, management, consistency, stack, identity)
     probe = HealthProbe(health, consistency, views, access_control.refusal)

@@ -5,21 +5,25 @@ The demo builds the images itself and speaks the OCI distribution API directly, 
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import itertools
+import json
 import signal
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
 from types import FrameType
 
 import httpx
 
 from consensus.system import clock, entropy
+from node.inspection.model import ConvertRequest
 from node.local import access
 from node.local.artifacts import MANIFEST_TYPE, BuiltManifest, build_config, build_layer, build_manifest
 from node.local.cluster import ADMIN, LocalCluster, LocalClusterError, LocalRegion, stop, wait_ready
 from node.local.members import LocalMembership, removed_regions
-from node.local.samples import sample_repositories, sample_resources
+from node.local.samples import sample_advisories, sample_repositories, sample_resources
 from node.local.up import READY_SECONDS, Echo
 
 REPOSITORY = "demo/hello"
@@ -92,10 +96,24 @@ def _apply_samples(cluster: LocalCluster, region: LocalRegion, region_names: Seq
         with _connect(region, REPOSITORY, password) as client:
             body = {"resources": resources, "owner": "demo"}
             client.post(f"http://{region.address}/api/v1/apply", json=body, auth=(ADMIN, password))
+            _import_advisories(client, f"http://{region.address}/api/v1/advisories", password)
     except LocalClusterError as error:
         echo(f"warning: the sample resources were not applied: {error}")
     else:
         echo(f"Sample resources: {', '.join('{kind}/{name}'.format_map(each) for each in resources)}")
+
+
+def _import_advisories(client: httpx.Client, url: str, password: str) -> None:
+    """Import the sample advisories, which fit in one part."""
+    from node.inspection.advisories.feed import convert_feed
+
+    with tempfile.TemporaryDirectory() as directory:
+        (path := Path(directory, "demo.jsonl")).write_text("\n".join(map(json.dumps, sample_advisories())))
+        records = convert_feed(ConvertRequest(str(path), directory)).records
+        part = {"content": base64.b64encode(Path(directory, "0").read_bytes()).decode()}
+    digest = client.post(f"{url}/parts", json=part, auth=(ADMIN, password)).json()["digest"]
+    body = {"feeds": [{"origin": "meridian local demo", "parts": [digest], "records": records}]}
+    client.post(f"{url}/feeds", json=body, auth=(ADMIN, password))
 
 
 @contextlib.contextmanager

@@ -27,6 +27,7 @@ Push = tuple[BuiltManifest, Sequence[str]]  # A manifest and its tags. Without t
 _Step = tuple[str, Files]  # A Dockerfile instruction and the files of its layer, if it has one.
 
 _OCI = "org.opencontainers.image"
+_DEBIAN_RELEASE = 99  # It does not exist, so the sample advisories cannot make a real image look covered.
 _CREATED = "2026-01-12T09:30:00Z"
 _PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _NOT_A_SIGNATURE = "This is a sample from the Meridian demo, and not a real signature."
@@ -62,8 +63,25 @@ def sample_resources(regions: Sequence[str]) -> list[dict[str, Any]]:
         ("RoleBinding", "demo-ci"): {"subjects": ["robot:demo-ci"], "role": "writer", **scope},
         ("RoleBinding", "demo-readers"): {"subjects": ["group:demo-readers"], "role": "reader", **scope},
         ("ReplicationRule", "demo-web"): {"repositories": ["demo/shop/web"], "regions": regions},
+        ("AdmissionPolicy", "demo-shop"): {"repositories": ["demo/shop/**"], "mode": "warn", "vulnerabilities": {}},
     }
     return [{"kind": kind, "name": name, "spec": spec} for (kind, name), spec in specs.items()]
+
+
+def sample_advisories() -> list[dict[str, Any]]:
+    """Return fictional OSV records about the fictional packages of the sample services."""
+    flaws = (
+        ("demo-templates", "1.4.2", "CRITICAL", "code execution through a template"),
+        ("demo-http", "2.2.0", "HIGH", "request smuggling"),
+        ("demo-http", "2.1.1", "LOW", "version disclosure in error pages"),
+    )
+    records = []
+    for number, (name, fixed, severity, summary) in enumerate(flaws, 1):
+        ranges = [{"type": "ECOSYSTEM", "events": [{"introduced": "0"}, {"fixed": fixed}]}]
+        record = {"id": f"DEMO-2026-{number:04}", "modified": _CREATED, "summary": f"A fictional sample: {summary}"}
+        affected = [{"package": {"ecosystem": f"Debian:{_DEBIAN_RELEASE}", "name": name}, "ranges": ranges}]
+        records.append({**record, "affected": affected, "database_specific": {"severity": severity}})
+    return records
 
 
 def _filler(seed: str, kibibytes: int) -> bytes:
@@ -104,6 +122,10 @@ def _service(name: str, description: str, version: str, architecture: str = "amd
     """Build a Python service. All of its versions share the layers of the base image and of the dependencies."""
     entrypoint, arguments = ["python3", "-m", name], ["--port", "8080"]
     dependencies = {"usr/lib/python3/dist-packages/native.so": _filler(f"{name} {architecture}", 300)}
+    packages = {"demo-http": "2.1.0", "demo-templates": "1.4.0" if name == "web" else "1.4.2"}
+    status = "".join(f"Package: {n}\nStatus: install ok installed\nVersion: {v}\n\n" for n, v in packages.items())
+    dependencies["var/lib/dpkg/status"] = status.encode()
+    dependencies["etc/os-release"] = f"ID=debian\nVERSION_ID={_DEBIAN_RELEASE}\n".encode()
     source = {f"app/{name}.py": f'print("{name} {version}")\n'.encode(), "app/assets.bin": _filler(name + version, 80)}
     steps: list[_Step] = [
         *_python(architecture),

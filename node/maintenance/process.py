@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import shutil
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -26,6 +27,7 @@ from node.controllers import ControllerContext, run_controllers
 from node.features.divergence.compare import compare_periodically
 from node.features.enabled import CONTROLLERS
 from node.features.enrollment.renewal import Renewal
+from node.inspection.sandbox import SCRATCH_DIRECTORY
 from node.maintenance.certificate_expiry import report_certificate_expiry
 from node.maintenance.clock_skew import ClockSkewCheck
 from node.maintenance.gc import run_gc
@@ -34,6 +36,7 @@ from node.maintenance.scrub import start_scrub
 from node.maintenance.upload_purge import run_upload_purge, run_with_restarts
 from node.metadata.background_reads import BackgroundReader, run_with_reader
 from node.metadata.rpc import MetadataClient
+from node.registry.artifacts import ArtifactWriter
 from node.replicator.rpc import ReplicatorClient
 from node.resources.keys import KeyFiles, Keyring
 from node.runtime.identity import IdentityError, NodeIdentity
@@ -42,7 +45,7 @@ from node.storage.base import NodeStore
 from node.storage.factory import open_store, open_uploads, wait_until_initialized
 from node.storage.filesystem import FilesystemStore
 from node.telemetry.logs import configure_logging
-from replication.stores import StoreError
+from replication.stores import StoreError, UploadStore
 
 NICENESS = 5  # Added to the node's niceness. Not higher, because the process holds directory locks that pushes need.
 
@@ -65,6 +68,7 @@ async def serve(launch: ProcessSpec) -> None:
     identity = NodeIdentity.from_config(config)
     if not await wait_until_initialized(config, stopping):
         return
+    await asyncio.to_thread(shutil.rmtree, config.data / SCRATCH_DIRECTORY, ignore_errors=True)  # Left by a crash.
     async with AsyncExitStack() as stack:
         blobs = await open_store(config, identity, stack)
         uploads = await asyncio.to_thread(open_uploads, launch, blobs)
@@ -72,7 +76,7 @@ async def serve(launch: ProcessSpec) -> None:
         stack.push_async_callback(metadata.close)
         work: dict[str, Work] = {"upload purge": partial(run_upload_purge, uploads, config)}
         work["certificate expiry"] = partial(report_certificate_expiry, config.listen)
-        work |= _metadata_jobs(launch, blobs, metadata, stack)
+        work |= _metadata_jobs(launch, blobs, uploads, metadata, stack)
         for purpose, job in work.items():
             await stack.enter_async_context(_in_background(run_with_restarts(job, purpose)))
         stack.callback(_start_store_maintenance(config, blobs))
@@ -83,7 +87,7 @@ async def serve(launch: ProcessSpec) -> None:
 
 
 def _metadata_jobs(
-    launch: ProcessSpec, blobs: NodeStore, metadata: MetadataClient, stack: AsyncExitStack
+    launch: ProcessSpec, blobs: NodeStore, uploads: UploadStore, metadata: MetadataClient, stack: AsyncExitStack
 ) -> dict[str, Work]:
     """Return the jobs that read the state and propose commands, keyed by the purpose that is shown in logs."""
     config, state = launch.config, launch.config.data / "state"
@@ -112,6 +116,7 @@ def _metadata_jobs(
             keyring=Keyring(KeyFiles(config), read, proposer, cluster),
             is_clock_in_sync=is_clock_in_sync,
             inventory=inventory_file(config, launch.incarnation) if config.cluster.members else None,
+            artifacts=ArtifactWriter(uploads, blobs.store_id, proposer),
         )
         await run_controllers(CONTROLLERS, context)
 

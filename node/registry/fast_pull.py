@@ -11,7 +11,9 @@ from functools import partial
 from consensus.model.names import Digest, Reference, RepositoryName
 from consensus.state.lookup_cache import LookupCache
 from consensus.state.view import ManifestView, ReadTxn, StateReader
+from consensus.system import clock
 from node.metadata.consistency import Consistency
+from node.registry.admission import AdmissionCheck
 from node.registry.manifest_cache import ManifestCache
 from node.storage.filesystem import FilesystemStore
 from node.storage.reader import FileReader
@@ -26,10 +28,18 @@ class FastPulls:
     """
 
     def __init__(
-        self, region: str, views: StateReader, consistency: Consistency, manifest_cache: ManifestCache, blobs: BlobStore
+        self,
+        region: str,
+        views: StateReader,
+        consistency: Consistency,
+        manifest_cache: ManifestCache,
+        blobs: BlobStore,
+        *,
+        admission: AdmissionCheck,
     ) -> None:
         self._region = region
-        self._manifests = LookupCache(views, ReadTxn.resolve)
+        self._admission = admission
+        self._manifests = LookupCache(views, self._resolve, lambda found: found[1] is not None)
         self._sizes = LookupCache(views, self._size)
         self._consistency = consistency
         self.record_read = consistency.record_fast_read  # Call once for each pull served from here.
@@ -37,8 +47,14 @@ class FastPulls:
         self._files = blobs if isinstance(blobs, FilesystemStore) else None
 
     def resolve(self, repository: RepositoryName, reference: Reference) -> ManifestView | None:
-        """Resolve a tag or digest, or return None if that is not possible immediately."""
-        return self._consistency.try_fast_read(partial(self._manifests.find, repository, reference))
+        """Resolve a tag or digest, or return None if that is not possible immediately or needs an admission check."""
+        found = self._consistency.try_fast_read(partial(self._manifests.find, repository, reference))
+        if found is None:
+            return None
+        if found[1] is not None and found[1] <= clock.wall_ms():
+            self._manifests.forget(repository, reference)  # The slow path is about to compute a new verdict.
+            return None
+        return found[0]
 
     def content(self, view: ManifestView) -> bytes | None:
         """Return the content of a manifest that was just resolved, if it is cached."""
@@ -58,6 +74,12 @@ class FastPulls:
             reader.close()
             return None
         return reader
+
+    def _resolve(
+        self, txn: ReadTxn, repository: RepositoryName, reference: Reference
+    ) -> tuple[ManifestView, int | None] | None:
+        view = txn.resolve(repository, reference)
+        return (view, self._admission.admitted_until(txn, repository, view.digest)) if view else None
 
     def _size(self, txn: ReadTxn, repository: RepositoryName, digest: Digest) -> int | None:
         view = txn.blob(repository, digest)

@@ -51,6 +51,8 @@ from node.http.errors import Overloaded
 from node.metadata.consistency import Consistency, StandaloneConsistency
 from node.metadata.lease_reads import LeaseReader, ReadMode, read_options
 from node.metadata.outcomes import propose
+from node.registry.admission import AdmissionCheck
+from node.registry.artifacts import ArtifactWriter
 from node.registry.conditions import ANYTHING, UNCONDITIONAL, Condition
 from node.registry.fast_pull import FastPulls
 from node.registry.manifest_cache import ManifestCache
@@ -125,7 +127,7 @@ class Registry:
     never changes.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         *,
         views: StateReader,
@@ -134,6 +136,7 @@ class Registry:
         uploads: UploadStore,
         upload_ids: UploadIds,
         config: Config,
+        admission: AdmissionCheck,
         consistency: Consistency | None = None,
         remote: RemoteRegions | None = None,
     ) -> None:
@@ -157,8 +160,12 @@ class Registry:
             durability=remote.durability if remote else None,
         )
         self.ensure_copies = self._pushes.ensure_copies
-        self.fast_pulls = FastPulls(self._region, views, self._consistency, self._manifest_cache, blobs)
+        self.admission = admission
+        self.fast_pulls = FastPulls(
+            self._region, views, self._consistency, self._manifest_cache, blobs, admission=admission
+        )
         self.residency = ResidencyCheck(self._region, views, self._consistency)
+        self.artifacts = ArtifactWriter(uploads, blobs.store_id, proposer)
         configured = config.limits
         limits = UploadLimits(configured.uploads, configured.uploads_per_client, configured.blob_bytes)
         self.uploads = UploadService(
@@ -187,14 +194,22 @@ class Registry:
             raise ManifestUnknown(repository, reference)
         return view
 
-    async def manifest(self, repository: RepositoryName, reference: Reference) -> tuple[ManifestView, bytes]:
-        """Resolve a tag or digest, and return the manifest together with its content.
+    async def manifest(
+        self, repository: RepositoryName, reference: Reference, *, with_content: bool = True
+    ) -> tuple[ManifestView, bytes, bool]:
+        """Resolve a tag or digest. Return the manifest, its content, and whether a pull needs `admission.check`.
 
         Raises:
             ManifestUnknown: the repository has no such tag or manifest.
         """
-        found = await self._consistency.read(lambda txn: self._manifest(txn, repository, reference))
-        if found is None:
+
+        def read(txn: ReadTxn) -> tuple[ManifestView, bytes, bool] | None:
+            if (view := txn.resolve(repository, reference)) is None:
+                return None
+            until_ms = self.admission.admitted_until(txn, repository, view.digest)
+            return view, self._content(txn, repository, view.digest) if with_content else b"", until_ms == 0
+
+        if (found := await self._consistency.read(read)) is None:
             raise ManifestUnknown(repository, reference)
         return found
 
@@ -436,19 +451,14 @@ class Registry:
         policy = self._views.read(lambda txn: durability_policy(txn, repository))
         return self._remote.mirroring.listener_for(repository, policy) if policy else None
 
-    def _manifest(
-        self, txn: ReadTxn, repository: RepositoryName, reference: Reference
-    ) -> tuple[ManifestView, bytes] | None:
-        view = txn.resolve(repository, reference)
-        if view is None:
-            return None
-        content = self._manifest_cache.get(view.digest)
+    def _content(self, txn: ReadTxn, repository: RepositoryName, digest: Digest) -> bytes:
+        content = self._manifest_cache.get(digest)
         if content is None:
-            found = txn.manifest(repository, view.digest)
+            found = txn.manifest(repository, digest)
             assert found is not None
             content = found[1]
-            self._manifest_cache.put(view.digest, content)
-        return view, content
+            self._manifest_cache.put(digest, content)
+        return content
 
     async def _prefetch_image(self, repository: RepositoryName, digest: Digest) -> None:
         """Start fetching a missing blob and its sibling layers while the read is being confirmed.

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 
 from node.config import loader
 from node.telemetry.lifecycle_metrics import LifecycleMetrics
+from node.telemetry.security_metrics import SecurityMetrics
 from replication.placement.slo import SloTracker
 from replication.reports import BacklogReport
 
@@ -174,10 +175,11 @@ class Metrics:
         self._add_audit_metrics()
         self.policy = PolicyMetrics()
         self.lifecycle = LifecycleMetrics()
+        self.security = SecurityMetrics()
 
     def collectors(self) -> list[Any]:
         """Return all declared metrics."""
-        groups = (self, self.policy, self.lifecycle)
+        groups = (self, self.policy, self.lifecycle, self.security)
         return [each for group in groups for each in vars(group).values() if hasattr(each, "describe")]
 
     def _add_node_metrics(self) -> None:

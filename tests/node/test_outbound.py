@@ -43,7 +43,7 @@ async def test_no_spelling_of_loopback_is_reached(host: str) -> None:
 async def test_responses_are_bounded_and_redirects_are_not_followed() -> None:
     with running_issuer() as server:
         server.responses["/"] = (302, b"12345")
-        assert await LOOPBACK.request("GET", server.url, seconds=60, headers={}, max_bytes=5) == (302, b"12345")
+        assert (await LOOPBACK.request("GET", server.url, seconds=60, headers={}, max_bytes=5))[:2] == (302, b"12345")
         with pytest.raises(OutboundError, match="larger than 4 bytes"):
             await LOOPBACK.request("GET", server.url, seconds=60, headers={}, max_bytes=4)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from consensus.log.standalone import StandaloneLog
 from consensus.model.names import RepositoryName, StoreId, Tag
@@ -13,13 +13,16 @@ from consensus.proposer import ProposalChannel, Proposer
 from consensus.replica import Replica
 from consensus.state.machine import StateMachine
 from consensus.state.view import ReadTxn, StateReader
+from node.cluster.local import LocalMember
 from node.config.schema import Config
 from node.errors import StateUnconfirmed
-from node.metadata.consistency import Consistency
+from node.features.admission.gate import AdmissionGate
+from node.metadata.consistency import Consistency, StandaloneConsistency
 from node.registry.conditions import UNCONDITIONAL, Condition
 from node.registry.manifest_push import ManifestPush
 from node.registry.service import Registry
 from node.registry.upload_ids import UploadIds
+from node.storage.base import NodeStore
 from tests.support.storage.memory_store import MemoryStore, MemoryUploads
 
 APP = RepositoryName("team/app")
@@ -69,9 +72,12 @@ def make_registry(
 ) -> Registry:
     """Return a registry that stores its blobs in `blobs`, or in a new, empty in-memory store."""
     blobs = blobs or MemoryStore(STORE_ID)
+    proposer, read = Proposer(channel, "test"), (consistency or StandaloneConsistency(state_reader)).read
+    local = LocalMember("eu-1", "eu", state=state_reader._directory, blobs=cast(NodeStore, blobs), replicator=None)
     return Registry(
         views=state_reader,
-        proposer=Proposer(channel, "test"),
+        proposer=proposer,
+        admission=AdmissionGate(read, local, proposer),
         blobs=blobs,
         uploads=MemoryUploads(blobs),
         upload_ids=UploadIds("1" * 32, b"s" * 32),

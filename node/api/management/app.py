@@ -42,6 +42,7 @@ from node.api.management.openapi import EVENT_STREAM, JSON, openapi_document
 from node.api.oci.access import challenge
 from node.api.oci.consistency import check_consistency, consistency_headers, parse_read_options
 from node.errors import (
+    ImageRefused,
     InvalidRequest,
     ManagementError,
     NotFound,
@@ -296,6 +297,8 @@ def _error_response(error: Exception) -> Response:
     match error:
         case ManagementError():
             status, code, problems = error.status, error.code, error.problems
+        case ImageRefused():
+            status, code = 403, "DENIED"
         case RuleViolated():
             status, code = 409, "DENIED"
             metrics().lifecycle.rule_refusals.labels(error.violation.kind).inc()

@@ -11,6 +11,7 @@ from node.access import (
     RateLimited,
     Unauthenticated,
 )
+from node.errors import ImageRefused
 from node.http.request import Request
 from node.http.response import Header, Response
 from node.telemetry.audit import Auditor, AuditType
@@ -69,7 +70,11 @@ def audit_refusal(audit: Auditor, request: Request, reference: str, error: Excep
     if isinstance(error, RateLimited) and error.caller:
         request.caller = error.caller
     is_first_challenge = request.route == "base" and type(error) is Unauthenticated
-    if isinstance(error, AccessDenied | RateLimited) and not is_first_challenge and request.route != "token":
+    if (
+        isinstance(error, AccessDenied | RateLimited | ImageRefused)
+        and not is_first_challenge
+        and request.route != "token"
+    ):
         names = {"digest" if ":" in reference else "tag": reference} if request.route != "upload" else {}
         detail = f"{request.method} {request.route}: {error}"
         audit(

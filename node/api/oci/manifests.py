@@ -13,7 +13,7 @@ from node.access import Action
 from node.api.oci.access import reauthorize
 from node.api.oci.context import Context
 from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, require_match
-from node.errors import ContentTooLarge
+from node.errors import ContentTooLarge, ImageRefused, ManifestUnknown
 from node.http.errors import (
     BodyTimeout,
     ClientClosedRequest,
@@ -28,6 +28,7 @@ from node.registry.manifest_push import ManifestPush
 MAX_TAGS = 100
 MANIFEST_TIMEOUT_SECONDS = 60.0  # Deadline for the body, which uses memory shared by all clients while it is received.
 _MAX_TAG_LINES = 20
+_SIGNING_TOOLS = (b"cosign/", b"notation/")
 # A manifest can have any media type. A browser that opens one must not run it as content of the registry's origin.
 _SANDBOX_HEADER: Header = (b"content-security-policy", b"default-src 'none'; sandbox")
 
@@ -38,20 +39,47 @@ async def get_manifest(context: Context, request: Request, repository: Repositor
     A manifest has only one representation, so it is served whatever the Accept header lists (RFC 9110, section 12.5.1).
     """
     reference = _parse_lookup_reference(text)
-    content = b""
-    if request.method == "HEAD":
-        view = await context.registry.resolve(repository, reference)
-        if skips_existing_images(request.headers):
-            await context.registry.require_pullable(repository, view.digest)
-    else:
-        view, content = await context.registry.manifest(repository, reference)
+    view, content, needs_check = await context.registry.manifest(
+        repository, reference, with_content=request.method != "HEAD"
+    )
     headers = manifest_headers(view.digest, view.media_type, isinstance(reference, Digest))
+    if needs_check:
+        headers += await _check_admission(context, request, repository, reference, view.digest)
+    if request.method == "HEAD" and skips_existing_images(request.headers):
+        await context.registry.require_pullable(repository, view.digest)
     require_match(request, view.digest)
     if is_fresh(request, view.digest):
         return Response(304, headers)
     if request.method == "HEAD":
         return Response(200, headers, length=view.size_bytes)
     return Response(200, headers, content)
+
+
+async def _check_admission(
+    context: Context, request: Request, repository: RepositoryName, reference: Reference, digest: Digest
+) -> tuple[Header, ...]:
+    """Raise ImageRefused, or return the Warning header for a policy that is not met but does not block this pull."""
+    is_signing = request.headers.get(b"user-agent", b"").startswith(_SIGNING_TOOLS)
+    is_exempt = request.caller.is_exempt_from_admission(repository.value, is_signing=is_signing)
+    name = f"{repository}{'@' if isinstance(reference, Digest) else ':'}{reference}"
+    try:
+        warning = await context.registry.admission.check(repository, digest, name, is_exempt=is_exempt)
+    except ImageRefused:
+        if _precedes_push(request, reference) and request.caller.allows(Action.PUSH, repository.value):
+            raise ManifestUnknown(repository, reference) from None
+        raise
+    text = warning.replace("\\", "/").replace('"', "'").encode("ascii", "replace")
+    return ((b"warning", b'299 - "%b"' % text),) if warning else ()
+
+
+def _precedes_push(request: Request, reference: Reference) -> bool:
+    """Return whether this looks like the existence check of a client that would abort its push on a 403.
+
+    containerd and the tools that are built on it accept only the type that they push, and `*/*`. ORAS asks by digest.
+    """
+    is_containerd = request.headers.get(b"accept", b"").split(b", ")[1:] == [b"*/*"]
+    is_oras = isinstance(reference, Digest) and request.headers.get(b"user-agent", b"").startswith(b"oras/")
+    return request.method == "HEAD" and (is_containerd or is_oras)
 
 
 def skips_existing_images(headers: Mapping[bytes, bytes]) -> bool:

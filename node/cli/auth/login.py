@@ -307,8 +307,8 @@ def switch(name: str) -> None:
 def can_i(client: ApiClient, action: ActionName, repository: str, principal: str, as_json: bool) -> None:
     """Check a permission, and explain the decision.
 
-    ACTION is list, pull, push, delete, grant, audit, inspect, manage or drill. REPOSITORY is a name or a glob, by
-    default all repositories. Exits with code 1 if the answer is no.
+    ACTION is list, pull, pull-unverified, push, delete, grant, audit, inspect, manage or drill. REPOSITORY is a name or
+    a glob, by default all repositories. Exits with code 1 if the answer is no.
 
     \b
     Examples:

@@ -1,4 +1,4 @@
-"""The feed of changes, and the audit records."""
+"""The feed of changes, the audit records, and unusual activity."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from starlette.responses import Response
 
 from consensus.system import clock
 from node.console.view import View, page
+from node.features.anomalies.api import AnomalyQuery, list_anomalies
 from node.features.audit.query import AuditPage, AuditQuery, list_audit_records
 from node.features.history.events import RecentEventQuery, list_recent_events
 from node.schemas.api import MAX_PAGE_SIZE
@@ -39,6 +40,12 @@ async def show_audit(view: View) -> Response:
     records = await view.soon(_read_audit(view, replace(query, limit=MAX_PAGE_SIZE)))
     is_cut = records is not None and len(records.items) == AUDIT_RECORDS_SHOWN
     return view.render("audit", records=records, is_cut=is_cut, period=period, periods=PERIODS)
+
+
+@page("GET", "/security/activity")
+async def show_anomalies(view: View) -> Response:
+    """List the unusual activity, newest first."""
+    return view.render("anomalies", events=await view.api.call(list_anomalies, AnomalyQuery(view["after"])))
 
 
 async def _read_audit(view: View, query: AuditQuery) -> AuditPage:

@@ -28,7 +28,9 @@ async def show_image(view: View) -> Response:
     """Show a tag or manifest. For an index, the layers are those of the selected platform."""
     repository, _, reference = view["name"].partition("@" if "@" in view["name"] else ":")
     call, history = view.api.call, None
-    may_push, may_delete = await asyncio.gather(*(_may(view, each, repository) for each in ("push", "delete")))
+    may_push, may_delete = await asyncio.gather(
+        *(has_permission(view, each, repository) for each in ("push", "delete"))
+    )
     values = {"repository": repository, "reference": reference, "may_push": may_push, "may_delete": may_delete}
     values["rules"] = None
     if ":" not in reference:
@@ -127,6 +129,7 @@ async def roll_back(view: View) -> Response:
     return question or view.redirect(back, f"Rolled back {repository}:{tag} to {target}.")
 
 
-async def _may(view: View, action: str, repository: str) -> bool:
+async def has_permission(view: View, action: str, repository: str) -> bool:
+    """Return whether the user may perform an action on a repository."""
     query = PermissionQuery(action, repository)  # type: ignore[arg-type]
     return view.can(action) and (await view.api.call(check_permission, query)).allowed

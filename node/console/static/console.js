@@ -13,6 +13,7 @@ function patch(node, wanted) {
     if (node.nodeValue !== wanted.nodeValue) node.nodeValue = wanted.nodeValue;
     return;
   }
+  if (node.dataset.url && node.dataset.url === wanted.dataset.url) return; // It is updated from its own URL.
   for (const name of node.getAttributeNames()) {
     if (!wanted.hasAttribute(name) && !["open", "data-copied"].includes(name)) node.removeAttribute(name);
   }
@@ -72,7 +73,7 @@ async function keepUpdated(element) {
       // The region is down or unreachable. DNS may send the next request to another one.
     }
     if (isMain) byId("offline").hidden = isUpdated;
-    else if (!isUpdated) element.querySelector("dd").textContent = "Unknown";
+    else if (!isUpdated) element.querySelectorAll("dd").forEach((each) => (each.textContent = "Unknown"));
   }
 }
 

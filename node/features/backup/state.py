@@ -23,16 +23,18 @@ from consensus.model.names import Digest
 from consensus.model.rules import RULES_VERSION
 from consensus.state.cluster import stored_membership
 from consensus.state.resources import list_resources
+from consensus.state.scans.commands import FEED_KIND
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from consensus.version import INITIAL_CLUSTER_VERSION
 from node.auth.state import EXTERNAL_USER
+from node.features.advisories.feeds import TASK_KIND
 from node.features.audit.checkpoints import CHECKPOINT_KIND, SIGNER_KIND
 from node.features.backup.streams import DamagedContent
 from node.resources.keys import KEY_KIND
 from replication.placement.scan import is_allowed
 
-_KEPT_INTERNAL_KINDS = (KEY_KIND, EXTERNAL_USER, CHECKPOINT_KIND, SIGNER_KIND)
+_KEPT_INTERNAL_KINDS = (KEY_KIND, EXTERNAL_USER, CHECKPOINT_KIND, SIGNER_KIND, FEED_KIND, TASK_KIND)
 
 _SCHEMA = "SELECT type, name, iif(type = 'trigger', sql, '') FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*'"
 _IMAGES = """

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta
+from msgspec.structs import replace
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, RepositoryName, Tag
@@ -67,7 +68,8 @@ class _Pair(NamedTuple):
 async def promote_images(services: Services, request: PromotionRequest) -> PromotionResult:
     """Copy or retag images, with their children and attachments, as one atomic change that uploads nothing.
 
-    The caller needs the permission pull on each source and push on each target.
+    The caller needs the permission pull on each source and push on each target. Each image must meet its target's
+    admission policies.
     """
     pairs = [_parse(pair, f"images[{number}]") for number, pair in enumerate(request.images)]
     for pair in pairs:
@@ -78,9 +80,19 @@ async def promote_images(services: Services, request: PromotionRequest) -> Promo
         images = await services.read(partial(_resolve, pairs))
         sparse = services.config.registry.sparse_indexes
         preview = await services.local.read(partial(preview_promotion, images, sparse=sparse))
+        warnings = await asyncio.gather(*(_check_admission(services, each) for each in images))
         if request.dry_run or await _commit(services, preview):
-            return PromotionResult(dry_run=request.dry_run, images=tuple(preview.images))
+            promoted = (
+                replace(each, warnings=each.warnings + w) for each, w in zip(preview.images, warnings, strict=True)
+            )
+            return PromotionResult(dry_run=request.dry_run, images=tuple(promoted))
     raise Conflict("the replication policy keeps changing, so nothing was promoted. Retry later.")
+
+
+async def _check_admission(services: Services, image: Promotion) -> tuple[str, ...]:
+    name = f"promoting {image.source}@{image.digest} to {image.target}"
+    warning = await services.registry.admission.check(image.source, image.digest, name, target=image.target.value)
+    return (warning,) if warning else ()
 
 
 def _parse(pair: ImagePair, field: str) -> _Pair:

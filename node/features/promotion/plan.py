@@ -32,7 +32,8 @@ class PromotedImage(Schema, frozen=True):
     Attributes:
         manifests: The number of its manifests, including children, attachments and those that the target already has.
         attachments: The number of those that are signatures, SBOMs or other artifacts attached to a manifest.
-        warnings: A warning for each `sha256-*` tag that the target keeps, because it has other content there.
+        warnings: A warning for each `sha256-*` tag that the target keeps, because it has other content there, and
+            for the admission policies in warn mode that the image does not meet.
     """
 
     source: str

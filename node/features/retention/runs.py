@@ -21,6 +21,7 @@ from consensus.state.commands import RemovalStep, RemoveImages, ResourceWrite, R
 from consensus.state.resources import list_resources
 from consensus.state.view import ReadTxn
 from consensus.system import clock
+from node.features.advisories.feeds import REPOSITORY as ADVISORY_REPOSITORY
 from node.features.retention.kinds import retention_policies
 from node.features.retention.planner import PlanInputs, RepositoryRemovals, RetentionPlan, make_plan
 from node.metadata.background_reads import BackgroundReader, throttle
@@ -77,7 +78,8 @@ class Selection(NamedTuple):
 def select(is_wanted: Callable[[str], bool], txn: ReadTxn) -> Selection:
     """Return the wanted repositories to which a policy applies. This examines all repositories."""
     policies = retention_policies(txn)
-    rows = txn.query("SELECT name, tags + manifests FROM repositories WHERE manifests > 0 ORDER BY name")
+    query = "SELECT name, tags + manifests FROM repositories WHERE manifests > 0 AND name <> ? ORDER BY name"
+    rows = txn.query(query, ADVISORY_REPOSITORY.value)  # Its content is in use for as long as its feeds exist.
     sizes = {name: size for name, size in (rows if policies.all else ()) if is_wanted(name) and policies.of(name)}
     uses_time = any(
         each.keep_pulled_within_seconds or each.keep_younger_than_seconds or each.remove_untagged_after_seconds

@@ -7,7 +7,6 @@ import hmac
 import ssl
 from contextlib import suppress
 from typing import Annotated
-from urllib.parse import urlsplit
 
 import msgspec
 from msgspec import Meta
@@ -17,7 +16,7 @@ from consensus.model.globs import END, Glob, RepositoryGlob
 from consensus.model.spec import ResourceSpec
 from consensus.state.events import EventType
 from consensus.state.notifications.webhooks import WEBHOOK_KIND, WEBHOOKS_VERSION
-from node.outbound import client_context
+from node.outbound import client_context, is_valid_url
 from node.resources.kinds import ResourceKind, Review, Secret
 
 SECRET_PREFIX = "whsec_"  # noqa: S105
@@ -51,7 +50,7 @@ class Webhook(ResourceSpec, frozen=True):
     ] = 60
 
     def __post_init__(self) -> None:
-        if not _is_valid_url(self.url):
+        if not is_valid_url(self.url):
             raise ValueError("url must have a valid host and port, and no user name or password (use authorization)")
         if self.secret.startswith(SECRET_PREFIX) and not _decoded_key(self.secret):
             raise ValueError(f"secret must continue with base64 after {SECRET_PREFIX}")
@@ -81,13 +80,6 @@ class Webhook(ResourceSpec, frozen=True):
             keys = [self.secret.encode(), decoded if len(decoded) >= MIN_DECODED_KEY_BYTES else b""]
         content = f"{message_id}.{timestamp}.".encode() + body
         return " ".join(f"v1,{base64.b64encode(hmac.digest(key, content, 'sha256')).decode()}" for key in keys if key)
-
-
-def _is_valid_url(text: str) -> bool:
-    with suppress(ValueError):
-        url = urlsplit(text)
-        return bool(url.hostname) and url.port != 0 and "@" not in url.netloc
-    return False
 
 
 def _decoded_key(secret: str) -> bytes:

@@ -28,6 +28,8 @@ from consensus.model.policy import POLICY_KINDS
 from consensus.state import commands as c
 from consensus.state.codec import command_name, encode, encode_command
 from consensus.state.machine import StateMachine
+from consensus.state.scans import commands as scans
+from consensus.state.scans.commands import Job, JobKind
 from consensus.state.view import StateReader
 from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
 from tests.support.consensus.commands import staged_put
@@ -121,6 +123,7 @@ def write_commands(log: LogWriter) -> None:
     _write_rules(log)
     _write_removals(log)
     _write_webhooks(log)
+    _write_scans(log)
     _write_resources(log)
     log.propose(c.SaveCursor("golden", 5))
     log.propose(c.TrimEvents(upto=2, policy_version=0))
@@ -136,6 +139,23 @@ def _write_webhooks(log: LogWriter) -> None:
     manifest = replace(put(build_index([]), Tag("replicated"), media_type=OCI_INDEX), repository=CI)
     log.propose(manifest)
     log.propose(c.RecordReplicated((c.TaggedImage(CI, Tag("replicated"), manifest.digest),)))
+
+
+def _write_scans(log: LogWriter) -> None:
+    manifest, layer = (
+        replace(put(build_index([], annotations={"scanned": "1"}), media_type=OCI_INDEX), repository=CI),
+        blob("scanned"),
+    )
+    log.propose(manifest)
+    log.propose(c.RecordBlobs(CI, EU, (layer,)))
+    scan, external = Job(JobKind.SCAN, CI, manifest.digest), Job(JobKind.EXTERNAL, CI, manifest.digest, "trivy")
+    log.propose(scans.AssignJobs(((scan, "us-1"), (external, "us-1")), scans.JobPriority.PUSH))
+    log.propose(scans.AssignJobs(((external, "eu-1"),), scans.JobPriority.BACKLOG, replaces="us-1"))
+    log.propose(scans.RecordLayer(layer.digest, b"layer"))
+    notice = scans.Notice("scan.cataloged", "2 packages", CI, manifest.digest, "ExternalScanner/trivy")
+    log.propose(scans.FinishJob(scan, b"result", ("pkg:pypi/b@1", "pkg:pypi/a@1"), (notice,)))
+    log.propose(scans.RecordMatches((("pkg:pypi/a@1", b"matches"),), 0, is_last=True, feeds_digest="sha256:feeds"))
+    log.propose(scans.RecordNotices((scans.Notice("activity.unusual", "a reason"),)))
 
 
 def _write_members(log: LogWriter) -> None:

@@ -22,8 +22,8 @@ from tests.support.consensus.state_node import create_state
 # These tables may be scanned, because they have one row or a small size limit.
 BOUNDED_TABLES = {"meta", "staged", "proposers", "lease_holders", "resource_kinds", "webhooks"}
 _STATEMENT = re.compile(r"(?:SELECT|WITH RECURSIVE|DELETE FROM|UPDATE|INSERT) .*", re.DOTALL)
-# The tables and columns that cluster version 7 adds.
-_VERSION_7_NAMES = re.findall(r"(?:CREATE TABLE|ADD COLUMN) (\w+)", " ".join(MIGRATIONS[RULES_VERSION]))
+# The tables and columns that cluster versions 7 and 8 add.
+_LATER_NAMES = re.findall(r"(?:CREATE TABLE|ADD COLUMN) (\w+)", " ".join(MIGRATIONS[RULES_VERSION] + MIGRATIONS[8]))
 _FIRST_OR_LAST_EVENT = re.compile(r"FROM events ORDER BY cursor( DESC)? LIMIT 1$")
 
 
@@ -101,7 +101,7 @@ def test_statements_also_run_on_the_initial_schema(tmp_path: Path) -> None:
     """A new build uses the old schema until all members have been upgraded."""
     with closing(files.open_reader(create_state(tmp_path, "cluster", INITIAL_CLUSTER_VERSION))) as connection:
         for statement in STATEMENTS:
-            if not any(name in statement for name in _VERSION_7_NAMES):
+            if not any(name in statement for name in _LATER_NAMES):
                 query_plan(connection, statement)
 
 

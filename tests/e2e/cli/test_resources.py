@@ -15,7 +15,9 @@ from node.features.enabled import KINDS
 from tests.support.cli import fails, meridian, succeeds
 from tests.support.nodes import running_node
 from tests.support.oci_client import push_image
+from tests.support.security.signing import SigningKey
 
+PUBLIC_KEY = SigningKey().public_pem
 SPECS = {
     "ReplicationRule": {"repositories": ["team/**"], "regions": ["eu"], "tags": ["*", "1.0", "no", "2030-01-31"]},
     "ResidencyRule": {"repositories": ["hr/**"], "regions": ["us"]},
@@ -25,6 +27,7 @@ SPECS = {
     "PrefetchRule": {"repositories": ["**"]},
     "HistoryPolicy": {"max_events": 1000},
     "UpgradePolicy": {},
+    "AnomalyPolicy": {"ignored_principals": ["robot:mirror"]},
     "ImmutabilityRule": {"repositories": ["prod/**"], "tags": ["v*"]},
     "TagNamingRule": {"repositories": ["prod/**"], "allow_versions": True},
     "Quota": {"repositories": ["team/**"], "max_bytes": 10_000_000_000},
@@ -32,6 +35,22 @@ SPECS = {
     "Pin": {"repository": "team/app", "digest": f"sha256:{'0' * 64}", "expires": "2030-01-31T00:00:00Z"},
     "CopyRule": {"repositories": ["scratch/**"], "copies": 1},
     "BackupSchedule": {"destination": "/mnt/backups", "keep": 3},
+    "ScanPolicy": {"repositories": [], "store_sbom": False},
+    "ExternalScanner": {"url": "http://127.0.0.1:9", "registry_url": "http://127.0.0.1:9", "repositories": ["hr/**"]},
+    "VulnerabilityException": {
+        "repositories": ["team/**"],
+        "vulnerabilities": ["CVE-2021-44228"],
+        "owner": "shop",
+        "reason": "The library is never loaded.",
+        "expires": "2030-01-31T00:00:00Z",
+    },
+    "VexSource": {"repositories": ["team/**"], "signers": {"public_keys": [PUBLIC_KEY]}},
+    "AdmissionPolicy": {
+        "repositories": ["prod/**"],
+        "require_signature": {"public_keys": [PUBLIC_KEY]},
+        "vulnerabilities": {"deny_severity": "high"},
+    },
+    "AdvisorySource": {"url": "http://127.0.0.1:9/all.zip", "interval_seconds": 3600},
     "Webhook": {"url": "https://ci.example.com/hook", "events": ["tag.*"], "paused": True},
     "User": {"disabled": True},
     "Robot": {"expires": "2030-01-31T00:00:00Z", "repositories": ["team/**"]},

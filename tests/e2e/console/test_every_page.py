@@ -63,6 +63,12 @@ PATHS = {
     "quotas": "/policies/quotas",
     "webhooks": "/policies/webhooks",
     "webhook": "/policies/webhooks/deploy",
+    "vulnerabilities": "/security",
+    "admission": "/security/admission?preview=1",
+    "scan": "/security/images/demo/shop/web:latest",
+    "new-admission-policy": "/settings/AdmissionPolicy/new",
+    "unusual-activity": "/security/activity",
+    "advisories": "/security/advisories",
     "members": "/operations",
     "backups": "/operations/backups",
     "drills": "/operations/drills",
@@ -82,6 +88,7 @@ def test_every_page_is_accessible_at_both_widths_and_in_both_themes(page: Page, 
     site.push_samples()
     site.cluster["eu"].apply(*sample_resources(["eu", "us"]))
     site.cluster["eu"].apply({"kind": "Webhook", "name": "deploy", "spec": {"url": "http://127.0.0.1:9/hook"}})
+    site.cluster["eu"].apply({"kind": "AdvisorySource", "name": "osv", "spec": {"url": "http://127.0.0.1:9/all.zip"}})
     call(site.cluster["eu"], "POST", "/webhooks/deploy/replay", after="0")
     site.cluster["eu"].apply(policy(repositories=["demo/**"], keep_last=3))
     call(
@@ -123,6 +130,16 @@ def test_every_page_is_accessible_at_both_widths_and_in_both_themes(page: Page, 
         expect(page.get_by_role("main")).to_contain_text(proof)
         check(name)
     assert not problems, "\n".join(problems)
+
+
+def test_security_summary_of_an_image_outlasts_updates_of_its_page(page: Page, site: Site) -> None:
+    site.push("summary/app", image("summary"), "1")
+    site.open(page, "/images/summary/app:1")
+    expect(page.locator("#security")).to_contain_text("No policy")
+    page.route("**/security/**", lambda _: None)  # The summary cannot be fetched again.
+    site.push("summary/app", newer := image("newer"), "1")
+    expect(page.locator("#digest")).to_have_text(newer.digest)
+    assert "No policy" in page.locator("#security").inner_text()
 
 
 def test_login_at_an_oidc_provider_returns_to_the_requested_page(page: Page, site: Site) -> None:

@@ -20,9 +20,9 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(500)]
 
-OLD_RELEASE, OLD_VERSION = "0.6.1", 6
+OLD_RELEASE, OLD_VERSION = "0.7.0", 7
 MEMBERS = ("eu", "us", "ap")
-NEW_KIND = {"resources": [document("Quota", "all", {"repositories": ["**"]})]}
+NEW_KIND = {"resources": [document("ScanPolicy", "default", {"repositories": ["**"]})]}
 
 
 def install(build: Path | None, node: NodeProcess, load: RegistryLoad) -> None:
@@ -62,4 +62,4 @@ def test_releases_work_together_and_new_features_wait_for_the_last_member(tmp_pa
         assert not load.failures
         assert call(ap, "GET", "/cluster/version")["cluster_version"] == MAX_CLUSTER_VERSION
         retry_on_503(lambda: ap.api("/apply", NEW_KIND)).raise_for_status()
-        assert call(us, "GET", "/quotas")["items"][0]["tags"] > 0  # It counts what the old release has stored.
+        eventually(lambda: call(us, "GET", "/events?types=scan.*")["items"])  # What the old release stored is scanned.

@@ -219,6 +219,27 @@ def check_retention_operations(call: ValidatingClient, layer: str) -> None:
         call("DELETE /images/{repository}/manifests/{reference}", 200, repository="team/app", reference=tag)
 
 
+def check_scan_operations(call: ValidatingClient, manifest: bytes) -> None:
+    spec = {"repositories": ["team/**"], "blocked_digests": [digest_of(manifest)]}
+    assert call("POST /admission-preview", 200, {"spec": spec})["items"][0]["tag"] == "v1"
+    call("GET /admission-preview", 200)
+    call("GET /admission-preview?name=missing", 404)
+    assert call("GET /admissions/{repository}?reference=v1", 200, repository="team/app")["admitted"]
+    call("GET /scans/{repository}?reference=missing", 404, repository="team/app")
+    call("POST /scans/{repository}", 200, {"reference": "v1"}, repository="team/app")
+    call("GET /scans/{repository}?reference=v1", 200, repository="team/app", until=lambda each: not each["in_progress"])
+    assert not call("GET /search/contents?package=missing", 200)["items"]
+
+
+def check_advisory_operations(call: ValidatingClient) -> None:
+    part = call("POST /advisories/parts", 200, {"content": "YQ=="})["digest"]
+    feed = {"origin": "all.zip", "parts": [part], "records": {"PyPI": 1}}
+    (name,) = call("POST /advisories/feeds", 200, {"feeds": [feed]})["items"]
+    assert call("GET /advisories", 200)["feeds"][0]["name"] == name
+    call("DELETE /advisories/feeds/{name}", 200, name=name)
+    call("DELETE /advisories/feeds/{name}", 404, name=name)
+
+
 def check_webhook_operations(call: ValidatingClient) -> None:
     call(f"PUT {RESOURCE}", 200, {"spec": {"url": "http://127.0.0.1:9/", "paused": True}}, kind="Webhook", name="hook")
     assert call("GET /webhooks", 200)["items"][0]["state"] == "paused"
@@ -236,6 +257,7 @@ def check_catalog_operations(call: ValidatingClient, manifest: bytes) -> None:
     for path in ("/search/repositories", "/search/tags?text=v1", f"{repository}/images", locations):
         assert len(call(f"GET {path}", 200, **APP)["items"]) == 1
     assert call("GET /events/recent", 200)["items"]
+    assert not call("GET /anomalies", 200)["items"]
     assert call(f"GET {image}", 200, **APP)["summary"]["digest"] == digest_of(manifest)
     call(f"DELETE {image}?digest=sha256:{'0' * 64}", 409, **APP)
     call(f"DELETE {image}", 200, **APP)
@@ -341,7 +363,9 @@ def test_every_operation_of_a_cluster_responds_as_documented(pair: ProcessCluste
         check_webhook_operations(call)
         check_rule_operations(call)
         check_retention_operations(call, layer)
+        check_scan_operations(call, manifest)
         check_catalog_operations(call, manifest)
+        check_advisory_operations(call)
         check_region_operations(call)
         check_fault_operations(call)
 

@@ -21,7 +21,8 @@ SCRIPT = "\"'></title></textarea><xss onx=1>`<xss>`"
 LIST_PARAMETERS = {  # Each is sent alone, because a refused parameter would hide the effect of the others.
     "repositories": "q tags_after sort order view",
     "activity": "repositories types actor period until",
-    "images": "platform",
+    "images": "platform summary",
+    "security": "vulnerability package preview",
 }
 FORM = {"name": "ci", "repository": "team/app", "reference": "v1", "region": "eu", "days": "1", "version": "1"}
 FORM |= {"role": "admin", "repositories": "**", "password": "a new long password", "digest": "", "member": ""}

@@ -11,8 +11,10 @@ import pytest
 from node.features.enabled import KINDS
 from tests.support.console.client import Browser, Document
 from tests.support.management import ManagedNode, document, managed_node
+from tests.support.security.signing import SigningKey
 from tests.support.toy_kinds import HOOK, TOY
 
+PUBLIC_KEY = SigningKey().public_pem
 TEAM, URL, SECRET = {"repositories": ["team/**", "a"]}, "https://id.example", "the stored secret value"
 SPECS: dict[str, dict[str, Any]] = {  # A kind that is not listed needs no fields.
     "User": {"description": ' <a href="x"> & é ', "disabled": True},
@@ -37,7 +39,24 @@ SPECS: dict[str, dict[str, Any]] = {  # A kind that is not listed needs no field
     "Quota": {"max_bytes": 0, **TEAM},
     "RetentionPolicy": {"tags": [], "remove_untagged_after_seconds": 60, "interval_seconds": 0, **TEAM},
     "Pin": {"repository": "team/app", "digest": f"sha256:{'0' * 64}", "expires": "2099-01-01T00:00:00Z"},
+    "ScanPolicy": {"repositories": [], "store_sbom": False},
+    "ExternalScanner": {"url": URL, "registry_url": URL, "registry_password": SECRET, **TEAM},
+    "VulnerabilityException": {
+        "repositories": ["team/**"],
+        "vulnerabilities": ["CVE-2021-44228"],
+        "owner": "shop",
+        "reason": "The library is never loaded.",
+        "expires": "2030-01-31T00:00:00Z",
+    },
+    "VexSource": {"repositories": ["team/**"], "signers": {"public_keys": [PUBLIC_KEY]}},
+    "AdmissionPolicy": {
+        "repositories": ["prod/**"],
+        "require_signature": {"public_keys": [PUBLIC_KEY]},
+        "vulnerabilities": {"deny_severity": "high"},
+    },
+    "AdvisorySource": {"url": URL, "interval_seconds": 3600},
     "Webhook": {"url": URL, "events": ["tag.*"], "secret": SECRET, "timeout_seconds": 0.5},
+    "AnomalyPolicy": {"enabled": False, "ignored_principals": ["robot:mirror"]},
     "Toy": {"text": "\nfirst\r\nsecond\n"},
 }
 TOY_PAGE, HOOK_PAGE = "/ui/settings/Toy/resources/a", "/ui/settings/Hook/resources/a"
@@ -89,6 +108,14 @@ async def test_an_error_marks_its_field_and_keeps_the_input(api: ManagedNode, br
         assert response.status_code == 400, text
         assert [each["name"] for _, each in page.elements if "aria-invalid" in each] == ["spec.size"], page.text
         assert page.forms[-1].values.items() >= {"spec.size": text, "spec.text": "kept"}.items()
+
+
+async def test_nested_fields_are_described_and_accept_pasted_pem_text(api: ManagedNode, browser: Browser) -> None:
+    editor = await browser.get("/ui/settings/AdmissionPolicy/new")
+    assert "keyless[].issuer The URL of the OIDC issuer." in Document(editor).text
+    fields = {"spec.repositories": "**", "spec.require_signature": f'{{"public_keys": [\n"{PUBLIC_KEY}"\n]}}'}
+    assert (await browser.submit(editor, "Preview", name="a", apply="yes", **fields)).status_code == 303
+    assert (await api.get("/resources/AdmissionPolicy/a"))["spec"]["require_signature"]["public_keys"] == [PUBLIC_KEY]
 
 
 async def test_a_concurrent_change_is_never_overwritten(api: ManagedNode, browser: Browser) -> None:

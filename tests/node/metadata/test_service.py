@@ -221,4 +221,9 @@ def test_command_label_values_are_fixed() -> None:
         "record_replicated",
         "raise_cluster_version",
         "check_state",
+        "assign_jobs",
+        "finish_job",
+        "record_layer",
+        "record_matches",
+        "record_notices",
     ]

@@ -6,7 +6,7 @@ something to act on.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, get_args
 
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -17,6 +17,7 @@ from consensus.model.parts import MIN_MULTIPART_BYTES, PART_BYTES, part_count
 from consensus.model.rules import PIN_KIND, RULE_KINDS, Violation
 from consensus.state import commands
 from consensus.state.commands import MAX_BLOB_BYTES, MAX_TIME_MS, BlobDescriptor, Command, PutManifest
+from consensus.state.scans import commands as scans
 from tests.support.consensus import strategies
 from tests.support.content import typed_digest
 
@@ -102,6 +103,18 @@ WRITES = st.builds(
 ATTEMPTS = st.builds(
     commands.DeliveryAttempt, TIMES, COUNTS, OPTIONAL_LABELS, TEXT, COUNTS, OPTIONAL_LABELS, COUNTS, OPTIONAL_LABELS
 )
+JOBS = st.builds(scans.Job, st.sampled_from(scans.JobKind), REPOSITORIES, DIGESTS, OPTIONAL_LABELS)
+BODIES, PACKAGES = st.binary(max_size=50), st.sampled_from(["pkg:pypi/a@1", "pkg:npm/b@2"])
+NOTICES = short_tuples(
+    st.builds(
+        scans.Notice,
+        st.sampled_from(get_args(scans.NoticeType)),
+        OPTIONAL_LABELS,
+        st.none() | REPOSITORIES,
+        st.none() | DIGESTS,
+        OPTIONAL_LABELS,
+    )
+)
 _FIELDS: dict[type[Command], tuple[st.SearchStrategy[Any], ...]] = {
     commands.RegisterProposer: (LABELS,),
     commands.RecordBlobs: (REPOSITORIES, STORES, short_tuples(BLOBS, min_size=1), st.booleans()),
@@ -129,6 +142,11 @@ _FIELDS: dict[type[Command], tuple[st.SearchStrategy[Any], ...]] = {
     commands.RecordDeliveries: (LABELS, COUNTS, COUNTS, short_tuples(ATTEMPTS)),
     commands.MoveWebhookCursor: (LABELS, COUNTS),
     commands.RecordReplicated: (short_tuples(st.builds(commands.TaggedImage, REPOSITORIES, TAGS, DIGESTS)),),
+    scans.AssignJobs: (short_tuples(st.tuples(JOBS, LABELS)), st.sampled_from(scans.JobPriority), st.none() | LABELS),
+    scans.FinishJob: (JOBS, st.none() | BODIES, short_tuples(PACKAGES), NOTICES),
+    scans.RecordLayer: (DIGESTS, BODIES),
+    scans.RecordMatches: (short_tuples(st.tuples(PACKAGES, BODIES)), COUNTS, st.booleans(), OPTIONAL_LABELS),
+    scans.RecordNotices: (NOTICES,),
     commands.RaiseClusterVersion: (COUNTS,),
     commands.CheckState: (),
 }

@@ -31,6 +31,7 @@ from consensus.version import MAX_CLUSTER_VERSION
 from node.api.admin import Health
 from node.api.oci.app import create_app
 from node.config.schema import Config
+from node.features.admission.gate import AdmissionGate
 from node.features.enabled import KINDS
 from node.gateway.cluster_wiring import ClusterServices, connect, serve_peer_api
 from node.http.server import HttpServer
@@ -256,6 +257,7 @@ class InProcessCluster:
                 uploads=uploads,
                 upload_ids=UploadIds(identity.node_id, identity.upload_secret),
                 config=config,
+                admission=AdmissionGate(StandaloneConsistency(state_reader).read, services.local, proposer),
                 remote=services.remote,
             )
             node = ClusterNode(

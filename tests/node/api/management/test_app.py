@@ -30,6 +30,8 @@ NO_ROLE = (Action.PUBLIC, Action.CONNECT)
 CA = CertificateAuthority.create("").files
 # A valid value for each required field of any operation.
 FIELDS: dict[str, Any] = {
+    "content": "YQ==",
+    "feeds": [{"origin": "all.zip", "parts": [], "records": {}}],
     "repository": "team/app",
     "repositories": "team/app",
     "reference": "v1",
@@ -90,11 +92,14 @@ async def call(client: httpx.AsyncClient, operation: Operation[Any, Any], **head
         body["repositories"] = [FIELDS["repositories"]]
     if operation.name == "pin_images":
         body["images"] = [{"repository": "team/app", "reference": "v1"}]
+    if operation.name == "preview_admission_draft":
+        body = {"spec": {"repositories": ["**"], "expression": "true"}}
     path = operation.path.removeprefix(PREFIX).format(**FIELDS)
     if operation.has_body:
         return await client.request(operation.method, path, json=body, headers=headers)
     required = {each.name for each in msgspec.structs.fields(operation.request_type) if each.required}
     query = {name: body[name] for name in required.difference(operation.path_parameters)}
+    query |= {"package": "openssl"} if operation.name == "search_contents" else {}
     return await client.request(operation.method, path, params=query, headers=headers)
 
 

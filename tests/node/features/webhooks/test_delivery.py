@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import socket
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import pytest
 
+from consensus.model.names import Digest, RepositoryName
 from consensus.state.commands import DeliveryAttempt, RecordDeliveries, ResourceWrite, TrimEvents, WriteResources
 from consensus.state.notifications.webhooks import webhook_progress
+from consensus.state.scans.commands import Notice, NoticeType, RecordNotices
 from node.access import Caller
 from node.features.history.retention import plan_trim
 from node.features.webhooks import controller
+from tests.support.gateway.audit import controller_context
 from tests.support.lifecycle.receiver import WebhookReceiver, running_receiver
-from tests.support.lifecycle.webhooks import FakeLeases, delivering, set_tags, webhook
+from tests.support.lifecycle.webhooks import FakeLeases, delivering, put_manifest, set_tags, webhook
 from tests.support.management import Json, ManagedNode, document, managed_node, problems
 from tests.support.waiting import until
 
@@ -259,3 +263,19 @@ async def test_operations_fail_clearly_before_the_upgrade(data_dir: Path) -> Non
         problems(await api.client.get("/webhooks/deploy/deliveries"), 404)
         problems(await api.client.post("/webhooks/deploy/test", json={}), 404)
         problems(await api.client.post("/webhooks/deploy/replay", json={"after": "0"}), 404)
+
+
+async def test_events_of_the_security_features_are_sent(api: ManagedNode, receiver: WebhookReceiver) -> None:
+    types, digest = get_args(NoticeType), Digest.parse(await put_manifest(api, b"image"))
+    assert not (await api.apply(webhook(receiver.url, events=types)))["warnings"]
+    notices = [
+        *(Notice(each, "text", RepositoryName("team/app"), digest) for each in types),
+        Notice("scan.failed", "text", RepositoryName("deleted"), digest),
+        Notice("advisories.updated", "text"),
+        Notice("activity.unusual", "text", resource="denials/user:alice"),
+    ]
+    await controller_context(api).propose(RecordNotices(tuple(notices)))
+    async with delivering(api):
+        await wait_for_status(api, pending=0, state="ok")
+    assert json.loads(receiver.requests[-1].body)["subject"] == "denials/user:alice"
+    assert [json.loads(each.body)["type"] for each in receiver.requests] == [each.type for each in notices]

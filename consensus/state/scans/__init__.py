@@ -1,0 +1,1 @@
+"""The queue of scans and signature checks, and their results."""

@@ -1,0 +1,99 @@
+"""The handlers of the commands in `consensus.state.scans.commands`.
+
+Triggers delete a result together with its manifest or blob, and a package together with the last image that has it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from consensus.state import events, resources
+from consensus.state.commands import CommandResult
+from consensus.state.context import ApplyContext, find_content
+from consensus.state.scans.commands import (
+    FEED_KIND,
+    AssignJobs,
+    FinishJob,
+    Job,
+    JobKind,
+    Notice,
+    RecordLayer,
+    RecordMatches,
+    RecordNotices,
+)
+
+_ASSIGN = (
+    "INSERT INTO jobs VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7) ON CONFLICT DO UPDATE"
+    " SET priority = min(priority, ?6), member = iif(member = ?8, ?5, member)"
+)
+_FINISH = "DELETE FROM jobs WHERE digest = ? AND kind = ? AND scanner = ? AND repository = ?"
+_TOUCH = "UPDATE repositories SET changed_index = ? WHERE id IN (SELECT repository FROM manifests WHERE content = ?)"
+_OWN_PACKAGES = "SELECT url, id FROM image_packages CROSS JOIN packages ON id = package WHERE content = ?"
+_RECORD_LAYER = (
+    "INSERT OR REPLACE INTO layer_results SELECT id, ? FROM blobs WHERE digest = ?"
+    " AND EXISTS (SELECT 1 FROM links WHERE blob = id)"
+)
+
+
+def job_key(job: Job) -> tuple[bytes, str, str, str]:
+    """Return the primary key of a job's row."""
+    return job.digest.packed, job.kind.value, job.scanner, job.repository.value
+
+
+def assign_jobs(ctx: ApplyContext, command: AssignJobs) -> CommandResult:
+    """Queue the jobs."""
+    details = (command.priority.value, ctx.proposed_ms, command.replaces)
+    ctx.write_many(_ASSIGN, [(*job_key(job), member, *details) for job, member in command.jobs])
+    return ctx.done(ctx.index)
+
+
+def finish_job(ctx: ApplyContext, command: FinishJob) -> CommandResult:
+    """Store the result, unless the job has been finished already or its manifest no longer exists."""
+    job, stored = command.job, find_content(ctx, command.job.digest)
+    if ctx.write(_FINISH, *job_key(job)) and stored and command.body is not None:
+        key = (stored[0], job.kind.value, job.scanner)
+        ctx.write("INSERT OR REPLACE INTO job_results VALUES (?, ?, ?, ?, ?)", *key, command.body, ctx.proposed_ms)
+        if job.kind is JobKind.SCAN:
+            _set_packages(ctx, stored[0], set(command.packages))
+        ctx.write(_TOUCH, ctx.index, stored[0])
+        _record(ctx, command.notices)
+    return ctx.done(ctx.index)
+
+
+def record_layer(ctx: ApplyContext, command: RecordLayer) -> CommandResult:
+    """Store the result if a repository has the blob."""
+    ctx.write(_RECORD_LAYER, command.body, command.digest.packed)
+    return ctx.done(ctx.index)
+
+
+def record_matches(ctx: ApplyContext, command: RecordMatches) -> CommandResult:
+    """Store the matches of the packages that still exist, unless the feeds have changed."""
+    if resources.kind_mod_index(ctx, FEED_KIND) != command.feeds_version:
+        return resources.conflict(ctx)
+    ctx.write_many("UPDATE packages SET matches = ?2 WHERE url = ?1", command.matches)
+    ctx.write("UPDATE matching SET mod_index = ? WHERE one = 1", ctx.index)
+    if command.is_last:
+        values = (command.feeds_version, command.feeds_digest)
+        ctx.write("UPDATE matching SET feeds_version = ?, feeds_digest = ? WHERE one = 1", *values)
+    return ctx.done(ctx.index)
+
+
+def record_notices(ctx: ApplyContext, command: RecordNotices) -> CommandResult:
+    """Create the events."""
+    _record(ctx, command.notices)
+    return ctx.done(ctx.index)
+
+
+def _set_packages(ctx: ApplyContext, content: int, urls: set[str]) -> None:
+    old = dict(ctx.rows(_OWN_PACKAGES, content))
+    removed = [(content, old[url]) for url in sorted(old.keys() - urls)]
+    ctx.write_many("DELETE FROM image_packages WHERE content = ? AND package = ?", removed)
+    added = sorted(urls - old.keys())
+    ctx.write_many("INSERT OR IGNORE INTO packages (url) VALUES (?)", [(url,) for url in added])
+    ctx.write_many("INSERT INTO image_packages SELECT ?, id FROM packages WHERE url = ?", [(content, u) for u in added])
+
+
+def _record(ctx: ApplyContext, notices: Iterable[Notice]) -> None:
+    for each in notices:
+        event_type, repository = events.EventType(each.type), each.repository or ""
+        events.record(ctx, event_type, repository, digest=each.digest, resource=each.resource, detail=each.detail)

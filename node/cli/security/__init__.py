@@ -1,0 +1,1 @@
+"""The commands for scanning, advisories, admission and unusual activity."""

@@ -1,0 +1,112 @@
+"""Feeds of advisories. A resource of FEED_KIND defines each one, and a tagged artifact keeps its parts as blobs."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from consensus.model.globs import END
+from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.proposer import Proposer
+from consensus.state.commands import DeleteManifest, ResourceWrite, WriteResources
+from consensus.state.resources import get_resource, list_resources
+from consensus.state.scans.commands import FEED_KIND
+from consensus.state.view import ReadTxn
+from consensus.system import clock
+from node.errors import InvalidRequest
+from node.metadata.background_reads import BackgroundReader
+from node.metadata.outcomes import propose
+from node.registry.artifacts import ArtifactWriter, descriptor
+from node.schemas.api import ApiRequest
+from node.schemas.replication import Schema
+
+REPOSITORY = RepositoryName("meridian/advisories")
+MEDIA_TYPE = "application/vnd.meridian.advisories.v1"
+TASK_KIND = "AdvisoryTask"  # An internal kind. Each source has a resource, and matching has these two:
+MATCHING, ANNOUNCED = "_matching", "_announced"
+
+_Digest = Annotated[str, Meta(pattern=f"^sha256:[0-9a-f]{{64}}{END}")]
+
+
+class FeedContent(ApiRequest, frozen=True):
+    """A converted file: its name or URL, its parts' digests, and its numbers of records and of unusable ones."""
+
+    origin: Annotated[str, Meta(max_length=2048)]
+    parts: Annotated[tuple[_Digest, ...], Meta(max_length=400)]
+    records: Annotated[dict[str, Annotated[int, Meta(ge=0, le=10**9)]], Meta(max_length=1000)]
+    skipped: Annotated[int, Meta(ge=0, le=10**9)] = 0
+
+
+class Feed(Schema, frozen=True):
+    """A stored feed. `is_synced` means that it belongs to the AdvisorySource of the same name."""
+
+    content: FeedContent
+    manifest: str
+    time_ms: int
+    is_synced: bool = False
+
+
+class AdvisoryTask(Schema, frozen=True):
+    """The last attempt to sync one `version` of a source or to match one of the feeds, with the failures in a row."""
+
+    version: int = 0
+    time_ms: int = 0
+    failures: int = 0
+    error: str = ""
+    conditions: dict[str, str] = {}  # The headers of the next conditional request.  # noqa: RUF012
+
+
+def has_feeds(txn: ReadTxn) -> bool:
+    """Return whether the cluster has any advisories."""
+    return bool(list_resources(txn, FEED_KIND, limit=1))
+
+
+def read_feeds(txn: ReadTxn) -> dict[str, Feed]:
+    """Return the feeds by name, oldest first."""
+    stored = sorted(list_resources(txn, FEED_KIND), key=lambda each: each.version)
+    return {each.name: msgspec.json.decode(each.spec, type=Feed) for each in stored}
+
+
+def is_intact(name: str, feed: Feed, txn: ReadTxn) -> bool:
+    """Return whether the feed's tag still points to its manifest."""
+    return bool((view := txn.resolve(REPOSITORY, Tag(name))) and str(view.digest) == feed.manifest)
+
+
+def read_task(name: str, txn: ReadTxn) -> AdvisoryTask:
+    """Return the state of a task."""
+    stored = get_resource(txn, TASK_KIND, name)
+    return msgspec.json.decode(stored.spec, type=AdvisoryTask) if stored else AdvisoryTask()
+
+
+def write_task(name: str, task: AdvisoryTask | None) -> WriteResources:
+    """Return the command that stores or deletes the state of a task."""
+    return WriteResources((ResourceWrite(TASK_KIND, name, msgspec.json.encode(task) if task else None),))
+
+
+def part_files(directory: str) -> list[Path]:
+    """Return the parts that CONVERT_FEED has written, in order."""
+    return sorted(Path(directory).iterdir(), key=lambda each: int(each.name))
+
+
+async def put_feed(read: BackgroundReader, writer: ArtifactWriter, name: str, content: FeedContent) -> Feed:
+    """Push and tag the manifest of a feed whose parts have been stored."""
+    layers, digests = [], [*map(Digest.parse, content.parts)]
+    for digest, blob in await read(lambda txn: [(each, txn.blob(REPOSITORY, each)) for each in digests]):
+        if not blob:
+            raise InvalidRequest(f"{REPOSITORY} does not have the part {digest}. Upload it first.")
+        layers.append(descriptor(f"{MEDIA_TYPE}.part", digest, blob.size_bytes))
+    title = {"org.opencontainers.image.title": name}  # No two feeds may share a manifest.
+    manifest = await writer.put_artifact(REPOSITORY, MEDIA_TYPE, layers, Tag(name), annotations=title)
+    return Feed(content, str(manifest), clock.wall_ms())
+
+
+async def change_feeds(read: BackgroundReader, proposer: Proposer, changes: Mapping[str, Feed | None]) -> None:
+    """Store and remove feeds atomically, and delete their old manifests. A feed with the same parts stays as it is."""
+    old = await read(read_feeds)
+    changed = {k: new for k, new in changes.items() if not (new and k in old and old[k].manifest == new.manifest)}
+    if writes := tuple(ResourceWrite(FEED_KIND, k, msgspec.json.encode(f) if f else None) for k, f in changed.items()):
+        await propose(proposer, WriteResources(writes))
+    for name in changed.keys() & old.keys():  # A rule may refuse this, which only leaves an unused manifest.
+        await proposer.propose(DeleteManifest(REPOSITORY, Digest.parse(old[name].manifest)))

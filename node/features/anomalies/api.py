@@ -1,0 +1,45 @@
+"""The settings for the detection of unusual activity, and the operation that lists what was detected."""
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from consensus.model.spec import ResourceSpec
+from consensus.state.scans.commands import SCANS_VERSION
+from node.access import Action
+from node.errors import Conflict, UpgradeUnfinished
+from node.features.history.events import EventRecord, RecentEventQuery, list_recent_events
+from node.management.operation import operation
+from node.management.services import Services
+from node.resources.kinds import ResourceKind
+from node.schemas.api import ApiRequest, Limit, NumberCursor, Page
+
+
+class AnomalyPolicy(ResourceSpec, frozen=True):
+    """The settings for the detection of unusual activity. Without this resource, the defaults apply."""
+
+    enabled: Annotated[bool, Meta(description="Whether to learn from activity and report what is unusual.")] = True
+    learning_seconds: Annotated[
+        int, Meta(ge=0, le=90 * 86_400, description="How long activity is observed before it counts as normal.")
+    ] = 7 * 86_400
+    ignored_principals: Annotated[
+        tuple[str, ...], Meta(max_length=256, description="Principals that are never reported, such as `robot:mirror`.")
+    ] = ()
+
+
+class AnomalyQuery(ApiRequest, frozen=True):
+    """A request for a page of unusual activity."""
+
+    after: NumberCursor = ""
+    limit: Limit = 100
+
+
+POLICY = ResourceKind("AnomalyPolicy", AnomalyPolicy, since=SCANS_VERSION, singleton=True)
+
+
+@operation("GET", "/anomalies", Action.INSPECT, Conflict)
+async def list_anomalies(services: Services, query: AnomalyQuery) -> Page[EventRecord]:
+    """List the `activity.unusual` events, newest first. A page can be empty although `next` is set."""
+    if await services.read(lambda txn: txn.cluster_version) < POLICY.since:
+        raise Conflict(str(UpgradeUnfinished("the detection of unusual activity", POLICY.since)))
+    return await list_recent_events.handler(services, RecentEventQuery("", "activity.*", "", query.after, query.limit))

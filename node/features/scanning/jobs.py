@@ -1,0 +1,253 @@
+"""The three kinds of job. Content that is at fault leads to a stored failure, and any other error to a retry."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import aclosing
+from functools import partial
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from consensus.errors import InvalidCommand, InvalidName
+from consensus.model.names import Digest
+from consensus.state.commands import DeleteManifest
+from consensus.state.scans import commands
+from consensus.state.scans.commands import FinishJob, Job, JobKind, JobPriority, Notice, NoticeType, RecordLayer
+from consensus.state.scans.handlers import job_key
+from consensus.state.view import ReadTxn
+from consensus.system import clock
+from node.controllers import ControllerContext
+from node.errors import RuleViolated
+from node.features.scanning.adapter import scan_externally
+from node.features.scanning.assignment import assign, choose_member
+from node.features.scanning.kinds import EXTERNAL_SCANNER
+from node.features.scanning.manifests import (
+    OWN_SBOM_ANNOTATION,
+    SBOM_TYPE,
+    SIGNATURE_TYPE,
+    ManifestInfo,
+    ManifestReader,
+)
+from node.features.scanning.results import ExternalReport, ScanResult, SignatureResult
+from node.features.scanning.settings import ScanSettings
+from node.inspection import model
+from node.inspection.model import SEVERITIES, PackageList, Verification
+from node.inspection.sandbox import SCRATCH_DIRECTORY, InspectionFailed, ProcessLimits
+from node.registry.artifacts import descriptor
+from node.telemetry.metrics import metrics
+from replication.placement.rules import denied_regions
+from replication.stores import StoreError
+
+CYCLONEDX_TYPE = "application/vnd.cyclonedx+json"
+MAX_LAYERS = 256
+MAX_SIGNATURES_BYTES = 32 * 1024 * 1024  # In one attachment.
+VERIFY_LIMITS = ProcessLimits(seconds=60, memory_bytes=1024**3)
+
+_LAYER = "SELECT body FROM blobs CROSS JOIN layer_results ON blob = id WHERE digest = ?"
+_IS_QUEUED = "SELECT 1 FROM jobs WHERE digest = ? AND kind = ? AND scanner = ? AND repository = ?"
+
+
+class _Outcome(NamedTuple):
+    result: ScanResult | SignatureResult | ExternalReport
+    event: NoticeType | None
+    detail: str
+    packages: tuple[str, ...] = ()
+
+
+class JobRun:
+    """One attempt at a job on this member."""
+
+    def __init__(self, context: ControllerContext, job: Job) -> None:
+        self._context, self._job, self._local = context, job, context.cluster.local
+        self._scratch = context.config.data / SCRATCH_DIRECTORY
+
+    async def run(self, *, is_last_attempt: bool) -> None:
+        """Finish the job, or hand it over if a residency rule now denies this region.
+
+        Raises:
+            StoreError, OSError: a blob is unavailable or this machine failed, and this is not the last attempt.
+            ConsensusError, RegistryError: the log failed.
+        """
+        context, job = self._context, self._job
+        if not await context.read(lambda txn: txn.query(_IS_QUEUED, *job_key(job))):
+            return
+        manifest, self._settings, successor = await context.read(self._load)
+        if successor is not None:
+            await assign(context.proposer, [(job, successor)], JobPriority.BACKLOG, context.config.node.name)
+            return
+        work = {JobKind.SCAN: self._scan, JobKind.SIGNATURE: self._verify, JobKind.EXTERNAL: self._ask_scanner}
+        try:
+            await self._finish(await work[job.kind](manifest) if manifest else None)
+        except (InspectionFailed, InvalidName) as error:
+            await self._finish(await self._failure(str(error), is_temporary=False))
+        except InvalidCommand:
+            await self._finish(await self._failure("the result is too large to store", is_temporary=False))
+        except (StoreError, OSError) as error:
+            if not is_last_attempt:
+                raise
+            await self._finish(await self._failure(str(error), is_temporary=True))
+
+    def _load(self, txn: ReadTxn) -> tuple[ManifestInfo | None, ScanSettings, str | None]:
+        job = self._job
+        manifest = ManifestReader(txn, job.repository).get(job.digest)
+        is_denied = self._local.region in denied_regions(txn.policy().policy, job.repository.value)
+        return manifest, ScanSettings(txn), choose_member(txn, job) if manifest and is_denied else None
+
+    async def _finish(self, outcome: _Outcome | None) -> None:
+        job = self._job
+        if outcome is None:
+            await self._context.propose(FinishJob(job, None))
+            return
+        detail = "".join(each if each.isprintable() else "?" for each in outcome.detail[:1000])
+        resource = f"{EXTERNAL_SCANNER.name}/{job.scanner}" if job.scanner else ""
+        notices = (Notice(outcome.event, detail, job.repository, job.digest, resource),) if outcome.event else ()
+        await self._context.propose(FinishJob(job, msgspec.msgpack.encode(outcome.result), outcome.packages, notices))
+        is_failure = outcome.event in ("scan.failed", "signature.rejected")
+        metrics().security.jobs.labels(job.kind.value, "failed" if is_failure else "ok").inc()
+
+    async def _failure(self, reason: str, *, is_temporary: bool) -> _Outcome:
+        if self._job.kind is JobKind.SIGNATURE:
+            signers = "" if is_temporary else self._settings.trust.fingerprint
+            return _Outcome(SignatureResult(signers, Verification(rejected=(reason,))), "signature.rejected", reason)
+        if self._job.kind is JobKind.SCAN:
+            version = -1 if is_temporary else self._settings.policy_version
+            return _Outcome(ScanResult(error=reason, policy_version=version), "scan.failed", reason)
+        previous = await self._previous_report()  # A scanner's outage must not block the images that it has passed.
+        report = replace(previous, rescan_error=reason) if previous else ExternalReport(error=reason)
+        return _Outcome(report, "scan.failed", reason)
+
+    async def _scan(self, manifest: ManifestInfo) -> _Outcome | None:
+        policy = self._settings.policy
+        limits = ProcessLimits(policy.timeout_seconds, policy.max_memory_bytes, policy.max_unpacked_bytes + 2**26)
+        if manifest.is_attached_sbom:
+            layer = next(each for each in manifest.layers if each.has_type(SBOM_TYPE))
+            await self._local.fetch([digest := Digest.parse(layer.digest)])
+            async with aclosing(self._local.stream_blob(digest)) as stream:
+                inventory = await model.READ_SBOM.run(layer.media_type or "", self._scratch, limits, stream)
+            return _Outcome(ScanResult(), None, "", inventory.packages)
+        if manifest.kind != "image":
+            return None
+        inventory = await self._catalog(manifest, limits)
+        sbom = await self._store_sbom(manifest, inventory) if policy.store_sbom else ""
+        result = ScanResult(not_covered=inventory.not_covered, os=inventory.os, engine=inventory.engine, sbom=sbom)
+        return _Outcome(result, "scan.cataloged", f"{len(inventory.packages)} packages", inventory.packages)
+
+    async def _catalog(self, manifest: ManifestInfo, limits: ProcessLimits) -> PackageList:
+        """List an image's packages, reading only the layers that no member has scanned yet."""
+        if len(manifest.layers) > MAX_LAYERS:
+            raise InspectionFailed(f"the image has {len(manifest.layers)} layers, and the limit is {MAX_LAYERS}")
+        sizes = {Digest.parse(each.digest): each.size for each in manifest.layers}
+        results, foreign = await self._context.read(partial(self._stored_layers, manifest, [*sizes]))
+        await self._local.fetch(unscanned := [each for each in sizes if each not in results and each not in foreign])
+        try:
+            async with asyncio.timeout(limits.seconds):
+                for digest in unscanned:
+                    results[digest] = await self._catalog_layer(digest, sizes[digest], limits)
+                layers = (results.get(Digest.parse(each.digest)) for each in manifest.layers)
+                request = model.ImageRequest(str(manifest.digest), tuple(filter(None, layers)))
+                inventory = await model.CATALOG_IMAGE.run(request, self._scratch, limits)
+        except TimeoutError:
+            raise InspectionFailed(f"the time limit of {limits.seconds:g} s was exceeded") from None
+        notes = [f"layer {each} is not stored in this registry" for each in foreign[:5]]
+        return replace(inventory, not_covered=(*inventory.not_covered, *notes))
+
+    def _stored_layers(
+        self, manifest: ManifestInfo, layers: Sequence[Digest], txn: ReadTxn
+    ) -> tuple[dict[Digest, bytes], list[Digest]]:
+        """Return the reusable results and the layers that the repository lacks. A repeated scan reuses nothing."""
+        reader, foreign = ManifestReader(txn, self._job.repository), txn.missing(self._job.repository, layers, ())
+        previous, _ = reader.result(manifest, JobKind.SCAN, ScanResult) or (None, 0)
+        if previous and not previous.error and not (previous.sbom and not reader.get(Digest.parse(previous.sbom))):
+            return {}, foreign
+        usable = (each for each in layers if each not in foreign)
+        return {each: body for each in usable for (body,) in txn.query(_LAYER, each.packed)}, foreign
+
+    async def _catalog_layer(self, digest: Digest, size_bytes: int, limits: ProcessLimits) -> bytes:
+        request = model.LayerRequest(
+            size_bytes, self._settings.policy.max_unpacked_bytes, self._settings.policy.use_syft
+        )
+        metrics().security.layers.inc()
+        try:
+            async with aclosing(self._local.stream_blob(digest)) as stream:
+                body = await model.CATALOG_LAYER.run(request, self._scratch, limits, stream)
+        except InspectionFailed as error:
+            raise InspectionFailed(f"layer {str(digest)[:19]}: {error}") from error
+        await self._context.propose(RecordLayer(digest, body))
+        return body
+
+    async def _store_sbom(self, image: ManifestInfo, inventory: PackageList) -> str:
+        """Attach the SBOM in place of earlier ones. Return its manifest's digest, or "" if a quota is full."""
+        repository, writer = self._job.repository, self._context.artifacts
+        assert writer
+        layer = descriptor(CYCLONEDX_TYPE, await writer.put_blob(repository, inventory.sbom), len(inventory.sbom))
+        try:
+            digest = await writer.put_artifact(
+                repository,
+                CYCLONEDX_TYPE,
+                [{**layer, "annotations": {"org.opencontainers.image.title": "sbom.cdx.json"}}],
+                subject=descriptor(image.media_type, image.digest, image.size_bytes),
+                annotations={OWN_SBOM_ANNOTATION: inventory.engine},
+            )
+        except RuleViolated:
+            return ""
+        for old in await self._context.read(partial(self._obsolete_sboms, digest)):
+            await self._context.proposer.propose(DeleteManifest(repository, old))
+        return str(digest)
+
+    def _obsolete_sboms(self, current: Digest, txn: ReadTxn) -> list[Digest]:
+        repository, image = self._job.repository, self._job.digest
+        if not txn.resolve(repository, image):  # It was deleted during the scan.
+            return [current]
+        found = txn.referrers(repository, image, CYCLONEDX_TYPE, None, 100)
+        return [each.digest for each in found if each.digest != current and OWN_SBOM_ANNOTATION in each.annotations]
+
+    async def _verify(self, manifest: ManifestInfo) -> _Outcome:
+        layers, trust = [each for each in manifest.layers if each.has_type(SIGNATURE_TYPE)], self._settings.trust
+        digests = [Digest.parse(each.digest) for each in layers]
+        if sum(each.size for each in layers) > MAX_SIGNATURES_BYTES:
+            raise InspectionFailed(f"the signatures are larger than {MAX_SIGNATURES_BYTES // 1024**2} MiB")
+        if await self._context.read(lambda txn: txn.missing(self._job.repository, digests, ())):
+            raise InspectionFailed("a signature is not stored in this registry")
+        await self._local.fetch(digests)
+        evidence = [
+            model.Evidence(
+                each.media_type or "",
+                {name: value or "" for name, value in (each.annotations or {}).items()},
+                await self._local.read_blob(digest, each.size),
+            )
+            for each, digest in zip(layers, digests, strict=True)
+        ]
+        request = model.VerifyRequest(tuple(evidence), str(manifest.subject or ""), trust.signers)
+        found = await model.VERIFY.run(request, self._scratch, VERIFY_LIMITS)
+        claims = [f"{each.type} of {each.subjects[0]} by {each.identity}" for each in found.claims if each.subjects]
+        event: NoticeType = "signature.verified" if claims else "signature.rejected"
+        return _Outcome(SignatureResult(trust.fingerprint, found), event, "; ".join(claims or found.rejected))
+
+    async def _ask_scanner(self, manifest: ManifestInfo) -> _Outcome | None:
+        job = self._job
+        scanner = (await self._context.resources(EXTERNAL_SCANNER)).get(job.scanner)
+        if scanner is None or job.scanner not in self._settings.scanners(job.repository.value):
+            return None
+        config, previous = self._context.config, await self._previous_report()
+        report = await scan_externally(config, scanner, job.repository.value, str(job.digest), manifest.media_type)
+        if previous:
+            now_ms = clock.wall_ms()
+            times = {(each.id, each.package, each.severity): each.found_ms for each in previous.findings}
+            dated = (replace(e, found_ms=times.get((e.id, e.package, e.severity), now_ms)) for e in report.findings)
+            report = replace(report, findings=tuple(dated))
+        if len(msgspec.msgpack.encode(report)) > commands.MAX_BODY_BYTES:
+            report = replace(report, findings=tuple(replace(each, summary="") for each in report.findings))
+        worst = max((each.severity for each in report.findings), key=SEVERITIES.index, default="none")
+        return _Outcome(report, "scan.completed", f"{len(report.findings)} findings; the highest severity is {worst}")
+
+    async def _previous_report(self) -> ExternalReport | None:
+        def read(txn: ReadTxn) -> ExternalReport | None:
+            reader = ManifestReader(txn, self._job.repository)
+            manifest = reader.get(self._job.digest)
+            stored = manifest and reader.result(manifest, JobKind.EXTERNAL, ExternalReport, self._job.scanner)
+            return stored[0] if stored and not stored[0].error else None
+
+        return await self._context.read(read)

@@ -1,0 +1,60 @@
+"""The resources on which scans and reports depend, compiled once for each change to them."""
+
+from __future__ import annotations
+
+from functools import cache
+
+import msgspec
+
+from consensus.model import globs
+from consensus.model.policy import RESIDENCY_KIND
+from consensus.model.rules import RuleIndex
+from consensus.state.scans.commands import FEED_KIND
+from consensus.state.view import ReadTxn, ResourceRows
+from node.features.scanning import kinds
+from node.features.scanning.kinds import ExternalScanner, ScanPolicy, VexSource, VulnerabilityException
+from node.features.scanning.signatures import SIGNER_KINDS, cluster_trust
+from replication.placement.rules import denied_regions
+
+_OWN_KINDS = (kinds.SCAN_POLICY.name, kinds.EXTERNAL_SCANNER.name, kinds.EXCEPTION.name, kinds.VEX_SOURCE.name)
+SETTINGS_KINDS = (*_OWN_KINDS, *SIGNER_KINDS, RESIDENCY_KIND)  # Everything that a report depends on.
+
+
+class _Resources:
+    def __init__(self, rows: ResourceRows) -> None:
+        policies = (msgspec.json.decode(spec, type=ScanPolicy) for kind, _, spec in rows if kind == _OWN_KINDS[0])
+        self.policy = next(policies, ScanPolicy())
+        self.scanners = RuleIndex(rows, kinds.EXTERNAL_SCANNER.name, ExternalScanner)
+        self.exceptions = RuleIndex(rows, kinds.EXCEPTION.name, VulnerabilityException)
+        self.vex = RuleIndex(rows, kinds.VEX_SOURCE.name, VexSource)
+        self.statements = cache(lambda name: self.vex.all[name].statements())
+
+
+class ScanSettings:
+    """The settings as of one transaction. The object can be used after it, and in any thread."""
+
+    def __init__(self, txn: ReadTxn) -> None:
+        resources = txn.compiled(_OWN_KINDS, _Resources)
+        self.policy, self.exceptions = resources.policy, resources.exceptions
+        self.vex, self.statements = resources.vex, resources.statements
+        self.policy_version = txn.kind_mod_index(kinds.SCAN_POLICY.name)
+        self.trust = cluster_trust(txn)
+        self._scanners, self._replication = resources.scanners, txn.policy().policy
+        self._has_feeds = bool(txn.rows("SELECT 1 FROM resources WHERE kind = ? LIMIT 1", FEED_KIND))
+
+    @property
+    def is_active(self) -> bool:
+        """Whether any push can lead to a job."""
+        scans = self._has_feeds if self.policy.repositories is None else self.policy.repositories
+        return bool(scans or self._scanners.all or self.trust.fingerprint)
+
+    def scans_on_push(self, repository: str) -> bool:
+        """Return whether the built-in scanner scans the repository's images without being asked."""
+        selected = self.policy.repositories
+        return self._has_feeds if selected is None else bool(selected) and globs.matches(selected, repository)
+
+    def scanners(self, repository: str) -> dict[str, ExternalScanner]:
+        """Return the external scanners that select the repository and that its residency rules allow."""
+        denied = denied_regions(self._replication, repository)
+        selected = self._scanners.of(repository).items()
+        return {name: each for name, each in selected if not denied or (each.region and each.region not in denied)}

@@ -1,0 +1,96 @@
+"""The trusted signers of the cluster, and the verified claims about an image.
+
+Each attachment is verified once against the signers of all policies together, and its result names those that accept
+it. Removing a signer therefore takes effect at once, and a signature stays verified when its image is promoted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import lru_cache
+from hashlib import sha256
+from typing import NamedTuple
+
+import msgspec
+
+from consensus.model.names import Digest
+from consensus.state.scans.commands import Job, JobKind
+from consensus.state.view import ReadTxn, ResourceRows
+from node.features.scanning.kinds import VEX_SOURCE, Signers
+from node.features.scanning.manifests import ManifestReader
+from node.features.scanning.results import SignatureResult
+from node.inspection.model import Claim, TrustedSigners
+
+ADMISSION_KIND = "AdmissionPolicy"
+SIGNER_KINDS = (ADMISSION_KIND, VEX_SOURCE.name)
+
+
+class ClusterTrust(NamedTuple):
+    """All signers that any resource names, their ids, and a fingerprint of those. It is "" if there are none."""
+
+    signers: TrustedSigners
+    ids: frozenset[str]
+    fingerprint: str
+
+
+class ImageClaims(NamedTuple):
+    """The unexpired claims about an image, and why other signatures were rejected. `pending` may add claims."""
+
+    claims: list[Claim]
+    rejected: list[str]
+    pending: list[Job]
+
+    def by(self, signers: Signers) -> list[Claim]:
+        """Return the claims that one of the signers made."""
+        return [each for each in self.claims if not signer_ids(signers).isdisjoint(each.signers)]
+
+
+@lru_cache(maxsize=1024)
+def signer_ids(signers: Signers) -> frozenset[str]:
+    """Return the ids under which results name the signers."""
+    return frozenset(map(_id_of, (*signers.public_keys, *signers.keyless, *signers.notation)))
+
+
+def cluster_trust(txn: ReadTxn) -> ClusterTrust:
+    """Return the signers of all resources."""
+    return txn.compiled(SIGNER_KINDS, _collect)
+
+
+def read_claims(reader: ManifestReader, digest: Digest, fingerprint: str, now_ms: int) -> ImageClaims:
+    """Return the claims about a manifest and about the indexes that contain it."""
+    found = ImageClaims([], [], [])
+    for subject in reader.with_ancestors(digest):
+        for attachment in (each for each in reader.attachments(subject) if each.has_signatures):
+            stored = reader.result(attachment, JobKind.SIGNATURE, SignatureResult)
+            if fingerprint and (stored is None or stored[0].signers != fingerprint):
+                found.pending.append(Job(JobKind.SIGNATURE, reader.repository, attachment.digest))
+            for claim in stored[0].verification.claims if stored else ():
+                if str(subject) not in claim.subjects:
+                    found.rejected.append("a signature was made for another image")
+                elif 0 < claim.expires_ms <= now_ms:
+                    found.rejected.append(f"the signature by {claim.identity} has expired")
+                else:
+                    found.claims.append(claim)
+            found.rejected.extend(stored[0].verification.rejected if stored else ())
+    return found
+
+
+def _id_of(signer: object) -> str:
+    return sha256(msgspec.json.encode(signer.strip() if isinstance(signer, str) else signer)).hexdigest()[:32]
+
+
+def _collect(rows: ResourceRows) -> ClusterTrust:
+    groups = [*_signers_in(msgspec.json.decode(spec) for _, _, spec in rows)]
+    signers = TrustedSigners(
+        keys={_id_of(each): each for group in groups for each in group.public_keys},
+        keyless={_id_of(each): each for group in groups for each in group.keyless},
+        notation={_id_of(each): each for group in groups for each in group.notation},
+    )
+    ids = sorted((*signers.keys, *signers.keyless, *signers.notation))
+    return ClusterTrust(signers, frozenset(ids), _id_of(ids) if ids else "")
+
+
+def _signers_in(specs: Iterable[dict[str, dict[str, object]]]) -> Iterable[Signers]:
+    for spec in specs:
+        for value in filter(None, map(spec.get, ("require_signature", "require_provenance", "signers"))):
+            yield msgspec.convert({name: value[name] for name in Signers.__struct_fields__ if name in value}, Signers)

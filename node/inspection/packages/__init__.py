@@ -1,0 +1,1 @@
+"""The catalogers, which list the packages in layers, and the reading and writing of SBOMs."""

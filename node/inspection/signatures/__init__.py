@@ -1,0 +1,1 @@
+"""The verification of cosign, Sigstore and Notation signatures."""

@@ -1,0 +1,49 @@
+"""The verification of an attachment's layers. docs/reference/signature-formats.md lists the checks."""
+
+from functools import partial
+from typing import BinaryIO
+
+import msgspec
+
+from node.inspection.model import Claim, Evidence, Verification, VerifyRequest
+from node.inspection.signatures import cosign, notation
+from node.inspection.signatures.vex import printable
+
+MAX_CLAIMS_BYTES, MAX_REASONS = 700_000, 50
+
+
+def verify_attachment(request: VerifyRequest, stream: BinaryIO) -> Verification:
+    """Verify each layer on its own. If the claims do not all fit in the result, the largest are rejected."""
+    found, reasons, claims, total_bytes = dict[Claim, int](), {}, [], 0
+    for number, layer in enumerate(request.layers, 1):
+        try:
+            found.setdefault(_verify_layer(layer, request), number)
+        except Exception as error:  # The parsers of certificates and bundles raise many types of exceptions.
+            reasons[number] = printable(str(error) or type(error).__name__)
+    for claim in sorted(found, key=lambda each: len(msgspec.json.encode(each))):
+        if (total_bytes := total_bytes + len(msgspec.json.encode(claim))) <= MAX_CLAIMS_BYTES:
+            claims.append(claim)
+        else:
+            reasons[found[claim]] = "the signed statements are too large to store"
+    return Verification(tuple(claims), tuple(f"layer {n}: {reasons[n]}" for n in sorted(reasons)[:MAX_REASONS]))
+
+
+def _verify_layer(layer: Evidence, request: VerifyRequest) -> Claim:
+    signers, keyless, accepted, reasons = request.signers, request.signers.keyless.items(), {}, []
+    if layer.media_type == "application/cose":
+        raise ValueError("COSE envelopes are not supported; sign with notation sign --signature-format jws")
+    if layer.media_type == "application/jose+json":
+        attempts = [(name, partial(notation.verify, layer.content, each)) for name, each in signers.notation.items()]
+    else:
+        signed = cosign.read_layer(layer, request.subject)
+        attempts = [(name, partial(cosign.verify_with_key, signed, each)) for name, each in signers.keys.items()]
+        attempts += [(name, partial(cosign.verify_keyless, signed, layer.content, each)) for name, each in keyless]
+    for name, attempt in attempts:
+        try:
+            accepted[name] = attempt()
+        except Exception as error:
+            reasons.append(str(error) or "a signature does not match its content")  # InvalidSignature has no text.
+    if not accepted:
+        raise ValueError("; ".join(dict.fromkeys(reasons)) or "no trusted signer uses this kind of signature")
+    claim = accepted[min(accepted)]
+    return msgspec.structs.replace(claim, signers=tuple(sorted(accepted)), identity=printable(claim.identity))

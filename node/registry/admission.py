@@ -1,0 +1,29 @@
+"""The interface through which pulls and promotions consult admission policies (`node.features.admission`)."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from consensus.model.names import Digest, RepositoryName
+from consensus.state.view import ReadTxn
+
+
+class AdmissionCheck(Protocol):
+    """The verdicts of one gateway."""
+
+    def admitted_until(self, txn: ReadTxn, repository: RepositoryName, digest: Digest) -> int | None:
+        """Return the Unix time in milliseconds until which a manifest is known to meet all policies in this state.
+
+        Return None if no policy selects the repository, and 0 if the caller must use `check`. This takes microseconds.
+        """
+
+    async def check(
+        self, repository: RepositoryName, digest: Digest, name: str, *, target: str = "", is_exempt: bool = False
+    ) -> str:
+        """Check a manifest, which messages call `name`, and return a warning or "". This may wait for a few seconds.
+
+        The policies are those of the repository `target`, if that is given. With `is_exempt`, they only warn.
+
+        Raises:
+            ImageRefused: an enforcing policy is not met.
+        """

@@ -1,0 +1,70 @@
+"""The OCI artifacts that the registry creates itself, such as SBOMs and advisories (image-spec, manifest.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from hashlib import sha256
+from typing import Any
+
+import msgspec
+
+from consensus.model.manifest import OCI_MANIFEST, parse_manifest
+from consensus.model.names import Digest, RepositoryName, StoreId, Tag
+from consensus.proposer import Proposer
+from consensus.state.commands import PutManifest, RecordBlobs
+from node.metadata.outcomes import propose
+from replication.stores import StoreError, UploadStore
+
+EMPTY_TYPE, EMPTY_CONTENT = "application/vnd.oci.empty.v1+json", b"{}"
+
+Descriptor = Mapping[str, Any]
+
+
+def descriptor(media_type: str, digest: Digest, size_bytes: int) -> Descriptor:
+    """Return an OCI descriptor."""
+    return {"mediaType": media_type, "digest": str(digest), "size": size_bytes}
+
+
+class ArtifactWriter:
+    """A writer into this member's store. The caller checks residency. Methods raise the errors of stores and logs."""
+
+    def __init__(self, uploads: UploadStore, store: StoreId, proposer: Proposer) -> None:
+        self._uploads, self._store, self._proposer = uploads, store, proposer
+
+    async def put_blob(self, repository: RepositoryName, content: bytes) -> Digest:
+        """Store a blob and link it to the repository."""
+        digest, upload = _digest_of(content), await self._uploads.begin()
+        try:
+            await upload.write(content)
+            await propose(self._proposer, RecordBlobs(repository, self._store, (await upload.commit(digest),)))
+        finally:
+            with suppress(StoreError):  # Upload expiry removes any leftovers.
+                await upload.abort()
+        return digest
+
+    async def put_artifact(
+        self,
+        repository: RepositoryName,
+        artifact_type: str,
+        layers: Sequence[Descriptor],
+        tag: Tag | None = None,
+        **fields: object,
+    ) -> Digest:
+        """Push a manifest for up to 400 layers that the repository has. `fields` are added to the manifest.
+
+        Raises:
+            ManifestIncomplete: the repository lacks a layer.
+            RuleViolated: a quota or a tag rule forbids the push.
+        """
+        config = descriptor(EMPTY_TYPE, await self.put_blob(repository, EMPTY_CONTENT), len(EMPTY_CONTENT))
+        head = {"schemaVersion": 2, "mediaType": OCI_MANIFEST, "artifactType": artifact_type}
+        content = msgspec.json.encode({**head, "config": config, "layers": layers, **fields})
+        digest, facts = _digest_of(content), parse_manifest(content, OCI_MANIFEST).facts
+        tags = (tag,) if tag else ()
+        await propose(self._proposer, PutManifest(repository, digest, len(content), content, facts, tags))
+        return digest
+
+
+def _digest_of(content: bytes) -> Digest:
+    return Digest("sha256", sha256(content).hexdigest())

@@ -1,0 +1,79 @@
+"""Hostile layers end as failed scans on a real node, which neither grows nor writes outside its scratch directory."""
+
+from __future__ import annotations
+
+import gzip
+import re
+import tarfile
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+import zstandard
+
+from chaos.harness import procfs
+from chaos.harness.node import NodeProcess
+from node.inspection.sandbox import SCRATCH_DIRECTORY
+from tests.support.content import MIB
+from tests.support.nodes import running_node
+from tests.support.security.images import image_of, python_image
+from tests.support.security.layers import layer, link
+from tests.support.security.remote import apply_resource, enforce, final_report, push, refusal
+
+pytestmark = pytest.mark.slow
+
+
+def bomb(compress: Callable[[bytes], bytes], name: str) -> bytes:
+    """Return a layer with one file of 8 GiB."""
+    entry = tarfile.TarInfo(name)
+    entry.size = 8192 * MIB
+    return compress(entry.tobuf()) + compress(bytes(MIB)) * 8193
+
+
+def hostile_layers(outside: Path) -> dict[str, tuple[bytes, str]]:
+    """Return each layer and the expected reason. The scanner copies jar files to disk, so the escapes use that name."""
+    return {
+        "gzip": (bomb(gzip.compress, "zeros"), "decompression bomb"),
+        "zstd": (bomb(zstandard.compress, "zeros"), "decompression bomb"),
+        "jar": (bomb(zstandard.compress, "escaped.jar"), "decompression bomb"),
+        "database": (bomb(zstandard.compress, "var/lib/dpkg/status"), "decompression bomb|dpkg database"),
+        "traversal": (layer({f"{'../' * 20}{outside}/escaped.jar": "x"}), "outside its root"),
+        "relative-link": (layer({"a": link(f"{'../' * 20}{outside}"), "a/escaped.jar": "x"}), "outside its root"),
+        "absolute-link": (layer({"a": link(str(outside)), "a/escaped.jar": "x"}), "symbolic links"),
+        "hard-link": (layer({"escaped.jar": link("../../../identity", tarfile.LNKTYPE)}), "outside its root"),
+        "dpkg": (layer({"var/lib/dpkg/status": "Package: a\nnonsense"}), "dpkg database .* is malformed"),
+    }
+
+
+def files_outside(node: NodeProcess) -> set[Path]:
+    """Return the paths beside and below the node's directory, except for its data and its sockets."""
+    own = (node.data_dir, node.runtime_dir)
+    return {path for path in node.directory.parent.rglob("*") if not any(map(path.is_relative_to, own))}
+
+
+def test_scan_fails_with_a_reason(tmp_path: Path) -> None:
+    with running_node(tmp_path / "node", gateways=1) as node, node.client() as client:
+        apply_resource(node, "ScanPolicy", "default", repositories=["**"], use_syft=False)
+        enforce(node, "prod", vulnerabilities={"unscanned": "allow", "not_covered": "allow"})
+        push(client, "prod/app", python_image(flask="1"), "first")
+        assert final_report(node, "prod/app", "first")["status"] == "completed"
+        assert refusal(client, "prod/app", "first") == ""
+        files, peaks = files_outside(node), {pid: procfs.peak_bytes(pid) for pid in node.pids()}
+        assert node.process
+        before = procfs.memory_bytes(node.process.pid)
+
+        with procfs.MemorySampler(node.process.pid) as memory:
+            for tag, (content, reason) in hostile_layers(tmp_path).items():
+                push(client, "prod/app", image_of(content), tag)
+                report = final_report(node, "prod/app", tag)
+                assert (report["status"], bool(re.search(reason, report["reason"]))) == ("failed", True), report
+                assert f"its scan failed: {report['reason']}" in refusal(client, "prod/app", tag)
+
+        assert node.pids() == [*peaks]
+        assert all(procfs.peak_bytes(pid) - peak < 32 * MIB for pid, peak in peaks.items())
+        assert memory.peak_bytes - before < 128 * MIB  # This includes the process that reads the layer.
+        assert not [*(node.data_dir / SCRATCH_DIRECTORY).iterdir()]
+        assert files_outside(node) == files
+        assert not [*tmp_path.rglob("escaped.jar")]
+        assert max(path.lstat().st_size for path in tmp_path.rglob("*") if "wal" not in path.parts) < 64 * MIB
+        assert not node.errors_logged()

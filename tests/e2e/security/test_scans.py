@@ -1,0 +1,119 @@
+"""Scans in three regions: killed members, shared layers and residency."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import tarfile
+from functools import partial
+
+import pytest
+
+from chaos.harness import procfs
+from chaos.harness.images import digest_of
+from chaos.harness.node import NodeProcess
+from tests.support.nodes import blobs_at, set_policy
+from tests.support.oci_client import push_blob, retry_on_503
+from tests.support.regions import AP, EU, MEMBERS, US, IsolatedRegions
+from tests.support.security.advisories import osv_record
+from tests.support.security.images import image_of, python_image
+from tests.support.security.layers import layer, python_package
+from tests.support.security.remote import (
+    apply_resource,
+    enforce,
+    final_refusal,
+    final_report,
+    import_advisories,
+    push,
+    scanned_layers,
+    scratch_files,
+)
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module", autouse=True)
+def advisories(regions: IsolatedRegions) -> None:
+    """Import advisories and copy them to every region, because test clusters keep only one copy by default."""
+    everywhere = ["eu", "us", "ap"]
+    apply_resource(regions.nodes[EU], "ReplicationRule", "feeds", repositories=["meridian/**"], regions=everywhere)
+    apply_resource(regions.nodes[EU], "ScanPolicy", "default", repositories=["pushed/**"], use_syft=False)
+    import_advisories(regions.nodes[EU], osv_record("CVE-2024-1", "PyPI", "flask", severity="critical"))
+    eventually(lambda: all(blobs_at(each) == blobs_at(regions.nodes[EU]) for each in regions.nodes))
+
+
+def slow_layer(version: str) -> bytes:
+    """Return a layer that takes about a second to scan."""
+    return tarfile.TarInfo("empty").tobuf() * 30_000 + layer(python_package("flask", version), "none")
+
+
+def layer_readers(node: NodeProcess) -> list[int]:
+    return [pid for pid in node.pids() if b"catalog_layer" in procfs.command_line(pid)]
+
+
+@pytest.mark.parametrize(
+    ("version", "is_leader", "has_copy"), [("1", False, True), ("2", True, True), ("3", False, False)]
+)
+def test_killed_member_loses_no_scan(regions: IsolatedRegions, version: str, is_leader: bool, has_copy: bool) -> None:
+    victim = (regions.leader() + (not is_leader)) % 3
+    node, other, content = regions.nodes[victim], (victim + 1) % 3, slow_layer(version)
+    image = image_of(content, config=json.dumps({"os": "linux", "variant": version}).encode())
+    if has_copy:  # The victim gets the job because it also has the configuration.
+        push_blob(regions.clients[other], content, "pushed/killed")
+    push(regions.clients[victim], "pushed/killed", image, version)
+    eventually(partial(layer_readers, node))
+    node.kill()
+    try:
+        assert scratch_files(node), "the scan had already ended"
+        if has_copy:
+            assert final_report(regions.nodes[other], "pushed/killed", version)["status"] == "completed"
+        else:
+            eventually(lambda: any(each.events("scan_job_postponed") for each in regions.nodes if each is not node))
+    finally:
+        regions.start(victim)
+    report = final_report(node, "pushed/killed", version)
+    assert [(each["id"], each["version"]) for each in report["findings"]] == [("CVE-2024-1", version)]
+    eventually(lambda: not scratch_files(node))
+
+
+@pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGTERM])
+def test_killed_reader_does_not_fail_the_scan(regions: IsolatedRegions, signum: signal.Signals) -> None:
+    """When a machine shuts down, the process that reads a layer can be the first to end."""
+    node, version = regions.nodes[AP], f"1.{signum}"
+    push(regions.clients[AP], "pushed/signaled", image_of(slow_layer(version)), version)
+    os.kill(eventually(partial(layer_readers, node))[0], signum)
+    report = final_report(node, "pushed/signaled", version)
+    assert (report["status"], len(report["findings"])) == ("completed", 1), report
+
+
+def test_shared_layer_is_read_once(regions: IsolatedRegions) -> None:
+    before = sum(map(scanned_layers, regions.nodes))
+    for region, client in enumerate(regions.clients):
+        push(client, f"pushed/app-{region}", python_image(flask="4", own=str(region)), "v1")
+        report = final_report(regions.nodes[region], f"pushed/app-{region}", "v1")
+        assert (report["packages"], len(report["findings"])) == (2, 1)
+    assert sum(map(scanned_layers, regions.nodes)) - before == 1 + len(regions.clients)
+
+
+def test_denied_region_stores_nothing_and_gives_the_same_verdict(regions: IsolatedRegions) -> None:
+    denied, image = regions.nodes[US], python_image(flask="5", payroll="1")
+    set_policy(denied, residency=[{"repositories": ["hr/**"], "regions": ["us"]}])
+    asyncio.run(regions.cluster.move_leader(MEMBERS[US]))
+    stored, scanned = blobs_at(denied), scanned_layers(denied)
+    push(regions.clients[EU], "hr/app", image, "v1")
+    for rescan in (False, True):
+        retry_on_503(partial(denied.api, "/scans/hr/app", {"reference": "v1", "rescan": rescan})).raise_for_status()
+        report = final_report(denied, "hr/app", "v1")
+        assert [each["id"] for each in report["findings"]] == ["CVE-2024-1"]
+    enforce(denied, "hr", vulnerabilities={})
+    (message,) = {final_refusal(each, "hr/app", "v1") for each in regions.clients}
+    assert "CVE-2024-1 in flask 5" in message
+
+    sbom = regions.clients[AP].get(f"/v2/hr/app/manifests/{report['sboms'][0]}").json()["layers"][0]["digest"]
+    assert b"payroll" in regions.clients[AP].get(f"/v2/hr/app/blobs/{sbom}").content
+    assert regions.clients[US].get(f"/v2/hr/app/blobs/{sbom}").status_code == 403
+    assert {sbom, *map(digest_of, image.blobs[1:])}.isdisjoint(blobs_at(denied))
+    assert (blobs_at(denied), scanned_layers(denied)) == (stored, scanned)

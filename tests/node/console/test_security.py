@@ -1,0 +1,69 @@
+"""The pages under Security, and the summary that the image page fetches."""
+
+from __future__ import annotations
+
+import html
+import re
+
+import pytest
+
+from tests.support.access import SecuredNode
+from tests.support.console.client import Browser, Document
+from tests.support.security.images import python_image
+from tests.support.security.node import ScanningNode, speed_up
+from tests.support.security.shop import REVISION, SOURCE, set_up_shop
+
+REPORT = "/ui/security/images/team/app"
+
+
+async def text_of(browser: Browser, path: str) -> str:
+    response = await browser.get(path)
+    assert response.status_code == 200, Document(response).text
+    assert "<xss>" not in response.text
+    return " ".join(html.unescape(re.sub("<[^>]*>", " ", response.text)).split())
+
+
+async def test_findings_verdicts_and_policies_are_shown(
+    secured: SecuredNode, admin: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    speed_up(monkeypatch)
+    async with (node := ScanningNode(secured.admin)).controllers():
+        await set_up_shop(node)
+    pages = {
+        "/ui/security": ("critical CVE-2024-2 in jinja 1.0 (fixed in 1.2)",),
+        "/ui/security?package=click": ("good click 8.0",),
+        "/ui/security?vulnerability=CVE-1999-1": ("No scanned image matches",),
+        "/ui/security/admission": ("safe Enforce team/** Refuses findings", "CVE-2024-3 team/** shop in "),
+        "/ui/security/admission?preview=1": ("covers 2 tags, of which 1 would be blocked", "team/app:bad"),
+        f"{REPORT}:bad?summary=1": ("1 critical 1 low", "Blocked", SOURCE, REVISION),
+        f"{REPORT}:bad": ("<xss>", "Suppressed findings", "CVE-2024-3"),
+        f"{REPORT}:good": ("Findings None Admission Admitted",),
+    }
+    for path, phrases in pages.items():
+        text = await text_of(admin, path)
+        assert not [each for each in phrases if each not in text], text
+    monkeypatch.setattr("node.console.pages.security.PAGE_SIZE", 1)
+    first, second = [await text_of(admin, f"{REPORT}:bad{query}") for query in ("", "?after=1")]
+    assert [("CVE-2024-1" in each, "Next page" in each) for each in (first, second)] == [(False, True), (True, False)]
+    outsider = await Browser(secured).log_in(await secured.user("bob", "reader", "other/**"))
+    assert "team/app" not in await text_of(outsider, "/ui/security")
+    assert (await outsider.get(f"{REPORT}:bad?summary=1")).status_code == 403
+
+
+async def test_only_a_writer_can_request_a_scan(secured: SecuredNode, admin: Browser) -> None:
+    await ScanningNode(secured.admin).push("team/app", python_image(jinja="1.0"), "v1")
+    reader = await Browser(secured).log_in(await secured.user("alice", "reader"))
+    text = await text_of(reader, f"{REPORT}:v1")
+    assert ("Not scanned Findings Unknown" in text, "Scan now" in text) == (True, False)
+    response = await admin.submit(f"{REPORT}:v1", "Scan now")
+    assert "A scan is in progress" in await text_of(admin, response.headers["location"])
+
+
+async def test_the_image_page_does_not_depend_on_scans(
+    secured: SecuredNode, admin: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await secured.admin.node.push_image("team/app", "v1")
+    monkeypatch.setattr("node.features.scanning.api.SCANS_VERSION", 99)
+    elements = Document(await admin.get("/ui/images/team/app:v1")).elements
+    (url,) = [each["data-url"] for _, each in elements if each.get("id") == "security"]
+    assert "cluster version 99" in await text_of(admin, url)

@@ -1,0 +1,95 @@
+"""Imports advisories into an in-process node, and runs the controllers that match its packages."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import io
+import tempfile
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from consensus.model.names import Digest, RepositoryName
+from consensus.state.scans.commands import FEED_KIND, AssignJobs, FinishJob, Job, JobKind, JobPriority, Notice
+from consensus.state.view import ReadTxn
+from node.controllers import Controller, ControllerContext
+from node.features.advisories import feeds, matching
+from node.inspection.model import ConvertRequest, PackageMatches
+from tests.support.management import ManagedNode
+from tests.support.security.advisories import osv_zip
+from tests.support.waiting import until
+
+
+async def import_records(node: ManagedNode, *records: dict[str, Any]) -> str:
+    """Import OSV records as one feed, and return its name. This does not match any package."""
+    from node.inspection.advisories.feed import convert_feed
+
+    with tempfile.TemporaryDirectory() as work, tempfile.TemporaryDirectory() as directory:
+        summary = convert_feed(ConvertRequest(str(osv_zip(Path(work, "all.zip"), *records)), directory), io.BytesIO())
+        parts = [each.read_bytes() for each in feeds.part_files(directory)]
+    return await publish_parts(node, *parts, records=summary.records)
+
+
+async def publish_parts(node: ManagedNode, *parts: bytes, records: dict[str, int]) -> str:
+    """Upload and publish the parts of one feed, and return its name."""
+    stored = [await node.post("/advisories/parts", content=base64.b64encode(each).decode()) for each in parts]
+    feed = {"origin": "all.zip", "parts": [each["digest"] for each in stored], "records": records}
+    return str((await node.post("/advisories/feeds", feeds=[feed]))["items"][0])
+
+
+@asynccontextmanager
+async def running_controller(node: ManagedNode, controller: Controller = matching.CONTROLLER) -> AsyncIterator[None]:
+    """Run a controller, by default the one that matches packages. If it fails, the block ends with its error."""
+    services = node.services
+    context = ControllerContext(
+        config=services.config,
+        read=services.read,
+        metadata=services.metadata,
+        proposer=services.proposer,
+        cluster=services.cluster,
+        keyring=node.keyring,
+        is_clock_in_sync=lambda: asyncio.sleep(0, True),
+        artifacts=services.registry.artifacts,
+        name=controller.name,
+    )
+
+    async def run() -> None:
+        with suppress(asyncio.CancelledError):
+            await controller.run(context)
+
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(run())
+        yield
+        task.cancel()
+
+
+def is_matched(txn: ReadTxn) -> bool:
+    """Return whether all packages have been matched against the current feeds."""
+    is_current = txn.query("SELECT feeds_version FROM matching") == [(txn.kind_mod_index(FEED_KIND),)]
+    return is_current and not txn.query("SELECT 1 FROM packages WHERE matches IS NULL")
+
+
+async def match_all(node: ManagedNode) -> None:
+    """Run the matching controller until all packages have been matched against the current feeds."""
+    async with running_controller(node):
+        await until(lambda: node.services.read(is_matched))
+
+
+async def record_scan(node: ManagedNode, repository: str, *packages: str) -> str:
+    """Push an image, store a scan result with these package URLs for it, and return its digest."""
+    digest = await node.node.push_image(repository, "v1", seed=" ".join(packages))
+    job = Job(JobKind.SCAN, RepositoryName(repository), Digest.parse(digest))
+    notice = Notice("scan.cataloged", "", job.repository, job.digest)
+    await node.services.proposer.propose(AssignJobs(((job, "eu-1"),), JobPriority.PUSH))
+    await node.services.proposer.propose(FinishJob(job, b"", packages, (notice,)))
+    return digest
+
+
+async def stored_matches(node: ManagedNode) -> dict[str, PackageMatches]:
+    """Return the matches of the packages that have been matched."""
+    rows = await node.services.read(lambda txn: txn.query("SELECT url, matches FROM packages WHERE matches NOT NULL"))
+    return {url: msgspec.msgpack.decode(matches, type=PackageMatches) for url, matches in rows}

@@ -1,0 +1,67 @@
+"""Builders for small image layers with packages. The package builders return files that can be merged with `|`."""
+
+from __future__ import annotations
+
+import gzip
+import io
+import json
+import tarfile
+import zipfile
+from collections.abc import Mapping
+
+Files = dict[str, bytes | str]
+
+
+def link(target: str, kind: bytes = tarfile.SYMTYPE) -> tarfile.TarInfo:
+    """Return a symbolic link, or an entry of another kind that has no content, as a value for `layer`."""
+    entry = tarfile.TarInfo()
+    entry.type, entry.linkname = kind, target
+    return entry
+
+
+def layer(files: Mapping[str, bytes | str | tarfile.TarInfo], compression: str = "gzip") -> bytes:
+    """Return a tar archive of executable files that depends only on the arguments.
+
+    `compression` is "gzip", "zstd" or "none".
+    """
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as archive:
+        for name, value in files.items():
+            entry = value if isinstance(value, tarfile.TarInfo) else tarfile.TarInfo()
+            content = value.encode() if isinstance(value, str) else value if isinstance(value, bytes) else b""
+            entry.name, entry.size, entry.mode = name, len(content), 0o755
+            archive.addfile(entry, io.BytesIO(content))
+    if compression == "zstd":
+        import zstandard
+
+        return zstandard.compress(buffer.getvalue())
+    return gzip.compress(buffer.getvalue(), mtime=0) if compression == "gzip" else buffer.getvalue()
+
+
+def jar(files: Mapping[str, bytes | str], compression: int = zipfile.ZIP_DEFLATED) -> bytes:
+    """Return a zip archive that depends only on the arguments."""
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w") as archive:
+        for name, content in files.items():
+            archive.writestr(zipfile.ZipInfo(name), content, compression)
+    return buffer.getvalue()
+
+
+def python_package(name: str, version: str) -> Files:
+    """Return the files of `pkg:pypi/<name>@<version>`."""
+    path = f"usr/lib/python3/site-packages/{name}-{version}.dist-info/METADATA"
+    return {path: f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\nLicense: MIT\n\nA description.\n"}
+
+
+def npm_package(name: str, version: str) -> Files:
+    """Return the files of `pkg:npm/<name>@<version>`."""
+    return {f"app/node_modules/{name}/package.json": json.dumps({"name": name, "version": version, "license": "MIT"})}
+
+
+def debian_system(release: str | int, packages: Mapping[str, str]) -> Files:
+    """Return the files of a system with `pkg:deb/debian/<name>@<version>?arch=amd64&distro=debian-<release>`."""
+    status = "".join(
+        f"Package: {name}\nStatus: install ok installed\nArchitecture: amd64\nVersion: {version}\n\n"
+        for name, version in packages.items()
+    )
+    return {"etc/os-release": f'ID=debian\nVERSION_ID="{release}"\n', "var/lib/dpkg/status": status}

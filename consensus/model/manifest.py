@@ -188,6 +188,11 @@ def parse_manifest(content: bytes, media_type: str) -> ParsedManifest:
     return ParsedManifest(facts, references.sizes, ambiguous, tuple(references.optional))
 
 
+def is_foreign(media_type: str | None, urls: list[str | None] | None) -> bool:
+    """Return whether clients can download a layer elsewhere, in which case its repository need not have it."""
+    return any(urls or ()) or bool(_NON_DISTRIBUTABLE.fullmatch(media_type or ""))
+
+
 def complexity(content: bytes) -> int:
     """Return an upper bound on the number of JSON values and digests in a manifest, which determine its cost."""
     return 1 + sum(map(content.count, b",:["))
@@ -212,7 +217,7 @@ class _References:
 
     def add_blob(self, blob: _Descriptor) -> None:
         """Add a config or layer. It is optional if clients can download it elsewhere. Meridian never requests URLs."""
-        if not (any(blob.urls or ()) or _NON_DISTRIBUTABLE.fullmatch(blob.media_type or "")):
+        if not is_foreign(blob.media_type, blob.urls):
             self.add(self.blobs, blob)
         elif _optional_digest(blob):
             self.add(self.optional, blob)

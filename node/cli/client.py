@@ -280,6 +280,7 @@ class ApiClient:
             response.status_code == 403
             and (self.login or self.password)
             and response.url.path != "/api/v1/auth/permission"
+            and " is blocked by AdmissionPolicy " not in message
         ):
             problems = (ErrorDetail(code=code, message=f"{message}. See `meridian whoami` and `meridian auth can-i`."),)
         raise _ERROR_TYPES.get(response.status_code, ApiError)(*problems)
@@ -456,5 +457,5 @@ def parse_image(text: str) -> tuple[RepositoryName, Reference]:
         return RepositoryName.parse(name), parse_reference(tag or "latest")
     except InvalidName as error:
         raise click.BadParameter(
-            f"{error}; expected REPOSITORY:TAG or REPOSITORY@DIGEST", param_hint="'REF'"
+            f"{error}; expected REPOSITORY:TAG or REPOSITORY@DIGEST, without the registry's host", param_hint="'REF'"
         ) from error

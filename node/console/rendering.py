@@ -73,6 +73,7 @@ _environment.filters |= {
     "sentence": lambda text: text[:1].upper() + text[1:] + ("" if text.endswith(".") else "."),
 }
 _environment.tests["within"] = lambda field, key: field == key or field.startswith((f"{key}.", f"{key}["))
+_environment.tests["past"] = lambda time: 1000 * datetime.fromisoformat(time).timestamp() <= clock.wall_ms()
 _environment.globals |= {
     "image_path": image_path,
     "pull_command": pull_command,

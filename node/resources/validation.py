@@ -85,6 +85,8 @@ def explain(error: msgspec.ValidationError, schema: Mapping[str, Any]) -> Proble
     if "matching regex" in message:
         examples = next((each for pattern, each in _examples(schema) if repr(pattern) in message), None)
         return Problem(f"expected a value such as {' or '.join(examples)}" if examples else "invalid format", path)
+    if message.startswith("Invalid enum value") and (choices := " or ".join(_choices(schema, path.split(".")[-1]))):
+        return Problem(f"expected {choices}", path)
     first_word = message.partition(" ")[0]  # The message of a `__post_init__` check starts with the name of a field.
     if first_word in fields and not path:
         return Problem(message, first_word)
@@ -99,6 +101,14 @@ def _examples(schema: object) -> Iterator[tuple[str, list[str]]]:
         yield schema["pattern"], schema["examples"]
     for child in schema.values() if isinstance(schema, dict) else schema if isinstance(schema, list) else ():
         yield from _examples(child)
+
+
+def _choices(schema: object, field: str) -> list[str]:
+    """Return the values that a JSON Schema allows for the first field of this name that is an enumeration."""
+    if isinstance(schema, dict) and isinstance(own := schema.get(field), dict) and "enum" in own:
+        return [str(each) for each in own["enum"] if each != ""]
+    children = schema.values() if isinstance(schema, dict) else schema if isinstance(schema, list) else ()
+    return next(filter(None, (_choices(each, field) for each in children)), [])
 
 
 def _needs_upgrade(subject: str, version: int, cluster_version: int) -> str:

@@ -75,6 +75,8 @@ def preview(client: ApiClient, policy: str, file: Path | None, as_json: bool) ->
     if as_json:
         return show_json(api.AdmissionPreview(checked, items, warnings, None))
     rows = [row_of(broken, image=f"{each.repository}:{each.tag}") for each in items for broken in each.violations]
+    if not checked:
+        return click.echo("No tag was checked, because no policy selects a repository that has tags.")
     show_table(("image", "policy", "mode", "reason"), rows)
     blocked = format_count(len({each["image"] for each in rows}), "tag")
     return click.echo(f"{blocked} would be blocked, after {format_count(checked, 'check')}")

@@ -14,4 +14,6 @@ def anomalies(client: ApiClient, *, as_json: bool) -> None:
     """List the unusual activity that the cluster has detected, newest first."""
     found = [*client.items(list_anomalies, AnomalyQuery())]
     rows = [row_of(each, signal=each.resource.partition("/")[0], reason=each.detail) for each in found]
+    if not (found or as_json):
+        return click.echo("Nothing has been reported. By default, reports start after 7 days of learning.", err=True)
     return show_json(found) if as_json else show_table(("time", "signal", "reason"), rows)

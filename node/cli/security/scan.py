@@ -13,6 +13,7 @@ from node.cli.replication import parse_duration
 from node.features.scanning import api
 from node.features.scanning.report import ScanReport
 from node.inspection.model import SEVERITIES, Severity
+from node.units import format_count
 
 POLL_SECONDS = 0.25
 _LEVELS = click.Choice(SEVERITIES)
@@ -61,6 +62,10 @@ def scan(
         raise click.ClickException(f"the scan of {image} failed: {printable(report.reason)}")
     if fail_on and any(report.counts[each] for each in SEVERITIES[SEVERITIES.index(fail_on) :]):
         raise click.ClickException(f"{image} has findings of severity {fail_on} or higher")
+    if fail_on and (unknown := report.counts["unknown"]):
+        warn(f"--fail-on {fail_on} ignores {format_count(unknown, 'finding')} of unknown severity")
+    if fail_on and report.not_covered:
+        warn("--fail-on ignores the content that is not covered")
 
 
 def _poll(client: ApiClient, image: api.ImageSelector, deadline: float, *, rescan: bool) -> tuple[ScanReport, bool]:
@@ -70,7 +75,7 @@ def _poll(client: ApiClient, image: api.ImageSelector, deadline: float, *, resca
         try:
             report = client.call(api.get_scan, image)
             image = api.ImageSelector(report.repository, report.digest)
-            if not is_requested and (rescan or (report.status == "pending" and not report.in_progress)):
+            if not is_requested and (rescan or report.needs_request):
                 report, is_requested = _request(client, report, rescan=rescan), True
             if report.status != "pending" and not report.in_progress:
                 return report, True
@@ -97,6 +102,7 @@ def _request(client: ApiClient, report: ScanReport, *, rescan: bool) -> ScanRepo
 
 def _show(report: ScanReport, levels: tuple[Severity, ...]) -> None:
     counts = ", ".join(f"{count} {level}" for level, count in report.counts.items() if count)
+    counts = counts.replace("unknown", "of unknown severity")
     is_covered = report.status == "completed" and not report.not_covered
     header = {
         "image": f"{report.repository}@{report.digest}",
@@ -111,7 +117,8 @@ def _show(report: ScanReport, levels: tuple[Severity, ...]) -> None:
         ("Findings", report.findings, ("fixed in", "score", "epss", "known exploited")),
         ("Suppressed", report.suppressed, ("suppressed by",)),
     ):
-        if rows := [row_of(each) for each in findings if each.severity in levels]:
+        listed = (each for each in findings if each.severity in levels)  # Without the catalog, "no" would mislead.
+        if rows := [row_of(each) | {"known exploited": each.known_exploited or None} for each in listed]:
             click.echo(f"\n{title}:")
             show_table(("id", "severity", "package", "version", *columns), rows)
     if report.not_covered:
@@ -146,5 +153,10 @@ def vulnerabilities(
         for each in images
         for match in each.matches
     ]
-    columns = ("repository", "tags", "digest", "package", "version", "id", "severity", "fixed in")
-    show_json(images) if as_json else show_table(columns, rows)
+    findings = ("id", "severity", "fixed in") if vulnerability or severity else ()
+    if as_json:
+        show_json(images)
+    elif rows:
+        show_table(("repository", "tags", "digest", "package", "version", *findings), rows)
+    else:
+        click.echo("No scanned image matches. The search covers only the images that you may pull.", err=True)

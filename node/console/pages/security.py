@@ -8,17 +8,20 @@ from node.console.view import View, page
 from node.features.admission import api as admission
 from node.features.resources.api import ResourcesQuery, list_resources
 from node.features.scanning import api as scanning
+from node.inspection.model import SEVERITIES
 
 PAGE_SIZE = 200
 
 
 @page("GET", "/security")
 async def search_vulnerabilities(view: View) -> Response:
-    """List the images that have a vulnerability or a package, or else those with a critical finding."""
+    """List the images that have a vulnerability, a package or a severity, or else those with a critical finding."""
     vulnerability, package = view["vulnerability"].strip(), view["package"].strip()
-    query = scanning.ContentQuery(vulnerability, package, "" if vulnerability or package else "critical", view["after"])
+    severity = next((each for each in SEVERITIES if each == view["severity"]), None)
+    is_search = bool(vulnerability or package or severity)
+    query = scanning.ContentQuery(vulnerability, package, severity or ("" if is_search else "critical"), view["after"])
     images = await view.api.call(scanning.search_contents, query) if view.can("pull") else None
-    return view.render("vulnerabilities", images=images, is_search=not query.severity)
+    return view.render("vulnerabilities", images=images, is_search=is_search, severities=SEVERITIES)
 
 
 @page("GET", "/security/admission")

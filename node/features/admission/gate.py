@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import cache, partial
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 from consensus.errors import LogError
 from consensus.model.names import Digest, RepositoryName
@@ -51,6 +52,7 @@ class AdmissionGate:
         self._read, self._local, self._proposer = read, local, proposer
         self._verdicts: dict[_Key, tuple[int, Verdict]] = {}
         self._computing: dict[tuple[_Key, int], asyncio.Task[Verdict]] = {}
+        self._locks = WeakValueDictionary[RepositoryName, asyncio.Lock]()
         self._waiting = 0
 
     def admitted_until(self, txn: ReadTxn, repository: RepositoryName, digest: Digest) -> int | None:
@@ -79,8 +81,9 @@ class AdmissionGate:
             return ""
         metrics().security.violations.labels("warned" if not enforced else "bypassed" if is_exempt else "denied").inc()
         if enforced and not is_exempt:
-            advice = "Retry shortly." if all(each.pending for each in enforced) else "See `meridian admission check`."
-            raise ImageRefused(f"{name} is blocked by {_describe(enforced)}. {advice}")
+            advice = "Nothing was promoted." if target else "See `meridian admission check`."
+            advice = "Retry shortly." if all(each.pending for each in enforced) else advice
+            raise ImageRefused(f"{name} is blocked by {_describe(enforced).removesuffix('.')}. {advice}")
         return f"{name} does not meet {_describe([*verdict.violations])}"
 
     async def verdict(self, repository: RepositoryName, digest: Digest, target: str = "") -> Verdict:
@@ -109,7 +112,8 @@ class AdmissionGate:
         return verdict if verdict and cached_version == version and clock.wall_ms() < verdict.expires_ms else None
 
     async def _compute(self, key: _Key, version: int, criteria: Criteria) -> Verdict:
-        verdict = await self._local.read(partial(decide, criteria, key.repository, key.digest), _executor())
+        async with self._locks.setdefault(key.repository, asyncio.Lock()):  # One repository must not take all threads.
+            verdict = await self._local.read(partial(decide, criteria, key.repository, key.digest), _executor())
         if verdict.missing:  # The verdict expires soon, so that the request is repeated if it is lost.
             verdict = verdict._replace(expires_ms=min(verdict.expires_ms, clock.wall_ms() + int(1000 * WAIT_SECONDS)))
             plan = partial(plan_jobs, jobs=verdict.missing, priority=JobPriority.REQUEST)

@@ -11,7 +11,7 @@ from consensus.model.rules import RuleIndex, ScopedSpec
 from consensus.model.spec import ResourceSpec
 from consensus.state.scans.commands import SCANS_VERSION
 from consensus.state.view import ReadTxn, ResourceRows
-from node.features.admission.expression import compile_expression
+from node.features.admission.expression import compile_expression, unknown_fields
 from node.features.scanning.kinds import DigestText, Signers, Text
 from node.features.scanning.signatures import ADMISSION_KIND
 from node.resources.kinds import ResourceKind, Review
@@ -86,6 +86,10 @@ async def _review(review: Review) -> None:
         for glob in filter(ends_in_single_star, policy.repositories):
             review.warnings.append(
                 f"{ADMISSION_KIND} {name} does not cover the repositories nested below {glob}; use {glob}* for those"
+            )
+        if unknown := ", ".join(unknown_fields(policy.expression)):
+            review.warnings.append(
+                f"the expression of {ADMISSION_KIND} {name} uses unknown fields, so it may refuse all images: {unknown}"
             )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from datetime import datetime
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Any, Literal, NamedTuple
 
 import msgspec
@@ -15,7 +15,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.state.scans.commands import Job
 from consensus.state.view import ReadTxn
 from node.errors import TooLarge
-from node.features.admission.expression import ExpressionFailed, evaluate
+from node.features.admission.expression import SIGNATURE_FIELDS, ExpressionFailed, evaluate
 from node.features.admission.kind import AdmissionPolicy, ProvenanceRule, VulnerabilityRule
 from node.features.scanning.exceptions import parse_package
 from node.features.scanning.kinds import Signers
@@ -89,6 +89,7 @@ class _Facts:
     def __init__(self, reader: ManifestReader, digest: Digest, criteria: Criteria) -> None:
         self._reader, self._digest, self._criteria = reader, digest, criteria
         self.missing, self.expires_ms = dict[Job, None](), NEVER_MS
+        self._claims_of = cache(self._read_claims)
 
     def check(self, policy: AdmissionPolicy) -> Iterator[tuple[_Rule, str, bool]]:
         """Yield each broken rule, its reason and whether it is pending."""
@@ -99,16 +100,16 @@ class _Facts:
         if self._criteria.target not in ("", reader.repository.value):
             reader.limit_to(digest)
         if policy.blocked_digests:
-            relatives = {*map(str, reader.with_ancestors(digest)), *(str(each.digest) for each in parts)}
+            relatives = {*map(str, reader.with_relatives(digest)), *self._absent}
             for each in sorted(relatives.intersection(policy.blocked_digests))[:1]:
                 yield "blocked_digests", f"the digest {each} is blocked", False
-        if {each.kind for each in parts} - {"index"} == {"attachment"}:
+        if {each.kind for each in parts} - {"index"} == {"attachment"} and not self._absent:
             return  # Clients must be able to read signatures and SBOMs, which cannot be run.
         if policy.require_signature and (reason := self._check_signature(policy.require_signature)):
             yield "require_signature", reason, bool(self._claims.pending)
         if (rule := policy.require_provenance) and (reason := self._check_provenance(rule, self._claims)):
             platforms = [self._claims_of(each.digest) for each in reader.leaves(digest)]
-            if not platforms or any(self._check_provenance(rule, each) for each in platforms):
+            if not platforms or self._absent or any(self._check_provenance(rule, each) for each in platforms):
                 yield "require_provenance", reason, any(each.pending for each in (self._claims, *platforms))
         if policy.vulnerabilities:
             for reason in self._check_vulnerabilities(policy.vulnerabilities):
@@ -118,12 +119,17 @@ class _Facts:
             yield "expression", reason, waits_for_signatures or (needs_scan(policy) and self._is_scan_pending)
 
     @cached_property
+    def _absent(self) -> list[str]:
+        return self._reader.absent_entries(self._digest)
+
+    @cached_property
     def _claims(self) -> ImageClaims:
         return self._claims_of(self._digest)
 
     @cached_property
     def _builder(self) -> ReportBuilder:
-        builder = ReportBuilder(self._reader, self._digest, self._criteria.settings, self._criteria.now_ms)
+        criteria = self._criteria
+        builder = ReportBuilder(self._reader, self._digest, criteria.settings, criteria.now_ms, criteria.target)
         self.missing |= builder.missing
         self._expire_at(builder.expires_ms)
         return builder
@@ -136,7 +142,7 @@ class _Facts:
     def _is_scan_pending(self) -> bool:
         return self._report.status == "pending" or self._builder.awaits_statements
 
-    def _claims_of(self, digest: Digest) -> ImageClaims:
+    def _read_claims(self, digest: Digest) -> ImageClaims:
         found = read_claims(self._reader, digest, self._criteria.settings.trust.fingerprint, self._criteria.now_ms)
         self.missing |= dict.fromkeys(found.pending)
         for claim in found.claims:
@@ -195,10 +201,9 @@ class _Facts:
     def _check_expression(self, policy: AdmissionPolicy) -> str:
         variables = {"image": self._image_variable(policy)}
         if "signatures" in policy.expression:
-            fields = ("type", "format", "identity", "predicate_type", "source", "revision", "builder")
             groups = filter(None, (policy.require_signature, policy.require_provenance))
             claims = dict.fromkeys(each for group in groups for each in self._claims.by(group))
-            variables["signatures"] = [{name: getattr(each, name) for name in fields} for each in claims]
+            variables["signatures"] = [{name: getattr(each, name) for name in SIGNATURE_FIELDS} for each in claims]
         if re.search(r"\bscan\b", policy.expression):
             if (status := self._report.status) != "completed":
                 return (
@@ -232,7 +237,7 @@ class _Facts:
         ]
         return {
             "os": report.os,
-            "packages": [parse_package(each)._asdict() for each in sorted(self._builder.packages)],
+            "packages": [each._asdict() for each in sorted({*map(parse_package, self._builder.packages)})],
             "findings": [each | {key: [*each[key]] for key in ("aliases", "scanners")} for each in findings],
             "not_covered": [*report.not_covered],
         }

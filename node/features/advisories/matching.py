@@ -114,8 +114,8 @@ class _Matcher:
 
     async def _match_all(self) -> None:
         """Match all packages. New findings are found by their time, so those of an interrupted pass are included."""
-        rows, added, newest_ms = _Rows(), dict[str, list[Advisory]](), 0
-        while rows := await self._rows(_PAGE, rows[-1][0] if rows else ""):
+        url, added, newest_ms = "", dict[str, list[Advisory]](), 0
+        while rows := await self._rows(_PAGE, url):
             for url, matches in (await self._match(rows, self._digest)).items():
                 if new := [each for each in matches.advisories if each.found_ms > self._announced_ms]:
                     added[url] = notices.worst_first(new)[: notices.MAX_IDS + 1]
@@ -136,7 +136,7 @@ class _Matcher:
         return bool((rows := await self._rows(_UNMATCHED)) and await self._match(rows, digest))
 
     async def _match(self, rows: _Rows, digest: str) -> dict[str, PackageMatches]:
-        """Match packages against the index with this digest, store the matches that have changed, and return all."""
+        """Match at least the first of the packages against an index, store the changed matches, and return all."""
         results = [PackageMatches(not_covered="no advisories have been imported")] * len(rows)
         if digest:
             request = model.MatchRequest(str(self._index(digest)), tuple(url for url, _ in rows))
@@ -147,7 +147,7 @@ class _Matcher:
                 raise
         now_ms, size_bytes = max(clock.wall_ms(), self._announced_ms + 1), 0
         dated, batch = dict[str, PackageMatches](), list[tuple[str, bytes]]()
-        for (url, old), result in zip(rows, results, strict=True):
+        for (url, old), result in zip(rows, results, strict=False):
             dated[url] = _with_times(result, old, now_ms)
             while len(body := msgspec.msgpack.encode(dated[url])) > MAX_BODY_BYTES:
                 worst = notices.worst_first(dated[url].advisories)[: len(dated[url].advisories) * 3 // 4]

@@ -20,7 +20,7 @@ from node.access import Action, Caller
 from node.errors import Conflict, InvalidRequest, ManifestUnknown, NotFound, TooLarge, UpgradeUnfinished
 from node.features.catalog.search import read_in_background
 from node.features.scanning.assignment import Assignments, assign, plan_jobs
-from node.features.scanning.exceptions import parse_package
+from node.features.scanning.exceptions import normalize_name, parse_package
 from node.features.scanning.manifests import ManifestReader
 from node.features.scanning.report import ReportBuilder, ScanReport, decode_matches
 from node.features.scanning.results import ExternalReport
@@ -39,7 +39,7 @@ _PACKAGES = (
 )
 _EXTERNAL = "SELECT content, scanner, body FROM job_results WHERE kind = 'external' AND instr(body, ?)"
 _PLACES = (
-    "SELECT r.name, c.digest, m.subject FROM manifests m CROSS JOIN repositories r ON r.id = m.repository"
+    "SELECT r.name, c.digest FROM manifests m CROSS JOIN repositories r ON r.id = m.repository"
     " CROSS JOIN contents c ON c.id = m.content WHERE m.content = ?"
 )
 
@@ -140,12 +140,10 @@ def _search(caller: Caller, query: ContentQuery, txn: ReadTxn) -> Page[MatchingI
         if matches:
             by_content[content] += matches[: MAX_LISTED - len(by_content[content])]
     for content, matches in by_content.items():
-        for name, packed, subject in txn.query(_PLACES, content):
+        for name, packed in txn.query(_PLACES, content):
             if caller.allows(Action.PULL, name):
-                is_sbom = (
-                    subject and (found := _reader(txn, name).get(Digest.from_bytes(packed))) and found.is_attached_sbom
-                )
-                images.setdefault((name, subject if is_sbom else packed), []).extend(matches)
+                image = _described_image(txn, RepositoryName(name), Digest.from_bytes(packed))
+                images.setdefault((name, image.packed), []).extend(matches)
     start = int(query.after or 0)
     items = []
     for name, packed in sorted(images)[start : start + query.limit]:
@@ -156,24 +154,32 @@ def _search(caller: Caller, query: ContentQuery, txn: ReadTxn) -> Page[MatchingI
     return Page(items=tuple(items), next=str(start + query.limit) if len(images) > start + query.limit else None)
 
 
-def _reader(txn: ReadTxn, name: str) -> ManifestReader:
-    return ManifestReader(txn, RepositoryName(name))
+def _described_image(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> Digest:
+    """Return the image to which an SBOM is attached by its subject or its tag, or else the digest itself."""
+    manifest = ManifestReader(txn, repository).get(digest)
+    if manifest is None or manifest.kind != "attachment":
+        return digest
+    query = "SELECT name FROM tags INDEXED BY tags_by_content WHERE repository = ? AND content = ? LIMIT 1"
+    tags = txn.query(query, txn.repository_id(repository), manifest.content)
+    tagged = re.match(r"sha256-([0-9a-f]{64})", tags[0][0]) if tags else None
+    return manifest.subject or (Digest.parse(f"sha256:{tagged[1]}") if tagged else digest)
 
 
 def _matches(query: ContentQuery, txn: ReadTxn) -> Iterator[tuple[int, list[ContentMatch]]]:
     """Yield the ids of contents with their matches. SQLite first narrows the rows by searching their encoded form."""
     wanted_id, severity = query.vulnerability.strip().upper(), query.severity.encode()
-    name, _, version = query.package.strip().rpartition("@")
-    name, version = (name.lower(), version) if name else (query.package.strip().lower(), "")
+    name, _, version = query.package.strip().replace("==", "@").rpartition("@")
+    name, version = (normalize_name(name), version) if name else (normalize_name(query.package.strip()), "")
     digits = max(re.findall("[0-9]+", wanted_id), key=len, default="").encode()  # They do not depend on case.
 
     def is_package(package: str, package_version: str) -> bool:
-        return name in ("", package.lower(), package.lower().rpartition(":")[2]) and version in ("", package_version)
+        package = normalize_name(package)
+        return name in ("", package, package.rpartition(":")[2]) and version in ("", package_version)
 
     def is_finding(ids: tuple[str, ...], found_severity: str) -> bool:
         return wanted_id in ("", *map(str.upper, ids)) and query.severity in ("", found_severity)
 
-    for package_id, url, packed in txn.query(_PACKAGES, re.split("[^a-z0-9.-]", name)[-1], digits, severity):
+    for package_id, url, packed in txn.query(_PACKAGES, max(re.split("[^a-z0-9]", name), key=len), digits, severity):
         if is_package(*(package := parse_package(url)[1:])):
             found = [ContentMatch(*package)]
             if wanted_id or severity:

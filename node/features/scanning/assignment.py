@@ -50,8 +50,13 @@ def plan_jobs(
     return [
         (job, choose_member(txn, job, unreachable))
         for job in jobs
-        if not any(queued <= priority for (queued,) in txn.query(_PRIORITY, *job_key(job)))
+        if (queued := queued_priority(job, txn)) is None or queued > priority
     ]
+
+
+def queued_priority(job: Job, txn: ReadTxn) -> JobPriority | None:
+    """Return the priority of a job, or None if it is not queued."""
+    return next((JobPriority(each) for (each,) in txn.query(_PRIORITY, *job_key(job))), None)
 
 
 async def assign(proposer: Proposer, jobs: Assignments, priority: JobPriority, replaces: str | None = None) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
@@ -39,16 +40,23 @@ def parse_package(url: str) -> PackageName:
     return PackageName(parsed.type, name, parsed.version or "")
 
 
+def normalize_name(name: str) -> str:
+    """Return the form in which people's and scanners' spellings of a package's name are compared (PEP 503)."""
+    return re.sub(r"[-_.]+", "-", name).lower()
+
+
 class Suppressions:
     """The exceptions and VEX statements that apply to one image, directly or through an index that contains it.
+
+    They are those of the repository `scope`, which differs from the reader's in a promotion.
 
     Attributes:
         pending: The verifications that may add statements.
         expires_ms: The time at which the first of the exceptions or attestations ends, or None.
     """
 
-    def __init__(self, reader: ManifestReader, digest: Digest, settings: ScanSettings, now_ms: int) -> None:
-        self._repository, self._digests = reader.repository.value, {*map(str, reader.with_ancestors(digest))}
+    def __init__(self, reader: ManifestReader, digest: Digest, settings: ScanSettings, now_ms: int, scope: str) -> None:
+        self._repository, self._digests = scope, {*map(str, reader.with_ancestors(digest))}
         self._exceptions = defaultdict[str, list[tuple[str, VulnerabilityException]]](list)
         self._statements = defaultdict[str, list[tuple[str, VexStatement]]](list)
         self.pending, ends = list[Job](), list[int]()
@@ -72,7 +80,7 @@ class Suppressions:
         """Return why a finding with the given id and aliases does not count, or ""."""
         keys = [each.upper() for each in ids] if self._exceptions or self._statements else []
         for name, each in (item for key in keys for item in self._exceptions.get(key, ())):
-            if not each.packages or package.lower() in map(str.lower, each.packages):
+            if not each.packages or normalize_name(package) in map(normalize_name, each.packages):
                 return f"VulnerabilityException {name} of {each.owner}, until {each.expires:%Y-%m-%d}: {each.reason}"
         candidates = (item for key in keys for item in self._statements.get(key, ()))
         if matching := [item for item in candidates if self._applies(item[1], package_url)]:

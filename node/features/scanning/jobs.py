@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 from contextlib import aclosing
 from functools import partial
 from typing import NamedTuple
@@ -16,25 +15,19 @@ from consensus.model.names import Digest
 from consensus.state.commands import DeleteManifest
 from consensus.state.scans import commands
 from consensus.state.scans.commands import FinishJob, Job, JobKind, JobPriority, Notice, NoticeType, RecordLayer
-from consensus.state.scans.handlers import job_key
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.controllers import ControllerContext
 from node.errors import RuleViolated
 from node.features.scanning.adapter import scan_externally
-from node.features.scanning.assignment import assign, choose_member
+from node.features.scanning.assignment import assign, choose_member, queued_priority
 from node.features.scanning.kinds import EXTERNAL_SCANNER
-from node.features.scanning.manifests import (
-    OWN_SBOM_ANNOTATION,
-    SBOM_TYPE,
-    SIGNATURE_TYPE,
-    ManifestInfo,
-    ManifestReader,
-)
+from node.features.scanning.manifests import OWN_SBOM_ANNOTATION, SIGNATURE_TYPE, ManifestInfo, ManifestReader
 from node.features.scanning.results import ExternalReport, ScanResult, SignatureResult
 from node.features.scanning.settings import ScanSettings
 from node.inspection import model
 from node.inspection.model import SEVERITIES, PackageList, Verification
+from node.inspection.packages.package import within_limits
 from node.inspection.sandbox import SCRATCH_DIRECTORY, InspectionFailed, ProcessLimits
 from node.registry.artifacts import descriptor
 from node.telemetry.metrics import metrics
@@ -43,11 +36,11 @@ from replication.stores import StoreError
 
 CYCLONEDX_TYPE = "application/vnd.cyclonedx+json"
 MAX_LAYERS = 256
+MAX_SBOMS = 16  # In one attachment.
 MAX_SIGNATURES_BYTES = 32 * 1024 * 1024  # In one attachment.
 VERIFY_LIMITS = ProcessLimits(seconds=60, memory_bytes=1024**3)
 
 _LAYER = "SELECT body FROM blobs CROSS JOIN layer_results ON blob = id WHERE digest = ?"
-_IS_QUEUED = "SELECT 1 FROM jobs WHERE digest = ? AND kind = ? AND scanner = ? AND repository = ?"
 
 
 class _Outcome(NamedTuple):
@@ -72,7 +65,7 @@ class JobRun:
             ConsensusError, RegistryError: the log failed.
         """
         context, job = self._context, self._job
-        if not await context.read(lambda txn: txn.query(_IS_QUEUED, *job_key(job))):
+        if await context.read(partial(queued_priority, job)) is None:
             return
         manifest, self._settings, successor = await context.read(self._load)
         if successor is not None:
@@ -122,48 +115,54 @@ class JobRun:
     async def _scan(self, manifest: ManifestInfo) -> _Outcome | None:
         policy = self._settings.policy
         limits = ProcessLimits(policy.timeout_seconds, policy.max_memory_bytes, policy.max_unpacked_bytes + 2**26)
-        if manifest.is_attached_sbom:
-            layer = next(each for each in manifest.layers if each.has_type(SBOM_TYPE))
-            await self._local.fetch([digest := Digest.parse(layer.digest)])
-            async with aclosing(self._local.stream_blob(digest)) as stream:
-                inventory = await model.READ_SBOM.run(layer.media_type or "", self._scratch, limits, stream)
-            return _Outcome(ScanResult(), None, "", inventory.packages)
+        if manifest.sbom_layers:
+            return await self._read_sboms(manifest, limits)
         if manifest.kind != "image":
             return None
-        inventory = await self._catalog(manifest, limits)
+        previous, stored_layers = await self._context.read(partial(self._earlier_results, manifest))
+        inventory = await self._catalog(manifest, stored_layers, limits)
         sbom = await self._store_sbom(manifest, inventory) if policy.store_sbom else ""
+        sbom = sbom or (previous.sbom if previous else "")  # Other repositories share the result and keep their SBOM.
         result = ScanResult(not_covered=inventory.not_covered, os=inventory.os, engine=inventory.engine, sbom=sbom)
         return _Outcome(result, "scan.cataloged", f"{len(inventory.packages)} packages", inventory.packages)
 
-    async def _catalog(self, manifest: ManifestInfo, limits: ProcessLimits) -> PackageList:
-        """List an image's packages, reading only the layers that no member has scanned yet."""
-        if len(manifest.layers) > MAX_LAYERS:
-            raise InspectionFailed(f"the image has {len(manifest.layers)} layers, and the limit is {MAX_LAYERS}")
-        sizes = {Digest.parse(each.digest): each.size for each in manifest.layers}
-        results, foreign = await self._context.read(partial(self._stored_layers, manifest, [*sizes]))
-        await self._local.fetch(unscanned := [each for each in sizes if each not in results and each not in foreign])
+    async def _read_sboms(self, manifest: ManifestInfo, limits: ProcessLimits) -> _Outcome:
+        layers, packages, notes = manifest.sbom_layers, set[str](), list[str]()
+        await self._local.fetch(digests := [Digest.parse(each.digest) for each in layers[:MAX_SBOMS]])
+        for layer, digest in zip(layers, digests, strict=False):
+            async with aclosing(self._local.stream_blob(digest)) as stream:
+                inventory = await model.READ_SBOM.run(layer.media_type or "", self._scratch, limits, stream)
+            packages.update(inventory.packages)
+            notes += inventory.not_covered
+        notes += [f"Only its first {MAX_SBOMS} documents are read."] * (len(layers) > MAX_SBOMS)
+        urls, not_covered = within_limits(packages, notes)
+        return _Outcome(ScanResult(not_covered=not_covered), None, "", urls)
+
+    def _earlier_results(self, image: ManifestInfo, txn: ReadTxn) -> tuple[ScanResult | None, dict[Digest, bytes]]:
+        """Return the image's last result and those of its layers. A request to repeat a scan reuses no layer."""
+        previous, _ = ManifestReader(txn, self._job.repository).result(image, JobKind.SCAN, ScanResult) or (None, 0)
+        if previous and not previous.error and queued_priority(self._job, txn) is JobPriority.REQUEST:
+            return previous, {}
+        digests = (Digest.parse(each.digest) for each in image.layers[:MAX_LAYERS] if not each.is_foreign)
+        return previous, {each: body for each in digests for (body,) in txn.query(_LAYER, each.packed)}
+
+    async def _catalog(self, image: ManifestInfo, results: dict[Digest, bytes], limits: ProcessLimits) -> PackageList:
+        """List an image's packages, reading only the layers that `results` lacks."""
+        if len(image.layers) > MAX_LAYERS:
+            raise InspectionFailed(f"the image has {len(image.layers)} layers, and the limit is {MAX_LAYERS}")
+        layers = [(Digest.parse(each.digest), each.size) for each in image.layers if not each.is_foreign]
+        unscanned = {digest: size_bytes for digest, size_bytes in layers if digest not in results}
+        await self._local.fetch([*unscanned])
         try:
             async with asyncio.timeout(limits.seconds):
-                for digest in unscanned:
-                    results[digest] = await self._catalog_layer(digest, sizes[digest], limits)
-                layers = (results.get(Digest.parse(each.digest)) for each in manifest.layers)
-                request = model.ImageRequest(str(manifest.digest), tuple(filter(None, layers)))
+                for digest, size_bytes in unscanned.items():
+                    results[digest] = await self._catalog_layer(digest, size_bytes, limits)
+                request = model.ImageRequest(str(image.digest), tuple(results[digest] for digest, _ in layers))
                 inventory = await model.CATALOG_IMAGE.run(request, self._scratch, limits)
         except TimeoutError:
             raise InspectionFailed(f"the time limit of {limits.seconds:g} s was exceeded") from None
-        notes = [f"layer {each} is not stored in this registry" for each in foreign[:5]]
-        return replace(inventory, not_covered=(*inventory.not_covered, *notes))
-
-    def _stored_layers(
-        self, manifest: ManifestInfo, layers: Sequence[Digest], txn: ReadTxn
-    ) -> tuple[dict[Digest, bytes], list[Digest]]:
-        """Return the reusable results and the layers that the repository lacks. A repeated scan reuses nothing."""
-        reader, foreign = ManifestReader(txn, self._job.repository), txn.missing(self._job.repository, layers, ())
-        previous, _ = reader.result(manifest, JobKind.SCAN, ScanResult) or (None, 0)
-        if previous and not previous.error and not (previous.sbom and not reader.get(Digest.parse(previous.sbom))):
-            return {}, foreign
-        usable = (each for each in layers if each not in foreign)
-        return {each: body for each in usable for (body,) in txn.query(_LAYER, each.packed)}, foreign
+        notes = [f"layer {e.digest[:19]} is a foreign layer, which is not read" for e in image.layers if e.is_foreign]
+        return replace(inventory, not_covered=(*inventory.not_covered, *notes[:5]))
 
     async def _catalog_layer(self, digest: Digest, size_bytes: int, limits: ProcessLimits) -> bytes:
         request = model.LayerRequest(
@@ -209,8 +208,6 @@ class JobRun:
         digests = [Digest.parse(each.digest) for each in layers]
         if sum(each.size for each in layers) > MAX_SIGNATURES_BYTES:
             raise InspectionFailed(f"the signatures are larger than {MAX_SIGNATURES_BYTES // 1024**2} MiB")
-        if await self._context.read(lambda txn: txn.missing(self._job.repository, digests, ())):
-            raise InspectionFailed("a signature is not stored in this registry")
         await self._local.fetch(digests)
         evidence = [
             model.Evidence(
@@ -229,7 +226,7 @@ class JobRun:
     async def _ask_scanner(self, manifest: ManifestInfo) -> _Outcome | None:
         job = self._job
         scanner = (await self._context.resources(EXTERNAL_SCANNER)).get(job.scanner)
-        if scanner is None or job.scanner not in self._settings.scanners(job.repository.value):
+        if scanner is None or not self._settings.may_read(scanner, job.repository.value):
             return None
         config, previous = self._context.config, await self._previous_report()
         report = await scan_externally(config, scanner, job.repository.value, str(job.digest), manifest.media_type)

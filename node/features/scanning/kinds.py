@@ -13,15 +13,19 @@ from consensus.model.globs import END, RepositoryGlob
 from consensus.model.rules import ScopedSpec
 from consensus.model.spec import ResourceSpec
 from consensus.state.scans.commands import SCANS_VERSION
+from consensus.system import clock
 from node.inspection.model import KeylessSigner, NotationSigner, Pem, VexStatement
 from node.inspection.signatures.trust import check_notation_signer, check_public_key, check_trusted_root
 from node.inspection.signatures.vex import parse_vex
 from node.outbound import is_valid_url
-from node.resources.kinds import ResourceKind, Secret
+from node.resources.kinds import ResourceKind, Review, Secret
 
 GIB = 1024**3
+_EXCEPTION_KIND = "VulnerabilityException"
 
-DigestText = Annotated[str, Meta(pattern=f"^(sha256:[0-9a-f]{{64}}|sha512:[0-9a-f]{{128}}){END}")]
+DigestText = Annotated[
+    str, Meta(pattern=f"^(sha256:[0-9a-f]{{64}}|sha512:[0-9a-f]{{128}}){END}", examples=["sha256:" + "0" * 64])
+]
 Text = Annotated[str, Meta(min_length=1, max_length=200, pattern=f"^[^\\x00-\\x1f]+{END}")]
 _Url = Annotated[str, Meta(max_length=2048, pattern=f"^https?://[!-~]+{END}", examples=["https://host.example.com"])]
 
@@ -137,9 +141,17 @@ class VexSource(ScopedSpec, frozen=True):
             raise ValueError(f"document is not valid OpenVEX: {error}") from error
 
 
+async def _review_exceptions(review: Review) -> None:
+    for kind, name, spec in sorted({*review.after} - {*review.before}):
+        if 1000 * msgspec.json.decode(spec, type=VulnerabilityException).expires.timestamp() <= clock.wall_ms():
+            review.warnings.append(f"{kind} {name} has already expired, so it has no effect")
+
+
 SCAN_POLICY = ResourceKind("ScanPolicy", ScanPolicy, since=SCANS_VERSION, singleton=True)
 EXTERNAL_SCANNER = ResourceKind(
     "ExternalScanner", ExternalScanner, since=SCANS_VERSION, max_count=8, secret_scope=("url", "registry_url")
 )
-EXCEPTION = ResourceKind("VulnerabilityException", VulnerabilityException, since=SCANS_VERSION)
+EXCEPTION = ResourceKind(
+    _EXCEPTION_KIND, VulnerabilityException, since=SCANS_VERSION, review=_review_exceptions, related=(_EXCEPTION_KIND,)
+)
 VEX_SOURCE = ResourceKind("VexSource", VexSource, since=SCANS_VERSION, max_count=200)

@@ -27,6 +27,7 @@ from node.errors import TooLarge
 from node.features.scanning import kinds
 from node.features.scanning.assignment import BATCH_SIZE, NO_MEMBER, Assignments, assign, choose_member, plan_jobs
 from node.features.scanning.manifests import ManifestInfo, ManifestReader
+from node.features.scanning.report import has_sbom
 from node.features.scanning.results import ExternalReport, ScanResult, SignatureResult
 from node.features.scanning.settings import ScanSettings
 from node.features.scanning.signatures import SIGNER_KINDS
@@ -156,9 +157,10 @@ def _needed_jobs(reader: ManifestReader, manifest: ManifestInfo, settings: ScanS
         verified = reader.result(manifest, JobKind.SIGNATURE, SignatureResult)
         if not verified or verified[0].signers != settings.trust.fingerprint:
             needed.append((JobKind.SIGNATURE, ""))
-    if (manifest.kind == "image" or manifest.is_attached_sbom) and settings.scans_on_push(repository.value):
+    if (manifest.kind == "image" or manifest.sbom_layers) and settings.scans_on_push(repository.value):
         scan, _ = reader.result(manifest, JobKind.SCAN, ScanResult) or (None, 0)
-        lacks_sbom = is_push and scan and scan.sbom and not reader.get(Digest.parse(scan.sbom))
+        wants_sbom = is_push and manifest.kind == "image" and settings.policy.store_sbom
+        lacks_sbom = wants_sbom and scan and not scan.error and not has_sbom(reader, scan)
         if not scan or lacks_sbom or (scan.error and scan.policy_version != settings.policy_version):
             needed.append((JobKind.SCAN, ""))
     for name, scanner in settings.scanners(repository.value).items() if manifest.kind == "image" else ():

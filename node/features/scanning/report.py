@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from consensus.model.names import Digest
 from consensus.state.scans.commands import Job, JobKind
 from node.errors import TooLarge
-from node.features.scanning.exceptions import Suppressions, parse_package
+from node.features.scanning.exceptions import Suppressions, normalize_name, parse_package
 from node.features.scanning.manifests import ManifestInfo, ManifestReader
 from node.features.scanning.results import ExternalReport, ScanResult
 from node.features.scanning.settings import ScanSettings
@@ -29,6 +29,7 @@ R = TypeVar("R")
 ScanStatus = Literal["completed", "pending", "failed"]
 
 _PACKAGES = "SELECT url, matches FROM image_packages CROSS JOIN packages ON id = package WHERE content = ?"
+_IS_QUEUED = "SELECT 1 FROM jobs WHERE digest = ? AND kind = ? AND scanner = ?"
 
 
 class ScanFinding(Schema, frozen=True):
@@ -72,8 +73,9 @@ class ScanReport(Schema, frozen=True):
         findings: The findings, ranked by known exploitation, severity, available fix and EPSS score.
         suppressed: The findings that an exception or a VEX statement covers.
         not_covered: What could not be judged. The image is clean only if this and `findings` are both empty.
-        warnings: A sentence about each external scanner or attached SBOM whose last scan failed without effect.
+        warnings: A sentence about each external scanner whose last scan failed, and each problem of an attached SBOM.
         sboms: The digests of the manifests of the generated SBOMs.
+        needs_request: Whether the report lacks a result for which no scan is queued.
     """
 
     repository: str
@@ -91,10 +93,13 @@ class ScanReport(Schema, frozen=True):
     not_covered: tuple[str, ...]
     warnings: tuple[str, ...]
     sboms: tuple[str, ...]
+    needs_request: bool = False
 
 
 class ReportBuilder:
     """The report on one manifest. The constructor raises TooLarge if the image is too complex.
+
+    With `target`, it uses the exceptions and scanners of that repository, into which the manifest is being promoted.
 
     Attributes:
         missing: The jobs whose results the report lacks. `jobs` has all on which it depends.
@@ -103,8 +108,11 @@ class ReportBuilder:
         expires_ms: The time at which the first of the exceptions that it uses ends, or None.
     """
 
-    def __init__(self, reader: ManifestReader, digest: Digest, settings: ScanSettings, now_ms: int) -> None:
+    def __init__(
+        self, reader: ManifestReader, digest: Digest, settings: ScanSettings, now_ms: int, target: str = ""
+    ) -> None:
         self._reader, self._digest, self._settings, self._now_ms = reader, digest, settings, now_ms
+        self._scope = target or reader.repository.value
         self.jobs, self.missing, self.packages = dict[Job, None](), dict[Job, None](), set[str]()
         self.expires_ms: int | None = None
         self.awaits_statements = False
@@ -116,7 +124,9 @@ class ReportBuilder:
         leaves = reader.leaves(digest)
         for leaf in leaves:
             self._add_leaf(leaf)
-        if not leaves or any(each.kind == "artifact" for each in leaves):
+        if absent := reader.absent_entries(digest):
+            self._not_covered["the index lists content that is not a manifest here"] = {e[:19] for e in absent}
+        if not (leaves or absent) or any(each.kind == "artifact" for each in leaves):
             self._not_covered["the artifact is not a container image"] = set()
 
     def build(self) -> ScanReport:
@@ -125,14 +135,14 @@ class ReportBuilder:
         findings = tuple(each for each in ranked if not each.suppressed_by)
         counts = Counter(each.severity for each in findings)
         status: ScanStatus = "failed" if self._errors else "pending" if self._is_pending else "completed"
-        query = "SELECT 1 FROM jobs WHERE digest = ? AND kind = ? AND scanner = ?"
-        is_queued = any(txn.query(query, job.digest.packed, job.kind.value, job.scanner) for job in self.jobs)
+        queued = {job for job in self.jobs if txn.query(_IS_QUEUED, job.digest.packed, job.kind.value, job.scanner)}
         return ScanReport(
             repository=self._reader.repository.value,
             digest=str(self._digest),
             status=status,
             reason=self._errors[0] if self._errors else "",
-            in_progress=is_queued or self._is_matching,
+            in_progress=bool(queued) or self._is_matching,
+            needs_request=not queued.issuperset(self.missing),
             scanned=timestamp(max(time_ms for _, time_ms in self._results)) if self._results else None,
             advisories=txn.query("SELECT feeds_digest FROM matching")[0][0],
             os=", ".join(sorted({each.os for each, _ in self._results if each.os})),
@@ -142,22 +152,23 @@ class ReportBuilder:
             suppressed=tuple(each for each in ranked if each.suppressed_by),
             not_covered=tuple(_describe(*each) for each in sorted(self._not_covered.items())[:MAX_NOT_COVERED]),
             warnings=tuple(dict.fromkeys(self._warnings))[:MAX_NOT_COVERED],
-            sboms=tuple(each.sbom for each, _ in self._results if each.sbom),
+            sboms=tuple(each.sbom for each, _ in self._results if has_sbom(self._reader, each)),
         )
 
     def _add_leaf(self, leaf: ManifestInfo) -> None:
         reader = self._reader
-        suppressions = Suppressions(reader, leaf.digest, self._settings, self._now_ms)
+        suppressions = Suppressions(reader, leaf.digest, self._settings, self._now_ms, self._scope)
         found = [*self._image_findings(leaf)] if leaf.kind == "image" else []
-        for sbom in (each for subject in reader.with_ancestors(leaf.digest) for each in reader.attachments(subject)):
-            if sbom.is_attached_sbom and (stored := self._result(sbom, JobKind.SCAN, ScanResult)):
+        for sbom in reader.attached_sboms(leaf.digest):
+            if stored := self._result(sbom, JobKind.SCAN, ScanResult):
                 if stored[0].error:  # An attached SBOM can only add findings.
                     self._warnings.append(f"the attached SBOM {sbom.digest} cannot be read: {stored[0].error}")
+                self._warnings += (f"attached SBOM {sbom.digest}: {each}" for each in stored[0].not_covered)
                 found += self._package_findings(sbom, leaf, "sbom")
-        known_as = {(each.package.lower(), each.version, alias): each.id for each in found for alias in each.aliases}
-        for each in found:
-            finding_id = known_as.get((each.package.lower(), each.version, each.id)) if not each.package_url else None
-            key = (each.package.lower(), each.version, finding_id or each.id)
+        named = [((normalize_name(each.package), each.version), each) for each in found]
+        known_as = {(*package, alias): each.id for package, each in named for alias in each.aliases}
+        for package, each in named:
+            key = (*package, each.id if each.package_url else known_as.get((*package, each.id), each.id))
             self._findings[key] = _merge(self._findings.get(key), each, suppressions)
         self.jobs |= (pending := dict.fromkeys(suppressions.pending))
         self.missing |= pending
@@ -171,7 +182,9 @@ class ReportBuilder:
             self._not_covered |= {each: set() for each in stored[0].not_covered}
             yield from self._package_findings(image, image, BUILT_IN)
         self._is_pending |= not stored
-        for name in self._settings.scanners(self._reader.repository.value):
+        for name, scanner in self._settings.scanners(self._scope).items():
+            if not self._settings.may_read(scanner, self._reader.repository.value):
+                continue
             external = self._result(image, JobKind.EXTERNAL, ExternalReport, name)
             self._is_pending |= not external
             if external and external[0].error:
@@ -219,6 +232,11 @@ class ReportBuilder:
         self._rows += 1
         if self._rows > MAX_REPORT_ROWS:
             raise TooLarge(f"the image has more than {MAX_REPORT_ROWS} packages and findings. Split its index.")
+
+
+def has_sbom(reader: ManifestReader, result: ScanResult) -> bool:
+    """Return whether the repository has the SBOM of a scan. Results are shared, but each repository needs a copy."""
+    return bool(result.sbom and reader.get(Digest.parse(result.sbom)))
 
 
 def rank(finding: ScanFinding) -> tuple[object, ...]:

@@ -54,7 +54,10 @@ class ScanSettings:
         return self._has_feeds if selected is None else bool(selected) and globs.matches(selected, repository)
 
     def scanners(self, repository: str) -> dict[str, ExternalScanner]:
-        """Return the external scanners that select the repository and that its residency rules allow."""
+        """Return the external scanners that select the repository and may read it."""
+        return {name: each for name, each in self._scanners.of(repository).items() if self.may_read(each, repository)}
+
+    def may_read(self, scanner: ExternalScanner, repository: str) -> bool:
+        """Return whether the repository's residency rules allow the scanner's region."""
         denied = denied_regions(self._replication, repository)
-        selected = self._scanners.of(repository).items()
-        return {name: each for name, each in selected if not denied or (each.region and each.region not in denied)}
+        return not denied or bool(scanner.region and scanner.region not in denied)

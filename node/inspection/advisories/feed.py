@@ -106,7 +106,8 @@ def _parse(text: bytes) -> tuple[FeedRecord | ExploitRecord, set[str]]:
     is_distro = any(ECOSYSTEMS[name].distro for name, _ in entries if name in ECOSYSTEMS)
     covers = (_select(CVE, (record["id"], *aliases, *upstream)) or _select(CVE, related)) if is_distro else ()
     words = (record.get("summary") or record.get("details") or "")[:1000].split()
-    summary = "".join(filter(str.isprintable, " ".join(words)[:160]))
+    summary = "".join(filter(str.isprintable, " ".join(words)))
+    summary = summary if len(summary) <= 160 else f"{summary[:157]}..."
     return FeedRecord(record["id"], modified, aliases, covers, summary, affected), {each.ecosystem for each in affected}
 
 

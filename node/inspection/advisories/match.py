@@ -16,14 +16,17 @@ from msgspec.structs import replace
 from packageurl import PackageURL
 from univers import versions
 
+from consensus.system import clock
 from node.inspection.advisories.parts import CVE, ECOSYSTEMS, AffectedPackage, FeedRecord, RangeEvents, index_key
 from node.inspection.model import SEVERITIES, Advisory, MatchRequest, PackageMatches
 
-MAX_RESULT_BYTES = 800_000
+MAX_RESULT_BYTES = 800_000  # For one package.
+MAX_CALL_BYTES, MAX_CALL_SECONDS = 16_000_000, 20.0
 
 # These substitutions bring versions into a form that univers orders correctly.
 _SUBSTITUTIONS = {
     "Semver": {r"\+.*": ""},
+    "Pypi": {r"\+.*": ""},  # A local build, such as 2.6.0+cu124, has the vulnerabilities of its release.
     "Golang": {r"^go|[+ ].*": "", r"^(1\.\d+)(beta|rc)(\d+)$": r"\1.0-\2.\3"},
     "Gentoo": {r"_(cvs|svn|git|hg)": "_p0_p"},  # Alpine's snapshots sort between a release and its first patch.
 }
@@ -33,9 +36,17 @@ _Hit = tuple[FeedRecord, AffectedPackage, str]  # The last item is the fixed ver
 
 
 def match_packages(request: MatchRequest, stream: object = None) -> list[PackageMatches]:
-    """Return the advisories of each package, in the order of the request."""
+    """Return the advisories of each package, in the order of the request.
+
+    The result ends early if it grows too large or takes too long, but it has at least one package.
+    """
+    results, size_bytes, deadline = list[PackageMatches](), 0, clock.monotonic() + MAX_CALL_SECONDS
     with closing(sqlite3.connect(f"{Path(request.path).absolute().as_uri()}?mode=ro&immutable=1", uri=True)) as db:
-        return [_match_url(db, purl) for purl in request.packages]
+        for purl in request.packages:
+            results.append(_match_url(db, purl))
+            if (size_bytes := size_bytes + len(encode(results[-1]))) > MAX_CALL_BYTES or clock.monotonic() > deadline:
+                break
+    return results
 
 
 def _match_url(db: sqlite3.Connection, purl: str) -> PackageMatches:

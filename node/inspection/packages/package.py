@@ -1,6 +1,7 @@
 """Packages and their URLs in syft's form. packageurl-python is not used, because it converts npm names to lowercase."""
 
 import re
+from collections import Counter
 from collections.abc import Collection
 from urllib.parse import quote, unquote
 
@@ -11,6 +12,7 @@ from node.inspection.sandbox import InspectionFailed
 
 MAX_URL_LENGTH = 504
 MAX_TOTAL_URL_BYTES = 850_000
+MAX_URLS_PER_SOURCE = 250  # Each one is stored with all advisories of its source package, which can be thousands.
 MAX_SENTENCES = 20
 OS_TYPES = frozenset({"deb", "apk", "rpm", "alpm"})
 _URL = re.compile(r"pkg:/*([A-Za-z][A-Za-z0-9.+-]*)/([^?#]+?)(?:@([^@/?#]*))?(?:\?([^#]*))?(?:#(.*))?")
@@ -62,12 +64,20 @@ def printable(text: str) -> str:
 
 
 def within_limits(urls: Collection[str], sentences: Collection[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the `packages` and `not_covered` of an PackageList, or raise InspectionFailed if there are too many."""
+    """Return the `packages` and `not_covered` of a PackageList, or raise InspectionFailed if there are too many."""
     kept = sorted(each for each in urls if len(each) <= MAX_URL_LENGTH)
     if len(kept) > MAX_PACKAGES or sum(map(len, kept)) > MAX_TOTAL_URL_BYTES:
         raise InspectionFailed(f"there are over {MAX_PACKAGES:,} packages or {MAX_TOTAL_URL_BYTES:,} bytes of URLs")
+    for name, count in Counter(map(_source_of, filter(None, map(parse_url, kept)))).most_common(1):
+        if count > MAX_URLS_PER_SOURCE:
+            raise InspectionFailed(f"there are over {MAX_URLS_PER_SOURCE} versions or variants of {printable(name)}")
     notes = [f"Packages with URLs of more than {MAX_URL_LENGTH} characters are omitted."] * (len(kept) < len(urls))
     notes += sorted(set(sentences), key=lambda each: ("/" in each, each))  # Sentences about single files come last.
     if len(notes) > MAX_SENTENCES:
         notes[MAX_SENTENCES - 1 :] = [f"{len(notes) - MAX_SENTENCES + 1:,} more files could not be cataloged."]
     return tuple(kept), tuple(notes)
+
+
+def _source_of(package: CatalogedPackage) -> str:
+    """RPM packages count separately, because one source package, such as texlive, can have thousands."""
+    return (package.type != "rpm" and package.upstream.partition("@")[0]) or package.name

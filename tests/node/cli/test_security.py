@@ -42,6 +42,7 @@ async def test_findings_are_ranked_filtered_and_found(terminal: Terminal, node: 
     assert [each["tags"] for each in await terminal.json("vulnerabilities cve-2024-2")] == [["bad"]]
     (row,) = (await terminal.run("vulnerabilities --package click@8.0")).splitlines()[1:]
     assert row.split()[:2] == ["team/app", "good"]
+    assert "No scanned image matches" in await terminal.run("vulnerabilities CVE-1999-1")
     assert "give an ID" in await terminal.run("vulnerabilities", code=2)
 
 
@@ -60,10 +61,11 @@ async def test_wait_requests_a_scan_and_outlasts_errors(
 
     monkeypatch.setattr(ApiClient, "call", flaky)
     async with node.controllers():
-        text = await terminal.run("scan team/app:v1 --wait --timeout 30")
+        text = await terminal.run("scan team/app:v1 --wait --timeout 30 --fail-on low")
         failure = await terminal.run("scan team/app:broken --wait --timeout 30 --json", code=1)
     for expected in ("status:     completed", "findings:   unknown", "meridian advisories import", "Not covered:"):
         assert expected in text
+    assert "--fail-on ignores the content that is not covered" in text
     assert json.JSONDecoder().raw_decode(failure)[0]["status"] == "failed"
 
 
@@ -87,6 +89,9 @@ async def test_verdicts_are_explained_and_previewed(
         assert expected in text
     assert (await terminal.json("admission check team/app:good"))["admitted"]
     assert (await terminal.run("auth can-i pull-unverified team/app", code=1)).startswith("no: ")
+
+    text = await terminal.run("promote team/app:bad --to team/web", code=1)
+    assert ("is blocked by AdmissionPolicy safe" in text, "whoami" in text) == (True, False)
 
     monkeypatch.setattr("node.cli.client.MAX_PAGE_SIZE", 1)
     assert (await terminal.run("admission preview")).endswith("1 tag would be blocked, after 2 checks\n")

@@ -32,8 +32,13 @@ async def test_findings_verdicts_and_policies_are_shown(
     pages = {
         "/ui/security": ("critical CVE-2024-2 in jinja 1.0 (fixed in 1.2)",),
         "/ui/security?package=click": ("good click 8.0",),
+        "/ui/security?severity=low": ("low CVE-2024-1",),
         "/ui/security?vulnerability=CVE-1999-1": ("No scanned image matches",),
-        "/ui/security/admission": ("safe Enforce team/** Refuses findings", "CVE-2024-3 team/** shop in "),
+        "/ui/security/admission": (
+            "safe Enforce team/** Refuses findings",
+            "Unscanned images: deny",
+            "CVE-2024-3 team/** shop in ",
+        ),
         "/ui/security/admission?preview=1": ("covers 2 tags, of which 1 would be blocked", "team/app:bad"),
         f"{REPORT}:bad?summary=1": ("1 critical 1 low", "Blocked", SOURCE, REVISION),
         f"{REPORT}:bad": ("<xss>", "Suppressed findings", "CVE-2024-3"),

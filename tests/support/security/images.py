@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -64,6 +65,13 @@ def tag_attachment(subject: Pushable, *layers: Evidence, suffix: str = "sig") ->
     """Return an attachment in cosign's tag format."""
     manifest, tag = build_manifest(_CONFIG, _descriptors(layers)), f"{subject.digest.replace(':', '-')}.{suffix}"
     return Pushable(manifest, IMAGE_MANIFEST, (CONFIG, *_contents(layers)), tag=tag)
+
+
+def with_foreign_layer(item: Pushable) -> Pushable:
+    """Return a copy whose first layer has a URL, so that it can be pushed without that layer."""
+    document = json.loads(item.manifest)
+    document["layers"][0]["urls"] = ["https://layers.example.com/1"]
+    return item._replace(manifest=json.dumps(document).encode(), blobs=item.blobs[:1] + item.blobs[2:])
 
 
 def _descriptors(layers: tuple[Evidence, ...]) -> list[dict[str, Any]]:

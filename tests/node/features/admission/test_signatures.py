@@ -192,6 +192,7 @@ async def test_promotion_needs_what_a_pull_from_the_target_needs(node: ScanningN
     ("spec", "message"),
     [
         ({}, "is required"),
+        ({"vulnerabilities": {"unscanned": "block"}}, "expected allow or deny"),
         ({"require_signature": {}}, "needs public_keys"),
         ({"require_signature": {"public_keys": ["-----BEGIN PUBLIC KEY-----\n..."]}}, "unusable signer"),
         ({"expression": "image.type =="}, "expression is invalid"),

@@ -1,6 +1,8 @@
 """Admission by vulnerabilities, blocked digests and expressions, with exceptions, VEX, warnings and previews."""
 
+import asyncio
 import json
+import threading
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -8,15 +10,18 @@ from typing import Any
 
 import pytest
 
-from node.features.admission import gate
+from chaos.harness.images import build_index
+from node.features.admission import gate, verdict
+from node.features.scanning import manifests
 from node.inspection.model import Evidence
 from tests.support.access import advance_wall_clock
 from tests.support.management import document, managed_node, problems
 from tests.support.security.advisories import osv_record
-from tests.support.security.images import image_of, index_of, python_image, referrer
+from tests.support.security.images import INDEX, Pushable, image_of, index_of, python_image, referrer
 from tests.support.security.layers import layer, npm_package
 from tests.support.security.node import ScanningNode, scanning_node
 from tests.support.security.signing import SigningKey
+from tests.support.waiting import until
 
 CLEAN, VULNERABLE = python_image(flask="3.0"), python_image(flask="1.0")
 CVE = "CVE-2030-0001"
@@ -228,3 +233,92 @@ async def test_preview_lists_the_tags_that_break_a_stored_or_draft_policy(node: 
     assert await preview(spec=policy(blocked_digests=[CLEAN.digest])["spec"]) == ["prod/app:good"]
     assert not await node.refusal("prod/app", "good")
     assert "spec" in problems(await node.api.client.post("/admission-preview", json={"spec": {}}))
+
+
+async def promote(node: ScanningNode, source: str) -> int:
+    response = await node.api.client.post("/promotions", json={"images": [{"source": source, "target": "prod/web:1"}]})
+    return response.status_code
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        {"vulnerabilities": {}},
+        {"blocked_digests": [VULNERABLE.digest]},
+        {"require_signature": {"public_keys": [SigningKey().public_pem]}},
+    ],
+    ids=lambda spec: next(iter(spec)),
+)
+async def test_index_cannot_hide_an_image_among_its_blobs(node: ScanningNode, spec: dict[str, Any]) -> None:
+    attachment = referrer(CLEAN, Evidence("application/vnd.in-toto+json", {}, b"{}"))
+    hidden = VULNERABLE.descriptor | {"mediaType": "application/vnd.oci.image.layer.v1.tar"}
+    index = Pushable(build_index([hidden, attachment.descriptor]), INDEX, (VULNERABLE.manifest,), (attachment,))
+    await node.push("prod/web", index, "v1")
+    await node.api.apply(policy(**spec))
+    assert await node.refusal("prod/web", "v1")
+
+
+async def test_promotion_uses_the_exceptions_of_its_target(node: ScanningNode) -> None:
+    await node.push("dev/app", VULNERABLE, "bad")
+    spec = {"vulnerabilities": [CVE], "owner": "alice", "reason": "unused", "expires": "2099-01-01T00:00:00Z"}
+    for scope, status in (("dev/**", 403), ("prod/web", 200)):
+        await node.api.apply(document("VulnerabilityException", "flask", spec | {"repositories": [scope]}))
+        assert await promote(node, "dev/app:bad") == status
+
+
+async def test_platform_of_a_blocked_index_is_blocked_in_other_indexes_and_promotions(node: ScanningNode) -> None:
+    blocked = await node.push("prod/app", index_of(CLEAN, VULNERABLE))
+    await node.push("prod/app", index_of(CLEAN), "other")
+    await node.api.apply(policy(blocked_digests=[blocked]))
+    assert blocked in await node.refusal("prod/app", "other")
+    assert await promote(node, f"prod/app@{CLEAN.digest}") == 403
+
+
+async def test_nul_does_not_hide_the_rest_of_an_annotation(node: ScanningNode) -> None:
+    await node.api.apply(policy(expression="image.annotations['team'] == 'ok'"))
+    for annotations in ({"team": "ok\0evil"}, {"team\0evil": "ok"}, {"team": "ok"}):
+        await node.push("prod/app", image_of(annotations=annotations), "v1")
+        assert bool(await node.refusal("prod/app", "v1")) == (annotations != {"team": "ok"})
+
+
+async def test_mistakes_are_pointed_out_when_applied(node: ScanningNode) -> None:
+    expression = "scan.findings.all(f, f.sevrity != 'a.b' && f.epss < 0.5) && image.annotations.team.endsWith('c')"
+    exception = {"repositories": ["**"], "vulnerabilities": [CVE], "owner": "a", "reason": "b"}
+    expired = document("VulnerabilityException", "old", exception | {"expires": "2020-01-01T00:00:00Z"})
+    first, second = sorted((await node.api.apply(policy(expression=expression), expired))["warnings"])
+    assert ("has already expired" in first, second.rpartition(": ")[2]) == (True, "sevrity")
+
+
+async def test_work_for_a_verdict_is_limited(node: ScanningNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(manifests, "MAX_STEPS", 500)
+    chain = [index_of(CLEAN)]
+    await node.push("prod/app", chain[0], "v1")
+    assert not await node.refusal("prod/app", "v1")
+    for _ in range(30):  # These few manifests have hundreds of references to each other.
+        chain.append(index_of(*chain)._replace(children=()))
+        await node.push("prod/app", chain[-1])
+    assert "too many platforms, indexes and attachments" in await node.refusal("prod/app", "v1")
+
+
+async def test_slow_verdicts_do_not_delay_other_repositories(
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started, release = threading.Event(), threading.Event()
+
+    def decide(criteria: verdict.Criteria, repository: Any, *arguments: Any) -> verdict.Verdict:
+        if repository.value == "prod/slow":
+            started.set()
+            release.wait()
+        return verdict.decide(criteria, repository, *arguments)
+
+    await node.api.apply(policy(blocked_digests=[VULNERABLE.digest]))
+    digests = [await node.push("prod/slow", python_image(flask=version)) for version in "345"]
+    monkeypatch.setattr(gate, "decide", decide)
+    async with asyncio.TaskGroup() as group:
+        try:
+            for digest in digests:
+                group.create_task(node.pull("prod/slow", digest))
+            await until(started.is_set)
+            assert await asyncio.wait_for(node.refusal("prod/app", "bad"), 20)
+        finally:
+            release.set()

@@ -22,6 +22,7 @@ from tests.support.security.feeds import (
     running_controller,
     stored_matches,
 )
+from tests.support.security.node import speed_up
 from tests.support.waiting import until
 
 A, B, C = (f"pkg:pypi/{name}@1.0" for name in "abc")
@@ -91,6 +92,16 @@ async def test_a_scan_completes_once_its_packages_are_matched(node: ManagedNode)
     assert await events(node, "scan.completed") == [("team/app", summary)]
     assert await found(node, A) == {"CVE-2024-1": 0, "CVE-2024-2": 0}
     assert not await events(node, "vulnerability.found")
+
+
+async def test_large_results_are_matched_in_several_calls(node: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    speed_up(monkeypatch)
+    monkeypatch.setattr("node.inspection.advisories.match.MAX_CALL_BYTES", 0)
+    await record_scan(node, "team/app", A, B, C)
+    await match_all(node)
+    await import_records(node, flaw(1, "a"), flaw(2, "b"), flaw(3, "c"))
+    await match_all(node)
+    assert [[*await found(node, url)] for url in (A, B, C)] == [["CVE-2024-1"], ["CVE-2024-2"], ["CVE-2024-3"]]
 
 
 async def test_an_update_dates_and_reports_only_new_or_worse_findings(node: ManagedNode) -> None:

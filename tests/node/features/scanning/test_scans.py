@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from chaos.harness.images import digest_of
+from chaos.harness.images import build_index, digest_of
 from consensus.model.names import Digest
 from node.features.scanning import jobs, worker
 from node.features.scanning.results import ExternalFinding, ExternalReport
@@ -16,9 +16,19 @@ from node.inspection.model import Evidence
 from node.inspection.sandbox import InspectionFailed, IsolatedCall
 from tests.support.management import document, managed_node, problems
 from tests.support.security.advisories import osv_record
-from tests.support.security.images import image_of, index_of, python_image, referrer
+from tests.support.security.images import (
+    INDEX,
+    Pushable,
+    image_of,
+    index_of,
+    python_image,
+    referrer,
+    tag_attachment,
+    with_foreign_layer,
+)
 from tests.support.security.layers import layer, python_package
 from tests.support.security.node import ScanningNode, scanning_node
+from tests.support.security.signing import SigningKey, in_toto_statement
 from tests.support.waiting import until
 
 IMAGE = python_image(flask="1.0", jinja2="2.10")
@@ -28,6 +38,8 @@ RECORDS = (
     osv_record("PYSEC-3", "PyPI", "jinja2", fixed="3.0", severity="high"),
     osv_record("PYSEC-4", "PyPI", "hidden", severity="low"),
 )
+HIDDEN = {"bomFormat": "CycloneDX", "components": [{"purl": "pkg:pypi/hidden@1"}]}
+CYCLONEDX = "https://cyclonedx.org/bom"
 SCANNER = {"repositories": ["**"], "url": "http://scanner.example.com", "registry_url": "http://registry.example.com"}
 
 
@@ -124,6 +136,8 @@ async def test_attached_sbom_can_only_add_findings(node: ScanningNode) -> None:
         ({"vulnerability": "CVE-2030-000"}, []),
         ({"package": "Flask"}, ["new", "old"]),
         ({"package": "flask@3.0"}, ["new"]),
+        ({"package": "flask==3.0"}, ["new"]),
+        ({"package": "Zope.Interface"}, ["new"]),
         ({"package": "flas"}, []),
         ({"severity": "high"}, ["old"]),
         ({"severity": "high", "package": "flask"}, []),
@@ -131,13 +145,54 @@ async def test_attached_sbom_can_only_add_findings(node: ScanningNode) -> None:
 )
 async def test_search(node: ScanningNode, query: dict[str, str], tags: list[str]) -> None:
     await node.advise(*RECORDS)
-    for tag, image in (("old", index_of(IMAGE)), ("new", python_image(flask="3.0"))):
+    for tag, image in (("old", index_of(IMAGE)), ("new", python_image(flask="3.0", zope_interface="1"))):
         await node.push("team/app", image, tag)
         await node.report("team/app", tag)
     assert (
         sorted(tag for each in await node.api.items("/search/contents", limit=1, **query) for tag in each["tags"])
         == tags
     )
+
+
+def sbom_of(content: object) -> Evidence:
+    return Evidence(jobs.CYCLONEDX_TYPE, {}, json.dumps(content).encode())
+
+
+@pytest.mark.parametrize("form", ["tag", "bundle", "buildkit", "second layer"])
+async def test_sbom_is_read_in_every_form_and_on_request(node: ScanningNode, form: str) -> None:
+    await node.api.apply(document("ScanPolicy", "default", {"repositories": []}))
+    await node.advise(*RECORDS)
+    await node.push("team/app", IMAGE, "v1")
+    assert not (await node.scan("team/app", "v1"))["needs_request"]
+    key, statement = SigningKey(), in_toto_statement(IMAGE.digest, CYCLONEDX, HIDDEN)
+    in_toto = Evidence("application/vnd.in-toto+json", {"in-toto.io/predicate-type": CYCLONEDX}, statement)
+    buildkit = tag_attachment(IMAGE, in_toto)._replace(tag="")
+    entry = buildkit.descriptor | {"annotations": {"vnd.docker.reference.digest": IMAGE.digest}}
+    annotations = {"dev.sigstore.bundle.predicateType": CYCLONEDX}
+    forms = {
+        "tag": tag_attachment(IMAGE, key.tag_attestation(IMAGE.digest, CYCLONEDX, HIDDEN), suffix="att"),
+        "bundle": referrer(IMAGE, key.bundle_attestation(IMAGE.digest, CYCLONEDX, HIDDEN), annotations=annotations),
+        "buildkit": Pushable(build_index([IMAGE.descriptor, entry]), INDEX, children=(buildkit,), tag="v1"),
+        "second layer": referrer(IMAGE, sbom_of({"bomFormat": "CycloneDX"}), sbom_of(HIDDEN)),
+    }
+    await node.push("team/app", forms[form])
+    assert (await node.report("team/app", "v1"))["needs_request"]
+    report = await node.scan("team/app", "v1")
+    assert ("PYSEC-4" in ids(report), len(report["warnings"])) == (True, form == "second layer")
+    assert [each["tags"] for each in await node.api.items("/search/contents", package="hidden")] == [["v1"]]
+
+
+async def test_foreign_layers_are_never_read(node: ScanningNode) -> None:
+    await node.advise(*RECORDS)
+    secret, foreign = referrer(IMAGE, sbom_of(HIDDEN)), with_foreign_layer(IMAGE)
+    for each in (IMAGE, secret, foreign):
+        await node.push("secret/app", each)
+    for each in (IMAGE, with_foreign_layer(secret), foreign):
+        await node.push("evil/app", each)
+    assert "PYSEC-4" not in ids(await node.scan("evil/app", IMAGE.digest))
+    for repository in ("secret/app", "evil/app"):  # They share the result, so it must not depend on their blobs.
+        report = await node.scan(repository, foreign.digest, rescan=True)
+        assert (report["packages"], "is a foreign layer" in report["not_covered"][0]) == (1, True)
 
 
 async def test_deleted_image_leaves_nothing_behind(node: ScanningNode) -> None:
@@ -172,6 +227,12 @@ async def test_full_quota_only_omits_the_sbom(node: ScanningNode) -> None:
     await node.api.apply(document("Quota", "team", {"repositories": ["team/**"], "max_bytes": 1}))
     report = await node.scan("team/app", "v1")
     assert (report["status"], report["sboms"]) == ("completed", [])
+    await node.advise(*RECORDS)
+    await node.push("other/app", IMAGE, "v1")
+    await until(lambda: referrers(node, "other/app", IMAGE.digest))
+    assert (await node.report("other/app", "v1"))["sboms"]
+    assert not (await node.scan("team/app", "v1", rescan=True))["sboms"]
+    assert (await node.report("other/app", "v1"))["sboms"]
 
 
 async def test_lost_layer_does_not_hold_up_other_scans_and_finally_fails(
@@ -213,6 +274,20 @@ async def test_external_scanner_adds_findings_and_keeps_them_through_an_outage(
     ]
     assert (report["status"], "the adapter is down" in report["warnings"][0]) == ("completed", True)
     assert len(await node.api.items("/search/contents", vulnerability="x-1")) == 1
+
+
+async def test_promotion_asks_the_scanners_of_its_target(node: ScanningNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scan_externally(*_: object) -> ExternalReport:
+        return ExternalReport("Scanner 1.0", (ExternalFinding("X-1", "zlib", "1", "critical"),))
+
+    monkeypatch.setattr(jobs, "scan_externally", scan_externally)
+    await node.advise(RECORDS[0])
+    scope = {"repositories": ["prod/**"]}
+    policy = document("AdmissionPolicy", "safe", scope | {"vulnerabilities": {}})
+    await node.api.apply(policy, document("ExternalScanner", "other", SCANNER | scope))
+    await node.push("dev/app", IMAGE, "v1")
+    request = {"images": [{"source": "dev/app:v1", "target": "prod/app"}]}
+    assert "X-1 in zlib" in problems(await node.api.client.post("/promotions", json=request), 403)[""]
 
 
 async def test_operations_wait_for_the_upgrade(tmp_path: Path) -> None:

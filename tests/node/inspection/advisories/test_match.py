@@ -142,7 +142,7 @@ def test_aliases_merge(match: Match) -> None:
     merged, other = match(records, DEMO)[0].advisories
     assert (merged.id, merged.severity, merged.score, merged.fixed_in) == (ONE, "high", 7.5, "1.10")
     assert (merged.aliases[:3], len(merged.aliases), other.id) == (("A", "B", "C"), 10, "D")
-    assert match(records[1:2], DEMO)[0].advisories[0].summary == "x" * 160
+    assert match(records[1:2], DEMO)[0].advisories[0].summary == "x" * 157 + "..."
 
 
 @pytest.mark.parametrize("field", ["aliases", "upstream", "related"])
@@ -195,3 +195,8 @@ def test_large_result_is_reduced(match: Match, monkeypatch: pytest.MonkeyPatch, 
     assert len(msgspec.msgpack.encode(result)) < limit
     assert (len(result.advisories) == 101, not result.not_covered) == (complete, complete)
     assert (result.advisories[-1].id, bool(result.advisories[0].aliases)) == ("Z", limit == 8000)
+
+
+def test_local_python_build_has_the_vulnerabilities_of_its_release(match: Match) -> None:
+    for fields in ({"ranges": ranges("introduced=0 last_affected=1")}, {"ranges": [], "versions": ["1"]}):
+        assert match([with_entry(**fields)], f"{DEMO}%2Bcpu")[0].advisories

@@ -80,3 +80,9 @@ def test_size_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sbom, "MAX_SBOM_BYTES", 10)
     with pytest.raises(InspectionFailed, match="larger than the limit"):
         read(CYCLONEDX)
+
+
+@pytest.mark.parametrize("url", ["pkg:deb/debian/linux@{}", "pkg:deb/debian/image-{}@1?upstream=linux"])
+def test_variants_of_one_package_are_limited(url: str) -> None:
+    with pytest.raises(InspectionFailed, match="over 250 versions or variants of linux"):
+        read({"bomFormat": "CycloneDX", "components": [{"purl": url.format(number)} for number in range(251)]})

@@ -121,6 +121,7 @@ nav:
   - Explanation:
       - Architecture: explanation/architecture.md
       - Consistency: explanation/consistency.md
+      - The embedded Raft: explanation/embedded-raft.md
       - Membership: explanation/membership.md
       - Replication: explanation/replication.md
       - Storage: explanation/storage.md

@@ -1,9 +1,7 @@
 """The base class of the Raft roles.
 
-It is pysyncobj's `SyncObj` without its network, storage, snapshots and apply loop. pysyncobj still holds the Raft state
-(role, term, vote, commit index and per-follower progress) in private attributes and runs the election timer. Meridian
-reads and writes those attributes by their mangled names (`_SyncObj__...`), and overrides private methods in the same
-way.
+pysyncobj holds the Raft state (role, term, vote, commit index and per-follower progress) and runs the election timer.
+The roles reach both through `SyncObjAdapter`. This module adds the membership, member ids and timeouts.
 """
 
 from __future__ import annotations
@@ -15,14 +13,11 @@ import msgspec
 
 from consensus.model.members import MEMBERSHIP_VERSION, Member, Membership, TermStart, histories_conflict
 from consensus.raft.identity import Position, RaftIdentity
-from consensus.raft.pysyncobj_pin import Node, SyncObj, SyncObjConf, Transport, now
+from consensus.raft.pysyncobj_pin import Node, RaftRole, SyncObjAdapter, now
 from consensus.raft.storage import RaftStorage
 from consensus.transport.port import Message
 
 Send = Callable[[str, Message], bool]
-
-FOLLOWER, CANDIDATE, LEADER = range(3)
-NEVER = 10**9
 
 # These messages are addressed to the id that the sender's membership has for the name. The others are addressed to the
 # node with that name that last sent a request.
@@ -56,23 +51,7 @@ class RaftTiming:
         return self.election_min
 
 
-class _SendAdapter(Transport):  # type: ignore[misc]  # pysyncobj has no type hints.
-    """A pysyncobj transport that passes every outgoing message to `RaftBase.send_library_message`."""
-
-    def __init__(self, raft: RaftBase, local_name: Node, peers: Iterable[Node]) -> None:
-        super().__init__(raft, local_name, peers)
-        self._raft = raft
-
-    def send(self, node: Node, message: Message) -> bool:
-        return self._raft.send_library_message(node.id, message)
-
-
-class _NoPoller:
-    def poll(self, _: float) -> None:
-        return None
-
-
-class RaftBase(SyncObj):  # type: ignore[misc]
+class RaftBase(SyncObjAdapter):
     """The state and operations that all Raft roles share, on top of pysyncobj's `SyncObj`.
 
     It creates no threads or sockets. The caller drives it with `tick`, and outgoing messages go to `send`. `applied` is
@@ -102,8 +81,6 @@ class RaftBase(SyncObj):  # type: ignore[misc]
         applied: int = 0,
         identity: RaftIdentity | None = None,
     ) -> None:
-        self.storage = storage
-        self.local_name = local_name
         self.identity = identity or RaftIdentity(Member(local_name, ""), is_static=True)
         self.configured_peers = tuple(peers)
         self.membership: Membership | None = None
@@ -118,14 +95,8 @@ class RaftBase(SyncObj):  # type: ignore[misc]
         self._last_leader_contact = float("-inf")  # When the last message from a leader arrived.
         self._has_timed_out = False  # Whether the election timer has fired since then.
         self.inbox_drained_at = float("inf")  # When the current step started to read incoming messages.
-        super().__init__(
-            Node(local_name), [], _configuration(storage, timing), nodeClass=Node, transportClass=_SendAdapter
-        )
-        storage.flush()
-        self._poller = _NoPoller()
-        self._SyncObj__needLoadDumpFile = False
+        super().__init__(local_name, storage, timing, applied)
         self._use_membership()
-        self._SyncObj__raftCommitIndex = self._SyncObj__raftLastApplied = max(1, applied, storage.first_index)
 
     @property
     def is_voter(self) -> bool:
@@ -138,30 +109,9 @@ class RaftBase(SyncObj):  # type: ignore[misc]
         return self.identity.is_static and self.membership is None and self.cluster_version() < MEMBERSHIP_VERSION
 
     @property
-    def is_leader(self) -> bool:
-        """Whether this member is in the leader state. It may have been deposed without knowing it yet."""
-        return bool(self._SyncObj__raftState == LEADER)
-
-    @property
-    def leader(self) -> str | None:
-        """The name of the leader known to this member, or None."""
-        node = self._SyncObj__raftLeader
-        return node.id if node is not None else None
-
-    @property
-    def term(self) -> int:
-        """The current term."""
-        return int(self._SyncObj__raftCurrentTerm)
-
-    @property
-    def commit(self) -> int:
-        """The highest index known to be committed."""
-        return int(self._SyncObj__raftCommitIndex)
-
-    @property
     def is_quorum_connected(self) -> bool:
         """Whether this member is connected to a majority. A lost connection takes a few heartbeats to detect."""
-        return self.local_member is not None and self.is_majority(node.id for node in self._SyncObj__connectedNodes)
+        return self.local_member is not None and self.is_majority(node.id for node in self.connected_nodes)
 
     @property
     def has_recent_leader(self) -> bool:
@@ -172,12 +122,12 @@ class RaftBase(SyncObj):  # type: ignore[misc]
         cutoff = now() - self._timing.election_min
         if not self.is_leader:
             return self._last_leader_contact > cutoff
-        return self.is_majority(node.id for node, time in self._SyncObj__lastResponseTime.items() if time > cutoff)
+        return self.is_majority(node.id for node, time in self.last_response_at.items() if time > cutoff)
 
     def is_majority(self, peers: Iterable[str]) -> bool:
         """Return whether this member and the named peers include a majority of the voters. Learners do not count."""
         count = sum(name in self.peers and self.peers[name].voter for name in set(peers))
-        return bool(2 * (count + self.is_voter) > len(self._SyncObj__otherNodes) + self.is_voter)
+        return 2 * (count + self.is_voter) > len(self.other_voters) + self.is_voter
 
     def is_from_member(self, peer: str, message: Message) -> bool:
         """Return whether a message is from the node that the membership has under the sender's name."""
@@ -239,25 +189,19 @@ class RaftBase(SyncObj):  # type: ignore[misc]
         self.peers = {each.name: each for each in members}
         named = self.peers.pop(self.local_name, None)
         self.local_member = named if named and named.id in {"", self.identity.member.id} else None
-        self._SyncObj__otherNodes = {Node(name) for name, each in self.peers.items() if each.voter}
-        if self.is_voter and not self._SyncObj__otherNodes:
-            self._SyncObj__raftElectionDeadline = float("-inf")  # A single voter can elect itself immediately.
+        self.other_voters = {Node(name) for name, each in self.peers.items() if each.voter}
+        if self.is_voter and not self.other_voters:
+            self.election_deadline = float("-inf")  # A single voter can elect itself immediately.
 
     def send_library_message(self, peer: str, message: Message) -> bool:
         """Send a message that pysyncobj generated: a vote request, a vote or TimeoutNow."""
         return self.send(peer, message)
 
-    def on_link_change(self, peer: str, up: bool) -> None:
-        """Record that the connection to `peer` went up or down."""
-        (self._SyncObj__onNodeConnected if up else self._SyncObj__onNodeDisconnected)(Node(peer))
-
     def set_timing(self, timing: RaftTiming) -> None:
         """Change the timeouts. Timers that are already running are not affected."""
         if timing != self._timing:
             self._timing = timing
-            config = _configuration(self.storage, timing)
-            for name in ("appendEntriesPeriod", "raftMinTimeout", "raftMaxTimeout", "leaderFallbackTimeout"):
-                setattr(self.conf, name, getattr(config, name))
+            self.set_library_timing(timing)
 
     def on_pause(self, seconds: float) -> None:
         """Move the timers forward after this member did not run for `seconds`.
@@ -267,8 +211,8 @@ class RaftBase(SyncObj):  # type: ignore[misc]
         """
         timestamp = now()
         self._last_leader_contact = min(timestamp, self._last_leader_contact + seconds)
-        self._SyncObj__raftElectionDeadline += seconds
-        last_response = self._SyncObj__lastResponseTime
+        self.election_deadline += seconds
+        last_response = self.last_response_at
         last_response.update(
             {node: min(timestamp, responded_at + seconds) for node, responded_at in last_response.items()}
         )
@@ -280,12 +224,7 @@ class RaftBase(SyncObj):  # type: ignore[misc]
         the commit index is restored.
         """
         self.storage.flush()
-        commit = self.commit
-        try:
-            self.doTick(0.0)
-        except BaseException:
-            self._SyncObj__raftCommitIndex = commit
-            raise
+        self.run_library_tick()
 
     def step_down(self) -> None:
         """Stop leading in this term, because this member cannot write to its disk or has lost its quorum.
@@ -294,46 +233,16 @@ class RaftBase(SyncObj):  # type: ignore[misc]
         """
         self.update_membership()  # A full disk discards the entries that were not synced.
         if self.is_leader:
-            self._SyncObj__setState(FOLLOWER)
-            self._SyncObj__raftLeader = None
-            self._SyncObj__raftElectionDeadline = now() + self._timing.election_max
+            self.set_role(RaftRole.FOLLOWER)
+            self.leader_node = None
+            self.election_deadline = now() + self._timing.election_max
 
-    def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802
+    def random_election_timeout(self) -> float:
+        """Return a random time between the minimum and the maximum election timeout, in seconds."""
         minimum, maximum = self._timing.election_min, self._timing.election_max
         return minimum + (maximum - minimum) * self._random_fraction()
-
-    def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
-        # Committed entries are applied in order by `consensus.replica`, not by pysyncobj.
-        self._SyncObj__raftLastApplied = self._SyncObj__raftCommitIndex
-        return False
-
-    def _SyncObj__getEntries(self, start: int, count: int = 1, _: object = None) -> list[tuple[bytes, int, int]]:  # noqa: N802
-        # The pysyncobj code that is still in use needs only the term of one entry at a time, so this avoids a disk
-        # read.
-        terms = [(index, self.storage.term(index)) for index in range(start, start + count)]
-        return [(b"", index, term) for index, term in terms if term is not None]
-
-    def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
-        return
 
 
 def terms_of(message: Message) -> list[TermStart]:
     """Return the leaders in the `RaftBase.history` of a message, or an empty list if it has none."""
     return msgspec.convert(message["terms"], list[TermStart]) if "terms" in message else []
-
-
-def _configuration(storage: RaftStorage, timing: RaftTiming) -> SyncObjConf:
-    return SyncObjConf(
-        autoTick=False,
-        journalFile=storage,
-        fullDumpFile=None,
-        appendEntriesPeriod=timing.heartbeat,
-        raftMinTimeout=timing.election_min,
-        raftMaxTimeout=timing.election_max,
-        leaderFallbackTimeout=timing.check_quorum_timeout,
-        connectionTimeout=3 * timing.election_max,
-        commandsWaitLeader=False,
-        logCompactionMinEntries=NEVER,
-        logCompactionMinTime=NEVER,
-        pollerType="select",
-    )

@@ -91,7 +91,7 @@ class Discovery(RaftBase):
             return
         self._next_hello_at = now() + (HELLO_SECONDS if self.local_member else JOINING_HELLO_SECONDS)
         self._hellos = {key: each for key, each in self._hellos.items() if each[1] > now() - EXPIRY_SECONDS}
-        for name in sorted(node.id for node in self._SyncObj__connectedNodes):
+        for name in sorted(node.id for node in self.connected_nodes):
             self._send_hello(name)
 
     def on_hello(self, node: Node, message: Message) -> None:

@@ -76,18 +76,18 @@ class Election(RaftBase):
         While a leader is in contact, ignore it unless it is for a transfer.
         """
         if (message["transfer"] is True or not self.has_recent_leader) and not self._has_other_history(message):
-            self._SyncObj__onMessageReceived(node, message)
+            self.pass_to_library(node, message)
 
     def on_response_vote(self, node: Node, message: Message) -> None:
         """Pass a vote to pysyncobj, unless it is for another term or the voter has already been counted."""
         is_voter = self.is_from_member(node.id, message) and self.peers[node.id].voter
         if is_voter and message["term"] == self.term and node.id not in self._voters:
             self._voters.add(node.id)
-            self._SyncObj__onMessageReceived(node, message)
+            self.pass_to_library(node, message)
 
     def on_timeout_now(self, node: Node, message: Message) -> None:
         """Pass the leader's TimeoutNow message to pysyncobj, which then starts an election."""
-        self._SyncObj__onMessageReceived(node, message)
+        self.pass_to_library(node, message)
 
     def _has_other_history(self, message: Message) -> bool:
         return self.contradicts(message, min(self.commit, message.get("commit_index", 0)))
@@ -98,25 +98,26 @@ class Election(RaftBase):
         This happens at most once per term and loss of the leader. If two members request pre-votes from each other, the
         one with the newer log goes first. If the logs are equal, the one whose name sorts first does.
         """
-        leaderless_period, deadline = (self.term, self._last_leader_contact), self._SyncObj__raftElectionDeadline
+        leaderless_period, deadline = (self.term, self._last_leader_contact), self.election_deadline
         if leaderless_period != self._last_deferral and (
-            has_newer_log or deadline >= now() or node.id < self.selfNode.id
+            has_newer_log or deadline >= now() or node.id < self.local_name
         ):
             self._last_deferral = leaderless_period
             delay = (1 + self._random_fraction()) * self._timing.election_min / 3
-            self._SyncObj__raftElectionDeadline = max(deadline, now() + delay)
+            self.election_deadline = max(deadline, now() + delay)
 
     @property
     def _last_entry_id(self) -> tuple[int, int]:
         _, index, term = self.storage[-1]
         return term, index
 
-    def _SyncObj__setCurrentTerm(self, term: int, voted_for: str | None) -> None:  # noqa: N802
+    def set_term(self, term: int, voted_for: str | None) -> None:
+        """Set the term and the vote. A new term discards the votes that were counted."""
         if term > self.term:
             self._voters.clear()
-        super()._SyncObj__setCurrentTerm(term, voted_for)
+        super().set_term(term, voted_for)
 
-    def _SyncObj__connectedToAnyone(self) -> bool:  # noqa: N802
+    def may_start_election(self) -> bool:
         """Return whether a majority has granted this member a pre-vote, and send pre-vote requests if needed.
 
         pysyncobj calls this method when its election timer has expired, and starts the election only if it returns
@@ -125,14 +126,14 @@ class Election(RaftBase):
         self._has_timed_out = True
         if not self.is_voter:
             return False
-        self._transferring = bool(self._SyncObj__transferInProgress)
-        if self._transferring or not self.otherNodes:
+        self._transferring = self.is_transfer_target
+        if self._transferring or not self.other_voters:
             return True
         term, index, last_term = key = (self.term, self.storage.last_index, self.storage[-1][2])
         if key != self._pre_vote_key or now() - self._pre_vote_sent_at > self._timing.election_min / 2:
             self._pre_vote_key, self._pre_vote_sent_at = key, now()
             self._pre_votes = set()
             request = {"type": "pre_vote", "term": term, "last_log_index": index, "last_log_term": last_term}
-            for node in sorted(self.otherNodes, key=lambda node: str(node.id)):
+            for node in sorted(self.other_voters, key=lambda node: str(node.id)):
                 self.send(node.id, request | self.history())
         return self.is_majority(self._pre_votes)

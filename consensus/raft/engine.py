@@ -262,7 +262,7 @@ class RaftLog:
             while not await self._call_on_raft_thread(
                 lambda done: done(int(self._node.core.transfer_leadership(peer)))
             ):
-                if not (self._node.core.otherNodes and self._quorum and self.status.is_leader):
+                if not (self._node.core.other_voters and self._quorum and self.status.is_leader):
                     return False
                 await asyncio.sleep(_STEP_SECONDS)
         except LogUnavailable:

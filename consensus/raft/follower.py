@@ -11,8 +11,8 @@ from typing import Any
 
 from consensus.errors import LogFull, MemberHalted
 from consensus.model.members import Membership, has_two_leaders_in_a_term
-from consensus.raft.base import FOLLOWER, RaftBase, terms_of
-from consensus.raft.pysyncobj_pin import Node, now
+from consensus.raft.base import RaftBase, terms_of
+from consensus.raft.pysyncobj_pin import Node, RaftRole, now
 from consensus.raft.storage import KINDS, NO_OP, RaftEntry
 from consensus.transport.port import Message
 
@@ -36,7 +36,7 @@ class Follower(RaftBase):
         if base >= self.storage.first_index and self.storage.term(base) != term:
             self.storage.apply_snapshot(base, term, membership)
             self.update_membership()
-            self._SyncObj__setState(FOLLOWER)  # A candidate must not count its votes against the new voters.
+            self.set_role(RaftRole.FOLLOWER)  # A candidate must not count its votes against the new voters.
         self._known_commit = max(self._known_commit, base)
         self.snapshot_source = None
         self._advance_commit()
@@ -87,9 +87,9 @@ class Follower(RaftBase):
     def on_stale(self, _: Node, message: Message) -> None:
         """Become a follower in the newer term, after a peer has rejected this member's term as stale."""
         if message["term"] > self.term:
-            self._SyncObj__setCurrentTerm(message["term"], None)
-            self._SyncObj__setState(FOLLOWER)
-            self._SyncObj__raftLeader = None
+            self.set_term(message["term"], None)
+            self.set_role(RaftRole.FOLLOWER)
+            self.leader_node = None
 
     def _check_history(self, node: Node, message: Message) -> None:
         # A leader has every committed entry. A deposed one agrees at least on the entries that it has committed.
@@ -113,12 +113,12 @@ class Follower(RaftBase):
     def _become_follower(self, node: Node, term: int) -> None:
         self._last_leader_contact, self._has_timed_out = now(), False
         if term > self.term:
-            self._SyncObj__transferInProgress = False
-            self._SyncObj__setCurrentTerm(term, None)
-        if not self._SyncObj__transferInProgress:
-            self._SyncObj__raftElectionDeadline = now() + self._SyncObj__generateRaftTimeout()
-        self._SyncObj__raftLeader = node
-        self._SyncObj__setState(FOLLOWER)
+            self.is_transfer_target = False
+            self.set_term(term, None)
+        if not self.is_transfer_target:
+            self.election_deadline = now() + self.random_election_timeout()
+        self.leader_node = node
+        self.set_role(RaftRole.FOLLOWER)
 
     def _append_entries(self, node: Node, message: Message, entries: list[RaftEntry]) -> None:
         prev_index, prev_term = message["prevLogIdx"], message["prevLogTerm"]
@@ -143,7 +143,7 @@ class Follower(RaftBase):
 
     def _advance_commit(self) -> None:
         if self._known_commit > self.commit:
-            self._SyncObj__leaderCommitIndex = self._SyncObj__raftCommitIndex = self._known_commit
+            self.set_commit(self._known_commit)
 
     def _next_index_hint(self, prev_index: int) -> int:
         """Return the index from which the leader should resend after a mismatch at `prev_index`."""

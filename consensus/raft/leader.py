@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from consensus.log.port import LeaderProof
 from consensus.model.members import MAX_TERMS, Membership, TermStart
-from consensus.raft.base import LEADER, NEVER, RaftBase
-from consensus.raft.pysyncobj_pin import Node, now
+from consensus.raft.base import RaftBase
+from consensus.raft.pysyncobj_pin import Node, RaftRole, now
 from consensus.raft.storage import MEMBERSHIP, NO_OP, RaftEntry
 from consensus.system import clock
 from consensus.transport.port import Message
@@ -57,7 +57,7 @@ class Leader(RaftBase):
 
         Only then does `commit` cover everything that was acknowledged in earlier terms, which reads require.
         """
-        return self.is_leader and self.commit >= (self._SyncObj__noopIDx or NEVER)
+        return self.is_leader and self.term_start_index is not None and self.commit >= self.term_start_index
 
     def is_round_confirmed(self, round: int, requester: str | None = None) -> bool:
         """Return whether a majority has acknowledged this round, or a later one, in this term.
@@ -80,21 +80,22 @@ class Leader(RaftBase):
         """
         if not self.has_committed_in_term or not self._round_starts:
             return None
-        (round_number, started_at), term_start_index = self._round_starts[0], int(self._SyncObj__noopIDx)
+        assert self.term_start_index is not None
+        round_number, started_at = self._round_starts[0]
         is_confirmed = round_number <= self._confirmed_round
-        return LeaderProof(self.term, term_start_index, started_at, self.commit) if is_confirmed else None
+        return LeaderProof(self.term, self.term_start_index, started_at, self.commit) if is_confirmed else None
 
     def match_index(self, peer: str) -> int:
         """Return the index up to which a peer has acknowledged this leader's log."""
-        return int(self._SyncObj__raftMatchIndex[Node(peer)])
+        return self.match_indexes[Node(peer)]
 
     def silent_seconds(self, peer: str) -> float:
         """Return the time since a peer last responded, or since this leader started to replicate to it."""
-        return float(now() - self._SyncObj__lastResponseTime[Node(peer)])
+        return now() - self.last_response_at[Node(peer)]
 
     def is_responding(self, peer: str) -> bool:
         """Return whether a peer is connected, and has responded to this leader within the election timeout."""
-        is_connected = Node(peer) in self._SyncObj__connectedNodes
+        is_connected = Node(peer) in self.connected_nodes
         return is_connected and peer in self._acked_round and self.silent_seconds(peer) < self._timing.election_min
 
     def add(self, command: bytes) -> tuple[int, int]:
@@ -119,7 +120,7 @@ class Leader(RaftBase):
     def broadcast(self) -> None:
         """Start a new round: send each follower its missing entries, or a heartbeat if it has them all."""
         if self.is_leader:
-            self._SyncObj__sendAppendEntries()
+            self.start_round()
 
     def broadcast_commit(self) -> None:
         """Send the commit index to all followers without starting a round.
@@ -139,18 +140,16 @@ class Leader(RaftBase):
             super().tick()
             return
         self.storage.flush()
-        match_indexes = sorted(
-            [*(self._SyncObj__raftMatchIndex[node] for node in self.otherNodes), self.storage.last_index]
-        )
+        match_indexes = sorted([*(self.match_indexes[node] for node in self.other_voters), self.storage.last_index])
         quorum_index = match_indexes[-(len(match_indexes) // 2 + 1)]  # The highest index that a majority has stored.
         if quorum_index > self.commit and self.storage.term(quorum_index) == self.term:
-            self._SyncObj__raftCommitIndex = self._SyncObj__leaderCommitIndex = quorum_index
+            self.set_commit(quorum_index)
             for name in self._acked_round.keys() & self.peers.keys():
                 self._record_progress(name)
         cutoff = min(now(), self.inbox_drained_at) - self._timing.check_quorum_timeout
-        if not self.is_majority(node.id for node, time in self._SyncObj__lastResponseTime.items() if time > cutoff):
+        if not self.is_majority(node.id for node, time in self.last_response_at.items() if time > cutoff):
             self.step_down()
-        elif now() > self._SyncObj__newAppendEntriesTime:
+        elif now() > self.next_heartbeat_at:
             self.broadcast()
 
     def transfer_leadership(self, peer: str | None) -> bool:
@@ -164,14 +163,12 @@ class Leader(RaftBase):
             return False
         if self.is_leader:
             self._proposals_paused_until = now() + self._timing.election_min / 2
-        errors: list[object] = []
-        self.transferLeadership(Node(peer) if peer else None, lambda _, error: errors.append(error))
-        return not errors[0]
+        return self.send_timeout_now(peer)
 
     def _is_transfer_candidate(self, node: Node) -> bool:
-        is_active = self._SyncObj__lastResponseTime.get(node, float("-inf")) > now() - self._timing.check_quorum_timeout
-        lag = self.storage.last_index - self._SyncObj__raftMatchIndex.get(node, 0)
-        return bool(node in self.otherNodes and is_active and lag <= _BATCH_ENTRIES)
+        is_active = self.last_response_at.get(node, float("-inf")) > now() - self._timing.check_quorum_timeout
+        lag = self.storage.last_index - self.match_indexes.get(node, 0)
+        return node in self.other_voters and is_active and lag <= _BATCH_ENTRIES
 
     def on_next_node_idx(self, node: Node, message: Message) -> None:
         """Handle an AppendEntries response: an acknowledgement, or a rejection with the index to resend from."""
@@ -181,8 +178,8 @@ class Leader(RaftBase):
             raise ValueError("the acknowledged index is outside the leader's log")
         self._acked_round[node.id] = max(self._acked_round.get(node.id, 0), min(message["round"], self.round))
         self._prune_round_starts()
-        self._SyncObj__lastResponseTime[node] = now()
-        next_indexes, match_indexes = self._SyncObj__raftNextIndex, self._SyncObj__raftMatchIndex
+        self.last_response_at[node] = now()
+        next_indexes, match_indexes = self.next_indexes, self.match_indexes
         if message["success"]:
             match_indexes[node] = max(match_indexes[node], message["next_node_idx"] - 1)
             next_indexes[node] = max(next_indexes[node], message["next_node_idx"])
@@ -196,27 +193,29 @@ class Leader(RaftBase):
 
     def _reset_progress(self, peer: str, next_index: int) -> None:
         node = Node(peer)
-        self._SyncObj__raftNextIndex[node], self._SyncObj__raftMatchIndex[node] = next_index, 0
-        self._SyncObj__lastResponseTime[node] = now()
+        self.next_indexes[node], self.match_indexes[node] = next_index, 0
+        self.last_response_at[node] = now()
         self._acked_round.pop(peer, None)
         self._reset_at.pop(peer, None)
 
-    def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802
+    def become_leader(self) -> None:
+        """Reset the progress of all peers, then append and send the first entry of this term."""
         self._acked_round.clear()
         self._round_starts.clear()
         self._reset_at.clear()
         self._proposals_paused_until = float("-inf")  # This member may have transferred leadership just before.
-        self._SyncObj__raftLeader = self.selfNode
-        self._SyncObj__setState(LEADER)
-        self._SyncObj__lastResponseTime.clear()
+        self.leader_node = Node(self.local_name)
+        self.set_role(RaftRole.LEADER)
+        self.last_response_at.clear()
         for name in self.peers:
             self._reset_progress(name, self.storage.last_index + 1)
         # The first entry repeats the membership, which adds this leader to its `terms`.
-        self._SyncObj__noopIDx, _ = self.add_membership(self.membership) if self.membership else self.add(NO_OP)
-        self._SyncObj__sendAppendEntries()
+        self.term_start_index, _ = self.add_membership(self.membership) if self.membership else self.add(NO_OP)
+        self.start_round()
 
-    def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
-        self._SyncObj__newAppendEntriesTime = now() + self._timing.heartbeat
+    def start_round(self) -> None:
+        """Send AppendEntries to the followers. Unlike `broadcast`, this does not check that this member leads."""
+        self.next_heartbeat_at = now() + self._timing.heartbeat
         self.round += 1
         if len(self._round_starts) < _MAX_UNCONFIRMED_ROUNDS:
             self._round_starts.append((self.round, self._boottime()))  # Record the time before any message is sent.
@@ -232,7 +231,7 @@ class Leader(RaftBase):
         """
         is_committed = self.storage.membership_index <= self.commit
         nodes = (Node(name) for name, member in sorted(self.peers.items()) if member.voter or is_committed)
-        return [node for node in nodes if node in self._SyncObj__connectedNodes]
+        return [node for node in nodes if node in self.connected_nodes]
 
     def _prune_round_starts(self) -> None:
         """Discard the start times of the rounds before the latest confirmed round."""
@@ -244,11 +243,11 @@ class Leader(RaftBase):
 
     def _replicate(self, node: Node, *, quiet: bool = False) -> None:
         """Send a follower as many of its missing entries as fit in the send queue, or a heartbeat."""
-        next_indexes: dict[Node, int] = self._SyncObj__raftNextIndex
+        next_indexes = self.next_indexes
         header = {"type": "append_entries", "term": self.term, "commit_index": self.commit, "round": self.round}
         if quiet:
             header["quiet"] = True
-        if not self._SyncObj__raftMatchIndex[node]:  # The follower must check the history before it accepts anything.
+        if not self.match_indexes[node]:  # The follower must check the history before it accepts anything.
             header |= self.history()
         # The entries are compacted. A message without `prevLogIdx` signals that the follower may need a snapshot.
         if next_indexes[node] <= self.storage.first_index:

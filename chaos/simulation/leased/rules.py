@@ -102,7 +102,7 @@ _original_on_grant = LeaseHolder.on_grant
 def _count_stale_reply(self: Follower, node: Node, _: Message) -> None:
     """Count a reply from another term as an acknowledgement of the current round."""
     self._acked_round[node.id] = self.round
-    self._SyncObj__lastResponseTime[node] = now()
+    self.last_response_at[node] = now()
     self._prune_round_starts()
 
 

@@ -74,18 +74,18 @@ def _ack_always_resets(self: RaftCore, node: Node, message: Message) -> None:
 def _ack_that_resends(self: RaftCore, node: Node, message: Message) -> None:
     _original_on_ack(self, node, message)
     if message["success"] and message["term"] == self.term and self.is_leader:
-        self._SyncObj__raftNextIndex[node] = message["next_node_idx"]
+        self.next_indexes[node] = message["next_node_idx"]
 
 
 def _count_duplicate_votes(self: RaftCore, node: Node, message: Message) -> None:
     if message["term"] == self.term:
-        self._SyncObj__onMessageReceived(node, message)
+        self.pass_to_library(node, message)
 
 
 def _count_old_votes(self: RaftCore, node: Node, message: Message) -> None:
     if node.id not in self._voters:
         self._voters.add(node.id)
-        self._SyncObj__onMessageReceived(node, message | {"term": self.term})
+        self.pass_to_library(node, message | {"term": self.term})
 
 
 def _append_of_any_term(self: RaftCore, node: Node, message: Message) -> None:
@@ -170,7 +170,7 @@ _original_on_pre_vote = RaftCore.on_pre_vote
 
 
 def _vote_despite_leader(self: RaftCore, node: Node, message: Message) -> None:
-    self._SyncObj__onMessageReceived(node, message)
+    self.pass_to_library(node, message)
 
 
 def _pre_vote_despite_leader(self: RaftCore, node: Node, message: Message) -> None:
@@ -181,19 +181,17 @@ def _pre_vote_despite_leader(self: RaftCore, node: Node, message: Message) -> No
 
 def _tick_counting_any_term(self: Leader) -> None:
     if self.is_leader:
-        match_indexes = sorted(
-            [*(self._SyncObj__raftMatchIndex[node] for node in self.otherNodes), self.storage.last_index]
-        )
+        match_indexes = sorted([*(self.match_indexes[node] for node in self.other_voters), self.storage.last_index])
         quorum_index = match_indexes[-(len(match_indexes) // 2 + 1)]
         if quorum_index > self.commit:
             self.storage.flush()
-            self._SyncObj__raftCommitIndex = self._SyncObj__leaderCommitIndex = quorum_index
+            self.set_commit(quorum_index)
     _original_tick(self)
 
 
 def _tick_without_check_quorum(self: Leader) -> None:
     if self.is_leader:
-        self._SyncObj__lastResponseTime = dict.fromkeys(map(Node, self.peers), now())
+        self.last_response_at = dict.fromkeys(map(Node, self.peers), now())
     _original_tick(self)
 
 
@@ -260,7 +258,7 @@ GUARDS: dict[str, tuple[Patch, ...]] = {
         (RaftStorage, "setRaftCommitIndex", _noop),
     ),
     "term and vote are persisted": ((RaftStorage, "setCurrentTerm", _skip_persisting_vote),),
-    "pre-vote": ((Election, "_SyncObj__connectedToAnyone", lambda _: True),),
+    "pre-vote": ((Election, "may_start_election", lambda _: True),),
     "no pre-vote while a leader is active": ((Election, "on_pre_vote", _pre_vote_despite_leader),),
     "no vote while a leader is active": ((Election, "on_request_vote", _vote_despite_leader),),
     "no vote or pre-vote while a leader is active": ((RaftBase, "has_recent_leader", property(lambda _: False)),),

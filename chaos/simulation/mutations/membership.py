@@ -23,7 +23,7 @@ from consensus.raft.storage import RaftStorage
 
 Edit = tuple[type | ModuleType, str, str, str]  # (target, function name, old source text, new source text)
 
-_VOTER_MAJORITY = "((len(self.otherNodes) + 1) // 2 + 1)"
+_VOTER_MAJORITY = "((len(self.other_voters) + 1) // 2 + 1)"
 _ASK_LEARNERS = "self.history(); [self.send(name, message) for name, each in self.peers.items() if not each.voter]"
 
 MEMBERSHIP_GUARDS: dict[str, tuple[Edit, ...]] = {
@@ -34,7 +34,7 @@ MEMBERSHIP_GUARDS: dict[str, tuple[Edit, ...]] = {
         (RaftBase, "accepts", "self.identity.is_static and peer in self.peers", "True"),
     ),
     "learners do not count towards commit": (
-        (Leader, "tick", "for node in self.otherNodes", "for node in map(Node, self.peers)"),
+        (Leader, "tick", "for node in self.other_voters", "for node in map(Node, self.peers)"),
         (Leader, "tick", "(len(match_indexes) // 2 + 1)", _VOTER_MAJORITY),
     ),
     "learners do not count towards votes": (
@@ -42,10 +42,10 @@ MEMBERSHIP_GUARDS: dict[str, tuple[Edit, ...]] = {
         (Election, "on_response_vote", " and self.peers[node.id].voter", ""),
     ),
     "learners do not count towards check-quorum": (
-        (Leader, "tick", "if not self.is_majority(", "if len(self.otherNodes) > 2 * sum(1 or "),
+        (Leader, "tick", "if not self.is_majority(", "if len(self.other_voters) > 2 * sum(1 or "),
     ),
     "learners do not start elections": (
-        (Election, "_SyncObj__connectedToAnyone", "if not self.is_voter:", "if self.local_member is None:"),
+        (Election, "may_start_election", "if not self.is_voter:", "if self.local_member is None:"),
     ),
     "one membership change at a time": (
         (Admission, "can_change_membership", " and self.storage.membership_index <= self.commit", ""),
@@ -55,7 +55,7 @@ MEMBERSHIP_GUARDS: dict[str, tuple[Edit, ...]] = {
             Admission,
             "can_change_membership",
             "self.has_committed_in_term and self.storage.membership_index <= self.commit",
-            "self.storage.membership_index <= max(self.commit, self._SyncObj__noopIDx)",
+            "self.storage.membership_index <= max(self.commit, self.term_start_index)",
         ),
     ),
     "a change adds or removes at most one voter": (
@@ -94,7 +94,7 @@ DIRECTED_GUARDS: dict[str, tuple[Edit, ...]] = {
     ),
     "learners receive only committed memberships": ((Leader, "_followers", "member.voter or is_committed", "True"),),
     "a member links to every node that may lead": ((Discovery, "links", " or is_unknown_voter", ""),),
-    "a snapshot ends an election": ((Follower, "apply_snapshot", "self._SyncObj__setState(FOLLOWER)", "pass"),),
+    "a snapshot ends an election": ((Follower, "apply_snapshot", "self.set_role(RaftRole.FOLLOWER)", "pass"),),
     "a member checks the position that its peers remember": (
         (Discovery, "on_hello", "member_id == self.identity.member.id", "False"),
     ),

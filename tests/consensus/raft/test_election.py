@@ -17,7 +17,7 @@ def cluster(tmp_path: Path) -> Iterator[SimulatedCluster]:
     """A cluster whose election timers never expire unless the test expires them."""
     with simulated_cluster(tmp_path) as cluster:
         for member in cluster.members.values():
-            member.core._SyncObj__raftElectionDeadline = FAR_FUTURE
+            member.core.election_deadline = FAR_FUTURE
         yield cluster
 
 
@@ -107,7 +107,7 @@ def test_member_votes_once_per_term_across_restarts(cluster: SimulatedCluster) -
     assert deliver(cluster, "b", vote_request("request_vote", 5, transfer=False), sender="c") == []
     cluster.stop("b")
     cluster.start("b")
-    cluster.members["b"].core._SyncObj__raftElectionDeadline = FAR_FUTURE
+    cluster.members["b"].core.election_deadline = FAR_FUTURE
     cluster.in_flight = []
     assert deliver(cluster, "b", vote_request("request_vote", 5, transfer=False), sender="c") == []
     assert len(deliver(cluster, "b", vote_request("request_vote", 6, transfer=False), sender="c")) == 1
@@ -132,7 +132,7 @@ def test_vote_is_persisted_before_it_is_sent(cluster: SimulatedCluster) -> None:
 def test_isolated_candidate_does_not_increase_its_term(cluster: SimulatedCluster) -> None:
     core = cluster.members["a"].core
     cluster.isolate("a")
-    core._SyncObj__raftElectionDeadline = 0
+    core.election_deadline = 0
     cluster.run(10)
     assert core.term == 0
     cluster.heal()
@@ -143,7 +143,7 @@ def test_isolated_candidate_does_not_increase_its_term(cluster: SimulatedCluster
 def test_simultaneous_candidates_do_not_split_the_vote(cluster: SimulatedCluster) -> None:
     cluster.isolate("c")
     for name in "ab":
-        cluster.members[name].core._SyncObj__raftElectionDeadline = 0
+        cluster.members[name].core.election_deadline = 0
     assert cluster.run(0.5, lambda: cluster.members["a"].core.is_leader)
     assert cluster.members["a"].core.term == 1, "the first election must succeed"
 
@@ -153,30 +153,30 @@ def test_simultaneous_candidate_with_longer_log_wins(cluster: SimulatedCluster) 
     storage.add(b"\x00x", storage.last_index + 1, 0)
     cluster.isolate("c")
     for name in "ab":
-        cluster.members[name].core._SyncObj__raftElectionDeadline = 0
+        cluster.members[name].core.election_deadline = 0
     assert cluster.run(0.5, lambda: cluster.members["b"].core.is_leader)
     assert cluster.members["b"].core.term == 1
 
 
 def test_repeated_pre_votes_postpone_the_election_timer_only_once(cluster: SimulatedCluster) -> None:
     core = cluster.members["b"].core
-    core._SyncObj__raftElectionDeadline = 0
+    core.election_deadline = 0
     cluster.filter = lambda _, __, message: message["type"] != "pre_vote_granted"
     deliver(cluster, "b", vote_request("pre_vote", 0))
-    due = core._SyncObj__raftElectionDeadline
+    due = core.election_deadline
     assert TIMING.election_min / 3 <= due - cluster.now <= 2 * TIMING.election_min / 3
     for _ in range(5):
         cluster.now += 0.1
         deliver(cluster, "b", vote_request("pre_vote", 0))
-    assert core._SyncObj__raftElectionDeadline == due
+    assert core.election_deadline == due
     core._last_leader_contact = cluster.now - 2 * TIMING.election_min  # As if a leader had been in contact since then.
     deliver(cluster, "b", vote_request("pre_vote", 0))
-    assert core._SyncObj__raftElectionDeadline > due
+    assert core.election_deadline > due
 
 
 def test_pre_vote_reply_to_another_request_is_ignored(cluster: SimulatedCluster) -> None:
     core = cluster.members["a"].core
-    core._SyncObj__raftElectionDeadline = 0
+    core.election_deadline = 0
     pre_votes = [
         message for message in deliver(cluster, "a", {"type": "nothing"}, "b") if message["type"] == "pre_vote"
     ]
@@ -191,7 +191,7 @@ def test_pre_vote_reply_to_another_request_is_ignored(cluster: SimulatedCluster)
 
 def test_vote_from_another_term_is_ignored(cluster: SimulatedCluster) -> None:
     core = cluster.members["a"].core
-    core._SyncObj__raftElectionDeadline = 0
+    core.election_deadline = 0
     deliver(cluster, "a", {"type": "nothing"}, "b")
     deliver(cluster, "a", {"type": "pre_vote_granted", "term": 0, "last_log_index": 1}, sender="b")
     assert core.term == 1

@@ -33,7 +33,7 @@ def test_leader_serves_reads_only_after_committing_in_its_term(tmp_path: Path) -
     with simulated_cluster(tmp_path) as cluster:
         cluster.filter = lambda _, __, message: message["type"] != "next_node_idx"
         core = cluster.members["a"].core
-        core._SyncObj__raftElectionDeadline = 0
+        core.election_deadline = 0
         assert cluster.run(1, lambda: core.is_leader)
         assert not core.has_committed_in_term
         cluster.filter = lambda *_: True
@@ -48,8 +48,8 @@ def test_older_term_entry_commits_only_with_a_current_term_entry(cluster: Simula
     before = cluster.members["b"].core.commit
     cluster.stop("a")
     core = cluster.members["b"].core
-    core._SyncObj__raftElectionDeadline = 0
-    cluster.members["c"].core._SyncObj__raftElectionDeadline = 10**9
+    core.election_deadline = 0
+    cluster.members["c"].core.election_deadline = 10**9
     cluster.now += 2
     assert cluster.run(1, lambda: core.is_leader)
     cluster.run(0.2)
@@ -264,7 +264,7 @@ def test_timeouts_scale_with_round_trip_time() -> None:
 def test_new_timing_applies_to_the_next_timeout(cluster: SimulatedCluster) -> None:
     core = cluster.members["b"].core
     core.set_timing(RaftTiming(0.2, 5.0, 10.0))
-    assert 5.0 <= core._SyncObj__generateRaftTimeout() <= 10.0
+    assert 5.0 <= core.random_election_timeout() <= 10.0
     assert core.conf.leaderFallbackTimeout == 5.0
     core.set_timing(RaftTiming(0.2, 5.0, 10.0))
 

@@ -80,7 +80,7 @@ def test_no_confirmation_before_committing_in_the_current_term(tmp_path: Path) -
     with simulated_cluster(tmp_path) as cluster:
         cluster.filter = lambda _, __, message: message["type"] != "next_node_idx"
         core = cluster.members["a"].core
-        core._SyncObj__raftElectionDeadline = 0
+        core.election_deadline = 0
         assert cluster.run(1, lambda: core.is_leader)
         core.receive("b", acknowledgement(core.term, core.storage.last_index, round=core.round))
         assert core.is_round_confirmed(core.round)

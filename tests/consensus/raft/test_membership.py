@@ -18,8 +18,8 @@ from consensus.errors import LogUnavailable, MembershipRefused
 from consensus.leases import LEASE_SECONDS, drift_margin
 from consensus.model.members import Membership
 from consensus.raft.admission import NAME_REUSE_SECONDS
-from consensus.raft.base import CANDIDATE
 from consensus.raft.core import RaftCore
+from consensus.raft.pysyncobj_pin import RaftRole
 from consensus.transport.port import Message
 from tests.support.raft.simulated_cluster import SimulatedCluster, simulated_cluster
 
@@ -122,7 +122,7 @@ def votes_do_not_count_after_a_snapshot_has_demoted_the_candidate(cluster: Simul
     candidate, voter = core(cluster, "c"), core(cluster, "b")
     cluster.stop("a")
     cluster.filter = lambda sender, _, message: sender == "c" or message["type"] in {"pre_vote_granted", "hello"}
-    assert cluster.run(10, lambda: candidate._SyncObj__raftState == CANDIDATE)
+    assert cluster.run(10, lambda: candidate.role == RaftRole.CANDIDATE)
     cluster.members["c"].apply_snapshot(100, 1, demoted(membership(cluster, "c"), "c"))
     ids = {"from": voter.identity.member.id, "to": candidate.identity.member.id}
     candidate.receive("b", {"type": "response_vote", "term": candidate.term} | ids)

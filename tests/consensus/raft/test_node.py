@@ -134,7 +134,7 @@ def test_overwritten_entry_is_not_acknowledged(cluster: SimulatedCluster) -> Non
     own = cluster.propose("a", b"lost")
     cluster.members["a"].step()
     cluster.run(0.1)
-    cluster.members["b"].core._SyncObj__raftElectionDeadline = 0
+    cluster.members["b"].core.election_deadline = 0
     assert cluster.run(10, lambda: cluster.leader is not cluster.members["a"] and cluster.leader is not None)
     leader = next(name for name in "bc" if cluster.members[name] is cluster.leader)
     cluster.propose(leader, b"kept")
@@ -194,8 +194,8 @@ def test_transfer_to_unresponsive_or_lagging_member_does_not_block_writes(
 def test_non_leader_rejects_forwarded_requests(cluster: SimulatedCluster) -> None:
     """The member `b` wrongly has `c` as its leader."""
     cluster.filter = lambda sender, receiver, message: (sender, receiver) != ("a", "b")
-    cluster.members["b"].core._SyncObj__raftLeader = next(
-        node for node in cluster.members["b"].core.otherNodes if node.id == "c"
+    cluster.members["b"].core.leader_node = next(
+        node for node in cluster.members["b"].core.other_voters if node.id == "c"
     )
     proposed, read_results = cluster.propose("b", b"x"), cluster.read_index("b")
     assert_unavailable(cluster, proposed, "c rejected the proposal: it is no longer the leader")
@@ -212,7 +212,7 @@ def test_read_waits_for_a_commit_in_the_current_term(tmp_path: Path) -> None:
     with simulated_cluster(tmp_path) as cluster:
         drop(cluster, "next_node_idx")
         core = cluster.members["a"].core
-        core._SyncObj__raftElectionDeadline = 0
+        core.election_deadline = 0
         assert cluster.run(1, lambda: core.is_leader)
         results = cluster.read_index("a")
         cluster.run(0.1)

@@ -1,6 +1,7 @@
-"""Tests that only the pinned pysyncobj release is accepted, and that its globals are replaced."""
+"""Tests that only the pinned pysyncobj release is accepted, and that only one module uses it."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -10,10 +11,13 @@ import pysyncobj
 import pysyncobj.syncobj as syncobj
 import pytest
 
-from consensus.raft.pysyncobj_pin import RELEASE, now, use_clock
+from consensus.raft.pysyncobj_pin import RELEASE, RaftRole, now, use_clock
 from consensus.system import clock
 
 ROOT = Path(__file__).parents[3]
+# An import of the library, a private member of `SyncObj`, or one of its other members with a camelCase name.
+_CAMEL_CASE_MEMBERS = "|".join(name for name in vars(syncobj.SyncObj) if re.fullmatch(r"_?[a-z]+[A-Z]\w*", name))
+LIBRARY_USE = re.compile(rf"^\s*(from|import) pysyncobj\b|_SyncObj__|\.({_CAMEL_CASE_MEMBERS})\b", re.MULTILINE)
 
 
 def import_pin(directory: Path) -> subprocess.CompletedProcess[str]:
@@ -58,3 +62,20 @@ def test_use_clock_replaces_the_library_clock() -> None:
 def test_create_journal_returns_its_argument() -> None:
     journal = object()
     assert syncobj.createJournal(journal) is journal
+
+
+def test_roles_have_the_values_of_the_library() -> None:
+    assert all(getattr(syncobj._RAFT_STATE, role.name) == role for role in RaftRole)
+
+
+def test_only_the_adapter_uses_the_library() -> None:
+    files = [file for package in ("consensus", "replication", "node") for file in (ROOT / package).rglob("*.py")]
+    users = [file.relative_to(ROOT).as_posix() for file in files if LIBRARY_USE.search(file.read_text())]
+    assert users == ["consensus/raft/pysyncobj_pin.py"]
+
+
+@pytest.mark.parametrize(
+    "line", ["import pysyncobj", "    from pysyncobj.node import Node", "core._SyncObj__raftState", "core.otherNodes"]
+)
+def test_use_of_the_library_is_recognized(line: str) -> None:
+    assert LIBRARY_USE.search(f"import os\n{line}\n")

@@ -36,7 +36,7 @@ class MeridianScenarioCluster(ScenarioCluster):
         self.simulation.filter = self._intercept
         self._acknowledged_labels: dict[str, list[str]] = {name: [] for name in simulation.names}
         for name in simulation.names:
-            self._core(name)._SyncObj__raftElectionDeadline = FAR_FUTURE
+            self._core(name).election_deadline = FAR_FUTURE
 
     def put(self, name: str, label: str, size: int = 0) -> None:
         def done(result: int | LogError) -> None:
@@ -46,7 +46,7 @@ class MeridianScenarioCluster(ScenarioCluster):
         self.simulation.members[name].propose(label.ljust(size).encode(), done)
 
     def tick_with_heartbeat(self, name: str) -> None:
-        self._core(name)._SyncObj__newAppendEntriesTime = 0
+        self._core(name).next_heartbeat_at = 0
         self.tick(name)
 
     def tick(self, name: str) -> None:
@@ -60,13 +60,13 @@ class MeridianScenarioCluster(ScenarioCluster):
     def expire_election_timer(self, name: str) -> None:
         self.now += TIMING.election_max
         for other in self.names:
-            self._core(other)._SyncObj__raftElectionDeadline = 0 if other == name else FAR_FUTURE
+            self._core(other).election_deadline = 0 if other == name else FAR_FUTURE
 
     def wait(self, seconds: float) -> None:
         for name in self.names:
             core = self._core(name)
-            if core._SyncObj__raftElectionDeadline == FAR_FUTURE:
-                core._SyncObj__raftElectionDeadline = self.now + core._SyncObj__generateRaftTimeout()
+            if core.election_deadline == FAR_FUTURE:
+                core.election_deadline = self.now + core.random_election_timeout()
         super().wait(seconds)
 
     def is_leader(self, name: str) -> bool:
@@ -199,7 +199,7 @@ def test_membership_changes_are_rejected(tmp_path: Path) -> None:
         header = {"type": "append_entries", "term": 1, "commit_index": last + 1, "round": 9, "number": 99}
         cluster.receive("b", "a", header | {"prevLogIdx": last, "prevLogTerm": 1, "entries": (change,)})
         assert cluster.simulation.members["b"].core.storage.last_index == last
-        assert {node.id for node in cluster.simulation.members["b"].core.otherNodes} == {"a", "c"}
+        assert {node.id for node in cluster.simulation.members["b"].core.other_voters} == {"a", "c"}
 
 
 def test_crash_between_snapshot_and_compaction_loses_nothing(tmp_path: Path) -> None:

@@ -32,7 +32,7 @@ def open_member(
 
 def start_election(log: RaftLog) -> None:
     """Expire the member's election timer, so that the test does not have to wait for it."""
-    log._node.core._SyncObj__raftElectionDeadline = 0
+    log._node.core.election_deadline = 0
 
 
 async def until_usable(log: Log) -> None:

@@ -139,7 +139,7 @@ class SimulatedCluster:
         If `name` is given, that member's election timeout expires first.
         """
         if name:
-            self.members[name].core._SyncObj__raftElectionDeadline = 0
+            self.members[name].core.election_deadline = 0
         assert self.run(20, lambda: self.leader is not None and self.leader.core.has_committed_in_term), (
             "no leader elected"
         )

@@ -17,7 +17,7 @@ locals {
 
   # The node fetches the secret CLUSTER/NAME for each path /etc/meridian/secrets/NAME in its configuration.
   defaults = {
-    for name, node in local.nodes : name => {
+    for name, node in local.nodes : name => merge(lookup(local.etcd_sections, node.region, {}), {
       node = { name = name, region = node.region, data_dir = "/var/lib/meridian/data" }
       listen = {
         address            = "0.0.0.0:5000"
@@ -46,7 +46,7 @@ locals {
         # This node creates a cluster only while all members are reachable and have no data.
         bootstrap = [for peer_name, peer in local.members : peer_name if peer.role == "voter"][0]
       }
-    }
+    })
   }
 
   # JSON's strings, numbers, booleans and arrays are also valid TOML.

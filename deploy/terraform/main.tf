@@ -29,6 +29,7 @@ module "region" {
   client_cidrs     = var.client_cidrs
   monitoring_cidrs = var.monitoring_cidrs
   member_cidrs     = { for name, region in var.regions : name => region.cidr }
+  etcd             = var.etcd == null ? null : { cidrs = var.etcd.cidrs, port = var.etcd.port }
   cloudfront       = local.uses_cloudfront ? { key_group_id = aws_cloudfront_key_group.this[0].id } : null
 
   deletion_protection = var.deletion_protection
@@ -71,6 +72,10 @@ resource "terraform_data" "deletion_protection" {
     aws_secretsmanager_secret_version.ca_key,
     aws_secretsmanager_secret_version.admin_password,
     aws_secretsmanager_secret_version.cloudfront_key,
+    aws_secretsmanager_secret_version.etcd_ca,
+    aws_secretsmanager_secret_version.etcd_certificate,
+    aws_secretsmanager_secret_version.etcd_key,
+    aws_secretsmanager_secret_version.etcd_password,
   ]
 }
 

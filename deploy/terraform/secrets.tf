@@ -20,6 +20,7 @@ locals {
       admin-password = "The first password of Meridian's user admin"
     },
     local.uses_cloudfront ? { cloudfront-key = "The key with which Meridian signs CloudFront URLs" } : {},
+    local.etcd_secrets,
   )
 }
 

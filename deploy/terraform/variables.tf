@@ -45,6 +45,7 @@ variable "regions" {
     volume_size_gib    = optional(number, 100)
     ami_id             = optional(string)
     availability_zones = optional(list(string))
+    etcd_endpoints     = optional(list(string))
     vpc = optional(object({
       id                       = string
       node_subnet_ids          = list(string)
@@ -191,6 +192,76 @@ variable "cloudfront_private_key" {
   validation {
     condition     = var.cloudfront_public_key == null || can(regex("PRIVATE KEY-----", var.cloudfront_private_key))
     error_message = "cloudfront_public_key needs its private key, in PEM format, in cloudfront_private_key."
+  }
+}
+
+variable "etcd" {
+  description = "Your own etcd cluster, to use instead of the embedded Raft. README.md describes the attributes."
+  type = object({
+    endpoints        = list(string)
+    cidrs            = list(string)
+    port             = optional(number, 2379)
+    prefix           = optional(string, "/meridian")
+    ca               = optional(string)
+    certificate      = optional(string)
+    username         = optional(string)
+    password_version = optional(number, 1)
+  })
+  default = null
+
+  validation {
+    condition     = var.etcd != null || alltrue([for region in var.regions : region.etcd_endpoints == null])
+    error_message = "The etcd_endpoints of a region need the input etcd."
+  }
+
+  validation {
+    condition = var.etcd == null ? true : anytrue([
+      for scheme in var.etcd.ca == null && var.etcd.certificate == null ? ["http", "https"] : ["https"] : alltrue([
+        for urls in concat([var.etcd.endpoints], values(var.regions)[*].etcd_endpoints) :
+        length(urls) > 0 && alltrue([for url in urls : can(regex("^${scheme}://[^/@ ]+:${var.etcd.port}$", url))])
+        if urls != null
+      ])
+    ])
+    error_message = "etcd.endpoints and each etcd_endpoints must list URLs such as https://etcd-1:2379, all with the port in etcd.port and the same scheme. With etcd.ca or etcd.certificate, the scheme must be https."
+  }
+
+  validation {
+    condition     = var.etcd == null ? true : length(var.etcd.cidrs) > 0 && alltrue([for cidr in var.etcd.cidrs : can(cidrnetmask(cidr))])
+    error_message = "etcd.cidrs must list the IPv4 networks of the endpoints, such as 10.9.0.0/24."
+  }
+
+  validation {
+    condition = var.etcd == null ? true : alltrue([
+      for pem in [var.etcd.ca, var.etcd.certificate] :
+      strcontains(pem, "BEGIN CERTIFICATE-----") && !strcontains(pem, "PRIVATE KEY-----") if pem != null
+    ])
+    error_message = "etcd.ca and etcd.certificate must be certificates in PEM format. They are stored in the state, so pass the key in etcd_private_key."
+  }
+}
+
+variable "etcd_private_key" {
+  description = "The private key for `etcd.certificate`. It is stored in Secrets Manager, and not in the state."
+  type        = string
+  default     = null
+  sensitive   = true
+  ephemeral   = true
+
+  validation {
+    condition     = try(var.etcd.certificate, null) == null || can(regex("PRIVATE KEY-----", var.etcd_private_key))
+    error_message = "etcd.certificate needs its private key, in PEM format, in etcd_private_key."
+  }
+}
+
+variable "etcd_password" {
+  description = "The password for `etcd.username`. It is stored in Secrets Manager, and not in the state."
+  type        = string
+  default     = null
+  sensitive   = true
+  ephemeral   = true
+
+  validation {
+    condition     = try(var.etcd.username, null) == null || can(regex(".", var.etcd_password))
+    error_message = "etcd.username needs its password in etcd_password."
   }
 }
 

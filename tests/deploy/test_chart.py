@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,7 @@ def topology(**roles: str) -> dict[str, Any]:
 
 REGIONS = topology(eu="voter learner", us="voter", ap="learner voter")
 VALUES = {"region": "eu", "regions": REGIONS, "cluster": {"name": "test"}, "image": {"repository": "meridian"}}
+ENDPOINTS = ["https://etcd-eu.test:2379", "https://etcd-us.test:2379"]
 
 
 def helm(*command: str, **values: Any) -> subprocess.CompletedProcess[str]:
@@ -90,6 +92,34 @@ def test_overrides_reach_the_configuration_and_the_pods(tmp_path: Path) -> None:
     assert "5100" not in str(objects["NetworkPolicy/meridian"])
 
 
+def test_etcd_is_not_configured_by_default() -> None:
+    assert "etcd" not in json.dumps(render())
+
+
+def test_etcd_credentials_come_from_secrets(tmp_path: Path) -> None:
+    secrets = {"caSecret": "authority", "certificateSecret": "client", "passwordSecret": "user"}
+    objects = render(etcd={"endpoints": ENDPOINTS, "prefix": "/test", "username": "meridian", **secrets})
+    (volume,) = objects["StatefulSet/meridian-eu"]["spec"]["template"]["spec"]["volumes"]
+    mounted = {
+        str(tmp_path / item["path"]): f"{source['secret']['name']}/{item['key']}"
+        for source in volume["projected"]["sources"][1:]
+        for item in source["secret"]["items"]
+    }
+    etcd = load_configs(objects, tmp_path)[0].etcd
+    assert (list(etcd.endpoints), etcd.prefix, etcd.username) == (ENDPOINTS, "/test", "meridian")
+    sources = [mounted[path] for path in (etcd.ca, etcd.certificate, etcd.key, etcd.password_file)]
+    assert sources == ["authority/ca.crt", "client/tls.crt", "client/tls.key", "user/password"]
+
+
+@pytest.mark.parametrize(("region", "expected"), [("eu", ENDPOINTS), ("us", ENDPOINTS[::-1])])
+def test_region_overrides_the_etcd_endpoints(region: str, expected: list[str]) -> None:
+    regions = REGIONS | {"us": REGIONS["us"] | {"config": {"etcd": {"endpoints": ENDPOINTS[::-1]}}}}
+    objects = render(region=region, regions=regions, etcd={"endpoints": ENDPOINTS})
+    for text in objects[f"ConfigMap/meridian-{region}"]["data"].values():
+        assert tomllib.loads(text)["etcd"] == {"endpoints": expected, "prefix": "/meridian"}
+    assert objects["NetworkPolicy/meridian"]["spec"]["policyTypes"] == ["Ingress"], "etcd would need an egress rule"
+
+
 def test_optional_objects_refer_to_the_others() -> None:
     manager = {"issuerRef": {"kind": "ClusterIssuer", "name": "acme"}, "dnsNames": ["registry.example.com"]}
     objects = render(tls={"certManager": manager}, serviceMonitor={"enabled": True, "labels": {"release": "metrics"}})
@@ -114,6 +144,12 @@ def test_optional_objects_refer_to_the_others() -> None:
         ({"cluster": {}}, "cluster.name is required"),
         ({"tls": {"secret": ""}}, "tls.secret is required"),
         ({"tls": {"certManager": {"issuerRef": {"name": "acme"}}}}, "dnsNames is required"),
+        ({"etcd": {"endpoints": ["etcd.test:2379"]}}, "endpoints"),
+        ({"etcd": {"endpoints": [*ENDPOINTS, "http://etcd.test:2379"]}}, "etcd.endpoints mixes http:// and https://"),
+        ({"etcd": {"endpoints": ["http://etcd.test:2379"], "caSecret": "authority"}}, "need TLS"),
+        ({"etcd": {"endpoints": ENDPOINTS, "username": "meridian"}}, "etcd.passwordSecret is required"),
+        ({"etcd": {"endpoints": ENDPOINTS, "passwordSecret": "user"}}, "etcd.username is required"),
+        ({"etcd": {"certificateSecret": "client"}}, "etcd.endpoints is required"),
         ({"replicas": 3}, "replicas"),
         ({"persistence": {"sise": "1Gi"}}, "sise"),
     ],

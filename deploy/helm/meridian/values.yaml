@@ -15,6 +15,16 @@ cluster:
   name: ""  # Required. cluster.id is derived from it, so it must never change.
   caKeySecret: meridian-ca  # An existing Secret whose key ca.key is the same EC private key in all regions.
 
+# Your own etcd cluster, which a new cluster then uses instead of the embedded Raft. The chart does not create one.
+# An existing cluster stays on Raft until you run `meridian cluster migrate`.
+etcd:
+  endpoints: []  # Such as https://etcd-1:2379, nearest first. regions.NAME.config.etcd.endpoints overrides the list.
+  prefix: /meridian  # The prefix of all keys. Clusters that share an etcd need different prefixes.
+  caSecret: ""  # An existing Secret whose key ca.crt verifies etcd's certificates. The default is the system's CAs.
+  certificateSecret: ""  # An existing kubernetes.io/tls Secret with a client certificate.
+  username: ""
+  passwordSecret: ""  # An existing Secret whose key password is the password of that user.
+
 # An existing Secret whose key password becomes the password of the user admin in a new cluster. It may be "" later.
 initialAdminSecret: meridian-admin
 

@@ -86,6 +86,11 @@ run "three_regions" {
     }
     error_message = "The global name must fall back to the second set of latency records."
   }
+
+  assert {
+    condition     = !strcontains(aws_ssm_parameter.config["eu-1"].insecure_value, "etcd") && length(aws_secretsmanager_secret.this) == 2
+    error_message = "Without the input etcd, there must be no section and no secret for it."
+  }
 }
 
 run "existing_vpc_with_restricted_clients" {
@@ -175,5 +180,97 @@ run "invalid_inputs" {
     monitoring_cidrs = ["0.0.0.0/0"]
     settings         = { node = { name = "same-everywhere" } }
     bundle_path      = "missing.tar.gz"
+  }
+}
+
+run "etcd_with_credentials" {
+  command = plan
+
+  variables {
+    regions = {
+      eu = { aws_region = "eu-central-1", cidr = "10.1.0.0/16", voters = 1 }
+      us = { aws_region = "us-east-2", cidr = "10.2.0.0/16", etcd_endpoints = ["https://b:2379", "https://a:2379"] }
+    }
+    etcd = {
+      endpoints   = ["https://a:2379", "https://b:2379"]
+      cidrs       = ["10.9.0.0/24"]
+      ca          = "-----BEGIN CERTIFICATE-----"
+      certificate = "-----BEGIN CERTIFICATE-----"
+      username    = "meridian"
+    }
+    etcd_private_key = "-----BEGIN PRIVATE KEY-----"
+    etcd_password    = "not-in-the-plan"
+  }
+
+  assert {
+    condition = alltrue([
+      strcontains(aws_ssm_parameter.config["eu-1"].insecure_value, "endpoints = [\"https://a:2379\",\"https://b:2379\"]"),
+      strcontains(aws_ssm_parameter.config["us-1"].insecure_value, "endpoints = [\"https://b:2379\",\"https://a:2379\"]"),
+    ])
+    error_message = "A region's own endpoints must replace the common ones."
+  }
+
+  assert {
+    condition = length(aws_secretsmanager_secret.this) == 6 && toset(keys(aws_secretsmanager_secret.this)) == toset(flatten(
+      regexall("\"/etc/meridian/secrets/([a-z0-9-]*)\"", aws_ssm_parameter.config["eu-1"].insecure_value)
+    ))
+    error_message = "The configuration must name exactly the secrets that exist, in the form that the nodes look for."
+  }
+
+  assert {
+    condition = alltrue([
+      for version in concat(aws_secretsmanager_secret_version.etcd_key, aws_secretsmanager_secret_version.etcd_password) :
+      version.secret_string == null && version.secret_string_wo_version > 0
+    ])
+    error_message = "The key and the password must be write-only."
+  }
+}
+
+run "etcd_without_credentials" {
+  command = plan
+
+  variables {
+    etcd = { endpoints = ["http://a:12379"], port = 12379, cidrs = ["10.9.0.0/24"], prefix = "/test" }
+  }
+
+  assert {
+    condition     = strcontains(aws_ssm_parameter.config["ap-1"].insecure_value, "prefix = \"/test\"") && length(aws_secretsmanager_secret.this) == 2
+    error_message = "The section must be written, and needs no secret."
+  }
+}
+
+run "etcd_without_its_key_and_password" {
+  command         = plan
+  expect_failures = [var.etcd_private_key, var.etcd_password]
+
+  variables {
+    etcd = { endpoints = ["https://a:2379"], cidrs = ["10.9.0.0/24"], certificate = "-----BEGIN CERTIFICATE-----", username = "meridian" }
+  }
+}
+
+run "etcd_with_mixed_schemes" {
+  command         = plan
+  expect_failures = [var.etcd]
+
+  variables {
+    etcd = { endpoints = ["https://a:2379", "http://b:2379"], cidrs = ["10.9.0.0/24"] }
+  }
+}
+
+run "etcd_on_a_port_without_an_egress_rule" {
+  command         = plan
+  expect_failures = [var.etcd]
+
+  variables {
+    etcd = { endpoints = ["https://a:12379"], cidrs = ["10.9.0.0/24"] }
+  }
+}
+
+run "etcd_endpoints_in_a_region_only" {
+  command         = plan
+  expect_failures = [var.etcd]
+
+  variables {
+    regions = { eu = { aws_region = "eu-central-1", cidr = "10.1.0.0/16", voters = 1, etcd_endpoints = ["https://a:2379"] } }
   }
 }

@@ -40,6 +40,32 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- toJson (get $regions .Values.region) }}
 {{- end }}
 
+{{/* Checks the value `etcd`, and returns the section [etcd] as JSON. It is empty if etcd is not used. */}}
+{{- define "meridian.etcd" -}}
+{{- $etcd := .Values.etcd }}
+{{- $section := dict }}
+{{- if $etcd.caSecret }}{{ $_ := set $section "ca" "etcd-ca.crt" }}{{ end }}
+{{- if $etcd.certificateSecret }}{{ $_ := merge $section (dict "certificate" "etcd.crt" "key" "etcd.key") }}{{ end }}
+{{- range $etcd.endpoints }}
+  {{- if ne (hasPrefix "https:" .) (hasPrefix "https:" (first $etcd.endpoints)) }}
+    {{- fail "etcd.endpoints mixes http:// and https://: use one scheme for all endpoints" }}
+  {{- else if and $section (hasPrefix "http:" .) }}
+    {{- fail "etcd.caSecret and etcd.certificateSecret need TLS: use https:// in etcd.endpoints" }}
+  {{- end }}
+{{- end }}
+{{- if or $etcd.username $etcd.passwordSecret }}
+  {{- $_ := required "etcd.passwordSecret is required with etcd.username" $etcd.passwordSecret }}
+  {{- $username := required "etcd.username is required with etcd.passwordSecret" $etcd.username }}
+  {{- $_ := merge $section (dict "username" $username "password_file" "etcd-password") }}
+{{- end }}
+{{- if $etcd.endpoints }}
+  {{- $_ := merge $section (pick $etcd "endpoints" "prefix") }}
+{{- else if $section }}
+  {{- fail "etcd.endpoints is required with the Secrets for etcd, even if each region overrides it" }}
+{{- end }}
+{{- toJson $section }}
+{{- end }}
+
 {{/* The data of the ConfigMap: one meridian.toml for each pod, named after the pod. */}}
 {{- define "meridian.configFiles" -}}
 {{- $region := include "meridian.region" . | fromJson }}
@@ -64,6 +90,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
   {{- $_ := set $config "node" (dict "region" $.Values.region "name" (printf "%s-%d" $.Values.region (add1 $index)) "data_dir" "/var/lib/meridian/data") }}
   {{- $_ := set $config "cluster" (dict "id" $id "members" $members "bootstrap" (sortAlpha $voters | first) "role" $member.role "ca_key" "ca.key") }}
   {{- if $.Values.initialAdminSecret }}{{ $_ := set $config.auth "initial_admin_password_file" "admin-password" }}{{ end }}
+  {{- with include "meridian.etcd" $ | fromJson }}{{ $_ := set $config "etcd" . }}{{ end }}
 {{ include "meridian.name" $ }}-{{ add1 $index }}.toml: |
   {{- /* toToml would write whole numbers as floats. These JSON values are also valid TOML. */}}
   {{- range $section, $keys := mergeOverwrite $config (deepCopy $.Values.config) ($region.config | default dict) }}

@@ -117,6 +117,15 @@ spec:
                   name: {{ required "tls.secret is required, unless a proxy terminates TLS and you set tls.allowPlaintext" .Values.tls.secret | quote }}
                   items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]
               {{- end }}
+              {{- with .Values.etcd.caSecret }}
+              - secret: {name: {{ quote . }}, items: [{key: ca.crt, path: etcd-ca.crt}]}
+              {{- end }}
+              {{- with .Values.etcd.certificateSecret }}
+              - secret: {name: {{ quote . }}, items: [{key: tls.crt, path: etcd.crt}, {key: tls.key, path: etcd.key}]}
+              {{- end }}
+              {{- with .Values.etcd.passwordSecret }}
+              - secret: {name: {{ quote . }}, items: [{key: password, path: etcd-password}]}
+              {{- end }}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

@@ -186,6 +186,10 @@ locals {
     }
   ]...)
   monitoring_rules = { for cidr in toset(var.monitoring_cidrs) : "Metrics, ${cidr}" => { cidr = cidr, port = 5100 } }
+  # Port 443 is open already, and AWS rejects a duplicate rule.
+  etcd_rules = var.etcd == null ? {} : {
+    for cidr in toset(var.etcd.cidrs) : "etcd, ${cidr}" => { cidr = cidr, port = var.etcd.port } if var.etcd.port != 443
+  }
 }
 
 resource "aws_security_group" "node" {
@@ -210,7 +214,7 @@ resource "aws_vpc_security_group_ingress_rule" "node" {
 }
 
 resource "aws_vpc_security_group_egress_rule" "node" {
-  for_each = merge(local.member_rules, { "AWS APIs and identity providers" = { cidr = "0.0.0.0/0", port = 443 } })
+  for_each = merge(local.member_rules, local.etcd_rules, { "AWS APIs and identity providers" = { cidr = "0.0.0.0/0", port = 443 } })
   region   = var.aws_region
 
   security_group_id = aws_security_group.node.id

@@ -112,6 +112,12 @@ variable "member_cidrs" {
   type        = map(string)
 }
 
+variable "etcd" {
+  description = "If set, the nodes may connect to this port of etcd in these IPv4 networks."
+  type        = object({ cidrs = list(string), port = number })
+  default     = null
+}
+
 variable "cloudfront" {
   description = "If set, a CloudFront distribution serves the layers to URLs that a key of this key group has signed."
   type        = object({ key_group_id = string })

@@ -67,6 +67,7 @@ class ProcessCluster:
         self.mounts: dict[str, LossyMount] = {}
         self.create_node: Callable[[str], NodeProcess] | None = None  # Set if nodes can be added.
         self.ca_files: Mapping[str, bytes] = {}  # The CA's certificate and key, if the harness has created them.
+        self.etcd_endpoints: Sequence[str] = ()  # The endpoints for nodes that are added, if the log is in etcd.
         # The client keeps no connections, so that synchronous callers can use a new event loop for each call.
         limits = httpx.Limits(max_keepalive_connections=0)
         self._client = httpx.AsyncClient(
@@ -85,7 +86,20 @@ class ProcessCluster:
         assert name not in self.nodes
         node = self.nodes[name] = self.create_node(name)
         node.configure({"cluster.role": role})
+        if self.etcd_endpoints:
+            self.use_etcd(self.etcd_endpoints, name)
         return node
+
+    def use_etcd(self, endpoints: Sequence[str], *names: str) -> None:
+        """Configure the named nodes (by default, all) to keep the log in etcd from their next start.
+
+        The first node prefers the first endpoint, the second node the second, and so on.
+        """
+        if not names:
+            self.etcd_endpoints = endpoints
+        for index, name in enumerate(names or self.nodes):
+            first = index % len(endpoints)
+            self.nodes[name].configure({"etcd.endpoints": [*endpoints[first:], *endpoints[:first]]})
 
     def membership(self, name: str) -> Membership | None:
         """Return the membership that a node has applied, read directly from its data directory."""

@@ -22,7 +22,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help up down demo test test-e2e test-slow test-chaos test-chaos-smoke coverage conformance soak fuzz check \
 	test-drills test-identity test-deploy test-security dist format docs docs-serve lock clean bench bench-compare bench-wan bench-layers bench-durable bench-s3 bench-pulls \
-	bench-leases bench-learners
+	bench-leases bench-learners etcd-stubs
 
 help: ## List the targets.
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 18
@@ -43,7 +43,7 @@ $(DOCS): requirements-docs.lock $(RUNTIME)
 	$(PIP) --require-hashes -r requirements-docs.lock
 	@touch $@
 
-up: $(RUNTIME) ## Run three regions on this machine, in the foreground (REGIONS, BASE_PORT, MERIDIAN_DATA, AUTH).
+up: $(RUNTIME) ## Run three regions on this machine, in the foreground (REGIONS, BASE_PORT, MERIDIAN_DATA, AUTH, ETCD).
 	@exec $(BIN)/meridian local up
 
 down: $(RUNTIME) ## Stop the regions that `make up` started.
@@ -148,6 +148,10 @@ docs: $(DOCS) ## Build the documentation site in build/site. Any warning is an e
 
 docs-serve: $(DOCS) ## Serve the documentation site at http://127.0.0.1:8000.
 	$(BIN)/mkdocs serve
+
+etcd-stubs: | $(BIN)/python ## Generate the messages of etcd's API after a change to consensus/etcd/api.proto.
+	$(PIP) --target build/protoc --upgrade grpcio-tools==1.86.0
+	PYTHONPATH=build/protoc $(BIN)/python -m grpc_tools.protoc -I. --python_out=. --pyi_out=. consensus/etcd/api.proto
 
 lock: ## Update the lock files after a change to pyproject.toml (needs uv).
 	$(LOCK) --group build pyproject.toml -o requirements.lock

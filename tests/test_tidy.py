@@ -36,6 +36,8 @@ SUB_LAYERS = {
         "proposer snapshots",
         "replica",
         "leases",
+        "etcd",
+        "cluster_log",
     ),
     "replication": ("pieces reports", "stores peers", "fetch", "durability placement"),
     "node": (

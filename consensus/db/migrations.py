@@ -133,6 +133,7 @@ MIGRATIONS: dict[int, tuple[str, ...]] = {
     6: (),  # This version adds drained regions and the permission drill.
     7: (*_QUOTAS, *_RETENTION, *_WEBHOOKS),
     8: _SCANS,
+    9: (),  # This version adds the migration to etcd.
 }
 
 

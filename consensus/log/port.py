@@ -1,10 +1,9 @@
 """The log port: the interface that a log engine provides to the layers above it.
 
-There are two engines: `consensus.log.standalone` (one node, with only a write-ahead log) and `consensus.raft` (a
-cluster). Both pass the suite in `tests/support/consensus/log_suite.py`.
+There are three engines: `consensus.log.standalone` (one node, with only a write-ahead log), and `consensus.raft` and
+`consensus.etcd` (a cluster). All pass the suite in `tests/support/consensus/log_suite.py`.
 
-Indexes increase but need not be consecutive. An engine may skip some, as etcd revisions do, so callers must not assume
-that i + 1 follows i.
+Indexes increase but need not be consecutive, so callers must not assume that i + 1 follows i.
 """
 
 from __future__ import annotations
@@ -65,7 +64,8 @@ class LogStatus:
         quorum: False if too many nodes are unreachable for anything to be committed now or soon.
         joining: What this node is waiting for before it has its role in the cluster, or "" if it has that role.
         members, voters: The number of members, and of voters among them, in the newest membership in this node's log.
-        tolerated_failures: On the leader, the number of responding voters beyond a majority. Otherwise 0.
+        tolerated_failures: On the leader, the number of responding voters that could fail. Otherwise 0.
+        problem: The reason why this node cannot use a service that the engine needs, or "".
     """
 
     term: int
@@ -78,6 +78,7 @@ class LogStatus:
     members: int = 1
     voters: int = 1
     tolerated_failures: int = 0
+    problem: str = ""
 
 
 @dataclass(frozen=True, slots=True)

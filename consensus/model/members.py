@@ -22,11 +22,16 @@ DEFAULT_VOTERS = 3  # A node that joins with the role "auto" becomes a voter whi
 MAX_REMOVED = 200
 MAX_TERMS = 64
 MEMBERSHIP_VERSION = 4  # The first cluster version in which all members understand membership entries.
+ETCD_VERSION = 9  # The first cluster version in which all members understand `Membership.etcd`.
+MAX_ETCD_ENDPOINTS = 16
 
+EngineName = Literal["raft", "migrating", "etcd"]
 JoinRole = Literal["auto", "voter", "learner"]
 MemberName = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9.-]{0,62}\Z")]
 _Text = Annotated[str, Meta(pattern=r"^[ -~]{0,300}\Z")]
 _Count = Annotated[int, Meta(ge=0, le=2**63 - 1)]
+EtcdEndpoint = Annotated[str, Meta(pattern=r"^https?://([A-Za-z0-9_.-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\]):[0-9]{1,5}\Z")]
+EtcdPrefix = Annotated[str, Meta(pattern=r"^[!-~]{1,200}\Z")]
 
 
 class Member(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -79,6 +84,31 @@ class TermStart(msgspec.Struct, frozen=True, array_like=True):
     nonce: _Count
 
 
+class EtcdTarget(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The etcd to which the log is being migrated, or has been.
+
+    Attributes:
+        id: A random id for each attempt. The keys are under `<prefix>/<id>/`.
+        endpoints: The URLs for the nodes whose configuration has none.
+        hold: Whether the cut-over waits for the operator.
+        is_initial: Whether the cluster was created for etcd, so that it is not ready before the cut-over.
+        index, term: Those of the cut-over entry, or 0 before it.
+    """
+
+    id: _Text
+    endpoints: tuple[EtcdEndpoint, ...]
+    prefix: EtcdPrefix
+    hold: bool = False
+    is_initial: bool = False
+    index: _Count = 0
+    term: _Count = 0
+
+    @property
+    def root(self) -> str:
+        """The prefix of all keys of this log."""
+        return f"{self.prefix.rstrip('/')}/{self.id}/"
+
+
 class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
     """The members of a cluster, and the record of its former members and leaders.
 
@@ -89,6 +119,7 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
         revoked: For each name, the Unix time in seconds before which a certificate must not have become valid.
         terms: The last MAX_TERMS leaders, oldest first. The leader maintains this field.
         time_ms, actor: The time and the origin of the last change, for its events.
+        etcd: The etcd that orders the log, or that will after a migration.
     """
 
     cluster_id: _Text
@@ -99,6 +130,24 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
     terms: tuple[TermStart, ...] = ()
     time_ms: _Count = 0
     actor: _Text = "system"
+    etcd: EtcdTarget | None = None
+
+    @property
+    def uses_etcd(self) -> bool:
+        """Whether the cut-over to etcd has been made."""
+        return self.etcd is not None and self.etcd.term > 0
+
+    @property
+    def engine(self) -> EngineName:
+        """The name of the engine that orders the log, for status output."""
+        return "etcd" if self.uses_etcd else "migrating" if self.etcd else "raft"
+
+    def needed_voters(self, voters: int) -> int:
+        """Return how many of `voters` must be running for writes to succeed.
+
+        Raft needs a majority. With etcd the members do not vote, and one is enough to grant the read leases.
+        """
+        return 1 if self.uses_etcd else voters // 2 + 1
 
     @property
     def voters(self) -> tuple[Member, ...]:

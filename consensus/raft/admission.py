@@ -68,6 +68,8 @@ class Admission(Leader, Discovery):
             raise LogUnavailable("another membership change or an election is in progress; try again")
         if reason := self._refusal(self.membership, new):
             raise MembershipRefused(reason)
+        if new.etcd and new.uses_etcd:
+            new = replace(new, etcd=replace(new.etcd, index=self.storage.last_index + 1, term=self.term))
         return self.add_membership(new)
 
     def reconcile(self) -> bool:
@@ -123,7 +125,7 @@ class Admission(Leader, Discovery):
                 yield name, f"its release does not support cluster version {self.cluster_version()}"
             elif existing is None:
                 if not membership.last_removed(name) or now() - self._committed_since[1] >= NAME_REUSE_SECONDS:
-                    yield name, membership.with_member(_new_member(membership, hello))
+                    yield name, membership.with_member(new_member(membership, hello))
             elif name == self.local_name or self.is_responding(name):
                 yield name, "another node with this name is a running member"
             elif self.silent_seconds(name) >= REPLACE_AFTER_SECONDS:
@@ -144,8 +146,9 @@ class Admission(Leader, Discovery):
             return False
         first = replace(self.identity.member, voter=True)
         membership = Membership(self._random_id() + self._random_id(), 1, (first,), time_ms=clock.wall_ms())
+        membership = replace(membership, etcd=self.identity.etcd)
         for name in self.configured_peers:
-            membership = membership.with_member(_new_member(membership, agreeing[name]))
+            membership = membership.with_member(new_member(membership, agreeing[name]))
         self.storage.add(MEMBERSHIP + membership.encode(), self.storage.last_index + 1, self.term)
         self.storage.flush()
         self.update_membership()
@@ -175,7 +178,7 @@ class Admission(Leader, Discovery):
         return "".join(f"{int(self._random_fraction() * 2**32):08x}" for _ in range(2))
 
 
-def _new_member(membership: Membership, hello: Hello) -> Member:
+def new_member(membership: Membership, hello: Hello) -> Member:
     """Return the learner that an empty node becomes."""
     described, previous = hello.member, membership.last_removed(hello.member.name)
     addresses = described.raft_address, described.peer_address

@@ -48,8 +48,9 @@ class Leader(RaftBase):
 
     @property
     def accepts_proposals(self) -> bool:
-        """Whether this member is the leader and is not transferring leadership."""
-        return self.is_leader and now() >= self._proposals_paused_until
+        """Whether this member is the leader, is not transferring leadership, and has no cut-over to etcd in its log."""
+        is_cut_over = self.membership is not None and self.membership.uses_etcd
+        return self.is_leader and now() >= self._proposals_paused_until and not is_cut_over
 
     @property
     def has_committed_in_term(self) -> bool:

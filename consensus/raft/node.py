@@ -106,7 +106,7 @@ class RaftNode:
         if self._pending_count >= MAX_PENDING:
             done(LogUnavailable(f"too many pending proposals (the limit is {MAX_PENDING}); try again later"))
         elif core.is_leader and not core.accepts_proposals:
-            done(LogUnavailable("a leadership transfer is in progress; try again shortly"))
+            done(LogUnavailable("a leadership transfer or a migration is in progress; try again shortly"))
         elif core.is_leader:
             self._append_proposal(payload, _PendingRequest(self._track_pending(done), self._new_deadline()))
         elif core.leader is None:

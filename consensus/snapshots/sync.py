@@ -25,7 +25,7 @@ from consensus.snapshots.store import SnapshotStore, SnapshotWriter
 from consensus.state.machine import StateMachine
 from consensus.transport.faults import CUT, LinkDelay, no_delay
 
-FETCH_SECONDS = 3600.0
+STALL_SECONDS = 30.0  # After this time without progress, the log is asked again which node to fetch from.
 
 _RETRY_SECONDS = 1.0
 
@@ -146,7 +146,14 @@ class SnapshotSync:
         )
         channel = self._connect(sender)
         try:
-            await asyncio.to_thread(partial(fetcher.fetch, [channel], seconds=FETCH_SECONDS))
+            while True:
+                progress = self._incoming.name, self._incoming.offset
+                try:
+                    await asyncio.to_thread(partial(fetcher.fetch, [channel], seconds=STALL_SECONDS))
+                    break
+                except SnapshotUnavailable:
+                    if progress == (self._incoming.name, self._incoming.offset):
+                        raise
             return await asyncio.to_thread(self._incoming.verify, self._cluster_id)
         finally:
             fetcher.cancel()

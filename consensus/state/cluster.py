@@ -58,6 +58,8 @@ def apply_membership(ctx: ApplyContext, payload: bytes) -> CommandResult:
     for member in after.values():
         if member != before.get(member.id):
             _record(ctx, EventType.MEMBER_UPDATED if member.id in before else EventType.MEMBER_ADDED, member)
+    if new.etcd and new.uses_etcd and not (old and old.uses_etcd):
+        events.record(ctx, EventType.CLUSTER_MIGRATED, detail=f"to etcd, under {new.etcd.root}")
     return ctx.done(ctx.index)
 
 

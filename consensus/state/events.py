@@ -65,6 +65,7 @@ class EventType(StrEnum):
     RESOURCE_APPLIED = "resource.applied"
     RESOURCE_DELETED = "resource.deleted"
     CLUSTER_UPGRADED = "cluster.upgraded"
+    CLUSTER_MIGRATED = "cluster.migrated"
     MEMBER_ADDED = "member.added"
     MEMBER_UPDATED = "member.updated"
     MEMBER_REMOVED = "member.removed"

@@ -43,6 +43,9 @@ def local() -> None:
                      local-anonymous lets anyone pull, push and delete. `up` applies
                      this each time, and `start` only to a new cluster.
                      [default: optional]
+      ETCD           Comma-separated URLs of a running etcd, such as
+                     http://127.0.0.1:2379. A new cluster then uses it in place of the
+                     embedded Raft. For an existing one, see `meridian cluster migrate`.
 
     The password of the user admin is in MERIDIAN_DATA/admin-password. Other commands find the running cluster and act
     as that user. To get a new password, delete the file and run `meridian local up`.

@@ -76,6 +76,7 @@ _PATH_KEYS = {
     "node": ("data_dir", "runtime_dir"),
     "listen": ("tls_certificate", "tls_key"),
     "cluster": ("ca", "certificate", "key", "ca_key"),
+    "etcd": ("ca", "certificate", "key", "password_file"),
     "auth": ("initial_admin_password_file",),
     "s3": ("credentials", "cloudfront_key"),
 }
@@ -236,6 +237,7 @@ def check(config: Config) -> None:
     check_http(config)
     _check_networks("[outbound] allowed_networks", config.outbound.allowed_networks)
     check_cluster(config)
+    check_etcd(config)
     check_exposure(config)
 
 
@@ -308,6 +310,25 @@ def check_cluster(config: Config) -> None:
     ]
     if missing:
         raise ConfigError(f"[cluster] {', '.join(missing)}: expected a value because cluster.members is set")
+
+
+def check_etcd(config: Config) -> None:
+    """Validate `[etcd]`. Credentials need endpoints, so that a command cannot direct them to another host.
+
+    Raises:
+        ConfigError: the section is incomplete or inconsistent.
+    """
+    etcd = config.etcd
+    if bool(etcd.certificate) != bool(etcd.key):
+        raise ConfigError("[etcd] certificate and key: expected both or neither")
+    if bool(etcd.username) != bool(etcd.password_file):
+        raise ConfigError("[etcd] username and password_file: expected both or neither")
+    if not etcd.endpoints and (etcd.ca or etcd.certificate or etcd.username):
+        raise ConfigError("[etcd] endpoints: expected a value because credentials for etcd are set")
+    if (etcd.ca or etcd.certificate) and not all(each.startswith("https:") for each in etcd.endpoints):
+        raise ConfigError("[etcd] endpoints: expected https:// URLs because etcd.ca or etcd.certificate is set")
+    if not all(1 <= int(each.rpartition(":")[2]) <= 65535 for each in etcd.endpoints):
+        raise ConfigError("[etcd] endpoints: expected ports from 1 to 65535")
 
 
 def unreachable_listeners(config: Config) -> Iterator[tuple[str, str]]:

@@ -9,11 +9,12 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated, Literal
 
-import msgspec
 from msgspec import Meta
 
 from consensus.model.members import MAX_MEMBERS, JoinRole
 from node.config.addresses import MEMBER_ADDRESS, peer_api_addresses, raft_addresses
+from node.config.etcd import EtcdConfig
+from node.config.section import Section as Section  # noqa: PLC0414
 
 HostPort = Annotated[str, Meta(pattern=r"^(\[[0-9a-fA-F:]+\]|[0-9A-Za-z.-]+):[0-9]{1,5}\Z")]
 _MEMBER = rf"^[a-z0-9][a-z0-9.-]{{0,62}}={MEMBER_ADDRESS}\Z"
@@ -24,10 +25,6 @@ Positive = Annotated[int, Meta(ge=1)]
 Seconds = Annotated[float, Meta(gt=0, le=31_536_000)]
 MAX_SESSION_SECONDS = 90 * 86400
 MIN_PASSWORD_CHARACTERS, MAX_PASSWORD_CHARACTERS = 12, 1024
-
-
-class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """A section of the configuration file. A key that is not one of its fields is an error."""
 
 
 class NodeConfig(Section, frozen=True):
@@ -431,7 +428,7 @@ class WalConfig(Section, frozen=True):
 
 
 class ClusterConfig(Section, frozen=True):
-    """The Raft cluster that this node belongs to. Without members, the node runs standalone."""
+    """The cluster that this node belongs to. Without members, the node runs standalone."""
 
     id: Annotated[
         str,
@@ -572,6 +569,7 @@ class Config(Section, frozen=True):
     s3: S3Config = S3Config()
     wal: WalConfig = WalConfig()
     cluster: ClusterConfig = ClusterConfig()
+    etcd: EtcdConfig = EtcdConfig()
     supervisor: SupervisorConfig = SupervisorConfig()
     telemetry: TelemetryConfig = TelemetryConfig()
 

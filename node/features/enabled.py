@@ -17,6 +17,7 @@ from node.features.enrollment import FEATURE as ENROLLMENT
 from node.features.faults import FEATURE as FAULTS
 from node.features.gc import FEATURE as GC
 from node.features.history import FEATURE as HISTORY
+from node.features.migration import FEATURE as MIGRATION
 from node.features.promotion import FEATURE as PROMOTION
 from node.features.regions import FEATURE as REGIONS
 from node.features.replication import FEATURE as REPLICATION
@@ -42,6 +43,7 @@ FEATURES = (
     FAULTS,
     GC,
     HISTORY,
+    MIGRATION,
     PROMOTION,
     REGIONS,
     REPLICATION,

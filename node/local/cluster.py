@@ -36,6 +36,7 @@ from consensus.model.names import Region
 from consensus.state.view import ReadTxn, StateReader
 from consensus.system import atomic_file, clock
 from node.config.addresses import split_address
+from node.config.etcd import EtcdConfig
 from node.config.loader import ConfigError, load
 from node.runtime.alarm import read_alarm
 
@@ -367,10 +368,11 @@ class LocalCluster:
 
     data: Path
     regions: tuple[LocalRegion, ...]
+    etcd: tuple[str, ...] = ()  # The endpoints in the variable ETCD.
 
     @classmethod
     def from_environment(cls, environ: Mapping[str, str], add: str | None = None) -> LocalCluster:
-        """Build the cluster from the variables REGIONS, BASE_PORT and MERIDIAN_DATA.
+        """Build the cluster from the variables REGIONS, BASE_PORT, MERIDIAN_DATA and ETCD.
 
         The regions are those in `cluster.json`, followed by the new ones in REGIONS and by `add`.
 
@@ -396,7 +398,16 @@ class LocalCluster:
             raise LocalClusterError(f"BASE_PORT: expected a whole number of at most {max_port}, got {text!r}")
         directories = [RegionDirectory(data / str(region)) for region in regions]
         local_regions = tuple(LocalRegion(directory, i, int(text)) for i, directory in enumerate(directories, 1))
-        return cls(data, local_regions)
+        return cls(data, local_regions, _etcd_endpoints(environ.get("ETCD", "")))
+
+    def require_etcd(self) -> None:
+        """Raise LocalClusterError if ETCD is set, and none of its endpoints accepts a connection."""
+        for endpoint in self.etcd:
+            with contextlib.suppress(OSError, OverflowError):
+                socket.create_connection(split_address(endpoint.partition("://")[2]), PROBE_SECONDS).close()
+                return
+        if self.etcd:
+            raise LocalClusterError(f"ETCD: cannot connect to {', '.join(self.etcd)}. Start etcd first")
 
     def region(self, name: str) -> LocalRegion:
         """Return the region with the given name.
@@ -428,6 +439,14 @@ class LocalCluster:
     def directories(self) -> list[RegionDirectory]:
         """Return the directory of every region that was ever started here, even if REGIONS no longer lists it."""
         return [RegionDirectory(file.parent) for file in sorted(self.data.glob("*/meridian.pid"))]
+
+
+def _etcd_endpoints(text: str) -> tuple[str, ...]:
+    urls = [each.strip().rstrip("/") for each in text.split(",") if each.strip()]
+    try:
+        return msgspec.convert({"endpoints": urls}, EtcdConfig).endpoints
+    except msgspec.ValidationError as error:
+        raise LocalClusterError(f"ETCD: expected URLs of the form http://HOST:PORT, got {text!r}") from error
 
 
 def stop(directories: Sequence[RegionDirectory]) -> list[str]:

@@ -2,7 +2,7 @@
 
 `$MERIDIAN_DATA/cluster.json` records the regions and the cluster id, and `ca.crt` and `ca.key` in the same directory
 are the cluster's CA. Each region gets a certificate in `<region>/tls/` at its first start. Its processes read nothing
-outside `<region>/`. A single region runs as a standalone node, without a cluster id or a CA.
+outside `<region>/`. A single region without ETCD runs as a standalone node, with no cluster id or CA.
 
 No region has `cluster.bootstrap`, so a node never creates a cluster by itself. This module creates it in the data
 directory of the first region that is started, and only if no region has a log. All other nodes join.
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import json
 import shutil
 import subprocess
 import time
@@ -63,9 +64,11 @@ class LocalMembership:
             names = tuple(region.name for region in cluster.regions)
             if names[: len(old.regions)] != old.regions[: len(names)]:
                 raise LocalClusterError("another command has just added a region; try again")
-            if len(names) <= len(old.regions):
+            if len(names) <= len(old.regions) and (old.id or not cluster.etcd):
                 return cls(cluster, old.id)
-            record = ClusterRecord(names, old.id or (_create_ca(cluster) if len(names) > 1 else ""))
+            if not old.id:
+                cluster.require_etcd()
+            record = ClusterRecord(names, old.id or (_create_ca(cluster) if len(names) > 1 or cluster.etcd else ""))
             content = msgspec.json.format(msgspec.json.encode(record), indent=2) + b"\n"
             atomic_file.put(cluster.data / RECORD_FILE, content, mode=0o644)
             return cls(cluster, record.id)
@@ -116,7 +119,8 @@ class LocalMembership:
                 if voters := load(region.directory.config_file, {}).cluster.addresses:
                     listed = tuple(each for each in listed if each.member in voters)
         addresses = [f'"{other.member}={other.raft_address}"' for other in listed]
-        return f"""
+        etcd = f"\n[etcd]\nendpoints = {json.dumps(self.cluster.etcd)}\n" if self.cluster.etcd else ""
+        return f"""{etcd}
 [cluster]
 id = "{self.cluster_id}"
 members = [{", ".join(addresses)}]

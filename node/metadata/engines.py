@@ -1,4 +1,4 @@
-"""Opens the configured log engine: a local write-ahead log on a standalone node, or Raft in a cluster."""
+"""Opens the configured log engine: a local write-ahead log on a standalone node, or Raft or etcd in a cluster."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any
 from consensus.db import files
 from consensus.errors import LogUnavailable
 from consensus.log.standalone import StandaloneLog
-from consensus.model.members import Member, Membership
+from consensus.model.members import EtcdTarget, Member, Membership
 from consensus.state.cluster import stored_membership
-from consensus.system import atomic_file, clock
+from consensus.system import atomic_file, clock, entropy
 from consensus.transport.faults import LinkDelay, no_delay
 from node.config.addresses import reachable_address
 from node.config.schema import Config
@@ -30,7 +30,7 @@ from node.runtime.identity import NodeIdentity
 if TYPE_CHECKING:
     import grpc
 
-    from consensus.raft.engine import RaftLog
+    from consensus.cluster_log import ClusterLog
     from consensus.snapshots.sync import SnapshotSync
     from consensus.transport.grpc import DeferredHandlers, GrpcTransport, TlsCredentials
 
@@ -50,7 +50,7 @@ class MemberComponents:
     adds a service that other members can call on this node. `incarnation` identifies this run of the process.
     """
 
-    log: RaftLog
+    log: ClusterLog
     snapshot_sync: SnapshotSync
     transport: GrpcTransport
     incarnation: int
@@ -61,7 +61,7 @@ class MemberComponents:
 class LogEngine:
     """An open log, together with the cluster components if the node is a cluster member."""
 
-    log: StandaloneLog | RaftLog
+    log: StandaloneLog | ClusterLog
     member: MemberComponents | None = None
 
 
@@ -83,21 +83,21 @@ async def open_engine(
             engine.member.snapshot_sync.close()
 
 
-async def step_down(raft: StandaloneLog | RaftLog) -> None:
+async def step_down(cluster_log: StandaloneLog | ClusterLog) -> None:
     """Transfer leadership before a planned stop, so that the cluster does not wait for an election.
 
     This takes at most STEP_DOWN_TIMEOUT_SECONDS. If the transfer fails, the other members hold a normal election.
     """
-    if isinstance(raft, StandaloneLog) or not raft.status.is_leader:
+    if isinstance(cluster_log, StandaloneLog) or not cluster_log.status.is_leader:
         return
     transferred = False
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(STEP_DOWN_TIMEOUT_SECONDS):
-            transferred = await raft.transfer_leadership() and await _wait_until_not_leader(raft)
+            transferred = await cluster_log.transfer_leadership() and await _wait_until_not_leader(cluster_log)
     log.info("leader_stepped_down", extra={"transferred": transferred})
 
 
-async def transfer_leadership(raft: RaftLog, member: str) -> None:
+async def transfer_leadership(cluster_log: ClusterLog, member: str) -> None:
     """Make `member` the leader, regardless of which member leads now.
 
     Raises:
@@ -105,7 +105,7 @@ async def transfer_leadership(raft: RaftLog, member: str) -> None:
     """
     try:
         async with asyncio.timeout(TRANSFER_TIMEOUT_SECONDS):
-            await raft.move_leader(member)
+            await cluster_log.move_leader(member)
     except TimeoutError as error:
         reason = "it is unreachable or lagging, or the cluster has no quorum"
         raise LogUnavailable(
@@ -114,10 +114,10 @@ async def transfer_leadership(raft: RaftLog, member: str) -> None:
     log.info("leader_transferred", extra={"leader": member})
 
 
-async def _wait_until_not_leader(raft: RaftLog) -> bool:
+async def _wait_until_not_leader(cluster_log: ClusterLog) -> bool:
     """Wait until this node is no longer the leader, which shows that its successor got its messages."""
     # Polling is acceptable here: it happens only during a planned stop, and the caller sets a timeout.
-    while raft.status.is_leader:  # noqa: ASYNC110
+    while cluster_log.status.is_leader:  # noqa: ASYNC110
         await asyncio.sleep(_POLL_SECONDS)
     return True
 
@@ -131,6 +131,16 @@ def configured_member(config: Config, member_id: str) -> Member:
     """Return this node's description of itself, from its configuration."""
     name, cluster = config.node.name, config.cluster
     return Member(name, member_id, config.node.region, cluster.addresses[name], cluster.peer_api_addresses[name])
+
+
+def initial_etcd_target(config: Config) -> EtcdTarget | None:
+    """Return the etcd for a cluster that this node creates, or None if the cluster stays on the embedded Raft."""
+    etcd = config.etcd
+    return (
+        EtcdTarget(entropy.token_bytes(8).hex(), etcd.endpoints, etcd.prefix, is_initial=True)
+        if etcd.endpoints
+        else None
+    )
 
 
 def read_credentials(config: Config) -> TlsCredentials:
@@ -151,39 +161,41 @@ def watch_credentials(config: Config, current: TlsCredentials) -> Callable[[], T
 
 
 def _open_member(config: Config, identity: NodeIdentity, link_delay: LinkDelay) -> LogEngine:
-    from consensus.raft.engine import RaftLog
+    from consensus.cluster_log import ClusterLog, ClusterLogSettings
+    from consensus.etcd.client import EtcdAccess
     from consensus.raft.identity import RaftIdentity, load_identity
     from consensus.snapshots.sync import SnapshotSync  # Imported here so that standalone nodes do not load them.
     from consensus.transport.grpc import DeferredHandlers
 
-    handlers, stored = DeferredHandlers(), load_identity(config.data / "wal")
+    handlers, stored, etcd = DeferredHandlers(), load_identity(config.data / "wal"), config.etcd
     incarnation = next_incarnation(config.data / "incarnation")
     # A node that has set an earlier log aside knows that its cluster exists.
     bootstrap = "" if (config.data / PREVIOUS_DIRECTORY).exists() else config.cluster.bootstrap
     applied, membership = _read_state(config.data / "state")
     transport = _create_transport(config, identity, stored.id, handlers, incarnation, link_delay=link_delay)
     try:
-        raft = RaftLog.open(
+        member = configured_member(config, stored.id)
+        settings = ClusterLogSettings(
             config.data / "wal",
-            local_name=identity.member,
+            RaftIdentity(member, stored.is_static, config.cluster.role, bootstrap, initial_etcd_target(config)),
             peers=tuple(name for name in config.cluster.addresses if name != identity.member),
-            transport=transport,
-            applied=applied,
-            membership=membership,
-            identity=RaftIdentity(
-                configured_member(config, stored.id), stored.is_static, config.cluster.role, bootstrap
-            ),
             on_members=partial(_update_transport, config, transport),
+            etcd=EtcdAccess(
+                etcd.endpoints, etcd.ca, etcd.certificate, etcd.key, etcd.username, etcd.password_file, link_delay
+            ),
             segment_bytes=config.wal.segment_bytes,
         )
+        cluster_log = ClusterLog(settings, transport, applied, membership)
     except BaseException:
         transport.close()
         raise
     snapshots, free_bytes = config.data / "snapshots", config.storage.min_free_bytes
-    snapshot_sync = SnapshotSync.open(raft, snapshots, identity.cluster_id, transport.channel, free_bytes=free_bytes)
+    snapshot_sync = SnapshotSync.open(
+        cluster_log, snapshots, identity.cluster_id, transport.channel, free_bytes=free_bytes
+    )
     snapshot_sync.link_delay = link_delay
     handlers.add(snapshot_sync.service(transport.authenticator.authenticate).handler())
-    return LogEngine(raft, MemberComponents(raft, snapshot_sync, transport, incarnation, handlers.add))
+    return LogEngine(cluster_log, MemberComponents(cluster_log, snapshot_sync, transport, incarnation, handlers.add))
 
 
 def _create_transport(

@@ -25,7 +25,7 @@ from consensus.state.machine import StateMachine
 from consensus.system import clock, disk, entropy
 from consensus.system.directories import make_directory
 from node.config.schema import Config
-from node.metadata.engines import configured_member
+from node.metadata.engines import configured_member, initial_etcd_target
 from node.pki.credentials import MEMBER_FILE, TLS_DIRECTORY
 from node.runtime.alarm import ALARM_FILE
 from node.runtime.data_swap import swap_entries
@@ -55,7 +55,7 @@ def new_cluster(config: Config, identity: NodeIdentity) -> Iterator[tuple[Path, 
             founder = replace(configured_member(config, load_identity(staging / "wal").id), voter=True)
             had_peers = bool(identity.member) and state.applied > 1
             old = state.membership() or _unrecorded_membership(identity, config.cluster.addresses if had_peers else ())
-            membership = _first_membership(old, founder, identity)
+            membership = replace(_first_membership(old, founder, identity), etcd=initial_etcd_target(config))
             if not identity.member:
                 replace(identity, member=config.node.name).store(staging)
             yield staging, state

@@ -169,7 +169,7 @@ async def _serve_replica(spec: ProcessSpec, status_writer: LeaseStatusWriter | N
         run_lease_service(spec, status_writer, replica, engine) as leases,
     ):
         service = MetadataService(replica, leases)
-        report = (lambda: lease_report(leases.report)) if leases else None
+        report = (lambda: lease_report(leases.report, replica.status.problem)) if leases else None
         transfer_leadership = partial(engines.transfer_leadership, engine.member.log) if engine.member else None
         change_membership = engine.member.log.change_membership if engine.member else None
         server = serve_metadata(service, spec.metadata_socket, report, transfer_leadership, change_membership)

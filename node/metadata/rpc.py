@@ -56,8 +56,8 @@ class MetadataStatus:
 
     `applied` is the last applied log index, `commit` the last committed index, and `first` the first index that has not
     been compacted. `leader` is the leader of `term`, or None while it is unknown. `caught_up` is true if the server has
-    recently confirmed that it has applied every write acknowledged by any node. `joining` is as in `LogStatus`.
-    `unhealthy` is the reason why DNS should not send clients to this node, or "".
+    recently confirmed that it has applied every write acknowledged by any node. `joining` and `problem` are as in
+    `LogStatus`. `unhealthy` is the reason why DNS should not send clients to this node, or "".
     """
 
     pid: int
@@ -69,6 +69,7 @@ class MetadataStatus:
     caught_up: bool
     joining: str = ""
     unhealthy: str = ""
+    problem: str = ""
 
 
 class MetadataBackend(Protocol):
@@ -180,6 +181,7 @@ class _Dispatcher:
             leader=log_status.leader,
             caught_up=self._backend.caught_up,
             joining=log_status.joining,
+            problem=log_status.problem,
             unhealthy=self._backend.check_health(),
         )
         return astuple(status)

@@ -27,7 +27,6 @@ STARTUP_GRACE_SECONDS = 5.0  # Time allowed for the first connections to the oth
 DISCONNECT_GRACE_SECONDS = 0.3  # A connection that is restored within this time does not count as lost.
 
 _POLL_SECONDS = 0.1
-_NO_QUORUM_MESSAGE = "no quorum: a majority of the members cannot be reached"
 
 
 class QuorumGuard:
@@ -36,12 +35,13 @@ class QuorumGuard:
     Without a quorum a write cannot commit, so it is rejected instead of left to time out. If there is a quorum and only
     the leader is missing, the write waits for the election to finish.
 
-    `has_quorum` returns whether a majority is reachable now. `watch` must be running. Use an instance from one event
-    loop only.
+    `has_quorum` returns whether a majority is reachable now, and `problem` the engine's own reason if it is not.
+    `watch` must be running. Use an instance from one event loop only.
     """
 
-    def __init__(self, has_quorum: Callable[[], bool]) -> None:
+    def __init__(self, has_quorum: Callable[[], bool], problem: Callable[[], str] = lambda: "") -> None:
         self._has_quorum = has_quorum
+        self._problem = problem
         self._lost_at = clock.monotonic() + STARTUP_GRACE_SECONDS
         self._timeouts: set[asyncio.Timeout] = set()
 
@@ -55,7 +55,7 @@ class QuorumGuard:
         """
         self._refresh()
         if self._is_lost:
-            raise LogPartitioned(_NO_QUORUM_MESSAGE)
+            raise self._error()
         timeout = asyncio.timeout(None)
         self._timeouts.add(timeout)
         try:
@@ -64,7 +64,7 @@ class QuorumGuard:
         except TimeoutError as error:
             if not timeout.expired():
                 raise
-            raise LogPartitioned(_NO_QUORUM_MESSAGE) from error
+            raise self._error() from error
         finally:
             self._timeouts.discard(timeout)
 
@@ -76,6 +76,9 @@ class QuorumGuard:
                 if timeout.when() is None and not timeout.expired():
                     timeout.reschedule(0.0)
             await asyncio.sleep(_POLL_SECONDS)
+
+    def _error(self) -> LogPartitioned:
+        return LogPartitioned(f"no quorum: {self._problem() or 'a majority of the members cannot be reached'}")
 
     def _refresh(self) -> None:
         if self._has_quorum():
@@ -133,7 +136,7 @@ class MetadataService:
     ) -> None:
         self._replica = replica
         self._stability = stability
-        self._quorum = QuorumGuard(lambda: replica.status.quorum)
+        self._quorum = QuorumGuard(lambda: replica.status.quorum, lambda: replica.status.problem)
         self._sync_seconds = sync_seconds
         self._metrics = metrics.metrics()
         self._coalescer = Coalescer(self._sync_once, max_concurrent=_MAX_CONCURRENT_SYNCS)

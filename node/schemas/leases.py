@@ -73,6 +73,7 @@ class LeaseReport(msgspec.Struct, frozen=True, kw_only=True):
         draining: Whether the node is shutting down.
         leadership: The leader's own status. Null unless this node is the leader.
         transitions: The latest transitions that the node has seen, oldest first. Releases before 0.6 send none.
+        log_problem: The reason why the node cannot use etcd or reach the leader, in a cluster that uses etcd.
     """
 
     leader: str | None
@@ -86,9 +87,10 @@ class LeaseReport(msgspec.Struct, frozen=True, kw_only=True):
     draining: bool
     leadership: LeadershipReport | None
     transitions: tuple[Transition, ...] = ()
+    log_problem: str = ""
 
 
-def lease_report(report: LeaseServiceReport) -> LeaseReport:
+def lease_report(report: LeaseServiceReport, log_problem: str = "") -> LeaseReport:
     """Convert the lease service's report to its JSON form, with times relative to `report.now`."""
     status, now = report.lease_status, report.now
     remaining = max(0.0, status.lease_until - now)
@@ -106,6 +108,7 @@ def lease_report(report: LeaseServiceReport) -> LeaseReport:
         draining=status.draining,
         leadership=_leadership_report(report),
         transitions=report.transitions,
+        log_problem=log_problem,
     )
 
 

@@ -58,7 +58,7 @@ _GRPC_ENVIRONMENT = {"GRPC_ENABLE_FORK_SUPPORT": "0", "GRPC_VERBOSITY": "NONE"}
 _AUXILIARY_MODULES = {"maintenance": "node.maintenance.process", "replicator": "node.replicator.process"}
 MODULES = ("node.metadata.process", "node.gateway.process", "node.maintenance.process")
 MEMBER_MODULES = (
-    "consensus.raft.engine",
+    "consensus.cluster_log",
     "consensus.snapshots.sync",
     "consensus.transport.grpc",
     "node.gateway.cluster_wiring",

@@ -11,6 +11,7 @@ _COMMANDS = {
     "certificates": "ca cert init rotate-ca",
     "divergence": "check salvage",
     "members": "demote move-leader promote update version",
+    "migration": "migrate",
     "recovery": "clear-alarm recover rejoin",
     "status": "status",
     "setup": "create join replace token",

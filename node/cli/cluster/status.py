@@ -60,6 +60,7 @@ def status(client: ApiClient, as_json: bool) -> None:
         click.echo(f"{result.reported_by} has been removed from the cluster: run this command on a current member")
     else:
         name = f"cluster {result.cluster_id}" if result.cluster_id else "standalone node"
+        name += " on etcd" if result.engine == "etcd" else ""
         click.echo(f"{name}, cluster version {result.cluster_version}, as seen from {result.reported_by}\n")
         show_table(_COLUMNS, [*map(_row, result.members)])
         click.echo("\n".join(["", *_summary_lines(result), _blob_line(blobs)]))
@@ -97,6 +98,10 @@ def _summary_lines(result: ClusterStatus) -> Iterator[str]:
     for member in result.members:
         if member.alarm or member.reason:
             yield f"{member.member}: {member.alarm or member.reason}"
+    if result.engine_problem and all(member.reason != result.engine_problem for member in result.members):
+        yield f"{result.reported_by}: {result.engine_problem}"
+    if result.engine == "migrating":
+        yield "a migration to etcd is in progress: see `meridian cluster migrate --status`"
     for region in result.drained_regions:
         yield f"region {region} is drained: end that with `meridian region undrain {region}`"
     up = {member.member for member in result.members if member.up}
@@ -112,6 +117,8 @@ def _summary_lines(result: ClusterStatus) -> Iterator[str]:
     count = f"voters up: {sum(member.up for member in voters)} of {len(voters)}"
     failures = result.tolerated_failures
     yield f"{count}. The cluster can tolerate {failures} more voter failure{'' if failures == 1 else 's'}"
+    if result.engine == "etcd":
+        yield "writes also need a quorum of etcd, which is not counted here"
     critical = [region for region, survives in result.survives_region_loss.items() if not survives]
     if critical:
         yield f"writes stop if any of these regions is lost: {', '.join(critical)}"

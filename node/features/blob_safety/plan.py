@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from consensus.model.globs import matches
-from consensus.model.members import MEMBERSHIP_VERSION
+from consensus.model.members import MEMBERSHIP_VERSION, Membership
 from consensus.model.names import Digest
 from consensus.model.policy import MAX_REGIONS, MAX_RULES, ReplicationPolicy, Repositories
 from consensus.model.spec import ResourceSpec
@@ -134,13 +134,14 @@ class Layout:
         holders = (each._replace(leaving=each.leaving or each.name == name) for each in self.holders)
         return replace(self, holders=tuple(holders))
 
-    def removal_refusal(self, name: str, voters: Collection[str], blobs: Iterable[Blob]) -> str:
+    def removal_refusal(self, name: str, membership: Membership, blobs: Iterable[Blob]) -> str:
         """Return why a leaving member cannot be removed, or "" if it can. `blobs` are those that depend on it."""
         (member,) = (each for each in self.holders if each.name == name)
+        voters = {each.name for each in membership.voters}
         remaining = [each for each in self.holders if each.name in voters and each != member]
         if not remaining:
             return "it is the only voter. Promote another member first"
-        if 2 * sum(each.reachable for each in remaining) <= len(remaining):
+        if sum(each.reachable for each in remaining) < membership.needed_voters(len(remaining)):
             names = ", ".join(each.name for each in remaining if not each.reachable)
             return f"the other voters would have no quorum without {names}, which cannot be reached"
         advice = "Start it, or declare it lost with --force"

@@ -195,7 +195,6 @@ async def _progress(read: BackgroundReader, membership: Membership, layout: Layo
         if layout.depends_on(name, group.stores):
             blobs, size_bytes = blobs + group.blobs, size_bytes + group.size_bytes
             sample += group.ids[: MAX_DIGESTS - len(sample)] if len(sample) < MAX_DIGESTS else []
-    voters = [each.name for each in membership.voters]
-    blocked = await read(lambda txn: layout.removal_refusal(name, voters, load_blobs(txn, sample)))
+    blocked = await read(lambda txn: layout.removal_refusal(name, membership, load_blobs(txn, sample)))
     is_leaving = require_member(membership, name).leaving
     return Removal(name, leaving=is_leaving, remaining_blobs=blobs, remaining_bytes=size_bytes, blocked=blocked)

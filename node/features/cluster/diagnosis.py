@@ -120,7 +120,10 @@ def check_cluster(status: ClusterStatus, now_ms: int) -> Iterator[Finding]:
     if status.removed:  # The other members refuse its connections, which says nothing about the cluster.
         yield from (alarm_finding(row.member, row.alarm) for row in status.members if row.member == status.reported_by)
         return
-    if not status.has_quorum:
+    if status.engine_problem:
+        fix = "Check etcd and the [etcd] section of the configuration: see docs/how-to/run-on-etcd.md."
+        yield Finding("error", "etcd", f"{status.reported_by}: {status.engine_problem}", fix)
+    elif not status.has_quorum:
         fix = "Start or reconnect the voters that are down. If they are lost for good, use `meridian cluster recover`."
         yield Finding("error", "quorum", "the cluster has no quorum, so it accepts no writes", fix)
     for warning in status.warnings:

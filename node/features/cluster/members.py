@@ -90,6 +90,8 @@ def require_member(membership: Membership, name: str) -> Member:
 def voter_warnings(membership: Membership) -> list[str]:
     """Return the ways in which the number or the placement of the voters is risky."""
     regions, warnings = [each.region for each in membership.voters], []
+    if membership.needed_voters(3) == 1:  # Any one voter is enough, so their number and placement hardly matter.
+        return ["the cluster has only one voter, so its failure interrupts all writes"] if len(regions) == 1 else []
     if len(regions) < 3:  # noqa: PLR2004
         warnings.append("the cluster has fewer than 3 voters, so the failure of one voter stops all writes")
     elif len(regions) % 2 == 0:

@@ -15,7 +15,7 @@ from typing import Literal
 from msgspec.structs import replace
 
 from consensus.errors import LogUnavailable, StateRejected
-from consensus.model.members import Member
+from consensus.model.members import EngineName, Member
 from consensus.state.view import ReadTxn
 from node.access import ALL_REPOSITORIES, Action
 from node.cluster import calls
@@ -92,6 +92,8 @@ class ClusterStatus(Schema, frozen=True):
         links: The connections that the responding members have just tried.
         removed: Whether `reported_by` has been removed from the cluster. The other fields are then out of date.
         needs_administrator: Whether `reported_by` has authentication, and no account has the permission manage.
+        engine: What orders the log. With etcd, the two fields on failures do not cover the members of etcd.
+        engine_problem: The reason why `reported_by` cannot use etcd or the leader.
     """
 
     cluster_id: str
@@ -106,6 +108,8 @@ class ClusterStatus(Schema, frozen=True):
     removed: bool = False
     needs_administrator: bool = False
     drained_regions: tuple[str, ...] = ()
+    engine: EngineName = "raft"
+    engine_problem: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +162,7 @@ class Replies:
 async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus:
     """Query every member, and report how many failures the cluster can tolerate. This works without a quorum."""
     config, cluster, membership = services.config, services.cluster, services.members.membership
-    versions, leases, others, own, (is_confirmed, joining) = await asyncio.gather(
+    versions, leases, others, own, (is_confirmed, joining, problem) = await asyncio.gather(
         cluster.call_all(upgrade.version, NoArguments()),
         cluster.call_all(calls.leases, NoArguments()),
         cluster.call_others(inspect, NoArguments()),
@@ -181,15 +185,17 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
     if joining:
         rows = [replace(row, role="joining", reason=joining) if row.member == own.member else row for row in rows]
     is_led_by_another = any(each.leader == name != own.member for name, each in replies.items())
-    has_quorum = is_confirmed or (is_led_by_another and spare_voters(rows) >= 0)
+    voters = sum(row.voter for row in rows)
+    needed = membership.needed_voters(voters) if membership else voters // 2 + 1
+    has_quorum = is_confirmed or (is_led_by_another and spare_voters(rows, needed) >= 0)
     return ClusterStatus(
         cluster_id=membership.cluster_id if membership else config.cluster.id,
         cluster_version=services.state.read(lambda txn: txn.cluster_version),
         reported_by=own.member,
         has_quorum=has_quorum,
-        tolerated_failures=max(spare_voters(rows), 0) if has_quorum else 0,
+        tolerated_failures=max(spare_voters(rows, needed), 0) if has_quorum else 0,
         survives_region_loss={
-            region: has_quorum and spare_voters(rows, without=region) >= 0
+            region: has_quorum and spare_voters(rows, needed, without=region) >= 0
             for region in sorted({row.region for row in rows if row.region})
         },
         members=tuple(rows),
@@ -198,6 +204,8 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
         removed=(alarm := read_alarm(config.data)) is not None and alarm.kind == "removed",
         needs_administrator=is_confirmed and config.auth.mode != "none" and not await _has_administrator(services),
         drained_regions=tuple(sorted(services.state.read(active_drains))),
+        engine=membership.engine if membership else "raft",
+        engine_problem=problem,
     )
 
 
@@ -210,21 +218,21 @@ async def _has_administrator(services: Services) -> bool:
     return await services.local.read(check)
 
 
-async def _confirm_quorum(services: Services) -> tuple[bool, str]:
-    """Return whether a quorum has just confirmed this node's state, and what the node waits for if it is joining."""
-    joining = ""
+async def _confirm_quorum(services: Services) -> tuple[bool, str, str]:
+    """Return whether a quorum has just confirmed this node's state, and `joining` and `problem` of its log."""
+    joining = problem = ""
     with suppress(LogUnavailable, TimeoutError):
         async with asyncio.timeout(PROBE_SECONDS):
-            joining = (await services.metadata.status()).joining
+            status = await services.metadata.status()
+            joining, problem = status.joining, status.problem
             await services.metadata.sync()
-            return True, joining
-    return False, joining
+            return True, joining, problem
+    return False, joining, problem
 
 
-def spare_voters(rows: Sequence[MemberRow], *, without: str | None = None) -> int:
-    """Return by how many the voters that are up, outside the region `without`, exceed a majority. May be negative."""
-    voters = [row for row in rows if row.voter]
-    return sum(row.up and row.region != without for row in voters) - (len(voters) // 2 + 1)
+def spare_voters(rows: Sequence[MemberRow], needed: int, *, without: str | None = None) -> int:
+    """Return by how many the voters that are up, outside the region `without`, exceed `needed`. May be negative."""
+    return sum(row.voter and row.up and row.region != without for row in rows) - needed
 
 
 def member_row(
@@ -234,6 +242,7 @@ def member_row(
     name, version, inspection = replies.version.member, replies.version, replies.inspection
     report = replies.leases.leases if isinstance(replies.leases, MemberLeases) else None
     is_up, reason = replies.leader is not None, replies.leases.reason or "it is not in contact with a leader"
+    reason = (report.log_problem if report else "") or reason
     if isinstance(replies.leases, UnreachableMember):  # It may still be voting, if only its peer API is unreachable.
         probes = [link for link in links if link.target == name and link.port == "raft"]
         is_up = any(not link.problem for link in probes)

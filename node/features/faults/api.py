@@ -132,7 +132,8 @@ def _refusal(services: Services, request: FaultRequest, members: Sequence[str], 
     voters = [each.name for each in membership.voters] if (membership := services.members.membership) else []
     drains = services.state.read(active_drains)  # A drained member may be stopped at any time.
     staying = {name for name, each in states.items() if each.up and each.region not in (request.region, *drains)}
-    if {"isolate", "delay"} & {*request.faults} and 2 * (remaining := len(staying & {*voters})) <= len(voters):
+    needed = membership.needed_voters(len(voters)) if membership else 1
+    if {"isolate", "delay"} & {*request.faults} and (remaining := len(staying & {*voters})) < needed:
         return (
             f"the cluster would lose its quorum, because only {remaining} of {len(voters)} voters are up in other "
             "regions that are not drained"

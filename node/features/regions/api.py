@@ -157,6 +157,7 @@ async def get_drain(services: Services, request: RegionRequest) -> DrainStatus:
         drained_seconds=(clock.wall_ms() - drains[region].since_ms) / 1000,
         members=reports,
         voters=[each.name for each in membership.voters],
+        needed_voters=membership.needed_voters(len(membership.voters)),
         leader=leader,
         blobs=blobs,
         stuck_blob=stuck_blob,

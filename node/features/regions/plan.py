@@ -49,6 +49,7 @@ class DrainProgress:
     drained_seconds: float
     members: Sequence[MemberHealth]
     voters: Collection[str]
+    needed_voters: int
     leader: str | None
     blobs: int = 0
     stuck_blob: str = ""
@@ -62,7 +63,7 @@ class DrainProgress:
             yield f"the leadership to move away from {self.leader}"
         others = (each for each in self.members if each.region not in self.drained)
         up = sum(each.caught_up and each.member in self.voters for each in others)
-        if up < (needed := len(self.voters) // 2 + 1):
+        if up < (needed := self.needed_voters):
             yield (
                 f"a quorum without {self.region}: it takes {needed} running voters in regions that are not drained, "
                 f"and the cluster has {up}. Start or promote a member, or undrain another region"

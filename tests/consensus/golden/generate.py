@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from chaos.harness.images import CONFIG, LAYER, build_index, build_manifest, descriptor, descriptor_of
 from consensus.log.port import Entry
 from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST, parse_manifest
-from consensus.model.members import Member, Membership, TermStart
+from consensus.model.members import EtcdTarget, Member, Membership, TermStart
 from consensus.model.names import RepositoryName, StoreId, Tag
 from consensus.model.parts import PART_DIGEST_BYTES, part_count
 from consensus.model.policy import POLICY_KINDS
@@ -165,6 +165,9 @@ def _write_members(log: LogWriter) -> None:
     second = first.with_member(replace(learner, lease=False, leaving=True, moved=True))
     for membership in (first, second, second.without("us-1", replaced=True, revoke_ms=log.now_ms)):
         log.change_members(membership)
+    target = EtcdTarget("e" * 16, ("https://192.0.2.9:2379",), "/meridian", hold=True, is_initial=True)
+    log.change_members(replace(second, etcd=target))
+    log.change_members(replace(second, etcd=replace(target, index=len(log.log) + 1, term=1)))
 
 
 def _write_images(log: LogWriter) -> None:

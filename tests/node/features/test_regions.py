@@ -29,7 +29,13 @@ US, AP = (MemberHealth(f"{name}-1", name, address="host:1", caught_up=True) for 
 EU = changed(US, member="eu-1", region="eu", reason="drained", idle_seconds=9)
 PERMANENT, SHORT, LONG = Drain("id", 1), Drain("id", 2, 100), Drain("id", 3, 200)
 SAFE = DrainProgress(
-    region="eu", drained={"eu"}, drained_seconds=9, members=(EU, US, AP), voters=("eu-1", "us-1", "ap-1"), leader="us-1"
+    region="eu",
+    drained={"eu"},
+    drained_seconds=9,
+    members=(EU, US, AP),
+    voters=("eu-1", "us-1", "ap-1"),
+    leader="us-1",
+    needed_voters=2,
 )
 
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from consensus.cluster_log import ClusterLog
 from consensus.errors import StateRejected
 from consensus.log.standalone import StandaloneLog
-from consensus.raft.engine import RaftLog
 from consensus.state.machine import StateMachine
 from node.config.schema import ClusterConfig, Config, ListenConfig, NodeConfig
 from node.metadata import engines
@@ -50,11 +50,11 @@ async def test_node_without_members_opens_a_standalone_log(tmp_path: Path) -> No
         await engines.step_down(engine.log)
 
 
-async def test_cluster_member_opens_a_raft_log(tmp_path: Path) -> None:
+async def test_cluster_member_opens_a_cluster_log(tmp_path: Path) -> None:
     config = member_config(tmp_path)
     for _ in range(2):
         async with engines.open_engine(config, NodeIdentity.from_config(config)) as engine:
-            assert isinstance(engine.log, RaftLog)
+            assert isinstance(engine.log, ClusterLog)
 
 
 async def test_member_without_reachable_peers_shuts_down(tmp_path: Path) -> None:

@@ -6,13 +6,14 @@ from dataclasses import replace
 
 import pytest
 
+from consensus.model.members import Member, Membership
 from consensus.model.names import Digest
 from consensus.model.policy import DurabilityRule, ReplicationPolicy, ReplicationRule, ResidencyRule
 from node.features.blob_safety.plan import Blob, CopyRule, Holder, Layout
 
 EU, US, AP = (Holder(f"{region}-1", region, region) for region in ("eu", "us", "ap"))
 THREE = Layout((EU, US, AP), former={"old": "sa-1"})
-VOTERS = ("eu-1", "us-1", "ap-1")
+VOTERS = Membership("c", 1, tuple(Member(name, name, voter=True) for name in ("eu-1", "us-1", "ap-1")))
 ALL = ("**",)
 
 

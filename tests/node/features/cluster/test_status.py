@@ -88,7 +88,7 @@ def test_only_voters_that_are_up_count_towards_the_quorum() -> None:
         ("sa", False, True),
     ]
     rows = [MemberRow(member="", region=region, role="voter", voter=voter, up=up) for region, voter, up in layout]
-    assert [spare_voters(rows, without=region) for region in (None, "eu", "us", "ap", "sa")] == [1, -1, 0, 0, 1]
+    assert [spare_voters(rows, 3, without=region) for region in (None, "eu", "us", "ap", "sa")] == [1, -1, 0, 0, 1]
 
 
 async def test_standalone_node_reports_itself(tmp_path: Path) -> None:

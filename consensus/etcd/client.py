@@ -1,0 +1,238 @@
+"""A connection to one member of an etcd cluster (v3 gRPC API, etcd 3.4 and later)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import grpc
+import grpc.aio
+
+from consensus.errors import LogCompacted, LogFull, LogUnavailable
+from consensus.etcd import api_pb2 as api
+from consensus.transport.faults import CUT, LinkDelay, no_delay
+
+CALL_SECONDS = 5.0
+
+_EOF = grpc.aio.EOF  # type: ignore[attr-defined]  # The type stubs lack it.
+_OPTIONS = [
+    ("grpc.max_receive_message_length", 64 * 1024 * 1024),
+    ("grpc.use_local_subchannel_pool", 1),  # Otherwise a new connection inherits the back-off of an earlier one.
+    ("grpc.enable_retries", 0),
+    ("grpc.enable_http_proxy", 0),
+    ("grpc.service_config_disable_resolution", 1),
+]
+_FULL = (
+    "etcd has reached its space quota and accepts no writes. Compact and defragment etcd, or raise "
+    "--quota-backend-bytes, and then run `etcdctl alarm disarm`"
+)
+_DENIED = {grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.INVALID_ARGUMENT}
+
+
+@dataclass(frozen=True, slots=True)
+class EtcdAccess:
+    """This node's way to etcd. The files are read for each connection, so they can be replaced at any time.
+
+    Attributes:
+        endpoints: URLs of the form `http[s]://host:port`, in order of preference.
+        ca, certificate, key: The paths of PEM files, or "".
+        link_delay: The fault that a drill has injected. etcd counts as a member with an empty name.
+    """
+
+    endpoints: tuple[str, ...] = ()
+    ca: str = ""
+    certificate: str = ""
+    key: str = ""
+    username: str = ""
+    password_file: str = ""
+    link_delay: LinkDelay = no_delay
+
+
+class EtcdConnection:
+    """A gRPC channel to one endpoint. Use it on one event loop, and call `open` first.
+
+    Every method raises LogUnavailable if the call fails, in which case a transaction may still be applied, and LogFull
+    if etcd is out of space.
+    """
+
+    def __init__(self, access: EtcdAccess, endpoint: str) -> None:
+        self.endpoint = endpoint
+        self._access = access
+        self._channel: grpc.aio.Channel | None = None
+        self._metadata: tuple[tuple[str, str], ...] = (("hasleader", "true"),)  # A member without a leader refuses.
+
+    async def open(self, seconds: float = CALL_SECONDS) -> None:
+        """Read the credentials, and log in if there is a user name and etcd has authentication turned on."""
+        access, (scheme, _, address) = self._access, self.endpoint.partition("://")
+        try:
+            paths = access.ca, access.key, access.certificate, access.password_file
+            ca, key, certificate, password = await asyncio.to_thread(_read_files, paths)
+        except OSError as error:
+            raise LogUnavailable(f"cannot read the etcd credentials in {error.filename}: {error.strerror}") from error
+        if scheme == "https":
+            self._channel = grpc.aio.secure_channel(
+                address, grpc.ssl_channel_credentials(ca, key, certificate), _OPTIONS
+            )
+        else:
+            self._channel = grpc.aio.insecure_channel(address, _OPTIONS)
+        if access.username:
+            first_line = (password or b"").decode(errors="replace").partition("\n")[0].rstrip("\r")
+            request = api.AuthenticateRequest(name=access.username, password=first_line)
+            try:
+                reply = await self._call("Auth/Authenticate", request, api.AuthenticateResponse, seconds)
+                self._metadata += (("token", reply.token),)
+            except LogUnavailable as error:
+                if "authentication is not enabled" not in str(error):
+                    raise
+
+    async def close(self) -> None:
+        """Close the channel. Calls in progress fail."""
+        channel, self._channel = self._channel, None
+        if channel:
+            await channel.close(None)
+
+    async def write(self, conditions: Sequence[api.Compare], operations: Sequence[api.RequestOp]) -> bool:
+        """Run the operations atomically if all conditions hold, and return whether they did.
+
+        A transaction that fails with LogFull has been applied if it is the one that exceeded the quota.
+        """
+        request = api.TxnRequest(compare=conditions, success=operations)
+        return bool((await self._call("KV/Txn", request, api.TxnResponse)).succeeded)
+
+    async def read(
+        self, ranges: Sequence[api.RangeRequest], *, unused_key: bytes = b"", seconds: float = CALL_SECONDS
+    ) -> tuple[int, list[api.RangeResponse]]:
+        """Read several ranges at one revision, and return that revision and the results.
+
+        With `unused_key`, the read goes through etcd's own log, because the request names a deletion of that key. This
+        creates no revision. An ordinary read can be stale after a pause of etcd's leader before etcd 3.4.42, 3.5.28
+        and 3.6.9.
+        """
+        deletion = api.DeleteRangeRequest(key=unused_key)
+        request = api.TxnRequest(success=[api.RequestOp(range=each) for each in ranges])
+        request.failure.extend([api.RequestOp(delete=deletion)] if unused_key else [])
+        try:
+            reply = await self._call("KV/Txn", request, api.TxnResponse, seconds)
+        except LogFull:  # etcd 3.4 then refuses all transactions, but not single deletions and reads.
+            if unused_key:
+                await self._call("KV/DeleteRange", deletion, api.DeleteRangeResponse, seconds)
+            revision = (await self.get(ranges[0], seconds)).header.revision
+            for each in ranges:
+                each.revision = revision
+            return revision, await asyncio.gather(*(self.get(each, seconds) for each in ranges))
+        return reply.header.revision, [each.range for each in reply.responses]
+
+    async def get(self, request: api.RangeRequest, seconds: float = CALL_SECONDS) -> api.RangeResponse:
+        """Read one range."""
+        reply: api.RangeResponse = await self._call("KV/Range", request, api.RangeResponse, seconds)
+        return reply
+
+    async def watch(self, start: bytes, end: bytes, revision: int) -> AsyncGenerator[list[api.Event]]:
+        """Yield the changes to the keys in [start, end) from `revision` on. Each list ends with a whole revision.
+
+        Raises:
+            LogCompacted: etcd has compacted some of these revisions.
+        """
+        create = api.WatchCreateRequest(key=start, range_end=end, start_revision=revision, fragment=True)
+        events: list[api.Event] = []
+        with self._stream("Watch/Watch", api.WatchResponse, None) as call:
+            await call.write(api.WatchRequest(create=create))
+            while (reply := await call.read()) is not _EOF:
+                if reply.compact_revision:
+                    raise LogCompacted(f"etcd has compacted its revisions below {reply.compact_revision}")
+                if reply.canceled:
+                    raise LogUnavailable(f"etcd at {self.endpoint} refused the watch: {reply.cancel_reason}")
+                events += reply.events
+                if events and not reply.fragment:
+                    yield events
+                    events = []
+        raise LogUnavailable(f"etcd at {self.endpoint} ended the watch")
+
+    async def grant_lease(self, ttl_seconds: int) -> int:
+        """Create an etcd lease and return its id."""
+        return int((await self._call("Lease/LeaseGrant", api.LeaseGrantRequest(ttl=ttl_seconds), api.LeaseResponse)).id)
+
+    async def renew_lease(self, lease: int, seconds: float) -> None:
+        """Renew an etcd lease. This has no effect if the lease has expired."""
+        with self._stream("Lease/LeaseKeepAlive", api.LeaseResponse, seconds) as call:
+            await call.write(api.LeaseKeepAliveRequest(id=lease))
+            await call.done_writing()
+            while await call.read() is not _EOF:
+                pass
+
+    async def _call(self, method: str, request: Any, reply_type: Any, seconds: float = CALL_SECONDS) -> Any:
+        if (delay := self._access.link_delay("")) and delay != CUT:
+            await asyncio.sleep(delay)
+        with self._translate_errors() as channel:
+            call = channel.unary_unary(f"/etcdserverpb.{method}", _serialize, reply_type.FromString)
+            return await call(request, timeout=seconds, metadata=self._metadata)
+
+    @contextmanager
+    def _stream(self, method: str, reply_type: Any, seconds: float | None) -> Iterator[Any]:
+        with self._translate_errors() as channel:
+            start = channel.stream_stream(f"/etcdserverpb.{method}", _serialize, reply_type.FromString)
+            call = start(timeout=seconds, metadata=self._metadata)
+            try:
+                yield call
+            except asyncio.InvalidStateError as error:  # gRPC raises this for a write to a call that has failed.
+                raise LogUnavailable(f"etcd at {self.endpoint} closed the stream") from error
+            finally:
+                call.cancel()
+
+    @contextmanager
+    def _translate_errors(self) -> Iterator[Any]:
+        closed = f"the connection to etcd at {self.endpoint} was closed"
+        if self._access.link_delay("") == CUT:
+            raise LogUnavailable("this member is isolated by a drill")
+        if self._channel is None:
+            raise LogUnavailable(closed)
+        try:
+            yield self._channel
+        except grpc.aio.AioRpcError as error:
+            details = (error.details() or "").rpartition("last error: ")[2].removeprefix("etcdserver: ")
+            if "database space exceeded" in details:
+                raise LogFull(_FULL) from error
+            outcome = "refused the request" if error.code() in _DENIED else "is unavailable"
+            raise LogUnavailable(f"etcd at {self.endpoint} {outcome}: {details}") from error
+        except asyncio.CancelledError:
+            if (task := asyncio.current_task()) and task.cancelling():
+                raise
+            raise LogUnavailable(closed) from None  # gRPC cancels the calls of a channel that is closed.
+
+
+def put(key: bytes, value: bytes = b"", lease: int = 0) -> api.RequestOp:
+    """Return the operation that sets a key."""
+    return api.RequestOp(put=api.PutRequest(key=key, value=value, lease=lease))
+
+
+def delete(start: bytes, end: bytes = b"") -> api.RequestOp:
+    """Return the operation that deletes a key, or the keys in [start, end)."""
+    return api.RequestOp(delete=api.DeleteRangeRequest(key=start, range_end=end))
+
+
+def changed_at(key: bytes, revision: int) -> api.Compare:
+    """Return the condition that a key was last changed at `revision`. The revision of a missing key is 0."""
+    return api.Compare(key=key, target=api.Compare.MOD, result=api.Compare.EQUAL, mod_revision=revision)
+
+
+def exists(key: bytes) -> api.Compare:
+    """Return the condition that a key exists."""
+    return api.Compare(key=key, target=api.Compare.MOD, result=api.Compare.GREATER, mod_revision=0)
+
+
+def unchanged_after(start: bytes, end: bytes, revision: int) -> api.Compare:
+    """Return the condition that no key in [start, end) was changed after `revision`."""
+    less = api.Compare.LESS
+    return api.Compare(key=start, range_end=end, target=api.Compare.MOD, result=less, mod_revision=revision + 1)
+
+
+def _serialize(message: Any) -> bytes:
+    return bytes(message.SerializeToString())
+
+
+def _read_files(paths: Sequence[str]) -> list[bytes | None]:
+    return [Path(path).read_bytes() if path else None for path in paths]

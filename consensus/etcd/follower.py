@@ -1,0 +1,269 @@
+"""The connection to etcd: choosing an endpoint, checking that it has this cluster's log, and following that log.
+
+A connection is used only after the check, and only while its watch is running. Any failure ends it, and the next
+endpoint is tried. A wrong or restored etcd therefore looks like an unreachable one, with a different reason: the node
+keeps its data, serves stale pulls, and recovers by itself if the right etcd returns.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import aclosing, suppress
+from itertools import cycle
+
+import msgspec
+
+from consensus.errors import DECODE_ERRORS, InvalidCommand, LogCompacted, LogError, LogUnavailable
+from consensus.etcd import api_pb2 as api
+from consensus.etcd.client import CALL_SECONDS, EtcdAccess, EtcdConnection, changed_at, delete, exists, put
+from consensus.etcd.keys import Batch, Floor, KeySpace, Term
+from consensus.etcd.view import LogView
+from consensus.log.port import MAX_BATCH_BYTES, MAX_BATCH_ENTRIES, Entry
+from consensus.model.members import Membership
+from consensus.system import clock
+from consensus.system.broadcast import Broadcast
+from consensus.transport.log_throttle import ThrottledLogger
+
+PROBE_SECONDS = 0.5  # The longest time between two barriers.
+UNREACHABLE_SECONDS = 4.0  # Long enough for an election in etcd, or to leave a member that hangs.
+FIRST_ENDPOINT_SECONDS = 60.0  # The interval between attempts to return to the first endpoint.
+# Members that have not learned of the cut-over can still hold Raft elections, until one of them succeeds.
+TERM_GAP = 1000
+
+_RETRY_SECONDS = 0.2
+_MAX_READS = 100  # etcd's default limit is 128 operations in a transaction.
+_LIST_KEYS = 5000
+_STATE_KEYS = ("floor", "head", "leader", "members", "stopped", "term")
+_GUIDE = "See docs/how-to/run-on-etcd.md"
+
+_logger = logging.getLogger(__name__)
+
+
+class LogFollower:
+    """The owner of the connection and of the view. `run` must be running.
+
+    `applied` is the index that this node's state has reached, which etcd's log must also reach. `changed` is notified
+    when the view or the connection changes.
+    """
+
+    def __init__(self, access: EtcdAccess, membership: Membership, last: Batch | None, applied: int) -> None:
+        assert membership.etcd
+        self.keys = KeySpace(membership.etcd)
+        self.view = LogView(self.keys, membership, last)
+        self.changed = Broadcast()
+        self.on_change: Callable[[], None] = lambda: None
+        self.applied = applied
+        self.problem = "this node is connecting to etcd"
+        self._access = access
+        self._endpoints = access.endpoints or membership.etcd.endpoints
+        self._connection: EtcdConnection | None = None
+        self._is_loaded = False
+        self._answered_at = clock.monotonic()
+        self._round_trip = 0.1
+        self._log = ThrottledLogger(_logger)
+
+    @property
+    def is_reachable(self) -> bool:
+        """Whether etcd has completed a barrier recently, or this node has only just started."""
+        return clock.monotonic() - self._answered_at < UNREACHABLE_SECONDS
+
+    @property
+    def timeout_seconds(self) -> float:
+        """The time after which an endpoint that has not answered a small request is given up."""
+        return min(0.8 + 4 * self._round_trip, CALL_SECONDS)
+
+    @property
+    def connection(self) -> EtcdConnection:
+        """The checked connection. Raises LogUnavailable if there is none."""
+        if self._connection is None:
+            raise LogUnavailable(self.problem)
+        return self._connection
+
+    async def run(self) -> None:
+        """Connect to the endpoints in turn, and follow the log until cancelled."""
+        endpoints = cycle(self._endpoints)
+        while True:
+            connection = EtcdConnection(self._access, next(endpoints))
+            try:
+                await self._follow(connection)
+                endpoints = cycle(self._endpoints)
+            except* LogCompacted:
+                self._is_loaded, endpoints = False, cycle(self._endpoints)
+            except* LogError as errors:
+                self._disconnect(connection, str(errors.exceptions[0]))
+            except* (*DECODE_ERRORS, InvalidCommand, ValueError, IndexError) as errors:
+                problem = f"a key under {self.keys.root} in etcd is invalid ({errors.exceptions[0]}). {_GUIDE}"
+                self._disconnect(connection, problem)
+            finally:
+                self._connection = None
+                self._notify()
+                await connection.close()
+            await asyncio.sleep(_RETRY_SECONDS / len(self._endpoints))
+
+    async def barrier(self) -> None:
+        """Wait until the view has every batch that was committed before this call.
+
+        Raises:
+            LogUnavailable: etcd did not answer, or the watch has stalled. The connection is then replaced.
+        """
+        connection, started_at, seen = self.connection, clock.monotonic(), self.view.revisions["head"]
+        try:
+            request = api.RangeRequest(key=self.keys("head"))
+            _, (reply,) = await connection.read([request], unused_key=self.keys("-"), seconds=self.timeout_seconds)
+            self._round_trip += (clock.monotonic() - started_at - self._round_trip) / 4
+            if (revision := reply.kvs[0].mod_revision if reply.kvs else 0) < seen:
+                raise LogUnavailable(f"etcd at {connection.endpoint} has gone back in time")  # noqa: TRY301
+            while self.view.revisions["head"] < revision and self._connection is connection:
+                if not await self.changed.wait(2 * self.timeout_seconds):
+                    raise LogUnavailable(f"the watch on etcd at {connection.endpoint} has stalled")  # noqa: TRY301
+        except LogError as error:
+            if self._connection is connection:
+                self._round_trip = max(self._round_trip, (clock.monotonic() - started_at) / 3)
+                self._disconnect(connection, str(error))
+                await connection.close()
+            raise LogUnavailable(str(error)) from error
+        if self._connection is not connection:
+            raise LogUnavailable(self.problem or "the connection to etcd was replaced")
+        self._answered_at = clock.monotonic()
+
+    async def fetch(self, after: int) -> tuple[Entry, ...]:
+        """Read the next entries after `after` from etcd. The view must have them.
+
+        Raises:
+            LogUnavailable: etcd did not answer, or the entries have just been trimmed.
+        """
+        wanted: dict[Batch, list[bytes]] = {}
+        size = reads = 0
+        for batch in self.view.after(after, _MAX_READS):
+            keys = self.keys.chunks(batch.name, batch.size_bytes) or [self.keys(f"log/{batch.name}")]
+            size, reads = size + batch.size_bytes, reads + len(keys)
+            if wanted and (
+                size > MAX_BATCH_BYTES or reads > _MAX_READS or batch.last_index > after + MAX_BATCH_ENTRIES
+            ):
+                break
+            wanted[batch] = keys
+        requests = [api.RangeRequest(key=key) for keys in wanted.values() for key in keys]
+        _, replies = await self.connection.read(requests, seconds=6 * CALL_SECONDS)
+        values = {each.key: each.value for reply in replies for each in reply.kvs}
+        if len(values) < len(requests):
+            raise LogUnavailable(f"etcd no longer has the entries after {after}")
+        batches = (batch.decode(b"".join(values[key] for key in keys)) for batch, keys in wanted.items())
+        return tuple(entry for entries in batches for entry in entries if entry.index > after)
+
+    def _disconnect(self, connection: EtcdConnection, problem: str) -> None:
+        if self._connection is connection or not problem.endswith("was closed"):  # Keep the cause of the closing.
+            self._connection, self.problem = None, problem
+            self._log.warning("etcd_unavailable", connection.endpoint, endpoint=connection.endpoint, reason=problem)
+
+    def _notify(self) -> None:
+        self.on_change()
+        self.changed.notify()
+
+    async def _follow(self, connection: EtcdConnection) -> None:
+        """Follow the log on one connection. Return if the first endpoint should be used again."""
+        await connection.open(2 * self.timeout_seconds)
+        revision, state = await self._read_checked_state(connection)
+        if self._is_loaded:
+            revision = self.view.revisions["head"]
+        else:
+            self.view.load(state, await self._list_batches(connection, revision))
+            if self.view.commit < self.applied:
+                await self._stop_log(connection, self.applied)
+        self._connection, self._is_loaded, self.problem = connection, True, ""
+        _logger.info("etcd_connected", extra={"endpoint": connection.endpoint, "commit": self.view.commit})
+        self._notify()
+        async with asyncio.TaskGroup() as tasks:
+            running = tasks.create_task(self._watch(connection, revision + 1)), tasks.create_task(self._probe())
+            await asyncio.sleep(FIRST_ENDPOINT_SECONDS)
+            while connection.endpoint == self._endpoints[0] or not await self._is_first_endpoint_back():  # noqa: ASYNC110
+                await asyncio.sleep(FIRST_ENDPOINT_SECONDS)
+            self.problem = "this node is returning to its first etcd endpoint"
+            for task in running:
+                task.cancel()
+
+    async def _watch(self, connection: EtcdConnection, revision: int) -> None:
+        async with aclosing(connection.watch(self.keys("floor"), self.keys("u"), revision)) as changes:
+            async for events in changes:
+                self._is_loaded = False  # Stays so if the events do not fit the view.
+                self.view.apply(events)
+                self._is_loaded = True
+                self._notify()
+
+    async def _probe(self) -> None:
+        while True:
+            if clock.monotonic() - self._answered_at >= PROBE_SECONDS:
+                await self.barrier()
+            await asyncio.sleep(self._answered_at + PROBE_SECONDS - clock.monotonic())
+
+    async def _is_first_endpoint_back(self) -> bool:
+        connection = EtcdConnection(self._access, self._endpoints[0])
+        try:
+            await connection.open()
+            return bool((await connection.get(api.RangeRequest(key=self.keys("head")), self.timeout_seconds)).kvs)
+        except LogError:
+            return False
+        finally:
+            await connection.close()
+
+    async def _read_checked_state(self, connection: EtcdConnection) -> tuple[int, dict[str, api.KeyValue]]:
+        """Return the current revision and the keys in _STATE_KEYS, if the log continues the one that this node saw."""
+        last, target = self.view.last, self.view.membership.etcd
+        names = (*_STATE_KEYS, f"log/{last.name if last else ''}")
+        revision, state = await self._read(connection, names)
+        if "floor" not in state and last is None and target and self.applied <= target.index:
+            await self._create_log(connection)
+            revision, state = await self._read(connection, names)
+        if not state.keys() >= {"floor", "head", "members", "term"}:
+            raise LogUnavailable(
+                f"etcd at {connection.endpoint} does not have this cluster's log under {self.keys.root}: it is a "
+                f"different etcd, or its data was deleted. Check etcd.endpoints. {_GUIDE}"
+            )
+        if "stopped" in state:
+            raise LogUnavailable(state["stopped"].value.decode(errors="replace"))
+        found, floor = state.pop(names[-1], None), msgspec.json.decode(state["floor"].value, type=Floor)
+        if last and last.revision > floor.revision and (found is None or found.mod_revision != last.revision):
+            await self._stop_log(connection, last.last_index)
+        return revision, state
+
+    async def _read(self, connection: EtcdConnection, names: Sequence[str]) -> tuple[int, dict[str, api.KeyValue]]:
+        requests = [api.RangeRequest(key=self.keys(name), keys_only=name.startswith("log/")) for name in names]
+        revision, replies = await connection.read(requests, unused_key=self.keys("-"), seconds=self.timeout_seconds + 1)
+        return revision, {self.keys.name(each.key): each for reply in replies for each in reply.kvs}
+
+    async def _list_batches(self, connection: EtcdConnection, revision: int) -> list[tuple[int, str]]:
+        batches: list[tuple[int, str]] = []
+        start, end = self.keys.under("log")
+        while True:
+            request = api.RangeRequest(key=start, range_end=end, revision=revision, limit=_LIST_KEYS, keys_only=True)
+            reply = await connection.get(request, 6 * CALL_SECONDS)
+            batches += [(each.mod_revision, self.keys.name(each.key).removeprefix("log/")) for each in reply.kvs]
+            if not reply.more:
+                return batches
+            start = reply.kvs[-1].key + b"\0"
+
+    async def _create_log(self, connection: EtcdConnection) -> None:
+        """Start the log after the cut-over entry. This succeeds once, and only in the etcd that all members reached."""
+        keys, membership = self.keys, self.view.membership
+        assert membership.etcd
+        await connection.write(
+            [changed_at(keys("floor"), 0), *(exists(keys(f"ready/{each.id}")) for each in membership.members)],
+            [
+                put(keys("floor"), msgspec.json.encode(Floor(membership.etcd.index))),
+                put(keys("head")),
+                put(keys("members"), membership.encode()),
+                put(keys("term"), msgspec.json.encode(Term(membership.etcd.term + TERM_GAP))),
+                delete(*keys.under("ready")),
+            ],
+        )
+
+    async def _stop_log(self, connection: EtcdConnection, index: int) -> None:
+        """Refuse a log that has lost entries, and stop the members that are too far behind to notice the loss."""
+        reason = (
+            f"etcd has lost log entry {index}, which a member has seen: it was restored from a backup. The members "
+            f"still have the data. {_GUIDE}"
+        )
+        with suppress(LogError):
+            await connection.write([], [put(self.keys("stopped"), reason.encode())])
+        raise LogUnavailable(reason)

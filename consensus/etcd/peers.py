@@ -1,0 +1,153 @@
+"""The links between the members of a cluster on etcd, and the admission of new nodes.
+
+The links carry no log entries. They show which members can reach each other, and carry these messages:
+
+- `hello` and `join` come from a node that runs Raft: it is empty, or it has missed the cut-over. An empty node is
+  admitted by the leader as on Raft, so it needs a valid certificate and not only access to etcd.
+- `use_etcd` is the reply to such a node, once it is a member.
+- `alive` tells the leader which node is running under a member's name.
+- `take_over` asks a voter to become the leader.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+
+import msgspec
+from msgspec.structs import replace
+
+from consensus.etcd.view import LogView
+from consensus.model.members import ETCD_VERSION, MAX_MEMBERS, Member, Membership, change_refusal
+from consensus.raft.admission import NAME_REUSE_SECONDS, REPLACE_AFTER_SECONDS, new_member
+from consensus.raft.discovery import JOINING_HELLO_SECONDS, Hello
+from consensus.raft.engine import MembersCallback
+from consensus.system import clock
+from consensus.transport.log_throttle import ThrottledLogger
+from consensus.transport.port import Message, Transport
+
+ALIVE_SECONDS = 1.0
+
+_MAX_HELLO_AGE_SECONDS = 6 * JOINING_HELLO_SECONDS
+
+_logger = logging.getLogger(__name__)
+
+
+class MemberLinks:
+    """One node's links to the other members. Use it on the event loop.
+
+    Attributes:
+        connected: The names of the nodes to which the link is up.
+        cluster_version: Returns the cluster version of this node's state.
+        on_take_over: Called with the term whose leader this member is asked to replace.
+    """
+
+    def __init__(self, view: LogView, local: Member, transport: Transport, on_members: MembersCallback) -> None:
+        self.local_name = local.name
+        self.connected: set[str] = set()
+        self.cluster_version: Callable[[], int] = lambda: 0
+        self.on_take_over: Callable[[int], None] = lambda _: None
+        self._view = view
+        self._local_id = local.id
+        self._transport = transport
+        self._on_members = on_members
+        self._published: tuple[Membership, str] | None = None
+        self._changed_at = clock.monotonic()  # When the membership or the leader last changed.
+        self._heard_at: dict[str, float] = {}  # By member id.
+        self._hellos: dict[str, tuple[Hello, float]] = {}  # Of empty nodes, by id, with the time of arrival.
+        self._log = ThrottledLogger(_logger)
+
+    @property
+    def local_member(self) -> Member | None:
+        """This node's record, or None if it is not a member."""
+        member = self._view.membership.get(self.local_name)
+        return member if member and member.id == self._local_id else None
+
+    @property
+    def reach(self) -> int:
+        """The number of members that this one is connected to, including itself."""
+        return 1 + sum(each.name in self.connected for each in self._view.membership.members)
+
+    def responding_voters(self) -> list[str]:
+        """On the leader, return the other voters that are running, nearest first."""
+        cutoff = clock.monotonic() - 3 * ALIVE_SECONDS
+        voters = (each for each in self._view.membership.voters if self._heard_at.get(each.id, 0.0) > cutoff)
+        names = self.connected & {each.name for each in voters}
+        return sorted(names, key=lambda name: (self._transport.round_trip_seconds(name) or 0.0, name))
+
+    def update(self) -> None:
+        """Open and close links after a change of the view. Learners need links only to the voters and the leader."""
+        membership, leader = self._view.membership, self._view.term.leader
+        if self._published and self._published[0] is membership and self._published[1] == leader:
+            return
+        self._published, self._changed_at = (membership, leader), clock.monotonic()
+        local = self.local_member
+        needs_all = leader == self.local_name or (local is not None and local.voter)
+        links = {each.name: each for each in membership.members if needs_all or each.voter or each.name == leader}
+        self._on_members({name: each for name, each in links.items() if name != self.local_name}, membership)
+        self.send(leader, "alive")
+
+    def send(self, peer: str, kind: str, **fields: object) -> bool:
+        """Send a message in the current term. Return False if it was dropped."""
+        return self._transport.send(
+            peer, {"type": kind, "term": self._view.term.number, "from": self._local_id} | fields
+        )
+
+    def receive(self, peer: str, message: Message) -> None:
+        """Handle a message from a node that has a valid certificate. Raft's other messages are ignored."""
+        member = self._view.membership.get(peer)
+        is_member = member is not None and member.id == message.get("from")
+        if is_member:
+            self._heard_at[message["from"]] = clock.monotonic()
+        try:
+            match message.get("type"):
+                case "take_over" if is_member:
+                    self.on_take_over(int(message["term"]))
+                case "hello" if is_member:
+                    if self._view.revisions:  # The log exists in etcd, so the cut-over no longer depends on this node.
+                        self.send(peer, "use_etcd", membership=self._view.membership.encode())
+                case "hello" | "join" if is_member or message["type"] == "hello":
+                    self._on_hello(peer, message)
+        except (KeyError, TypeError, ValueError) as error:
+            self._log.warning("raft_message_dropped", peer, peer=peer, reason=repr(error))
+
+    def next_change(self) -> Membership | None:
+        """On the leader, return the next membership change that needs no operator, if there is one."""
+        for name, change in self._wanted_changes(self._view.membership):
+            if reason := change if isinstance(change, str) else change_refusal(self._view.membership.members, change):
+                self._log.warning("membership_change_waiting", name, member=name, reason=reason)
+            elif isinstance(change, Membership):
+                return replace(change, time_ms=clock.wall_ms(), actor="system:membership")
+        return None
+
+    def _on_hello(self, peer: str, message: Message) -> None:
+        hello, is_forwarded = msgspec.convert(message["hello"], Hello), message["type"] == "join"
+        if hello.is_empty and (is_forwarded or hello.member.name == peer):
+            cutoff = clock.monotonic() - _MAX_HELLO_AGE_SECONDS
+            self._hellos = {key: each for key, each in self._hellos.items() if each[1] > cutoff}
+            if len(self._hellos) < 4 * MAX_MEMBERS:
+                self._hellos[hello.member.id] = hello, clock.monotonic()
+            if not is_forwarded:
+                self.send(self._view.term.leader, "join", hello=message["hello"])
+
+    def _wanted_changes(self, membership: Membership) -> Iterator[tuple[str, Membership | str]]:
+        """Yield the name of each node that needs a change, with that change or the reason why it must wait."""
+        now, version = clock.monotonic(), max(self.cluster_version(), ETCD_VERSION)
+        for member in membership.members:
+            if member.promote and (member.id in self._heard_at or member.id == self._local_id):
+                yield member.name, membership.with_member(replace(member, voter=True, promote=False))
+        for hello in [
+            hello for hello, received_at in self._hellos.values() if now - received_at < _MAX_HELLO_AGE_SECONDS
+        ]:
+            name, existing = hello.member.name, membership.get(hello.member.name)
+            if membership.is_removed(hello.member.id) or (existing and existing.id == hello.member.id):
+                continue
+            if hello.max_cluster_version < version:
+                yield name, f"its release does not support cluster version {version}"
+            elif existing is None:
+                if not membership.last_removed(name) or now - self._changed_at >= NAME_REUSE_SECONDS:
+                    yield name, membership.with_member(new_member(membership, hello))
+            elif name == self.local_name or now - self._heard_at.get(existing.id, 0.0) < REPLACE_AFTER_SECONDS:
+                yield name, "another node with this name is a running member"
+            elif now - self._changed_at >= REPLACE_AFTER_SECONDS:
+                yield name, membership.without(name, replaced=True)

@@ -1,0 +1,190 @@
+"""Writes to the log in etcd: appending batches, and trimming.
+
+A batch is acknowledged when this node's watch delivers it, because its index is known only then. A failed write is not
+retried here. The proposer retries its command, and the state machine applies it only once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+
+import msgspec
+
+from consensus.errors import LogError, LogFull, LogUnavailable
+from consensus.etcd import api_pb2 as api
+from consensus.etcd.client import CALL_SECONDS, changed_at, delete, exists, put, unchanged_after
+from consensus.etcd.follower import LogFollower
+from consensus.etcd.keys import CHUNK_BYTES, Batch, BatchKind, Floor, encode_batch
+from consensus.log.tail_cache import OVERHEAD_BYTES
+
+MAX_PENDING_BYTES = 64 * 1024 * 1024
+MAX_KEEP_BYTES = 64 * 1024 * 1024  # etcd holds its data in memory, and may be shared.
+MAX_KEEP_BATCHES = 20_000  # A node that starts lists all batches.
+CONCURRENT_BATCHES = 4
+
+_BATCH_ENTRIES = 500
+_DELETE_BATCHES = 1000  # etcd applies nothing else during a deletion.
+
+_Append = tuple[bytes, asyncio.Future[int]]
+
+
+class LogWriter:
+    """The writer of one node. `run` must be running."""
+
+    def __init__(self, follower: LogFollower) -> None:
+        self._follower, self._keys, self._view = follower, follower.keys, follower.view
+        self._view.on_batch = self._on_batch
+        self._queue: deque[_Append] = deque()
+        self._has_work = asyncio.Event()
+        self._pending_bytes = 0
+        self._sent: dict[str, asyncio.Future[Batch]] = {}
+
+    async def run(self) -> None:
+        """Send the queued commands until cancelled. The commands that arrive during a write share the next batch."""
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                for _ in range(CONCURRENT_BATCHES):
+                    tasks.create_task(self._send_batches())
+        finally:
+            _fail(self._queue, LogUnavailable("the log is closed"))
+
+    async def append(self, payload: bytes) -> int:
+        """Append a command and return its index (see `Log.append`)."""
+        size = len(payload) + OVERHEAD_BYTES
+        if self._pending_bytes + size > MAX_PENDING_BYTES:
+            raise LogUnavailable(f"too many pending proposals ({self._pending_bytes} bytes); try again later")
+        future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._pending_bytes += size
+        self._queue.append((payload, future))
+        self._has_work.set()
+        return await future
+
+    async def write(
+        self,
+        kind: BatchKind,
+        payloads: Sequence[bytes],
+        conditions: Sequence[api.Compare] = (),
+        operations: Sequence[api.RequestOp] = (),
+    ) -> Batch:
+        """Append one batch, and run `operations` in the same transaction, if all conditions hold.
+
+        Raises:
+            LogFull: etcd is out of space, and the batch is not in the log.
+            LogUnavailable: a condition does not hold, or the batch may or may not be in the log.
+        """
+        name, value = encode_batch(kind, payloads, self._view.commit)
+        seen: asyncio.Future[Batch] = asyncio.get_running_loop().create_future()
+        self._sent[name] = seen
+        try:
+            try:
+                await self._commit(name, value, conditions, operations)
+            except LogFull:
+                await self._follower.barrier()
+                if not seen.done():
+                    raise
+            await asyncio.wait([seen], timeout=CALL_SECONDS)
+            if not seen.done():
+                raise LogUnavailable(self._follower.problem or "etcd has stored the entry, but has not delivered it")
+            return seen.result()
+        finally:
+            del self._sent[name]
+
+    async def trim(self, member_id: str, durable: int, keep_bytes: int) -> None:
+        """Record that this member's state is durable up to `durable`, and trim what a majority of the voters has.
+
+        One member's checkpoint is not enough, because etcd has the only copy of the log.
+
+        Raises:
+            LogError: etcd is unavailable or full.
+        """
+        keys, view, connection = self._keys, self._view, self._follower.connection
+        await connection.write([exists(keys("head"))], [put(keys(f"checkpoints/{member_id}"), b"%d" % durable)])
+        start, end = keys.under("checkpoints")
+        stored = {
+            each.key: each.value for each in (await connection.get(api.RangeRequest(key=start, range_end=end))).kvs
+        }
+        indexes = sorted(int(stored.get(keys(f"checkpoints/{each.id}"), 0)) for each in view.membership.voters)
+        count = trimmable(view.batches, indexes[(len(indexes) - 1) // 2], min(keep_bytes, MAX_KEEP_BYTES))
+        if not count:
+            return
+        trimmed, last = view.batches[:count], view.batches[count - 1]
+        floor = Floor(last.last_index, last.revision, view.floor.version + count)
+        limit = min([f"{floor.index:019}", *(each.name for each in view.batches[count:])])
+        unchanged = changed_at(keys("floor"), view.revisions["floor"])
+        if not await connection.write([unchanged], [put(keys("floor"), msgspec.json.encode(floor))]):
+            return
+        names = sorted(each.name for each in trimmed if each.name < limit)
+        for name in [*names[_DELETE_BATCHES::_DELETE_BATCHES], limit]:
+            log_range = keys("log/"), keys(f"log/{name}")
+            # A delayed write can add a key to this range. The next trim then deletes the range.
+            deletions = [delete(*log_range), delete(keys("chunks/"), keys(f"chunks/{name}"))]
+            await connection.write([unchanged_after(*log_range, floor.revision)], deletions)
+        while view.floor.version < floor.version and await self._follower.changed.wait(CALL_SECONDS):
+            pass
+
+    async def _commit(
+        self, name: str, value: bytes, conditions: Sequence[api.Compare], operations: Sequence[api.RequestOp]
+    ) -> None:
+        keys, connection = self._keys, self._follower.connection
+        is_usable = [exists(keys("head")), changed_at(keys("stopped"), 0)]
+        chunks = keys.chunks(name, len(value))
+        for number, key in enumerate(chunks):
+            await connection.write(is_usable, [put(key, value[number * CHUNK_BYTES : (number + 1) * CHUNK_BYTES])])
+        batch = [put(keys(f"log/{name}"), b"" if chunks else value), put(keys("head"))]
+        if not await connection.write([*is_usable, *map(exists, chunks), *conditions], [*batch, *operations]):
+            raise LogUnavailable("another change was made in etcd at the same time; try again")
+
+    def _on_batch(self, batch: Batch) -> None:
+        if (seen := self._sent.get(batch.name)) and not seen.done():
+            seen.set_result(batch)
+
+    async def _send_batches(self) -> None:
+        while True:
+            await self._has_work.wait()
+            if not (appends := self._take()):
+                self._has_work.clear()
+                continue
+            failure: LogError = LogUnavailable("the log is closed")
+            try:
+                batch = await self.write("c", [payload for payload, _ in appends])
+                for index, (_, future) in enumerate(appends, batch.first_index):
+                    with suppress(asyncio.InvalidStateError):  # The caller was cancelled.
+                        future.set_result(index)
+            except LogError as error:
+                failure = error
+            finally:
+                _fail(appends, failure)
+
+    def _take(self) -> list[_Append]:
+        appends: list[_Append] = []
+        size = 0
+        while self._queue and len(appends) < _BATCH_ENTRIES:
+            payload, future = self._queue[0]
+            size += len(payload) + OVERHEAD_BYTES
+            if appends and size > CHUNK_BYTES:
+                break
+            self._queue.popleft()
+            self._pending_bytes -= len(payload) + OVERHEAD_BYTES
+            if not future.done():
+                appends.append((payload, future))
+        return appends
+
+
+def trimmable(batches: Sequence[Batch], upto: int, keep_bytes: int) -> int:
+    """Return how many of the oldest batches end at or before `upto`, and are not among the newest `keep_bytes`."""
+    count, kept_bytes = len(batches), 0
+    while count and (
+        batches[count - 1].last_index > upto or (kept_bytes < keep_bytes and len(batches) - count < MAX_KEEP_BATCHES)
+    ):
+        count -= 1
+        kept_bytes += batches[count].size_bytes
+    return count
+
+
+def _fail(appends: Sequence[_Append], error: LogError) -> None:
+    for _, future in appends:
+        if not future.done():
+            future.set_exception(type(error)(*error.args))

@@ -202,7 +202,7 @@ async def test_grantor_counts_a_lease_from_after_its_request(
 ) -> None:
     """The leader stalls in the middle of a tick, and a request arrives during the stall."""
     leases, other = cluster[cluster.leader].leases, cluster.others[0]
-    leader = leases._grantor
+    leader = leases._ticker.grantor
     assert leader is not None
     reported = leases.report.lease_status.applied
     requested_at: dict[int, float] = {}  # The time of each request, by nonce.

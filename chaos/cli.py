@@ -19,7 +19,6 @@ from chaos.crash.single import CrashPlan, run_crash_test
 from chaos.disk.control import fuse_unavailable_reason
 from chaos.dos.command import dos_command
 from chaos.histories.command import histories_command
-from chaos.leases.command import leases_command
 from chaos.powercut.fsyncs import TABLE_HEADER, find_fsyncs, run_without_fsync
 from chaos.simulation.command import simulate_command
 from chaos.soak.command import soak_command
@@ -149,7 +148,6 @@ def fsyncs(only: str, control: bool, verbose: bool, work: Path | None) -> None:
 
 chaos.add_command(histories_command)
 chaos.add_command(simulate_command)
-chaos.add_command(leases_command)
 chaos.add_command(dos_command)
 chaos.add_command(soak_command)
 

@@ -61,7 +61,6 @@ SUB_LAYERS = {
         "crash dos lab soak",
         "drills histories powercut",
         "membership simulation",
-        "leases",
         "cli",
     ),
 }

@@ -1,11 +1,12 @@
-"""Deterministic simulation testing of the replicated log.
+"""Deterministic simulation testing of the replicated log and of read leases.
 
-The production Raft modules run in one thread on a simulated network, clock and disks. A nemesis injects faults, and a
-checker verifies invariants. The same seed on the same commit reproduces a run exactly.
+The production Raft and lease modules run in one thread on a simulated network, clock and disks. A nemesis injects
+faults, and a checker verifies invariants. The same seed on the same commit reproduces a run exactly.
 
     plan             the parameters that a seed selects: members, timing, network, disks, faults and their rates
     world            the simulated clock and event queue, which connect members, clients and faults
     machine          one member: its process, which can crash at any fsync, and its disk, which survives the crash
+    etcd             a model of the etcd engine, and of a migration from Raft to it
     network          links that honour the transport's contract or, in some seeds, do not
     volume           disks that lose all or part of their unsynced data
     observer         reports changes in a member's log to the checker
@@ -23,7 +24,7 @@ checker verifies invariants. The same seed on the same commit reproduces a run e
     campaign         resumable runs of many seeds, and mutation testing
     command          the `meridian chaos simulate` command
 
-    mutations        disables one safety guard or one fsync of the production code
+    mutations        disables one safety guard, fsync or lease rule of the production code
     leased           read leases: in every fourth seed, clients use a registry
     membership       learners, membership changes and wiped disks, in five seeds out of eight
 """

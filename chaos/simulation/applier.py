@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Protocol
 
 from chaos.simulation.checker import InvariantViolation, RaftChecker
 from chaos.simulation.replica import SimulatedReplica
 from consensus.errors import InvalidCommand
 from consensus.log.port import Entry
-from consensus.raft.core import RaftCore
 from consensus.raft.storage import MEMBERSHIP, NO_OP, RaftEntry, RaftStorage
 from consensus.state.codec import decode
 from consensus.state.commands import Command, CommandResult
@@ -46,16 +46,16 @@ class Applier:
         self._next_batch_at = 0.0
         self._initial_commit = commit
 
-    def apply(self, core: RaftCore) -> None:
-        """Apply the committed entries that are due at the current time."""
+    def apply(self, commit: int, read: Callable[[int, int], list[RaftEntry]]) -> None:
+        """Apply the committed entries that are due now. `read` returns the entries in an inclusive range."""
         applied = self._replica.applied
-        if core.commit <= max(applied, self._initial_commit) or (
+        if commit <= max(applied, self._initial_commit) or (
             self.batch_seconds and self._world.now < self._next_batch_at
         ):
             return
-        last_index = min(core.commit, applied + self.batch_size) if self.batch_seconds else core.commit
+        last_index = min(commit, applied + self.batch_size) if self.batch_seconds else commit
         self._next_batch_at = self._world.now + self.batch_seconds
-        pending = read_range(core.storage, applied + 1, last_index)
+        pending = read(applied + 1, last_index)
         entries = [
             Entry(index, command[1:], is_noop=command[:1] == NO_OP, is_membership=command[:1] == MEMBERSHIP)
             for command, index, _ in pending

@@ -1,7 +1,7 @@
 """Resumable runs of many seeds in parallel, and mutation testing of the simulation.
 
 Mutation testing disables each safety guard, fsync and lease rule in turn, and counts the seeds that it takes until an
-invariant is violated.
+invariant is violated. For a lease rule, the seed that is recorded with its mutation runs first.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from chaos.simulation.leased.rules import RULES, disable_rule
 from chaos.simulation.mutations.guards import GUARDS, disable_guard
+from chaos.simulation.mutations.leases import RULES, disable_rule
 from chaos.simulation.mutations.membership import MEMBERSHIP_GUARDS, disable_membership_guard
 from chaos.simulation.mutations.skip_fsync import PROJECT_ROOT, log_fsyncs, skip_fsync
 from chaos.simulation.plan import draw
 from chaos.simulation.seeds import map_and_report, map_seeds
 from chaos.simulation.world import SimulationOutcome, simulate
 
-TABLE_HEADER = "| removed | seeds | invariant violated |\n| --- | ---: | --- |"
+TABLE_HEADER = "| removed | seeds run | last seed | invariant violated |\n| --- | ---: | ---: | --- |"
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class MutationResult:
         """The result as a row of the Markdown table."""
         without_paths = re.sub(r"(?<!\w)/\S+/(?=\S)", "", self.outcome.detail)
         detail = without_paths[:110].replace("|", "/")
-        return f"| {self.removed} | {self.seeds} | {self.outcome.invariant or 'none'}: {detail} |"
+        return f"| {self.removed} | {self.seeds} | {self.outcome.seed} | {self.outcome.invariant or 'none'}: {detail} |"
 
 
 def run(
@@ -48,19 +48,24 @@ def run(
     members: int | None = None,
     leases: bool | None = None,
     membership: bool | None = None,
+    engine: str | None = None,
+    scenario: str | None = None,
     removed: str | None = None,
 ) -> SimulationOutcome:
     """Run one seed, optionally with the guard, fsync or lease rule `removed` disabled.
 
     Unless `leases` is given, a lease rule is tested in a run with leases, and any other mutation in a run without them.
-    The same holds for `membership` and the guards of membership changes.
+    The same holds for `membership` and the guards of membership changes. A lease rule also selects the engine and
+    the scenario, unless they are given.
     """
+    if removed in RULES:
+        engine, scenario = engine or RULES[removed].engine, scenario or RULES[removed].scenario
     if leases is None and removed is not None:
         leases = removed in RULES
     if membership is None and removed is not None:
         membership = removed in MEMBERSHIP_GUARDS
     with _apply_mutation(removed):
-        return simulate(draw(seed, members, leases=leases, membership=membership))
+        return simulate(draw(seed, members, leases=leases, membership=membership, engine=engine, scenario=scenario))
 
 
 def run_seeds(first_seed: int, count: int, jobs: int, **options: object) -> Iterator[SimulationOutcome]:
@@ -74,17 +79,18 @@ def run_mutations(
     """Test the mutation of every guard, fsync and lease rule whose name contains `only`."""
     names = [name for name in (*GUARDS, *MEMBERSHIP_GUARDS, *map(str, log_fsyncs()), *RULES) if only in name]
     return map_and_report(
-        partial(_run_mutation, first_seed, max_seeds), names, lambda result: report(result.markdown_row), jobs
+        partial(run_mutation, first_seed, max_seeds), names, lambda result: report(result.markdown_row), jobs
     )
 
 
-def _run_mutation(first_seed: int, max_seeds: int, removed: str) -> MutationResult:
-    outcome = run(first_seed, removed=removed)
-    seeds = 1
-    while outcome.invariant is None and seeds < max_seeds:
-        outcome = run(first_seed + seeds, removed=removed)
-        seeds += 1
-    return MutationResult(removed, seeds, outcome)
+def run_mutation(first_seed: int, max_seeds: int, removed: str) -> MutationResult:
+    """Run seeds with one mutation until an invariant is violated, or until `max_seeds` have passed."""
+    recorded = [RULES[removed].seed] if removed in RULES else []
+    for count, seed in enumerate((*recorded, *range(first_seed, first_seed + max_seeds)), start=1):
+        result = MutationResult(removed, count, run(seed, removed=removed))
+        if result.outcome.invariant is not None:
+            break
+    return result
 
 
 def _apply_mutation(removed: str | None) -> AbstractContextManager[None]:
@@ -102,7 +108,9 @@ def _apply_mutation(removed: str | None) -> AbstractContextManager[None]:
 def _source_hash() -> str:
     """Return the SHA-256 (hex) of the source files that determine the run of a seed."""
     files = [
-        file for directory in ("consensus", "chaos/simulation") for file in (PROJECT_ROOT / directory).rglob("*.py")
+        file
+        for directory in ("consensus", "node/metadata", "chaos/simulation")
+        for file in (PROJECT_ROOT / directory).rglob("*.py")
     ]
     return hashlib.sha256(b"".join(file.read_bytes() for file in sorted(files))).hexdigest()
 

@@ -5,7 +5,7 @@ The checker does no I/O and reads no clock, so the same observations always give
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from chaos.simulation.membership.checker import InvariantViolation, MembershipChecker, NodeId
@@ -18,7 +18,7 @@ __all__ = ["InvariantViolation", "RaftChecker"]
 
 
 @dataclass(frozen=True, slots=True)
-class _Committed:
+class CommittedEntry:
     command: bytes
     term: int  # The term of the entry.
     committed_in_term: int  # The term of the member that first reported the entry as committed.
@@ -36,9 +36,9 @@ class _Acknowledgement:
 class RaftChecker:
     """The checker of the Raft invariants. It raises `InvariantViolation` at the observation that violates one."""
 
-    def __init__(self, names: str) -> None:
+    def __init__(self, names: Sequence[str]) -> None:
         self.members = MembershipChecker(names)
-        self.committed: dict[int, _Committed] = {}
+        self.committed: dict[int, CommittedEntry] = {}
         self.highest_committed = 0  # The highest index that any member has committed.
         self.acknowledged: dict[bytes, int] = {}
         self.highest_acknowledged = 0  # The highest index that was acknowledged to a client.
@@ -207,7 +207,7 @@ class RaftChecker:
         for command, index, entry_term in entries:
             known = self.committed.get(index)
             if known is None:
-                self.committed[index] = _Committed(command, entry_term, term)
+                self.committed[index] = CommittedEntry(command, entry_term, term)
                 self.highest_committed = max(self.highest_committed, index)
                 self.members.on_commit(index, entry_term)
             elif (known.command, known.term) != (command, entry_term):
@@ -217,6 +217,11 @@ class RaftChecker:
                     f"{known.term} was already committed there",
                 )
             self._record_ack(member, _Acknowledgement(index, entry_term, term))
+
+    def on_etcd_commit(self, entry: RaftEntry) -> None:
+        """Record an entry that the model of etcd has committed."""
+        command, self.highest_committed, term = entry
+        self.committed[self.highest_committed] = CommittedEntry(command, term, term)
 
     def on_client_ack(self, member: str, payload: bytes, index: int) -> None:
         """Check that a proposal that was acknowledged to a client as entry `index` is committed at that index."""

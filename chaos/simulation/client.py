@@ -46,6 +46,8 @@ class PendingProposal:
     payload: bytes
     sequence: int
     started_at: float
+    node: str | None = None  # If set, every attempt goes to this node.
+    on_result: Callable[[], None] | None = None
 
 
 class LogClient:
@@ -88,13 +90,13 @@ class LogClient:
                 self.reads += 1
                 self._world.checker.check_read_index(machine.name, result, min_index)
 
-        machine.submit(lambda member, callback: member.read_index(callback), on_result)
+        machine.read_index(on_result)
 
     def _random_machine(self) -> Machine:
         return self._world.machines[self._rng.choice(list(self._world.machines))]
 
     def _submit(self, request: PendingProposal) -> None:
-        machine = self._random_machine()
+        machine = self._world.machines[request.node] if request.node else self._random_machine()
         if self.stopped:
             return
 
@@ -106,7 +108,7 @@ class LogClient:
 
         if self._real_state and request.sequence:
             request.payload = self._payload(request.sequence)
-        machine.submit(lambda member, callback: member.propose(request.payload, callback), on_result)
+        machine.propose(request.payload, on_result)
 
     def _retry(self, request: PendingProposal) -> None:
         if self._world.now - request.started_at < _RETRY_TIMEOUT_SECONDS:

@@ -5,15 +5,19 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 from time import monotonic
+from typing import Any
 
 import click
 
 from chaos.simulation.campaign import TABLE_HEADER, CampaignProgress, run_mutations, run_seeds
-from chaos.simulation.leased.rules import RULES
+from chaos.simulation.checker import InvariantViolation
+from chaos.simulation.leased import capacity
 from chaos.simulation.mutations.guards import GUARDS
+from chaos.simulation.mutations.leases import RULES
 from chaos.simulation.mutations.membership import MEMBERSHIP_GUARDS
-from chaos.simulation.plan import draw
+from chaos.simulation.plan import ENGINES, ETCD, LEASE_SCENARIOS, RAFT, draw
 from chaos.simulation.world import SimulationOutcome, simulate
+from consensus.model.members import MAX_MEMBERS
 
 _COUNTERS = (
     "commits",
@@ -32,7 +36,7 @@ _TOTALS = ("membership_changes", "wipes", "lost_quorums")
 _ALL_EVENTS = 1_000_000
 
 
-@click.command(name="simulate", short_help="Simulate the Raft log under faults.")
+@click.command(name="simulate", short_help="Simulate the log and read leases under faults.")
 @click.option("--seeds", type=click.IntRange(min=1), default=200, show_default=True, help="Number of seeds to run.")
 @click.option("--from", "base", type=int, default=1, show_default=True, help="First seed.")
 @click.option("--members", type=click.Choice(["3", "5"]), help="Cluster size. By default, the seed selects it.")
@@ -47,6 +51,32 @@ _ALL_EVENTS = 1_000_000
     default=None,
     help="Change the membership and wipe disks in every seed, or in none. By default, five seeds in eight do, "
     "unless --leases or --no-leases is given.",
+)
+@click.option(
+    "--engine",
+    type=click.Choice(ENGINES),
+    help="Log engine. A run on etcd always has leases and fixed members. By default, half of such seeds use etcd.",
+)
+@click.option(
+    "--scenario",
+    type=click.Choice(LEASE_SCENARIOS),
+    metavar="NAME",
+    help="Run this lease scenario in every seed. An unknown name prints the valid names.",
+)
+@click.option(
+    "--regions",
+    type=click.IntRange(5, MAX_MEMBERS),
+    help="Instead of injecting faults, measure write latency and lease traffic in a cluster with this many regions. "
+    "--members is then the number of voters.",
+)
+@click.option(
+    "--write-rate",
+    "write_rates",
+    type=click.FloatRange(min=0),
+    multiple=True,
+    default=(0, 1, 10, 100),
+    show_default=True,
+    help="With --regions, a number of writes per second to measure. Can be repeated.",
 )
 @click.option(
     "--without",
@@ -64,25 +94,35 @@ _ALL_EVENTS = 1_000_000
 )
 @click.option("--only", default="", help="With --prove, test only the mutations whose name contains this text.")
 @click.option("--state", type=click.Path(path_type=Path), help="Progress file, used to resume an interrupted run.")
-def simulate_command(base: int, seeds: int, jobs: int, **options: object) -> None:
-    """Run the Raft log on a simulated network, clock and disk, and check its invariants.
+def simulate_command(base: int, seeds: int, jobs: int, **options: Any) -> None:
+    """Run the log and read leases on a simulated network, clock and disk, and check their invariants.
 
     The same seed on the same commit reproduces a run exactly. The exit status is 1 if an invariant is violated. With
     --prove, it is 1 if a mutation is not detected within the given number of seeds.
     """
-    members = int(str(options["members"])) if options["members"] else None
-    leases = options["leases"] if isinstance(options["leases"], bool) else None
-    membership = options["membership"] if isinstance(options["membership"], bool) else None
-    if options["trace"]:
-        _print_outcome(simulate(draw(base, members, leases=leases, membership=membership), trace_events=_ALL_EVENTS))
+    choices = {name: options[name] for name in ("leases", "membership", "engine", "scenario")}
+    choices["members"] = int(options["members"]) if options["members"] else None
+    if options["engine"] == ETCD and (options["membership"] or options["leases"] is False):
+        raise click.UsageError("--engine etcd always runs with leases and fixed members")
+    if options["regions"]:
+        _measure(base, options["engine"] or RAFT, options["regions"], choices["members"] or 3, options["write_rates"])
+    elif options["trace"]:
+        _print_outcome(simulate(draw(base, **choices), trace_events=_ALL_EVENTS))
     elif options["proving"]:
         click.echo(TABLE_HEADER)
-        results = run_mutations(base, seeds, str(options["only"]), click.echo, jobs=jobs)
+        results = run_mutations(base, seeds, options["only"], click.echo, jobs=jobs)
         sys.exit(any(result.outcome.invariant is None for result in results))
     else:
-        progress = CampaignProgress(options["state"] if isinstance(options["state"], Path) else None, base)
-        choices = {"members": members, "leases": leases, "membership": membership, "removed": options["removed"]}
-        sys.exit(not _run_campaign(base, seeds, jobs, progress, **choices))
+        progress = CampaignProgress(options["state"], base)
+        sys.exit(not _run_campaign(base, seeds, jobs, progress, removed=options["removed"], **choices))
+
+
+def _measure(seed: int, engine: str, regions: int, voters: int, write_rates: list[float]) -> None:
+    try:
+        description, results = capacity.measure(seed, engine, regions, voters, write_rates)
+    except InvariantViolation as error:
+        raise click.ClickException(f"an invariant was violated: {error}") from error
+    click.echo("\n".join([description, "", capacity.TABLE_HEADER, *(result.markdown_row for result in results)]))
 
 
 def _run_campaign(first_seed: int, seeds: int, jobs: int, progress: CampaignProgress, **options: object) -> bool:

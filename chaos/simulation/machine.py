@@ -10,10 +10,11 @@ from collections import deque
 from collections.abc import Callable, Container
 from contextlib import nullcontext
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 from typing import Protocol
 
-from chaos.simulation.applier import Applier
+from chaos.simulation.applier import Applier, read_range
 from chaos.simulation.checker import InvariantViolation, RaftChecker
 from chaos.simulation.membership.checker import NodeId
 from chaos.simulation.observer import LogObserver
@@ -23,6 +24,7 @@ from chaos.simulation.storage_monitor import EntryId, MonitoredStorage
 from chaos.simulation.trace import SimulationTrace
 from chaos.simulation.volume import SimulatedCrash, SimulatedVolume
 from consensus.errors import LogError, LogUnavailable, MemberHalted
+from consensus.log.port import LeaderProof, LogStatus
 from consensus.model.members import MEMBERSHIP_VERSION, Member
 from consensus.raft.core import RaftCore
 from consensus.raft.hardstate import HardState
@@ -43,6 +45,7 @@ class MachineWorld(Protocol):
     """The parts of the simulated world that a `Machine` uses."""
 
     plan: SimulationPlan
+    machines: dict[str, Machine]
     trace: SimulationTrace
     checker: RaftChecker
     now: float
@@ -70,16 +73,16 @@ class MachineWorld(Protocol):
 
 
 class MachineHooks(Protocol):
-    """Callbacks for components that run in a member's process alongside the Raft node."""
+    """Callbacks for components that run in a member's process alongside the log."""
 
     def on_start(self) -> None:
         """Handle the start of a new process."""
 
-    def before_step(self, member: RaftNode) -> None:
-        """Run just before each step of the Raft node."""
+    def before_step(self) -> None:
+        """Run just before each step of the log."""
 
-    def after_step(self, member: RaftNode) -> None:
-        """Run just after each step of the Raft node."""
+    def after_step(self) -> None:
+        """Run just after each step of the log."""
 
     def on_stop(self, *, power_lost: bool) -> None:
         """Handle the end of the process."""
@@ -102,7 +105,7 @@ class CrashTrigger:
 
 
 class Machine:
-    """A simulated machine that runs one member. `member` is None while its process is not running."""
+    """A simulated machine that runs one member. `member` is its Raft node, or None while that is not running."""
 
     def __init__(self, name: str, world: MachineWorld, volume: SimulatedVolume, replica: SimulatedReplica) -> None:
         plan = world.plan
@@ -116,6 +119,7 @@ class Machine:
         self.observer = LogObserver(name, world)
         self.hooks: MachineHooks | None = None
         self.install_snapshot: Callable[[RaftNode], None] = lambda _: None  # Runs after each step.
+        self.suspended_seconds = 0.0  # The time for which the machine was suspended since it booted.
         self.steps = 0
         self._world = world
         self._idle_interval = plan.idle_intervals[plan.names.index(name)]
@@ -138,6 +142,43 @@ class Machine:
         self.pending_crashes: deque[CrashTrigger] = deque()  # One for each of the next processes.
         self._messages_left = 0
         self._crash_trigger = CrashTrigger()
+
+    # The log, whichever engine provides it
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the process is running."""
+        return self.member is not None
+
+    @property
+    def status(self) -> LogStatus:
+        """The status of the log, as this process knows it."""
+        if self.member is None:
+            return LogStatus(0, None, is_leader=False, first_index=1, commit=0)
+        core = self.member.core
+        return LogStatus(core.term, core.leader, core.is_leader, core.storage.first_index, core.commit)
+
+    @property
+    def leader_proof(self) -> LeaderProof | None:
+        """The latest leadership confirmation."""
+        return self.member.core.leader_proof if self.member else None
+
+    def propose(self, payload: bytes, callback: RequestCallback) -> None:
+        """Propose an entry. `callback` gets its index once it is committed, or an error."""
+        self.submit(lambda member, done: member.propose(payload, done), callback)
+
+    def read_index(self, callback: RequestCallback) -> None:
+        """Request a read index. `callback` gets it, or an error."""
+        self.submit(lambda member, done: member.read_index(done), callback)
+
+    def transfer_leadership(self, peer: str | None) -> None:
+        """Try once to transfer leadership to `peer`, or to any node, if this node is the leader."""
+
+        def transfer(member: RaftNode) -> None:
+            if member.core.is_leader:
+                member.core.transfer_leadership(peer)
+
+        self.enqueue(transfer)
 
     # Process lifecycle
 
@@ -225,12 +266,15 @@ class Machine:
         self._world.checker.check_restart(self.name, first, last, {acked_index: storage.term(acked_index)})
         self._world.checker.on_term(self.name, core.term)
         self.applier.on_start(core.commit)
-        self._calls, self._pending_callbacks, self._ready_results = deque(), {}, []
-        self._last_ack_at, self._inbox, self._leadership, self.paused_until = {}, [], (0, 0.0), 0.0
+        self._last_ack_at, self._inbox, self._leadership = {}, [], (0, 0.0)
         self._last_leader_contact, self._is_transfer = float("-inf"), {}
         first_request_id = self.incarnation * _REQUEST_IDS_PER_INCARNATION
         self.member = RaftNode(core, lambda _: None, first_request_id=first_request_id)
         self.observer.on_start(core, storage)
+        self._on_started()
+
+    def _on_started(self) -> None:
+        self._calls, self._pending_callbacks, self._ready_results, self.paused_until = deque(), {}, [], 0.0
         if self.hooks:
             self.hooks.on_start()
         self._next_step = float("inf")
@@ -256,8 +300,11 @@ class Machine:
         self.replica.close(power_lost=power_lost)
         if power_lost:
             self.volume.lose_power(self._world.plan.torn_write_probability)
-            self._boot_time = self._world.now
+            self._boot_time, self.suspended_seconds = self._world.now, 0.0
         self._world.trace.add(self._world.now, "stops", self.name, "power lost" if power_lost else "killed")
+        self._fail_pending_calls()
+
+    def _fail_pending_calls(self) -> None:
         pending_callbacks, self._pending_callbacks = self._pending_callbacks, {}
         for callback in pending_callbacks.values():
             callback(LogUnavailable("the member crashed"))
@@ -265,7 +312,7 @@ class Machine:
     def resume(self) -> None:
         """Resume a paused process."""
         self.paused_until = min(self.paused_until, self._world.now)
-        if self.member is not None:
+        if self.is_running:
             self._wake(0.0)
 
     # Inputs
@@ -292,9 +339,15 @@ class Machine:
 
         `callback` always gets a result. If the process stops first, the result is an error.
         """
-        if self.member is None:
+        if done := self._track(callback):
+            self._calls.append(lambda member: call(member, done))
+            self._wake(self._rng.uniform(0.0002, 0.002))
+
+    def _track(self, callback: RequestCallback) -> RequestCallback | None:
+        """Return a function that passes its first result on to `callback`, or fail the call and return None."""
+        if not self.is_running:
             callback(LogUnavailable("the member is not running"))
-            return
+            return None
         self._last_call_id += 1
         call_id = self._last_call_id
         self._pending_callbacks[call_id] = callback
@@ -303,12 +356,11 @@ class Machine:
             if pending := self._pending_callbacks.pop(call_id, None):
                 self._ready_results.append((pending, result))
 
-        self._calls.append(lambda member: call(member, done))
-        self._wake(self._rng.uniform(0.0002, 0.002))
+        return done
 
     def wake_soon(self, delay: float = 0.0) -> None:
         """Schedule a step within about `delay` seconds, because the hooks have new input or a deadline."""
-        if self.member is not None:
+        if self.is_running:
             self._wake(delay + self._rng.uniform(0.0002, 0.002))
 
     def enqueue(self, call: Callable[[RaftNode], None]) -> None:
@@ -326,7 +378,7 @@ class Machine:
             self._world.schedule(due - self._world.now, self.name, lambda: self._run(due))
 
     def _run(self, due: float) -> None:
-        if self._next_step != due or self.member is None:
+        if self._next_step != due or not self.is_running:
             return
         self._next_step = float("inf")
         if self._world.now < self.paused_until:
@@ -334,7 +386,7 @@ class Machine:
             return
         self.steps += 1
         try:
-            self._step(self.member)
+            self._step()
         except SimulatedCrash as crash:
             self._world.crash(self.name, power_lost=crash.power_lost)
         except LogUnavailable as error:
@@ -345,10 +397,12 @@ class Machine:
             self.paused_until = max(self.paused_until, self._world.now + busy)
             self._wake(0.0001 if self.member.has_work else self._idle_interval * self._rng.uniform(0.8, 1.2))
 
-    def _step(self, member: RaftNode) -> None:
+    def _step(self) -> None:
+        member = self.member
+        assert member is not None
         messages, self._inbox = self._inbox, []
         if self.hooks:
-            self.hooks.before_step(member)
+            self.hooks.before_step()
         previous_entry = self.observer.last_entry
         self._step_member(member)
         self._is_transfer = {}
@@ -359,7 +413,7 @@ class Machine:
                 self._last_leader_contact = self._world.now
         self.observer.observe_log()
         self.observer.observe_commit()
-        self.applier.apply(member.core)
+        self.applier.apply(member.core.commit, partial(read_range, member.core.storage))
         self._check_leadership(member.core)
         if self._world.plan.changes_members:
             self._check_membership(member.core)
@@ -367,12 +421,15 @@ class Machine:
             if (links := set(member.core.links())) != self._links:
                 self._links = links
                 self._world.set_peers(self.name, links)
+        self._finish_step()
+        self.install_snapshot(member)
+
+    def _finish_step(self) -> None:
         ready_results, self._ready_results = self._ready_results, []
         for callback, result in ready_results:
             callback(result)
         if self.hooks:
-            self.hooks.after_step(member)
-        self.install_snapshot(member)
+            self.hooks.after_step()
 
     def boottime(self) -> float:
         """Return the time, in seconds, on the clock that this machine uses for leases."""

@@ -12,9 +12,11 @@ from collections.abc import Callable, Generator
 from random import Random
 
 from chaos.simulation.checker import InvariantViolation
+from chaos.simulation.leased.driver import LeaseScenarioDriver
 from chaos.simulation.leased.faults import LEASE_FAULTS, LeaseFault
-from chaos.simulation.leased.scenarios import LEASE_SCENARIOS, LeaseScenarioDriver
+from chaos.simulation.leased.scenarios import LEASE_SCENARIOS
 from chaos.simulation.machine import CrashTrigger, Machine
+from chaos.simulation.plan import ETCD
 from chaos.simulation.scenario_steps import ScenarioDriver, ScenarioWorld, current_leader, request_read_index
 from chaos.simulation.scenarios import SCENARIOS, Scenario
 
@@ -82,9 +84,7 @@ class Nemesis:
 
     def _choose_victim(self) -> Machine:
         """Choose a random member, with a bias towards leaders."""
-        leaders = [
-            machine for machine in self._world.machines.values() if machine.member and machine.member.core.is_leader
-        ]
+        leaders = [machine for machine in self._world.machines.values() if machine.status.is_leader]
         if leaders and self._rng.random() < 0.5:
             return self._rng.choice(leaders)
         return self._rng.choice(list(self._world.machines.values()))
@@ -144,6 +144,14 @@ class Nemesis:
         pair = self._rng.choice(self._links_from(victim.name))
         self._cut([pair, (pair[1], pair[0])] if self._rng.random() < 0.5 else [pair], self._rng.uniform(0.3, 8.0))
 
+    def _cut_from_etcd(self, victim: Machine) -> None:
+        pairs = [(victim.name, ETCD), (ETCD, victim.name)]
+        self._cut(self._rng.choice((pairs, pairs[:1], pairs[1:])), self._rng.uniform(0.3, 8.0))
+
+    def _cut_from_peers(self, victim: Machine) -> None:
+        pairs = [*self._links_from(victim.name), *self._links_to(victim.name)]
+        self._cut([pair for pair in pairs if ETCD not in pair], self._rng.uniform(0.3, 8.0))
+
     def _pause(self, victim: Machine) -> None:
         victim.paused_until = self._world.now + self._rng.choice((0.3, 1.0, 3.0, 8.0)) * self._rng.random()
 
@@ -168,18 +176,14 @@ class Nemesis:
 
     def _transfer_leader(self, victim: Machine) -> None:
         peer = self._rng.choice([None, *(name for name in self._plan.names if name != victim.name)])
-        victim.enqueue(
-            lambda member: None if not member.core.is_leader else _ignore_result(member.core.transfer_leadership, peer)
-        )
+        victim.transfer_leadership(peer)
 
     def _transfer_and_block(self, victim: Machine) -> None:
         """Transfer leadership, block messages to the old leader, and keep sending reads to it."""
         leader = current_leader(self._world) or victim
         peer = self._rng.choice([name for name in self._plan.names if name != leader.name])
         self._cut(self._links_to(leader.name), self._rng.uniform(0.5, 3.0))
-        leader.enqueue(
-            lambda member: None if not member.core.is_leader else _ignore_result(member.core.transfer_leadership, peer)
-        )
+        leader.transfer_leadership(peer)
         for _ in range(12):
             self._later(
                 self._rng.uniform(0.05, self._plan.timing.election_max), lambda: request_read_index(self._world, leader)
@@ -283,12 +287,7 @@ class Nemesis:
             )
 
     def _leader_state(self, machine: Machine) -> tuple[str, int, int]:
-        assert machine.member is not None
-        return machine.name, machine.member.core.term, self._world.checker.highest_committed
-
-
-def _ignore_result(call: Callable[[str | None], bool], peer: str | None) -> None:
-    call(peer)
+        return machine.name, machine.status.term, self._world.checker.highest_committed
 
 
 _FAULTS: dict[str, Callable[[Nemesis, Machine], None]] = {
@@ -301,6 +300,8 @@ _FAULTS: dict[str, Callable[[Nemesis, Machine], None]] = {
     "block_outbound": Nemesis._block_outbound,
     "partition": Nemesis._partition,
     "cut_link": Nemesis._cut_link,
+    "cut_from_etcd": Nemesis._cut_from_etcd,
+    "cut_from_peers": Nemesis._cut_from_peers,
     "pause": Nemesis._pause,
     "slow_link": Nemesis._slow_link,
     "slow_disk": Nemesis._slow_disk,

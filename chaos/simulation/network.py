@@ -35,6 +35,7 @@ class _Link:
         "buffering",
         "connected",
         "cuts",
+        "delay",
         "epoch",
         "extra_delay",
         "history",
@@ -45,8 +46,9 @@ class _Link:
         "wanted",
     )
 
-    def __init__(self, seed: int, name: str) -> None:
+    def __init__(self, seed: int, name: str, delay: float) -> None:
         self.name = name
+        self.delay = delay  # The minimum delay, in seconds.
         self.rng = Random(f"link/{seed}/{name}")
         self.connected = False
         self.wanted = True  # Whether the sender asks its transport for this link.
@@ -63,7 +65,7 @@ class _Link:
 
 
 class SimulatedNetwork:
-    """The links between all members. A message must not be modified after it has been sent."""
+    """The links between all members and etcd. A message must not be modified after it has been sent."""
 
     def __init__(
         self,
@@ -82,9 +84,11 @@ class SimulatedNetwork:
         self.faults_stopped = False
         self.drop_filter: DropFilter | None = None
         self.links = {
-            (sender, receiver): _Link(plan.seed, f"{sender}>{receiver}")
-            for sender in plan.names
-            for receiver in plan.names
+            (sender, receiver): _Link(
+                plan.seed, f"{sender}>{receiver}", plan.delays.get((sender, receiver), plan.delay)
+            )
+            for sender in plan.endpoints
+            for receiver in plan.endpoints
             if sender != receiver
         }
 
@@ -199,7 +203,7 @@ class SimulatedNetwork:
         self._schedule(delay, link.name, connect)
 
     def _delay(self, link: _Link) -> float:
-        return self._plan.delay + (self._plan.jitter + link.extra_delay) * link.rng.random()
+        return link.delay + (self._plan.jitter + link.extra_delay) * link.rng.random()
 
     def _send_in_order(self, link: _Link, sender: str, receiver: str, message: Message) -> None:
         now = self._now()

@@ -5,11 +5,14 @@ Each seed enables only some kinds of fault, so that one kind does not mask anoth
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from random import Random
 
 from consensus.model.members import JoinRole
 from consensus.raft.core import RaftTiming
+
+RAFT, ETCD = ENGINES = ("raft", "etcd")  # ETCD is also the name of etcd in the simulated network.
 
 FAULTS = (
     "kill",
@@ -51,7 +54,19 @@ LEASE_FAULTS = (
     "delay_lease_messages",
     "stall_gateway",
     "remove_from_roster",
+    "suspend",
+    "stall_leadership",
 )
+ETCD_FAULTS = ("cut_from_etcd", "cut_from_peers", "stall_watch", "freeze_etcd", "take_over", "install_snapshot")
+_RAFT_DISK_FAULTS = {  # These do not apply to etcd, because a node then has no log on its disk.
+    "power_loss_at_sync",
+    "kill_at_sync",
+    "slow_disk",
+    "full_disk",
+    "sync_error",
+    "crash_loop",
+    "power_loss_at_overwrite",
+}
 LEASE_SCENARIOS = (
     "paused_leader",
     "partitioned_leader",
@@ -66,7 +81,16 @@ LEASE_SCENARIOS = (
     "removed_holder",
     "partitioned_restart",
     "lost_lease_requests",
+    "hot_tag",
+    "stalling_node",
+    "suspended_machine",
+    "grant_to_earlier_process",
+    "slow_restart",
+    "stalled_leadership",
+    "snapshots",
 )
+# These scenarios measure latency, so they run without message loss.
+_LOSSLESS_SCENARIOS = {"hot_tag", "slow_node", "stalling_node"}
 _HIGH_LOAD_SCENARIOS = {
     "double_torn_write",
     "interrupted_truncation",
@@ -99,7 +123,7 @@ class SimulationPlan:
     """
 
     seed: int
-    names: str
+    names: Sequence[str]
     timing: RaftTiming
     idle_intervals: tuple[float, ...]  # For each member, the time between steps when it has no input.
     faults: tuple[str, ...]
@@ -131,21 +155,41 @@ class SimulationPlan:
     static_names: str = ""  # The nodes that start with a log from before release 0.4. If none, the first bootstraps.
     upgrade_seconds: float = 0.0  # The time after which those nodes may record their membership.
     mean_change_interval: float = 1.0  # The mean time between two actions of the operator.
+    engine: str = RAFT
+    etcd_commit_seconds: float = 0.0  # The time that etcd needs to order a request.
+    migration_seconds: float = 0.0  # If set, a run on etcd starts on Raft, and migrates after this time.
+    delays: Mapping[tuple[str, str], float] = field(default_factory=dict)  # Replaces `delay` for (sender, receiver).
+
+    @property
+    def endpoints(self) -> Sequence[str]:
+        """The names in the simulated network."""
+        return (*self.names, ETCD) if self.engine == ETCD else self.names
 
 
 def draw(
-    seed: int, members: int | None = None, *, leases: bool | None = None, membership: bool | None = None
+    seed: int,
+    members: int | None = None,
+    *,
+    leases: bool | None = None,
+    membership: bool | None = None,
+    engine: str | None = None,
+    scenario: str | None = None,
 ) -> SimulationPlan:
     """Return the plan for a seed.
 
     By default, the seed selects 3 or 5 members, and every fourth seed uses leases. Unless `leases` is given, the
-    membership changes in every odd seed and in every eighth seed.
+    membership changes in every odd seed and in every eighth seed. Half of the seeds with leases and fixed members run
+    on etcd. The engine "etcd", or a lease `scenario`, implies leases and fixed members.
     """
+    if engine == ETCD or scenario:
+        leases, membership = True, False
     plan = _draw(seed, members)
     if leases or (leases is None and seed % 4 == 0):
-        plan = _with_leases(plan, members)
+        plan = _with_leases(plan, members, scenario)
     if membership or (membership is None and leases is None and (seed % 2 or seed % 8 == 0)):
-        plan = _with_membership(plan, members)
+        return _with_membership(plan, members)
+    if plan.leases and (engine or Random(f"engine/{seed}").choice(ENGINES)) == ETCD:
+        return _with_etcd(plan)
     return plan
 
 
@@ -199,14 +243,15 @@ def _draw_idle_intervals(rng: Random, count: int, timing: RaftTiming, max_latenc
     return tuple(min(rng.choice((0.08, 0.15, 0.3)), max_interval) for _ in range(count))
 
 
-def _with_leases(plan: SimulationPlan, members: int | None) -> SimulationPlan:
+def _with_leases(plan: SimulationPlan, members: int | None, scenario: str | None) -> SimulationPlan:
     """Return the plan adapted for a registry workload with leases. Most such plans run a lease scenario."""
     rng = Random(f"leases/{plan.seed}")
     lease_scenario = rng.choice(LEASE_SCENARIOS) if rng.random() < 0.6 else None
+    lease_scenario = scenario or lease_scenario
     count = members or len(plan.names)
     # In this scenario, an error of 1% of the lease duration is only detectable if messages are fast.
     needs_precision = lease_scenario == "lost_lease_requests"
-    return replace(
+    plan = replace(
         plan,
         names="abcde"[:count],
         idle_intervals=_draw_idle_intervals(rng, count, plan.timing, plan.delay + plan.jitter),
@@ -223,6 +268,27 @@ def _with_leases(plan: SimulationPlan, members: int | None) -> SimulationPlan:
         read_rate=rng.choice((2.0, 4.0)),
         compaction_interval=rng.choice((2.0, 6.0)),
         active_seconds=25.0,
+    )
+    if lease_scenario in _LOSSLESS_SCENARIOS:
+        return replace(plan, unreliable_network=False, loss_probability=0.0, lease_loss_probability=0.0)
+    return plan
+
+
+def _with_etcd(plan: SimulationPlan) -> SimulationPlan:
+    """Return the plan adapted for the etcd engine. Each node has its own distance from etcd."""
+    rng = Random(f"etcd/{plan.seed}")
+    distances = {name: plan.delay * rng.uniform(0.1, 1.0) for name in plan.names}
+    migrates = Random(f"migration/{plan.seed}").random() < 0.25 and plan.lease_scenario not in _LOSSLESS_SCENARIOS
+    faults = [fault for fault in plan.faults if fault not in _RAFT_DISK_FAULTS]
+    return replace(
+        plan,
+        engine=ETCD,
+        migration_seconds=rng.uniform(5.0, 20.0) if migrates else 0.0,
+        # Scenarios and the recovery phase take their timeouts from this, so it must allow for those of etcd.
+        timing=max(plan.timing, RaftTiming(), key=lambda timing: timing.election_max),
+        faults=(*faults, *(fault for fault in ETCD_FAULTS if rng.random() < 0.6)) or ("take_over",),
+        unreliable_network=False,
+        delays={pair: delay for name, delay in distances.items() for pair in ((name, ETCD), (ETCD, name))},
     )
 
 

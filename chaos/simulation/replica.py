@@ -16,6 +16,7 @@ from consensus.db import files
 from consensus.db.snapshot import SnapshotMeta, describe, verify
 from consensus.log.port import Entry
 from consensus.model.members import Membership
+from consensus.replica import AppliedState
 from consensus.state.commands import CommandResult
 from consensus.state.machine import StateMachine
 
@@ -123,9 +124,7 @@ class DatabaseReplica:
         self._directory = directory
         self._durable_copy = directory.with_name(f"{directory.name}.durable")
         self._state: StateMachine | None = None
-        self._cached_roster: tuple[int, tuple[tuple[str, ...], int]] | None = (
-            None  # (applied index, roster at that index)
-        )
+        self._applied_state: AppliedState | None = None
         self.applied = self.durable = 0
 
     @property
@@ -136,7 +135,7 @@ class DatabaseReplica:
 
     def open(self) -> None:
         """Open the database and load its applied index."""
-        self._state, self._cached_roster = StateMachine.open(self._directory, CLUSTER), None
+        self._state, self._applied_state = StateMachine.open(self._directory, CLUSTER), None
         self.applied = self._state.applied
 
     def apply(self, entries: Sequence[Entry], _: int) -> list[CommandResult]:
@@ -157,11 +156,15 @@ class DatabaseReplica:
             if (self._directory / name).exists():
                 shutil.copyfile(self._directory / name, self._durable_copy / name)
 
-    def lease_holders(self) -> tuple[tuple[str, ...], int]:
-        """Return the nodes that may hold a lease, and the index of the entry that last changed that list."""
-        if self._cached_roster is None or self._cached_roster[0] != self.applied:
-            self._cached_roster = self.applied, (self.state.lease_holders(), self.state.lease_holders_mod_index())
-        return self._cached_roster[1]
+    @property
+    def applied_state(self) -> AppliedState:
+        """The progress of the state machine, as `Replica.applied_state` reports it."""
+        cached, state = self._applied_state, self.state
+        if cached is None or (cached.applied, cached.durable) != (self.applied, self.durable):
+            roster = frozenset(state.lease_holders()), state.lease_holders_mod_index()
+            cached = AppliedState(self.applied, state.generation, self.durable, *roster, state.membership())
+            self._applied_state = cached
+        return cached
 
     def take_snapshot(self, term: int) -> SnapshotData:
         """Take a snapshot of the applied state. `term` is the term of the last applied entry."""

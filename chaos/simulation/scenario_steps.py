@@ -14,7 +14,7 @@ from chaos.simulation.checker import RaftChecker
 from chaos.simulation.leased.world import LeaseWorld
 from chaos.simulation.machine import CrashTrigger, Machine
 from chaos.simulation.network import DropFilter, SimulatedNetwork
-from chaos.simulation.plan import SimulationPlan
+from chaos.simulation.plan import ETCD, SimulationPlan
 from chaos.simulation.trace import SimulationTrace
 from consensus.errors import LogError
 
@@ -37,8 +37,8 @@ class ScenarioWorld(Protocol):
     def schedule(self, delay: float, key: str, call: Callable[[], None]) -> None:
         """Run `call` after `delay` simulated seconds."""
 
-    def crash(self, name: str, *, power_lost: bool) -> None:
-        """Crash a member. It is restarted after a random delay."""
+    def crash(self, name: str, *, power_lost: bool, restart_seconds: float | None = None) -> None:
+        """Crash a member. It is restarted after `restart_seconds`, or after a random delay."""
 
 
 def request_read_index(world: ScenarioWorld, machine: Machine) -> None:
@@ -49,18 +49,18 @@ def request_read_index(world: ScenarioWorld, machine: Machine) -> None:
         if isinstance(result, int):
             checker.check_read_index(machine.name, result, min_index)
 
-    machine.submit(lambda member, done: member.read_index(done), on_result)
+    machine.read_index(on_result)
 
 
 def current_leader(world: ScenarioWorld) -> Machine | None:
     """Return the leader with the highest term, or None if there is no leader."""
-    leaders = [machine for machine in world.machines.values() if machine.member and machine.member.core.is_leader]
+    leaders = [machine for machine in world.machines.values() if machine.status.is_leader]
     return max(leaders, key=term, default=None)
 
 
 def term(machine: Machine) -> int:
     """Return the member's current term, or 0 if it is not running."""
-    return machine.member.core.term if machine.member else 0
+    return machine.status.term
 
 
 def last_index(machine: Machine) -> int:
@@ -106,16 +106,28 @@ class ScenarioDriver:
     def cut(self, senders: Iterable[Machine], receivers: Iterable[Machine]) -> None:
         """Drop all messages from `senders` to `receivers` from now on."""
         names = [machine.name for machine in receivers]
-        for pair in [(sender.name, name) for sender in senders for name in names if sender.name != name]:
+        self._cut([(sender.name, name) for sender in senders for name in names if sender.name != name])
+
+    def cut_from_etcd(self, machines: Iterable[Machine]) -> None:
+        """Drop all messages between these members and etcd from now on, if the run uses etcd."""
+        if self.world.plan.engine == ETCD:
+            self._cut([pair for each in machines for pair in ((each.name, ETCD), (ETCD, each.name))])
+
+    def _cut(self, pairs: list[Pair]) -> None:
+        for pair in pairs:
             self.world.network.cut(*pair, buffer=False)
             self._cuts.append(pair)
 
     def partition(self, *sides: Iterable[Machine]) -> None:
-        """Heal all earlier cuts, then partition the network so that members reach only their own side."""
+        """Heal all earlier cuts, then partition the network so that members reach only their own side.
+
+        Only the last side reaches etcd.
+        """
         self.heal()
         groups = [list(side) for side in sides]
         for group in groups:
             self.cut(group, [machine for other in groups if other is not group for machine in other])
+        self.cut_from_etcd(machine for group in groups[:-1] for machine in group)
 
     def heal(self) -> None:
         """Heal all cuts that the scenario made."""

@@ -11,10 +11,11 @@ from dataclasses import dataclass
 from heapq import heappop, heappush
 from pathlib import Path
 from random import Random
-from typing import Any
 
+from chaos.simulation.applier import read_range
 from chaos.simulation.checker import InvariantViolation, RaftChecker
 from chaos.simulation.client import LogClient
+from chaos.simulation.etcd import EtcdMachine, EtcdStore
 from chaos.simulation.leased.client import RegistryClient
 from chaos.simulation.leased.world import LEASE_RECOVERY_SECONDS, LeaseWorld
 from chaos.simulation.machine import Machine
@@ -24,13 +25,14 @@ from chaos.simulation.mutations.patches import patched
 from chaos.simulation.nemesis import RECOVERY_TIMEOUTS, Nemesis
 from chaos.simulation.network import SimulatedNetwork
 from chaos.simulation.observer import LogObserver
-from chaos.simulation.plan import SimulationPlan
+from chaos.simulation.plan import ETCD, SimulationPlan
 from chaos.simulation.replica import CounterReplica, DatabaseReplica, SimulatedReplica
 from chaos.simulation.snapshots import SnapshotInstaller
 from chaos.simulation.trace import SimulationTrace
 from chaos.simulation.volume import SimulatedDisks
 from consensus.raft import leader, storage
 from consensus.raft.pysyncobj_pin import use_clock
+from consensus.raft.storage import RaftEntry
 from consensus.state.commands import Command, CommandResult
 from consensus.system import clock, entropy
 from consensus.transport.port import Message
@@ -82,6 +84,7 @@ class SimulationWorld:
         self._queue: list[tuple[float, str, int, Callable[[], None]]] = []
         self._serial: dict[str, int] = {}
         self.network = SimulatedNetwork(plan, self.schedule, self._deliver, self._on_link_change, lambda: self.now)
+        self._etcd = EtcdStore(self) if plan.engine == ETCD else None
         self.machines: dict[str, Machine] = {}
         for name in plan.names:
             rng = Random(f"volume/{plan.seed}/{name}")
@@ -89,7 +92,11 @@ class SimulationWorld:
             replica: SimulatedReplica = (
                 DatabaseReplica(directory / f"{name}.state") if plan.real_state else CounterReplica()
             )
-            self.machines[name] = Machine(name, self, volume, replica)
+            self.machines[name] = (
+                EtcdMachine(name, self, volume, replica, self._etcd)
+                if self._etcd
+                else Machine(name, self, volume, replica)
+            )
         self._installers: list[SnapshotInstaller] = []
         if plan.leases or plan.changes_members:
             for name, machine in self.machines.items():
@@ -134,6 +141,17 @@ class SimulationWorld:
             lost_quorums=int(self._lost_quorum),
         )
 
+    def start_machines(self) -> None:
+        """Start every member. `run` does this itself."""
+        if self.plan.changes_members:
+            self.checker.members.static_ids.clear()
+            for name in self.plan.static_names:
+                self.machines[name].create_static_log()
+        if self._etcd and self.plan.migration_seconds:
+            self.schedule(self.plan.migration_seconds, ETCD, self._etcd.migrate)
+        for name in self.plan.names:
+            self._start(name)
+
     # Interface for the simulated components
 
     def schedule(self, delay: float, key: str, call: Callable[[], None]) -> None:
@@ -153,8 +171,8 @@ class SimulationWorld:
         self.schedule(delay, f"{sender}>{receiver}", lambda: self._send_delayed(sender, receiver, message))
         return True
 
-    def crash(self, name: str, *, power_lost: bool) -> None:
-        """Crash a member, and schedule its restart after a random delay."""
+    def crash(self, name: str, *, power_lost: bool, restart_seconds: float | None = None) -> None:
+        """Crash a member, and schedule its restart after `restart_seconds`, or after a random delay."""
         machine = self.machines[name]
         if name in self._starting:
             return
@@ -163,7 +181,7 @@ class SimulationWorld:
         machine.stop(power_lost=power_lost)
         self._starting.add(name)
         max_delay = 0.05 if machine.pending_crashes else self._rng.choice((0.05, 0.5, 3.0))
-        self.schedule(max_delay * self._rng.random(), "start", lambda: self._start(name))
+        self.schedule(restart_seconds or max_delay * self._rng.random(), "start", lambda: self._start(name))
 
     def wipe(self, name: str) -> None:
         """Stop a node and erase its disk. It is restarted under the same name after a random delay."""
@@ -196,24 +214,19 @@ class SimulationWorld:
     def on_applied(self, index: int, command: Command, result: CommandResult) -> None:
         """Pass an applied command to the reference model, if the run uses leases."""
         if self.lease_world:
-            self.lease_world.model.apply(index, command, result)
+            self.lease_world.on_applied(index, command, result)
 
     # Running the simulation
 
     def _create_client(self, number: int) -> LogClient:
         if self.lease_world:
             client = RegistryClient(number, self, self.plan.seed, cluster=self.lease_world)
-            self.lease_world.read_on, self.lease_world.push = client.read_on, client.propose
+            self.lease_world.clients.append(client)
             return client
         return LogClient(number, self, self.plan.seed, real_state=self.plan.real_state)
 
     def _run(self) -> None:
-        if self.plan.changes_members:
-            self.checker.members.static_ids.clear()
-            for name in self.plan.static_names:
-                self.machines[name].create_static_log()
-        for name in self.plan.names:
-            self._start(name)
+        self.start_machines()
         for client in self._clients:
             self._propose(client)
             self._read(client)
@@ -222,23 +235,23 @@ class SimulationWorld:
         self.schedule(self.plan.active_seconds, "calm", self._start_recovery)
         if not self.plan.changes_members:
             recovery_seconds = RECOVERY_TIMEOUTS * self.plan.timing.election_max
-            self._run_until(_START_TIME + self.plan.active_seconds + recovery_seconds)
+            self.run_until(_START_TIME + self.plan.active_seconds + recovery_seconds)
             self._stop_clients()
-            self._run_until(self.now + _QUIET_SECONDS)
+            self.run_until(self.now + _QUIET_SECONDS)
         elif not self._run_with_operator():
             self._lost_quorum = True
             return
         if self.lease_world:
-            self._run_until(self.now + LEASE_RECOVERY_SECONDS)
+            self.run_until(self.now + LEASE_RECOVERY_SECONDS)
             if self.lease_world.members_without_lease:  # A suspension may have only just ended.
-                self._run_until(self.now + 2.0)
+                self.run_until(self.now + 2.0)
             self.lease_world.check_final_state()
         self._check_final_state()
 
     def _run_with_operator(self) -> bool:
         """Run the fault phase, then wait until all nodes are members. Return False if wipes destroyed the quorum."""
         operator, checker = Operator(self), self.checker
-        self._run_until(_START_TIME + self.plan.active_seconds)
+        self.run_until(_START_TIME + self.plan.active_seconds)
         operator.stop()
         commit_index = checker.highest_committed
 
@@ -250,7 +263,7 @@ class SimulationWorld:
 
         self._wait_for(lambda: has_recovered() or not operator.has_quorum())
         if not operator.has_quorum():
-            self._run_until(self.now + 3 * self.plan.timing.election_max)
+            self.run_until(self.now + 3 * self.plan.timing.election_max)
             return False
         if not has_recovered():
             detail = f"{operator.unsettled_nodes()} are missing at index {checker.highest_committed}"
@@ -264,13 +277,14 @@ class SimulationWorld:
     def _wait_for(self, condition: Callable[[], bool]) -> None:
         deadline = self.now + _SETTLE_SECONDS
         while not condition() and self.now < deadline:
-            self._run_until(self.now + 0.5)
+            self.run_until(self.now + 0.5)
 
     def _stop_clients(self) -> None:
         for client in self._clients:
             client.stopped = True
 
-    def _run_until(self, end: float) -> None:
+    def run_until(self, end: float) -> None:
+        """Run all events up to the simulated time `end`."""
         queue = self._queue
         while queue and queue[0][0] <= end:
             self.now, _, _, call = heappop(queue)
@@ -325,7 +339,7 @@ class SimulationWorld:
         the consistency check of the entry after it.
         """
         for machine in self.machines.values():
-            if machine.member is not None and self._rng.random() < 0.7:
+            if machine.is_running and self._rng.random() < 0.7:
                 machine.replica.checkpoint()
         compact_index = {machine.name: machine.replica.durable - 1 for machine in self.machines.values()}
         if not self._installers or self._rng.random() < 0.5:
@@ -337,12 +351,7 @@ class SimulationWorld:
     def _check_final_state(self) -> None:
         logs, hashes = {}, {}
         for machine in self.machines.values():
-            assert machine.member is not None
-            core = machine.member.core
-            entries: list[Any] = []
-            first_index = machine.observer.first_index
-            while (start := first_index + len(entries)) <= core.commit:
-                entries += core.storage.range(start, core.commit + 1)
+            entries = self._etcd.entries if self._etcd else _committed_entries(machine)
             logs[machine.name] = {entry[1]: entry for entry in entries}
             hashes[machine.name] = (machine.replica.applied, machine.replica.hash())
         self.checker.check_final_state(logs, hashes)
@@ -355,6 +364,11 @@ class SimulationWorld:
             machine.replica.close(power_lost=False)
         if self.lease_world:
             self.lease_world.close()
+
+
+def _committed_entries(machine: Machine) -> list[RaftEntry]:
+    assert machine.member is not None
+    return read_range(machine.member.core.storage, machine.observer.first_index, machine.member.core.commit)
 
 
 class _DroppedMessageHandler(logging.Handler):
@@ -376,7 +390,15 @@ class _DroppedMessageHandler(logging.Handler):
 
 
 def simulate(plan: SimulationPlan, *, with_digest: bool = False, trace_events: int = 0) -> SimulationOutcome:
-    """Run a plan in a temporary directory, and return its outcome.
+    """Run a plan, and return its outcome."""
+    with open_world(plan) as world:
+        outcome = world.run()
+        return _with_trace(outcome, world.trace, trace_events) if with_digest or trace_events else outcome
+
+
+@contextmanager
+def open_world(plan: SimulationPlan) -> Iterator[SimulationWorld]:
+    """Create the world of a plan in a temporary directory.
 
     This is not thread-safe, because it replaces the process-wide clock and disk functions.
     """
@@ -387,10 +409,7 @@ def simulate(plan: SimulationPlan, *, with_digest: bool = False, trace_events: i
         stack.callback(world.close)
         stack.enter_context(_simulated_environment(world))
         stack.enter_context(_gc_disabled())
-        outcome = world.run()
-        if with_digest or trace_events:
-            return _with_trace(outcome, world.trace, trace_events)
-        return outcome
+        yield world
 
 
 def _with_trace(outcome: SimulationOutcome, trace: SimulationTrace, trace_events: int) -> SimulationOutcome:

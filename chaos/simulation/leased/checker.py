@@ -4,8 +4,8 @@ Normal reads must be consistent with both log order and real time. A stale read 
 single committed prefix of the log, must be no older than its reported age, and must never go backwards on that node.
 
 Every write has an index in the log. A read is therefore linearizable if its key had the returned value at some index at
-or above the key's floor. The floor is the highest index established by the writes and reads of that key that had
-completed when the read started.
+or above the *floor*. The floor is the highest index established by the writes and reads, of any key, that had completed
+when the read started. A write must get an index above the floor at its start.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from chaos.simulation.leased.model import ReadKey, ReferenceModel, Value
 from consensus.state.commands import Command, DeleteManifest, DeleteTag, PutManifest
 
 _MAX_CLOCK_RATIO = 1.0202  # The largest ratio between the speeds of two clocks.
-_ROUNDING_SECONDS = 0.01
+_ROUNDING_SECONDS = 0.002
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,16 +34,11 @@ class ReadChecker:
 
     def __init__(self, model: ReferenceModel) -> None:
         self._model = model
-        self._floors: dict[ReadKey, int] = {}
-        # The times at which writes completed, and the highest completed index at each of those times.
-        self._completed_writes: tuple[list[float], list[int]] = ([], [])
+        self.floor = 0  # The lowest index that an operation may reflect if it starts now.
+        self._floor_history: list[tuple[float, int]] = []  # (time, new value) for each increase of the floor.
         self._stale_floors: dict[str, int] = {}
         self.reads = 0
         self.stale_reads = 0
-
-    def floor(self, key: ReadKey) -> int:
-        """Return the lowest index that a read of `key` may reflect if it starts now."""
-        return self._floors.get(key, 0)
 
     def stale_floor(self, node: str) -> int:
         """Return the lowest index that a stale read on `node` may reflect if it starts now."""
@@ -53,16 +48,15 @@ class ReadChecker:
         """Record that a new node has taken this name. It has served no reads yet."""
         self._stale_floors.pop(node, None)
 
-    def on_write(self, now: float, command: Command, index: int) -> None:
-        """Record that a client received the result of a command that was first applied at `index`."""
-        for key in affected_keys(command):
-            self._floors[key] = max(self.floor(key), index)
-        times, indexes = self._completed_writes
-        times.append(now)
-        indexes.append(max(index, indexes[-1] if indexes else 0))
+    def check_write(self, now: float, index: int, floor: int) -> None:
+        """Check the result of a command that was first applied at `index`. `floor` is the floor when it started."""
+        if index <= floor:
+            detail = f"a write took effect at index {index}, but index {floor} was visible before it started"
+            raise InvariantViolation("writes are linearizable", detail)
+        self._raise_floor(now, index)
 
-    def check_read(self, node: str, key: ReadKey, value: Value, floor: int) -> None:
-        """Check the value that a node returned for `key`. `floor` is the key's floor when the read started."""
+    def check_read(self, node: str, now: float, key: ReadKey, value: Value, floor: int) -> None:
+        """Check the value that a node returned for `key`. `floor` is the floor when the read started."""
         self.reads += 1
         index = self._model.earliest_index(key, value, floor)
         if index is None:
@@ -72,7 +66,7 @@ class ReadChecker:
                 f"{node} returned {_format_value(value)} for {_format_key(key)}, but at index {floor} it is "
                 f"{_format_value(expected)}",
             )
-        self._floors[key] = max(self.floor(key), self._model.last_change_index(key, index))
+        self._raise_floor(now, index)
 
     def check_stale_read(
         self, node: str, now: float, key: ReadKey, value: Value, staleness: Staleness, *, floor: int = 0
@@ -89,15 +83,19 @@ class ReadChecker:
             detail = f"{node} served index {staleness.index} after it had served index {floor}"
             raise InvariantViolation("stale reads never go backwards", detail)
         self._stale_floors[node] = max(self.stale_floor(node), staleness.index)
-        times, indexes = self._completed_writes
-        position = bisect_right(times, now - _MAX_CLOCK_RATIO * staleness.age - _ROUNDING_SECONDS)
-        acknowledged_index = indexes[position - 1] if position else 0
+        position = bisect_right(self._floor_history, (now - _MAX_CLOCK_RATIO * staleness.age - _ROUNDING_SECONDS, 0))
+        acknowledged_index = self._floor_history[position - 1][1] if position else 0
         if acknowledged_index > staleness.index:
             raise InvariantViolation(
                 "stale reads are no older than reported",
                 f"{node} reported index {staleness.index} as {staleness.age:.2f} s old, but index "
                 f"{acknowledged_index} was acknowledged before that",
             )
+
+    def _raise_floor(self, now: float, index: int) -> None:
+        if index > self.floor:
+            self.floor = index
+            self._floor_history.append((now, index))
 
 
 def affected_keys(command: Command) -> list[ReadKey]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Callable
 from typing import Protocol
 
 from chaos.simulation.client import ClientWorld, LogClient, PendingProposal
@@ -32,6 +33,7 @@ _WEIGHTS = (12, 4, 1, 1)
 _TAGS = tuple(map(Tag, ("latest", "v1", "v2")))
 _SUBJECTS = tuple(Digest("sha256", hashlib.sha256(name).hexdigest()) for name in (b"one", b"two"))
 _MEDIA_TYPE = "application/vnd.oci.image.manifest.v1+json"
+HOT_KEY = ReadKey("tag", "app", "latest")  # The tag that `RegistryClient.write_on` changes.
 _MAX_READ_CHAIN = 4  # The maximum number of consecutive reads of one key.
 
 
@@ -50,6 +52,7 @@ class RegistryClient(LogClient):
         super().__init__(client_id, world, seed, real_state=True)
         self._cluster = cluster
         self._commands: dict[int, Command] = {}
+        self._floors: dict[int, int] = {}  # The checker's floor when each command was first sent.
         self._pushed: list[tuple[RepositoryName, Digest]] = []
         self._last_read_digests: dict[tuple[str, str], Digest] = {}  # The digest of each tag when it was last read.
         self._hot_tag = self._rng.choice(("latest", "v1"))
@@ -59,25 +62,38 @@ class RegistryClient(LogClient):
         if not self.stopped:
             self._read(self._random_key(), self._random_nodes(self._rng.randint(1, _MAX_READ_CHAIN)))
 
-    def read_on(self, nodes: list[str]) -> None:
-        """Read a random key on each of these nodes in turn, starting each read when the previous one returns."""
-        self._read(self._random_key(), nodes)
+    def read_on(self, nodes: list[str], key: ReadKey | None = None, done: Callable[[], None] = lambda: None) -> None:
+        """Read `key`, or a random key, on each of these nodes in turn. Call `done` if all reads succeed."""
+        self._read(key or self._random_key(), nodes, done)
+
+    def write_on(self, node: str, done: Callable[[], None] = lambda: None, *, delete: bool = False) -> None:
+        """Push or delete the tag `HOT_KEY` through one node, and call `done` when the result arrives."""
+        if not self._session_id:
+            self.propose()
+            return
+        self._last_sequence = sequence = self._last_sequence + 1
+        repository, tag = RepositoryName(HOT_KEY.repository), Tag(HOT_KEY.name)
+        put = self._put(repository, None, (tag,))
+        self._commands[sequence] = DeleteTag(repository, tag, None) if delete else put
+        self._submit(PendingProposal(self._payload(sequence), sequence, self._world.now, node, done))
 
     def _random_nodes(self, count: int) -> list[str]:
         return self._rng.choices(list(self._cluster.gateways), k=count)
 
-    def _read(self, key: ReadKey, nodes: list[str]) -> None:
+    def _read(self, key: ReadKey, nodes: list[str], done: Callable[[], None] = lambda: None) -> None:
         node, *others = nodes
         read_checker = self._cluster.read_checker
-        floors = read_checker.floor(key), read_checker.stale_floor(node)
+        floors = read_checker.floor, read_checker.stale_floor(node)
 
         def on_reply(reply: ReadReply | None) -> None:
             if reply is None:
                 return
             self.reads += 1
             self._check_reply(node, key, reply, floors)
-            if others and not self.stopped:
-                self._read(key, others)
+            if not others:
+                done()
+            elif not self.stopped:
+                self._read(key, others, done)
 
         self._cluster.gateways[node].read(key, on_reply)
 
@@ -87,7 +103,7 @@ class RegistryClient(LogClient):
             world.now, "read", node, key.kind, key.repository, key.name[-6:], str(reply.value)[-40:], reply.stale
         )
         if reply.stale is None:
-            read_checker.check_read(node, key, reply.value, floors[0])
+            read_checker.check_read(node, world.now, key, reply.value, floors[0])
         else:
             read_checker.check_stale_read(node, world.now, key, reply.value, reply.stale, floor=floors[1])
         if key.kind == "tag" and isinstance(reply.value, str):
@@ -108,9 +124,11 @@ class RegistryClient(LogClient):
                 self._session_id = self._session_id or result.index
                 return
             command = self._commands[request.sequence]
-            self._cluster.read_checker.on_write(world.now, command, result.index)
+            self._cluster.read_checker.check_write(world.now, result.index, self._floors[request.sequence])
             self._finish(request.sequence)
-            if not self.stopped and self._rng.random() < 0.7:
+            if request.on_result is not None:
+                request.on_result()
+            elif not self.stopped and self._rng.random() < 0.7:
                 self._read(self._rng.choice(affected_keys(command)), self._random_nodes(2))
 
         self._cluster.metadata_servers[machine.name].wait_for_result(index, on_result)
@@ -119,6 +137,7 @@ class RegistryClient(LogClient):
         command = self._commands.get(sequence)
         if command is None:
             command = self._commands[sequence] = self._random_command()
+        self._floors.setdefault(sequence, self._cluster.read_checker.floor)
         return self._envelope(sequence, command)
 
     # Random requests
@@ -150,14 +169,17 @@ class RegistryClient(LogClient):
 
     def _random_put(self, repository: RepositoryName) -> PutManifest:
         rng = self._rng
-        content = json.dumps({"by": self.key, "number": self._last_sequence, "chance": rng.random()}).encode()
-        digest = Digest("sha256", hashlib.sha256(content).hexdigest())
         subject = rng.choice(_SUBJECTS) if rng.random() < 0.4 else None
         tags = () if subject and rng.random() < 0.5 else (self._random_tag(),)
+        expected = self._random_precondition(repository, tags[0]) if tags else None
+        return self._put(repository, subject, tags).expecting(expected)
+
+    def _put(self, repository: RepositoryName, subject: Digest | None, tags: tuple[Tag, ...]) -> PutManifest:
+        content = json.dumps({"by": self.key, "number": self._last_sequence}).encode()
+        digest = Digest("sha256", hashlib.sha256(content).hexdigest())
         self._pushed.append((repository, digest))
         facts = ManifestFacts(_MEDIA_TYPE, None, subject, (), (), ())
-        expected = self._random_precondition(repository, tags[0]) if tags else None
-        return PutManifest(repository, digest, len(content), content, facts, tags).expecting(expected)
+        return PutManifest(repository, digest, len(content), content, facts, tags)
 
     def _random_precondition(self, repository: RepositoryName, tag: Tag) -> TagPrecondition:
         roll = self._rng.random()

@@ -68,12 +68,6 @@ class ReferenceModel:
         later = range(bisect_right(indexes, floor), len(indexes))
         return next((indexes[position] for position in later if values[position] == value), None)
 
-    def last_change_index(self, key: ReadKey, index: int) -> int:
-        """Return the index of the last change to `key` at or before `index`, or 0 if there was none."""
-        indexes, _ = self._changes.get(key, ([], []))
-        position = bisect_right(indexes, index)
-        return indexes[position - 1] if position else 0
-
     def _put(self, index: int, command: PutManifest) -> None:
         repository, digest = command.repository.value, str(command.digest)
         self._manifests.setdefault(repository, set()).add(digest)

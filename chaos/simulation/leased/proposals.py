@@ -32,7 +32,7 @@ class RosterProposer:
         commands, self._pending = self._pending, []
         for command in commands:
             self._last_sequence += 1
-            self._submit(Envelope(self._session_id, self._last_sequence, self._last_sequence - 1, 1, command))
+            self._submit(Envelope(self._session_id, self._last_sequence, 0, 1, command))
 
     def _submit(self, envelope: Envelope[Command]) -> None:
         payload = encode(envelope)
@@ -44,4 +44,4 @@ class RosterProposer:
                 self._session_id = result
                 self._submit_pending()
 
-        self._machine.enqueue(lambda member: member.propose(payload, on_result))
+        self._machine.propose(payload, on_result)

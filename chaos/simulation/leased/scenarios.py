@@ -6,102 +6,16 @@ nodes on which a wrong result would appear. `chaos.simulation.scenarios` has the
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 
-from chaos.simulation.checker import InvariantViolation
-from chaos.simulation.leased.metadata import SimulatedMetadataServer
-from chaos.simulation.leased.world import LeaseWorld
-from chaos.simulation.machine import CrashTrigger, Machine
-from chaos.simulation.scenario_steps import ScenarioDriver, current_leader, term
+from chaos.simulation.etcd import EtcdMachine
+from chaos.simulation.leased.client import HOT_KEY
+from chaos.simulation.leased.driver import NEW_GRANTOR_WAIT_SECONDS, LeaseScenarioDriver, ScenarioSteps
+from chaos.simulation.leased.latency import hot_tag, slow_node, stalling_node
+from chaos.simulation.machine import Machine
+from chaos.simulation.scenario_steps import request_read_index
 from consensus.leases import LEASE_SECONDS
 from consensus.leases.messages import LeaseRequest, decode
-from consensus.raft.node import RaftNode
-
-_READ_INTERVAL_SECONDS = 0.08
-_MAX_BLOCKED_SECONDS = (
-    LEASE_SECONDS + 2.5
-)  # The last lease, its drift margin, and the time to detect that the node is slow.
-_NEW_GRANTOR_WAIT_SECONDS = 1.3 * LEASE_SECONDS  # A new grantor publishes a stable index within this time.
-
-ScenarioSteps = Generator[float, None, None]
-
-
-class LeaseScenarioDriver:
-    """The interface through which a lease scenario controls the cluster and its lease components."""
-
-    def __init__(self, driver: ScenarioDriver, lease_world: LeaseWorld) -> None:
-        self.driver = driver
-        self.lease_world = lease_world
-        self.rng = driver.rng
-
-    def metadata_server(self, machine: Machine) -> SimulatedMetadataServer:
-        """Return the metadata server of a member."""
-        return self.lease_world.metadata_servers[machine.name]
-
-    def has_lease(self, machine: Machine) -> bool:
-        """Return whether the member holds a lease."""
-        holder = self.metadata_server(machine).holder
-        return holder is not None and holder.has_lease(machine.boottime())
-
-    def stable(self, machine: Machine) -> int:
-        """Return the highest stable index that the member has learnt."""
-        holder = self.metadata_server(machine).holder
-        return holder.stable if holder else 0
-
-    def is_in_roster(self, machine: Machine, other: Machine) -> bool:
-        """Return whether `other` is in the roster, according to the state of `machine`."""
-        return machine.member is not None and other.name in self.metadata_server(machine).replica.lease_holders()[0]
-
-    def wait_for_holders(self) -> Generator[float, None, tuple[Machine, list[Machine]] | None]:
-        """Wait until the leader is the grantor and holds a lease, and at least one other member holds one too.
-
-        Return the leader and the other holders in random order, or None after a timeout.
-        """
-
-        def settled() -> bool:
-            leader = current_leader(self.driver.world)
-            grantor = self.metadata_server(leader).grantor if leader else None
-            return (
-                leader is not None and grantor is not None and self.has_lease(leader) and len(self._holders(leader)) > 0
-            )
-
-        if not (yield from self.driver.wait_until(settled, 4 * LEASE_SECONDS)):
-            return None
-        leader = current_leader(self.driver.world)
-        assert leader is not None
-        return leader, self._holders(leader)
-
-    def wait_for_successor(self, old: Machine, candidates: list[Machine]) -> Generator[float, None, Machine | None]:
-        """Wait until one of `candidates` has replaced `old` as leader and advanced the stable index, and return it."""
-        old_term, stable = term(old), self.stable(old)
-
-        def has_successor() -> bool:
-            new = current_leader(self.driver.world)
-            return new in candidates and term(new) > old_term and self.stable(new) > stable
-
-        seconds = 3 * self.driver.timing.election_max + 2 * _NEW_GRANTOR_WAIT_SECONDS
-        return (
-            current_leader(self.driver.world) if (yield from self.driver.wait_until(has_successor, seconds)) else None
-        )
-
-    def read_on(self, nodes: list[Machine], seconds: float) -> ScenarioSteps:
-        """For `seconds`, repeatedly read a key on the first of `nodes` and then the same key on the others."""
-        deadline = self.driver.world.now + seconds
-        while self.driver.world.now < deadline:
-            self.lease_world.read_on([machine.name for machine in nodes])
-            yield _READ_INTERVAL_SECONDS
-
-    def slow_apply(self, machine: Machine, seconds: float) -> None:
-        """Make the member take `seconds` to apply each entry from now on."""
-        machine.applier.batch_seconds, machine.applier.batch_size = seconds, 1
-
-    def stop_applying(self, machine: Machine) -> None:
-        """Make the member stop applying entries."""
-        machine.applier.batch_seconds, machine.applier.batch_size = 1.0, 0
-
-    def _holders(self, leader: Machine) -> list[Machine]:
-        return [machine for machine in self.driver.others(leader) if self.has_lease(machine)]
 
 
 def paused_leader(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
@@ -116,6 +30,8 @@ def paused_leader(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     driver.pause(old)
     if (yield from lease_driver.wait_for_successor(old, others)) is None:
         return
+    yield from lease_driver.read_on(others[:1], 1.0)
+    request_read_index(driver.world, old)
     driver.resume(old)
     yield from lease_driver.read_on([lease_driver.rng.choice([old, *allies])], LEASE_SECONDS / 2)
 
@@ -129,8 +45,10 @@ def partitioned_leader(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     allies = holders[: (len(driver.others()) - 1) // 2 - 1]
     others = [machine for machine in driver.others(old) if machine not in allies]
     driver.partition([old, *allies], others)
+    if isinstance(others[0], EtcdMachine) and lease_driver.rng.random() < 0.7:
+        others[0].take_over()
     yield from lease_driver.read_on(
-        [lease_driver.rng.choice(others), lease_driver.rng.choice([old, *allies])], LEASE_SECONDS + 1.5
+        [lease_driver.rng.choice(others), lease_driver.rng.choice([old, *allies])], 2 * LEASE_SECONDS
     )
 
 
@@ -145,8 +63,8 @@ def deposed_leader(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     driver, (old, _) = lease_driver.driver, leaseholders
     (new, *_) = driver.others(old)
     driver.cut([new], [old])
-    old.enqueue(lambda member: _transfer(member, new.name))
-    yield from lease_driver.read_on([lease_driver.rng.choice(driver.others(old)), old], 2 * _NEW_GRANTOR_WAIT_SECONDS)
+    old.transfer_leadership(new.name)
+    yield from lease_driver.read_on([lease_driver.rng.choice(driver.others(old)), old], 2 * NEW_GRANTOR_WAIT_SECONDS)
 
 
 def slow_holder(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
@@ -161,31 +79,6 @@ def slow_holder(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     yield 1.0
 
 
-def slow_node(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
-    """Make a node apply entries slowly for a long time, and check that it delays the others only briefly."""
-    leaseholders = yield from lease_driver.wait_for_holders()
-    if leaseholders is None:
-        return
-    driver, (leader, (slow, *_)) = lease_driver.driver, leaseholders
-    initial_term, started_at = term(leader), driver.world.now
-    lease_driver.slow_apply(slow, lease_driver.rng.choice((0.7, 1.5, 30.0)))
-    commits: deque[tuple[float, int]] = deque()
-    while (
-        driver.world.now < started_at + 12.0
-        and term(leader) == initial_term
-        and (grantor := lease_driver.metadata_server(leader).grantor)
-    ):
-        commits.append((driver.world.now, leader.member.core.commit if leader.member else 0))
-        yield 0.2
-        while commits and commits[0][0] < driver.world.now - _MAX_BLOCKED_SECONDS:
-            _, expected_index = commits.popleft()
-            if (stable := grantor.stable_index(leader.boottime()) or 0) < expected_index:
-                detail = f"{slow.name} keeps the stable index at {stable}, but it should have reached {expected_index}"
-                raise InvariantViolation("a slow node does not block the others", detail)
-    slow.applier.batch_seconds = 0.0
-    yield 1.0
-
-
 def slow_during_leader_change(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     """Change the leader while a holder is behind, so that the holder gets no new lease."""
     leaseholders = yield from lease_driver.wait_for_holders()
@@ -194,7 +87,7 @@ def slow_during_leader_change(lease_driver: LeaseScenarioDriver) -> ScenarioStep
     leader, (slow, *_) = leaseholders
     lease_driver.stop_applying(slow)
     yield 0.4 * lease_driver.rng.random()
-    leader.enqueue(lambda member: _transfer(member, None))
+    leader.transfer_leadership(None)
     yield from lease_driver.read_on(
         [lease_driver.rng.choice(lease_driver.driver.others(slow)), slow], LEASE_SECONDS + 1.0
     )
@@ -208,14 +101,15 @@ def late_lease(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
         return
     leader, (late, *_) = leaseholders
     server, gateway = lease_driver.metadata_server(late), lease_driver.lease_world.gateways[late.name]
-    server.draining = True
+    server.drain()
     yield from lease_driver.driver.wait_until(lambda: not lease_driver.has_lease(late), LEASE_SECONDS)
     lease_driver.stop_applying(late)
     initial_index = lease_driver.stable(leader)
     yield from lease_driver.driver.wait_until(lambda: lease_driver.stable(leader) > initial_index, LEASE_SECONDS)
-    gateway.stalls = (0.0003, lease_driver.rng.uniform(0.5, 2.0))
+    gateway.stalls = (0.0, lease_driver.rng.uniform(0.5, 2.0))
     yield from lease_driver.read_on([leader, late], 0.3)
-    late.applier.batch_seconds, server.draining = 0.0, False
+    late.applier.batch_seconds = 0.0
+    server.end_drain()
     yield from lease_driver.read_on([leader, late], 0.5)
     yield LEASE_SECONDS / 2
     gateway.stalls = None
@@ -232,7 +126,7 @@ def lagging_requester(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     leader, (late, *others) = leaseholders
     first = lease_driver.rng.choice([leader, *others[:1]])
     server = lease_driver.metadata_server(late)
-    server.draining = True
+    server.drain()
     yield from lease_driver.driver.wait_until(lambda: not lease_driver.has_lease(late), LEASE_SECONDS)
     yield 0.3
     lease_driver.stop_applying(late)
@@ -240,9 +134,9 @@ def lagging_requester(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
         0.5 if _is_lease_request_from(first, sender, message) else 0.0
     )
     for _ in range(3):
-        lease_driver.lease_world.push()
+        lease_driver.client.propose()
     yield from lease_driver.driver.wait_until(lambda: lease_driver.stable(first) > late.replica.applied, 1.0)
-    server.draining = False
+    server.end_drain()
     yield from lease_driver.read_on([first, late], 1.5)
     late.applier.batch_seconds, lease_driver.lease_world.lease_network.delay_override = 0.0, None
     yield 1.0
@@ -279,11 +173,10 @@ def restarted_holder(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     initial_index = victim.replica.applied
     lease_driver.stop_applying(slow)
     for _ in range(4):
-        lease_driver.lease_world.push()
+        lease_driver.client.propose()
     yield from driver.wait_until(lambda: victim.replica.applied > initial_index + 1, 1.0)
     yield 0.1 * lease_driver.rng.random()
-    victim.pending_crashes.append(CrashTrigger())  # A pending trigger, even an empty one, makes the restart immediate.
-    driver.world.crash(victim.name, power_lost=True)
+    driver.world.crash(victim.name, power_lost=True, restart_seconds=0.02)
     lease_driver.stop_applying(victim)
     yield from lease_driver.read_on([leader, victim], 2.5)
     victim.applier.batch_seconds = slow.applier.batch_seconds = 0.0
@@ -293,14 +186,19 @@ def restarted_holder(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
 def removed_holder(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     """Remove a holder from the roster twice, the second time while it is partitioned.
 
-    After the first removal, the holder requests a lease and is added again. After the second, the leader changes before
+    After the first removal, the holder is added again, at once or later. After the second, the leader changes before
     the holder's lease has expired.
     """
     leaseholders = yield from lease_driver.wait_for_holders()
     if leaseholders is None:
         return
     leader, (victim, *_) = leaseholders
+    kept_out = lease_driver.lease_world.lease_network.kept_out_of_roster
+    if lease_driver.rng.random() < 0.5:
+        kept_out.add(victim.name)
     lease_driver.metadata_server(leader).remove_from_roster(victim.name)
+    yield 1.5 * LEASE_SECONDS if kept_out else 0.0
+    kept_out.clear()
     yield 2.0
     leaseholders = yield from lease_driver.wait_for_holders()
     if leaseholders is None or victim not in leaseholders[1]:
@@ -310,9 +208,9 @@ def removed_holder(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     driver.partition([victim], others)
     lease_driver.metadata_server(leader).remove_from_roster(victim.name)
     yield from driver.wait_until(lambda: not any(lease_driver.is_in_roster(machine, victim) for machine in others), 1.0)
-    leader.enqueue(lambda member: _transfer(member, None))
+    leader.transfer_leadership(None)
     for _ in range(3):
-        lease_driver.lease_world.push()
+        lease_driver.client.propose()
     yield from lease_driver.read_on([lease_driver.rng.choice(others), victim], LEASE_SECONDS)
     yield 1.0
 
@@ -322,11 +220,16 @@ def partitioned_restart(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     leaseholders = yield from lease_driver.wait_for_holders()
     if leaseholders is None:
         return
-    driver, (_, (victim, *_)) = lease_driver.driver, leaseholders
+    driver, (leader, (victim, *_)) = lease_driver.driver, leaseholders
     driver.cut([victim], driver.others(victim))
+    if lease_driver.rng.random() < 0.5:
+        victim.replica.checkpoint()
+    lease_driver.client.write_on(leader.name)
     yield 0.5 * lease_driver.rng.random()
     driver.partition([victim], driver.others(victim))
-    yield from lease_driver.read_on([victim], lease_driver.rng.uniform(0.0, 2 * LEASE_SECONDS))
+    # In half of the cases, the crash comes at about the time of the first stale read.
+    earliest, latest = lease_driver.rng.choice(((0.0, 2.0), (0.8, 1.1)))
+    yield from lease_driver.read_on([victim], LEASE_SECONDS * lease_driver.rng.uniform(earliest, latest))
     driver.world.crash(victim.name, power_lost=bool(lease_driver.rng.random() < 0.8))
     yield from lease_driver.read_on([victim], 2 * LEASE_SECONDS)
 
@@ -351,9 +254,88 @@ def lost_lease_requests(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     yield 1.0
 
 
-def _transfer(member: RaftNode, peer: str | None) -> None:
-    if member.core.is_leader:
-        member.core.transfer_leadership(peer)
+def suspended_machine(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
+    """Suspend a machine for longer than its lease, and resume its gateway before its metadata server."""
+    leaseholders = yield from lease_driver.wait_for_holders()
+    if leaseholders is None:
+        return
+    leader, (victim, *_) = leaseholders
+    lease_driver.driver.pause(victim)
+    lease_driver.lease_world.suspend(victim, 1.5 * LEASE_SECONDS)
+    yield 1.5 * LEASE_SECONDS
+    yield from lease_driver.read_on([leader, victim], 1.0)
+
+
+def grant_to_earlier_process(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
+    """Restart a node twice, so that the grants for one process reach the next, which has lost entries."""
+    leaseholders = yield from lease_driver.wait_for_holders()
+    if leaseholders is None:
+        return
+    leader, (victim, *_) = leaseholders
+    world, network = lease_driver.driver.world, lease_driver.lease_world.lease_network
+    world.crash(victim.name, power_lost=False, restart_seconds=0.02)
+    network.delay_override = lambda _, receiver, __: 2.0 if receiver == victim.name else 0.0
+    yield from lease_driver.read_on([leader], 1.2)
+    world.crash(victim.name, power_lost=True, restart_seconds=0.02)
+    lease_driver.stop_applying(victim)
+    yield from lease_driver.read_on([leader, victim], LEASE_SECONDS)
+
+
+def slow_restart(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
+    """Restart a holder late, with or without a power loss, and keep it from applying the entries that it missed."""
+    leaseholders = yield from lease_driver.wait_for_holders()
+    if leaseholders is None:
+        return
+    leader, (victim, *_) = leaseholders
+    power_lost = lease_driver.rng.random() < 0.5
+    seconds = 1.5 * LEASE_SECONDS if power_lost else 1.0
+    victim.replica.checkpoint()
+    lease_driver.driver.world.crash(victim.name, power_lost=power_lost, restart_seconds=seconds)
+    lease_driver.stop_applying(victim)
+    lease_driver.client.write_on(leader.name)
+    yield from lease_driver.read_on([leader, victim], seconds + 2.0)
+
+
+def stalled_leadership(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
+    """Move leadership without the knowledge of the old leader's lease service, which still sees every new entry.
+
+    The leases of the old term expire, and the new leader then falls behind the old one.
+    """
+    leaseholders = yield from lease_driver.wait_for_holders()
+    if leaseholders is None:
+        return
+    old, (new, *_) = leaseholders
+    lease_driver.metadata_server(old).leadership_stalled = True
+    old.transfer_leadership(new.name)
+    yield NEW_GRANTOR_WAIT_SECONDS + 0.5
+    lease_driver.slow_apply(new, 0.45)
+    for _ in range(3):
+        lease_driver.client.write_on(old.name)
+        yield from lease_driver.read_on([old, new], 0.5, HOT_KEY)
+
+
+def snapshots(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
+    """Delete a tag, and give a node a snapshot with that deletion while another holder has not applied it.
+
+    In half of the cases, the node's gateway still has a transaction on the old database. On Raft, nodes only lag.
+    """
+    leaseholders = yield from lease_driver.wait_for_holders()
+    if leaseholders is None or len(leaseholders[1]) < 2:
+        return
+    leader, (victim, slow, *_) = leaseholders
+    lease_driver.client.write_on(leader.name)
+    yield 0.7
+    lease_driver.stop_applying(victim)
+    if lease_driver.rng.random() < 0.5:
+        lease_driver.stop_applying(slow)
+    elif victim.is_running:
+        lease_driver.lease_world.gateways[victim.name].leave_txn_open(2.0)
+    lease_driver.client.write_on(leader.name, delete=True)
+    yield 0.25
+    if isinstance(victim, EtcdMachine):
+        victim.install_snapshot_from(leader)
+    victim.applier.batch_seconds = 0.0
+    yield from lease_driver.read_on([victim, slow], 0.6, HOT_KEY)
 
 
 def _is_lease_request_from(victim: Machine, sender: str, message: bytes) -> bool:
@@ -375,5 +357,12 @@ _ALL: tuple[LeaseScenario, ...] = (
     removed_holder,
     partitioned_restart,
     lost_lease_requests,
+    hot_tag,
+    stalling_node,
+    suspended_machine,
+    grant_to_earlier_process,
+    slow_restart,
+    stalled_leadership,
+    snapshots,
 )
 LEASE_SCENARIOS = {scenario.__name__: scenario for scenario in _ALL}

@@ -8,7 +8,9 @@ from random import Random
 from typing import Protocol
 
 from chaos.simulation.checker import InvariantViolation, RaftChecker
+from chaos.simulation.etcd import EtcdMachine
 from chaos.simulation.leased.checker import ReadChecker
+from chaos.simulation.leased.client import RegistryClient
 from chaos.simulation.leased.gateway import SimulatedGateway
 from chaos.simulation.leased.metadata import SimulatedMetadataServer
 from chaos.simulation.leased.model import ReferenceModel
@@ -16,9 +18,8 @@ from chaos.simulation.leased.network import LeaseNetwork
 from chaos.simulation.machine import Machine
 from chaos.simulation.network import SimulatedNetwork
 from chaos.simulation.plan import SimulationPlan
-from chaos.simulation.replica import DatabaseReplica
 from chaos.simulation.trace import SimulationTrace
-from consensus.raft.node import RaftNode
+from consensus.state.commands import AddLeaseHolder, Command, CommandResult
 
 # The time until every member has a lease again: the lease duration, two drift margins, and some slack.
 LEASE_RECOVERY_SECONDS = 6.0
@@ -42,17 +43,9 @@ class _LeaseHooks:
     """The `chaos.simulation.machine.MachineHooks` that run the lease components of one member."""
 
     def __init__(self, server: SimulatedMetadataServer, gateway: SimulatedGateway) -> None:
+        self.on_start, self.before_step, self.after_step = server.on_start, server.before_step, server.after_step
         self._server = server
         self._gateway = gateway
-
-    def on_start(self) -> None:
-        self._server.on_start()
-
-    def before_step(self, member: RaftNode) -> None:
-        self._server.before_step(member)
-
-    def after_step(self, member: RaftNode) -> None:
-        self._server.after_step(member)
 
     def on_stop(self, *, power_lost: bool) -> None:
         self._server.on_stop(power_lost=power_lost)
@@ -68,36 +61,50 @@ class LeaseWorld:
         plan = world.plan
         self.model = ReferenceModel()
         self.read_checker = ReadChecker(self.model)
-        self.lease_network = LeaseNetwork(plan, world.schedule, world.network, self._incarnation_of, self._deliver)
-        # Makes a client read one key on each of these nodes in turn.
-        self.read_on: Callable[[list[str]], None] = lambda _: None
-        self.push: Callable[[], None] = lambda: None  # Makes a client propose a command.
+        self.lease_network = LeaseNetwork(plan, world.schedule, world.network, self._deliver)
+        self.clients: list[RegistryClient] = []
+        self._added_at: dict[str, int] = {}  # The last index at which each node was added to the roster.
+        self._released_at: dict[str, int] = {}  # The roster's mod index when a node's removal could be acknowledged.
         self.metadata_servers: dict[str, SimulatedMetadataServer] = {}
         self.gateways: dict[str, SimulatedGateway] = {}
         for name, machine in world.machines.items():
-            replica = machine.replica
-            assert isinstance(replica, DatabaseReplica)
             # The label strings seed the generators. Changing one would change the run of every seed with leases.
             server = SimulatedMetadataServer(
-                machine, replica, world, self.lease_network, Random(f"metadata/{plan.seed}/{name}")
+                machine, directory, world, self.lease_network, Random(f"metadata/{plan.seed}/{name}")
             )
             gateway = SimulatedGateway(
                 server, directory / f"{name}.state", world, Random(f"gateway/{plan.seed}/{name}")
             )
-            server.on_released = self._check_released
+            server.on_tick = self._check_removals
             self.metadata_servers[name], self.gateways[name] = server, gateway
             machine.hooks = _LeaseHooks(server, gateway)
+
+    def on_applied(self, index: int, command: Command, result: CommandResult) -> None:
+        """Record that a member has applied the command at `index`."""
+        self.model.apply(index, command, result)
+        if isinstance(command, AddLeaseHolder):
+            self._added_at[command.member] = max(index, self._added_at.get(command.member, 0))
+
+    def suspend(self, machine: Machine, seconds: float) -> None:
+        """Suspend a machine with its gateway. Only the clock that leases use keeps running."""
+        machine.paused_until = max(machine.paused_until, self._world.now + seconds)
+        machine.suspended_seconds += seconds
+        self.gateways[machine.name].loop.paused_until = self._world.now + seconds
 
     def clear_faults(self) -> None:
         """Undo all lease faults."""
         self.lease_network.blocked.clear()
+        self.lease_network.kept_out_of_roster.clear()
         self.lease_network.delay_override = None
         for machine in self._world.machines.values():
             machine.applier.batch_seconds = 0.0
+            if isinstance(machine, EtcdMachine):
+                machine.watch_stalled = machine.store.frozen = False
         for server in self.metadata_servers.values():
-            server.draining = False
+            server.leadership_stalled = False
+            server.end_drain()
         for gateway in self.gateways.values():
-            gateway.stalls = None
+            gateway.stalls, gateway.leaves_txns_open = None, True
 
     @property
     def members_without_lease(self) -> list[str]:
@@ -118,40 +125,39 @@ class LeaseWorld:
         return [name for name in self.metadata_servers if name not in holding | suspended]
 
     def check_final_state(self) -> None:
-        """Check that every member holds a lease again, and that every acknowledged write is stable."""
+        """Check that there is one grantor, that every member holds a lease, and that every entry is stable."""
+        if len(grantors := [name for name, server in self.metadata_servers.items() if server.grantor]) != 1:
+            raise InvariantViolation("there is one grantor after faults end", f"the grantors are {grantors}")
         if missing := self.members_without_lease:
             raise InvariantViolation("leases are granted again after faults end", f"{missing[0]} has no lease")
         for name, server in self.metadata_servers.items():
-            stable = server.holder.stable if server.holder else 0
-            if stable < self._world.checker.highest_acknowledged:
-                detail = (
-                    f"{name} has stable index {stable}, but {self._world.checker.highest_acknowledged} was acknowledged"
-                )
+            stable, commit = server.holder.stable if server.holder else 0, self._world.checker.highest_committed
+            if min(stable, server.replica.applied) < commit:
+                detail = f"{name} has stable index {stable} and applied {server.replica.applied} of {commit} entries"
                 raise InvariantViolation("all writes become stable after faults end", detail)
 
     def close(self) -> None:
         """Close all open files."""
         for gateway in self.gateways.values():
             gateway.close()
+            gateway.loop.close()
 
-    def _check_released(self, name: str, roster_mod_index: int) -> None:
-        mod_indexes = [item.replica.lease_holders()[1] for item in self.metadata_servers.values() if item.holder]
-        if max(mod_indexes) > roster_mod_index:  # The node may have been added to the roster again.
-            return
-        server = self.metadata_servers[name]
-        status, now = server.lease_status(), server.machine.boottime()
-        if status is not None and now < status.lease_until:
-            remaining_seconds = status.lease_until - now
-            raise InvariantViolation(
-                "removed nodes hold no lease", f"the lease of {name} is valid for another {remaining_seconds:.2f} s"
-            )
+    def _check_removals(self, server: SimulatedMetadataServer) -> None:
+        """Check that a node has no lease from when its removal may be acknowledged until it is added again."""
+        if (grantor := server.grantor) is not None:
+            state = server.applied_state
+            for name in self.metadata_servers:
+                if name not in state.holders and grantor.is_released(self._now(server), name):
+                    self._released_at[name] = max(state.holders_mod_index, self._released_at.get(name, 0))
+        for name, index in self._released_at.items():
+            removed = self.metadata_servers[name]
+            status = removed.lease_status() if self._added_at.get(name, 0) <= index else None
+            if status is not None and (seconds := status.lease_until - self._now(removed)) > 0:
+                detail = f"the lease of {name} is valid for another {seconds:.2f} s"
+                raise InvariantViolation("removed nodes hold no lease", detail)
 
     def _now(self, server: SimulatedMetadataServer) -> float:
         return server.machine.boottime()
-
-    def _incarnation_of(self, name: str) -> int:
-        machine = self._world.machines[name]
-        return machine.incarnation if machine.member is not None else 0
 
     def _deliver(self, sender: str, receiver: str, message: bytes) -> None:
         self.metadata_servers[receiver].receive(sender, message)

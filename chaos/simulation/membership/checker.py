@@ -5,6 +5,8 @@ It never asks a member for its membership, so it also detects a member that uses
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from chaos.simulation.storage_monitor import EntryId
 from consensus.model.members import Membership
 from consensus.raft.storage import MEMBERSHIP, RaftEntry
@@ -31,7 +33,7 @@ class MembershipChecker:
         changes: The number of committed changes.
     """
 
-    def __init__(self, names: str) -> None:
+    def __init__(self, names: Sequence[str]) -> None:
         self.ids = dict.fromkeys(names, "")
         self.static_ids = dict(self.ids)
         self.committed: Membership | None = None

@@ -1,7 +1,6 @@
 """Mutations of the production code, which test that the simulation can detect bugs.
 
 A mutation disables one safety measure for the duration of a run, and some seed must then violate an invariant. `guards`
-disables the safety checks of Raft, `membership` those of membership changes, `skip_fsync` removes individual fsync
-calls, and `patches` replaces attributes temporarily. The mutations of the lease rules are in
-`chaos.simulation.leased.rules`.
+disables the safety checks of Raft, `membership` those of membership changes, and `leases` the lease rules.
+`skip_fsync` removes individual fsync calls, and `patches` replaces attributes temporarily.
 """

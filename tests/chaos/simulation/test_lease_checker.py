@@ -33,34 +33,52 @@ def checker() -> ReadChecker:
 
 
 def test_read_may_miss_concurrent_write(checker: ReadChecker) -> None:
-    floor = checker.floor(KEY)
-    checker.on_write(1.0, put(TWO), 2)
-    checker.check_read("a", KEY, str(ONE), floor)  # This read started before the write of TWO completed.
-    checker.check_read("b", KEY, str(TWO), checker.floor(KEY))
+    floor = checker.floor
+    checker.check_write(1.0, 2, 0)
+    checker.check_read("a", 2.0, KEY, str(ONE), floor)  # This read started before the write of TWO completed.
+    checker.check_read("b", 2.0, KEY, str(TWO), checker.floor)
 
 
 def test_read_must_reflect_completed_write(checker: ReadChecker) -> None:
-    checker.on_write(1.0, put(TWO), 2)
+    checker.check_write(1.0, 2, 0)
     with pytest.raises(InvariantViolation, match="reads are linearizable"):
-        checker.check_read("a", KEY, str(ONE), checker.floor(KEY))
+        checker.check_read("a", 2.0, KEY, str(ONE), checker.floor)
 
 
 def test_read_must_reflect_completed_read(checker: ReadChecker) -> None:
-    checker.check_read("a", KEY, str(TWO), 0)
+    checker.check_read("a", 2.0, KEY, str(TWO), 0)
     with pytest.raises(InvariantViolation, match="reads are linearizable"):
-        checker.check_read("b", KEY, str(ONE), checker.floor(KEY))
+        checker.check_read("b", 2.0, KEY, str(ONE), checker.floor)
 
 
 def test_not_found_read_raises_floor(checker: ReadChecker) -> None:
-    checker.check_read("a", KEY, str(ONE), 0)
-    checker.check_read("a", KEY, None, checker.floor(KEY))  # This read observes the deletion.
+    checker.check_read("a", 2.0, KEY, str(ONE), 0)
+    checker.check_read("a", 2.0, KEY, None, checker.floor)  # This read observes the deletion.
     with pytest.raises(InvariantViolation, match="reads are linearizable"):
-        checker.check_read("b", KEY, str(TWO), checker.floor(KEY))
+        checker.check_read("b", 2.0, KEY, str(TWO), checker.floor)
+
+
+def test_read_must_reflect_completed_read_of_another_key(checker: ReadChecker) -> None:
+    checker.check_read("a", 2.0, ReadKey("manifest", "app", str(TWO)), True, 0)
+    with pytest.raises(InvariantViolation, match="reads are linearizable"):
+        checker.check_read("b", 2.0, KEY, str(ONE), checker.floor)
+
+
+def test_write_must_follow_completed_read(checker: ReadChecker) -> None:
+    checker.check_read("a", 2.0, KEY, str(TWO), 0)
+    with pytest.raises(InvariantViolation, match="writes are linearizable"):
+        checker.check_write(3.0, 2, checker.floor)
+
+
+def test_stale_read_must_reflect_older_completed_read(checker: ReadChecker) -> None:
+    checker.check_read("a", 5.0, KEY, str(TWO), 0)
+    with pytest.raises(InvariantViolation, match="no older than reported"):
+        checker.check_stale_read("b", 9.0, KEY, str(ONE), Staleness(3.5, 1))
 
 
 def test_read_of_unwritten_value_is_rejected(checker: ReadChecker) -> None:
     with pytest.raises(InvariantViolation, match="reads are linearizable"):
-        checker.check_read("a", KEY, "sha256:" + "3" * 64, 0)
+        checker.check_read("a", 2.0, KEY, "sha256:" + "3" * 64, 0)
 
 
 def test_stale_read_must_match_reported_index(checker: ReadChecker) -> None:
@@ -70,7 +88,7 @@ def test_stale_read_must_match_reported_index(checker: ReadChecker) -> None:
 
 
 def test_stale_read_must_not_be_older_than_reported(checker: ReadChecker) -> None:
-    checker.on_write(5.0, put(TWO), 2)
+    checker.check_write(5.0, 2, 0)
     checker.check_stale_read("a", 9.0, KEY, str(ONE), Staleness(4.1, 1))
     with pytest.raises(InvariantViolation, match="no older than reported"):
         checker.check_stale_read("a", 9.0, KEY, str(ONE), Staleness(3.5, 1))

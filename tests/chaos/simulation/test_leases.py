@@ -1,70 +1,123 @@
-"""Tests leases in the simulated Raft cluster: the invariants hold, and disabling any lease rule violates one."""
+"""Tests leases in the simulation, on both engines: the invariants hold, and disabling any lease rule violates one."""
 
 import os
-from itertools import chain, count, islice
+import subprocess
+import sys
+from itertools import count
+from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
-from chaos.simulation.campaign import run, run_seeds
+from chaos.simulation import plan
+from chaos.simulation.campaign import run, run_mutation, run_seeds
+from chaos.simulation.command import simulate_command
 from chaos.simulation.leased.faults import LEASE_FAULTS
-from chaos.simulation.leased.rules import RULES
 from chaos.simulation.leased.scenarios import LEASE_SCENARIOS
-from chaos.simulation.plan import LEASE_FAULTS as PLANNED_FAULTS
-from chaos.simulation.plan import LEASE_SCENARIOS as PLANNED_SCENARIOS
-from chaos.simulation.plan import draw
+from chaos.simulation.mutations.leases import RULES
+from chaos.simulation.plan import ENGINES, ETCD, draw
+from chaos.simulation.world import simulate
+from tests.support.seeds import SEED
 
-MAX_SEEDS = 40  # A disabled rule must be detected within this many seeds.
-KNOWN_DETECTING_SEEDS = {  # Seeds to try first, for mutations that few seeds detect.
-    "rule 2: tombstones are kept until they are stable": 204,
-    "rule 4: the grantor adds a drift margin": 131,
-    "rule 9: stale reads include the last confirmed index": 22,
-}
+ROOT = Path(__file__).parents[3]
+SEEDS = int(os.environ.get("MERIDIAN_LEASE_SEEDS", "30"))
+MAX_SEEDS = 60  # If its recorded seed no longer detects a disabled rule, one of this many others must.
 _SMOKE_RULES = {
     "rule 1: results wait for the stable index",
     "rule 2: reads wait for the stable index",
+    "rule 4: a lease is shortened by the age of the confirmation",
+    "rule 6: only confirmed indexes are published",
     "rule 6: the stable index waits for all holders",
     "rule 7: a new grantor waits for old leases",
+    "rule 8: a stall counts even after the member has caught up",
 }
+
+
+def first_migrating_seed() -> int:
+    return next(seed for seed in count(1) if draw(seed, engine=ETCD).migration_seconds)
 
 
 @pytest.mark.fast
 def test_plan_lists_all_lease_scenarios_and_faults() -> None:
-    assert set(PLANNED_SCENARIOS) == set(LEASE_SCENARIOS)
-    assert set(PLANNED_FAULTS) == set(LEASE_FAULTS)
+    assert set(plan.LEASE_SCENARIOS) == set(LEASE_SCENARIOS)
+    assert set(plan.LEASE_FAULTS) <= set(LEASE_FAULTS) <= {*plan.LEASE_FAULTS, *plan.ETCD_FAULTS}
 
 
 @pytest.mark.fast
-def test_one_seed_in_four_uses_leases() -> None:
-    assert sum(draw(seed).leases for seed in range(400)) == 100
+def test_one_seed_in_four_uses_leases_on_either_engine() -> None:
+    plans = [each for seed in range(400) if (each := draw(seed)).leases]
+    assert len(plans) == 100
+    assert {each.engine for each in plans} == set(ENGINES)
 
 
 @pytest.mark.fast
-def test_invariants_hold_for_fixed_seed_with_leases() -> None:
-    outcome = run(1, leases=True)
+@pytest.mark.parametrize("engine", ENGINES)
+def test_invariants_hold_for_fixed_seed_with_leases(engine: str) -> None:
+    outcome = run(2, leases=True, engine=engine)
     assert outcome.invariant is None, f"{outcome.invariant}: {outcome.detail}"
     assert outcome.lease_reads
 
 
-@pytest.mark.timeout(300)
-def test_reads_are_served_correctly_under_faults() -> None:
-    outcomes = list(run_seeds(1, 8, os.cpu_count() or 1, leases=True))
-    assert [each.invariant for each in outcomes] == [None] * len(outcomes)
-    assert sum(each.reads for each in outcomes) > 200 * len(outcomes)
-    assert sum(each.acknowledged for each in outcomes) > 50 * len(outcomes)
+@pytest.mark.smoke
+def test_invariants_hold_across_a_migration() -> None:
+    outcome = run(first_migrating_seed(), engine=ETCD)
+    assert outcome.invariant is None, f"{outcome.invariant}: {outcome.detail}"
+    assert outcome.messages  # Only Raft's messages are counted.
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("engine", ENGINES)
+def test_reads_are_served_correctly_under_faults(engine: str) -> None:
+    outcomes = list(run_seeds(20_000 * (1 + SEED), SEEDS, os.cpu_count() or 1, leases=True, engine=engine))
+    failed = [each for each in outcomes if each.invariant is not None]
+    assert not failed, (
+        f"seed {failed[0].seed}: {failed[0].invariant}: {failed[0].detail}\n"
+        f"To reproduce: meridian chaos simulate --leases --engine {engine} --trace --from {failed[0].seed}"
+    )
+    assert sum(each.reads for each in outcomes) > 200 * SEEDS
+    assert sum(each.acknowledged for each in outcomes) > 50 * SEEDS
     assert sum(each.lease_reads for each in outcomes) > 0.3 * sum(each.reads for each in outcomes)
-    assert all(sum(getattr(each, counter) for each in outcomes) for counter in ("stale_reads", "snapshot_installs"))
+    assert sum(each.stale_reads for each in outcomes)
+    assert engine == ETCD or any(each.snapshot_installs for each in outcomes)
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize("scenario", LEASE_SCENARIOS)
+def test_invariants_hold_in_scenario(scenario: str, engine: str) -> None:
+    outcome = run(1, engine=engine, scenario=scenario)
+    assert outcome.invariant is None, f"{outcome.invariant}: {outcome.detail}"
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize("rule", sorted(_SMOKE_RULES))
+def test_sample_of_disabled_lease_rules_is_detected(rule: str) -> None:
+    assert run_mutation(1, MAX_SEEDS, rule).outcome.invariant is not None
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(
-    "rule", [pytest.param(name, marks=pytest.mark.smoke if name in _SMOKE_RULES else ()) for name in RULES]
-)
-def test_disabled_lease_rule_is_detected(rule: str) -> None:
-    scenario = RULES[rule].scenario
-    matching_seeds = (
-        seed for seed in count(1) if scenario is None or draw(seed, leases=True).lease_scenario == scenario
-    )
-    seeds = chain(
-        [KNOWN_DETECTING_SEEDS[rule]] if rule in KNOWN_DETECTING_SEEDS else [], islice(matching_seeds, MAX_SEEDS)
-    )
-    assert any(run(seed, removed=rule).invariant is not None for seed in seeds)
+@pytest.mark.parametrize("rule", RULES)
+def test_disabled_lease_rule_fails_a_seed_that_otherwise_passes(rule: str) -> None:
+    outcome = run_mutation(1, MAX_SEEDS, rule).outcome
+    assert outcome.invariant is not None
+    assert run(outcome.seed, engine=RULES[rule].engine, scenario=RULES[rule].scenario).invariant is None
+
+
+def test_trace_of_a_migration_is_independent_of_hash_seed() -> None:
+    seed = first_migrating_seed()
+    script = "from chaos.simulation.plan import draw\nfrom chaos.simulation.world import simulate\n"
+    script += f"print(simulate(draw({seed}, engine='etcd'), with_digest=True).digest)"
+    digests = {simulate(draw(seed, engine=ETCD), with_digest=True).digest}
+    for hash_seed in ("1", "2"):
+        env = os.environ | {"PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(ROOT)}
+        process = subprocess.run([sys.executable, "-c", script], env=env, capture_output=True, check=True)
+        digests.add(process.stdout.decode().strip())
+    assert len(digests) == 1
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_command_measures_a_cluster_with_many_regions(engine: str) -> None:
+    result = CliRunner().invoke(simulate_command, ["--regions", "8", "--engine", engine, "--write-rate", "2"])
+    assert result.exit_code == 0, result.output
+    rate, p50, *_, lost_leases, _ = result.output.splitlines()[-1].strip("| ").split(" | ")
+    assert (rate, lost_leases) == ("2", "0")
+    assert 100 < int(p50.removesuffix(" ms")) < 1000

@@ -68,5 +68,3 @@ def test_index_lookups_respect_their_bounds() -> None:
     assert model.earliest_index(LATEST, str(numbered_digest(1)), 0) == 1
     assert model.earliest_index(LATEST, str(numbered_digest(1)), 2) == 3
     assert model.earliest_index(LATEST, str(numbered_digest(2)), 3) is None
-    assert model.last_change_index(LATEST, 2) == 2
-    assert model.last_change_index(TAGS, 3) == 1

@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Self
+from typing import Literal, Self
 
 import httpx
 
@@ -24,6 +24,8 @@ from chaos.harness.ports import free_addresses
 from consensus.system.clock import monotonic
 
 PROGRAM_VARIABLE = "MERIDIAN_TEST_ETCD"
+
+Engine = Literal["raft", "etcd"]  # The engine that stores the log of a cluster.
 
 _TOOLS = Path(sys.prefix) / "tools/bin"
 _POLL_SECONDS = 0.02
@@ -51,14 +53,16 @@ class EtcdMember:
     """One etcd process, which keeps its addresses and data across restarts.
 
     The process is killed when the thread that started it ends, so it cannot outlive a test that crashes.
+    `addresses` are the HOST:PORT for clients, for peers and for metrics. By default, free loopback ports are used.
     """
 
-    def __init__(self, directory: Path, scheme: str) -> None:
+    def __init__(self, directory: Path, scheme: str, addresses: Sequence[str] = ()) -> None:
         self.name = directory.name
         self.directory = directory.absolute()
-        self.address, peer_address, self.metrics_address = free_addresses(3)
+        self.address, peer_address, self.metrics_address = addresses or free_addresses(3)
         self.endpoint = f"{scheme}://{self.address}"
-        self.peer_url = f"http://{peer_address}"
+        self.peer_url = self.advertised_peer_url = f"http://{peer_address}"
+        self.prefix: Sequence[str] = ()  # A wrapper command, such as one that enters a namespace.
         self.log_file = self.directory / "etcd.log"
         self.process: subprocess.Popen[bytes] | None = None
         self.directory.mkdir(parents=True, exist_ok=True)
@@ -72,9 +76,9 @@ class EtcdMember:
         """Start the process unless it is running, and return immediately."""
         if self.is_running:
             return
-        command = [*KILL_ON_PARENT_EXIT, find_program(), f"--name={self.name}", "--data-dir=data"]
+        command = [*KILL_ON_PARENT_EXIT, *self.prefix, find_program(), f"--name={self.name}", "--data-dir=data"]
         command += [f"--listen-client-urls={self.endpoint}", f"--advertise-client-urls={self.endpoint}"]
-        command += [f"--listen-peer-urls={self.peer_url}", f"--initial-advertise-peer-urls={self.peer_url}"]
+        command += [f"--listen-peer-urls={self.peer_url}", f"--initial-advertise-peer-urls={self.advertised_peer_url}"]
         command += [f"--listen-metrics-urls=http://{self.metrics_address}", "--logger=zap", "--pre-vote", *flags]
         with self.log_file.open("ab") as log:
             self.process = subprocess.Popen(
@@ -150,7 +154,7 @@ class EtcdCluster:
 
     def start(self, index: int) -> None:
         """Start a member unless it is running, and return immediately."""
-        peers = ",".join(f"{member.name}={member.peer_url}" for member in self.members)
+        peers = ",".join(f"{member.name}={member.advertised_peer_url}" for member in self.members)
         self.members[index].start([f"--initial-cluster={peers}", *self.flags])
 
     def kill(self, index: int) -> None:

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 import click
 
@@ -85,8 +85,15 @@ def lab() -> None:
 )
 @_work_option
 @click.option("--loopback", is_flag=True, help="Use the loopback relay instead of network namespaces, even as root.")
+@click.option(
+    "--engine",
+    type=click.Choice(["raft", "etcd"]),
+    default="raft",
+    show_default=True,
+    help="The log engine. With etcd, each region has an etcd member, which fails and recovers with the region.",
+)
 @click.option("--detach", is_flag=True, help="Run in the background and return when ready. Stop with `lab down`.")
-def up(topology: Path, work: Path, loopback: bool, detach: bool) -> None:
+def up(topology: Path, work: Path, loopback: bool, engine: Literal["raft", "etcd"], detach: bool) -> None:
     """Start an empty cluster on an emulated WAN, and run in the foreground until Ctrl-C or SIGTERM.
 
     Prints each region's addresses, followed by "ready" once all regions are serving. If an earlier lab used the
@@ -94,7 +101,7 @@ def up(topology: Path, work: Path, loopback: bool, detach: bool) -> None:
     """
     directory = LabDirectory(work)
     if detach:
-        command = ["up", "--topology", str(topology.absolute()), "--work", str(directory.path)]
+        command = ["up", "--topology", str(topology.absolute()), "--work", str(directory.path), "--engine", engine]
         with _as_click_errors():
             _detach(directory, [*command, *(["--loopback"] if loopback else [])])
         return
@@ -109,7 +116,7 @@ def up(topology: Path, work: Path, loopback: bool, detach: bool) -> None:
             click.echo(f"using the loopback relay because network namespaces are unavailable ({reason})")
         if kind == "loopback" and any(link.loss for link in loaded_topology.links.values()):
             click.echo("loss is not emulated on loopback: the relay forwards TCP streams, not packets")
-        asyncio.run(serve(loaded_topology, directory, kind, click.echo))
+        asyncio.run(serve(loaded_topology, directory, kind, click.echo, engine))
 
 
 def _detach(directory: LabDirectory, arguments: list[str]) -> None:

@@ -16,6 +16,7 @@ Traffic from one region to another region's address crosses the WAN. Traffic fro
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import shutil
 import subprocess
@@ -28,8 +29,10 @@ from typing import Any
 import msgspec
 
 from chaos.harness.cluster import ProcessCluster, enroll_member
+from chaos.harness.etcd import Engine, EtcdHarnessError
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess, Settings
 from chaos.lab.errors import LabStateError, TopologyError
+from chaos.lab.etcd import EtcdWan, LabEtcd, with_etcd_sites
 from chaos.lab.forwarder import LinkCounters
 from chaos.lab.nameservers import Nameservers, dns_unavailable_reason
 from chaos.lab.orphans import LAB_ID_VARIABLE, stop_lab_processes
@@ -45,7 +48,7 @@ class LabSettings:
     `wal` holds settings of the `[wal]` section. `data` maps a region to the directory under which its node
     stores data; the other regions use the lab's directory. `environment` holds extra environment variables, and
     `access_log` enables request logging. `default_copies` is `cluster.default_copies`. `dns` gives each region a name
-    server for the global name.
+    server for the global name. With the `engine` etcd, each region also has an etcd member.
     """
 
     wal: Settings = field(default_factory=dict)
@@ -54,6 +57,7 @@ class LabSettings:
     access_log: bool = False
     default_copies: int = 1
     dns: bool = False
+    engine: Engine = "raft"
 
 
 _DEFAULT_SETTINGS = LabSettings()
@@ -70,12 +74,24 @@ class Lab(ProcessCluster):
         self.topology = topology
         self.wan = wan
         self.nameservers: Nameservers | None = None
+        self.etcd: LabEtcd | None = None
         self.links: dict[Pair, LinkSettings] = {}
         for pair, link in topology.links.items():
             self._apply(pair, link)
 
     async def start(self, *names: str) -> None:
-        """Start nodes as `ProcessCluster.start` does. When all nodes are started, also start the name servers."""
+        """Start nodes as `ProcessCluster.start` does. Without names, also start etcd and the name servers.
+
+        Raises:
+            LabStateError: etcd is not installed, or has no leader.
+        """
+        if self.etcd and not names:
+            try:
+                for index in range(len(self.etcd.members)):
+                    self.etcd.start(index)
+                await asyncio.to_thread(self.etcd.leader)
+            except EtcdHarnessError as error:
+                raise LabStateError(str(error)) from error
         await super().start(*names)
         if self.nameservers and not names:
             await self.nameservers.start()
@@ -194,10 +210,12 @@ def create_lab(
     lab_id = lab_id or token_hex(16)
     work_dir = work_dir.absolute()
     with contextlib.ExitStack() as stack:
+        sites = with_etcd_sites(topology) if settings.engine == "etcd" else topology
         if kind == "namespaces":
-            wan = stack.enter_context(namespace_wan(topology, work_dir, lab_id=lab_id, seed=seed))
+            wan = stack.enter_context(namespace_wan(sites, work_dir, lab_id=lab_id, seed=seed))
         else:
-            wan = stack.enter_context(loopback_wan(topology, seed=seed))
+            wan = stack.enter_context(loopback_wan(sites, seed=seed))
+        wan = EtcdWan(wan) if settings.engine == "etcd" else wan
         stack.callback(stop_lab_processes, lab_id)
         authority = CertificateAuthority.create()
         algorithms = topology.congestion_control if wan.info.kind == "namespaces" else {}
@@ -213,6 +231,11 @@ def create_lab(
             for name in topology.regions
         }
         cluster = Lab(lab_id, topology, wan, authority.cluster_id, nodes)
+        if isinstance(wan, EtcdWan):
+            cluster.etcd = LabEtcd(topology, wan, work_dir, _lab_id_prefix(lab_id))
+            stack.callback(cluster.etcd.close)
+            for name, node in nodes.items():
+                node.configure({"etcd.endpoints": cluster.etcd.endpoints_for(name)})
         stack.callback(cluster.kill, nodes)
         if settings.dns:
             cluster.nameservers = Nameservers(topology, wan, work_dir, (*_lab_id_prefix(lab_id), *KILL_ON_PARENT_EXIT))

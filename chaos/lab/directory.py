@@ -6,6 +6,7 @@
 - `lab.log` holds the output of a detached lab.
 - `lab.lock` is locked while the lab runs. It also marks the directory as one that a new lab may empty.
 - Each region has a subdirectory with its node's files, and those of its name server in `dns`.
+- `REGION.etcd` has the data and the log output of a region's etcd member, if the lab runs on etcd.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ class LabRecord(msgspec.Struct, frozen=True):
 
     `pid` and `start_ticks` (the start time in clock ticks since boot) identify the lab's process. `regions` is empty
     until the WAN exists. `ready` becomes true once every node is ready. `dns_name` is the global name, or "" if the
-    lab has no DNS.
+    lab has no DNS. `engine` is "raft" or "etcd".
     """
 
     id: str
@@ -67,6 +68,7 @@ class LabRecord(msgspec.Struct, frozen=True):
     regions: dict[str, RegionRecord] = {}
     ready: bool = False
     dns_name: str = ""
+    engine: str = "raft"
 
     @property
     def is_running(self) -> bool:

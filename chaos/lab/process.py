@@ -5,7 +5,10 @@ A command is one line of JSON on a Unix socket, and so is its response. The comm
 - `{"command": "status"}`
 - `{"command": "set", "from": "eu", "to": "us", "both": false, "changes": {"delay_ms": 40}}`, where `changes` holds
   fields of `topology.LinkChange`
-- `{"command": "kill", "region": "eu"}`, and likewise `stop`, `start` and `wipe`, which control a region's node
+- `{"command": "kill", "region": "eu"}`, and likewise `stop`, `start` and `wipe`, which control a region's node and
+  its etcd member
+- `{"command": "impair-etcd", "region": "eu", "cut": true, "delay_ms": 0}`, which cuts, delays or restores the links
+  between a region's etcd member and the other regions
 
 The response to a rejected command is `{"error": "<reason>"}`.
 """
@@ -27,9 +30,11 @@ from typing import Any
 
 import msgspec
 
+from chaos.harness.etcd import Engine, EtcdHarnessError
 from chaos.lab.cluster import Lab, LabSettings, create_lab, parse_change
 from chaos.lab.directory import LabDirectory, RegionRecord
 from chaos.lab.errors import LabError, LabStateError
+from chaos.lab.etcd import LabEtcd
 from chaos.lab.nameservers import GLOBAL_NAME, dns_unavailable_reason
 from chaos.lab.topology import Topology
 from chaos.lab.wan import REGISTRY_PORT, WanKind
@@ -38,11 +43,14 @@ from node.config.schema import ClusterConfig
 _STOP_TIMEOUT_SECONDS = 30.0
 _RESPONSE_TIMEOUT_SECONDS = _STOP_TIMEOUT_SECONDS + 15.0
 _WATCH_SECONDS = 1.0
+_COMMAND_ERRORS = (LabError, EtcdHarnessError, OSError, subprocess.TimeoutExpired, ValueError, KeyError, TypeError)
 
 Echo = Callable[[str], None]
 
 
-async def serve(topology: Topology, directory: LabDirectory, kind: WanKind, echo: Echo) -> None:
+async def serve(
+    topology: Topology, directory: LabDirectory, kind: WanKind, echo: Echo, engine: Engine = "raft"
+) -> None:
     """Run a lab in `directory` until SIGTERM or SIGINT. No process or interface is left behind, even after an error.
 
     Raises:
@@ -54,7 +62,7 @@ async def serve(topology: Topology, directory: LabDirectory, kind: WanKind, echo
     for signum in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(signum, task.cancel)
     lab_id, no_dns = token_hex(16), dns_unavailable_reason(kind)
-    settings = LabSettings(default_copies=ClusterConfig().default_copies, dns=not no_dns)
+    settings = LabSettings(default_copies=ClusterConfig().default_copies, dns=not no_dns, engine=engine)
     with (
         contextlib.suppress(asyncio.CancelledError),
         directory.acquire(lab_id) as record,
@@ -63,7 +71,7 @@ async def serve(topology: Topology, directory: LabDirectory, kind: WanKind, echo
         echo(f"lab {lab_id[:6]}: {cluster.wan.info.kind}, via {cluster.wan.info.forwarder}")
         server = await asyncio.start_unix_server(partial(_handle_connection, cluster), directory.socket)
         regions = {name: _region_record(cluster, name) for name in cluster.nodes}
-        record = msgspec.structs.replace(record, regions=regions, dns_name="" if no_dns else GLOBAL_NAME)
+        record = msgspec.structs.replace(record, regions=regions, dns_name="" if no_dns else GLOBAL_NAME, engine=engine)
         directory.write(record)
         try:
             await _start(cluster)
@@ -116,7 +124,7 @@ async def _handle_connection(cluster: Lab, reader: asyncio.StreamReader, writer:
         while line := await reader.readline():
             try:
                 response = await _handle_command(cluster, json.loads(line))
-            except (LabError, OSError, subprocess.TimeoutExpired, ValueError, KeyError, TypeError) as error:
+            except _COMMAND_ERRORS as error:
                 response = {"error": str(error) or type(error).__name__}
             writer.write(json.dumps(response).encode() + b"\n")
             await writer.drain()
@@ -132,6 +140,11 @@ async def _handle_command(cluster: Lab, command: dict[str, Any]) -> dict[str, An
         return {"links": [link for link in _link_status(cluster) if (link["from"], link["to"]) in pairs]}
     if command["command"] in {"kill", "stop", "start", "wipe"}:
         await _control_node(cluster, command["command"], command["region"])
+        if cluster.etcd:
+            await _control_etcd(cluster.etcd, command["command"], cluster.etcd.regions.index(command["region"]))
+        return {}
+    if command["command"] == "impair-etcd" and cluster.etcd:
+        cluster.etcd.impair(command["region"], cut=command["cut"], delay_ms=command["delay_ms"])
         return {}
     raise LabStateError(f"unknown command: {command['command']}")
 
@@ -149,6 +162,14 @@ async def _control_node(cluster: Lab, action: str, region: str) -> None:
     elif action == "wipe":
         with contextlib.suppress(FileNotFoundError):  # The node was already wiped.
             node.wipe()
+
+
+async def _control_etcd(etcd: LabEtcd, action: str, index: int) -> None:
+    if action == "start":
+        await asyncio.to_thread(etcd.replace_if_wiped, index)
+        etcd.start(index)
+    else:
+        await asyncio.to_thread({"stop": etcd.stop, "kill": etcd.kill, "wipe": etcd.wipe}[action], index)
 
 
 async def status(cluster: Lab) -> dict[str, Any]:

@@ -116,7 +116,7 @@ class LoopbackWan:
     """
 
     def __init__(self, endpoints: Mapping[str, RegionEndpoints], links: Links) -> None:
-        self._links = links
+        self.links = links
         self.info = WanInfo("loopback", "the TCP relay", links.pid, frozenset({"loss", "queue_bytes", "queue_ms"}))
         self.endpoints = endpoints
 
@@ -124,7 +124,7 @@ class LoopbackWan:
         """Return the relay addresses that lead from `source` to `sink`, or the node's own if they are the same."""
         if source == sink:
             return self.endpoints[sink].raft, self.endpoints[sink].peer_api
-        raft, peer_api = self._links.addresses[source, sink]
+        raft, peer_api = self.links.addresses[source, sink]
         return raft, peer_api
 
     def shape(self, pairs: Iterable[Pair], link: LinkSettings) -> None:
@@ -134,12 +134,12 @@ class LoopbackWan:
             RuntimeError: the relay has exited.
         """
         selected = list(pairs)
-        self._links.shape(selected, LinkShape(link.delay_ms / 1e3, link.jitter_ms / 1e3, link.bytes_per_second))
-        self._links.cut(selected, "hold" if link.cut else "")
+        self.links.shape(selected, LinkShape(link.delay_ms / 1e3, link.jitter_ms / 1e3, link.bytes_per_second))
+        self.links.cut(selected, "hold" if link.cut else "")
 
     def counters(self) -> Mapping[Pair, LinkCounters]:
         """Return the traffic counters of each link. The relay counts only bytes."""
-        return {pair: LinkCounters(bytes=count) for pair, count in self._links.delivered_bytes().items()}
+        return {pair: LinkCounters(bytes=count) for pair, count in self.links.delivered_bytes().items()}
 
 
 @contextlib.contextmanager

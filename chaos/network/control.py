@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
+from pathlib import Path
 from types import TracebackType
 from typing import Self, cast
 
@@ -80,6 +81,10 @@ class Links:
     def pairs(self) -> list[Pair]:
         """The (source, destination) pair of every link."""
         return list(self.addresses)
+
+    def listen_on_socket(self, pair: Pair, path: Path) -> None:
+        """Create a Unix socket at `path` that is equivalent to `addresses[pair][0]`."""
+        self._send({"from": pair[0], "to": pair[1], "socket": str(path)})
 
     def shape(self, pairs: Iterable[Pair], shape: LinkShape) -> None:
         """Apply `shape` to all data that is sent on these links from now on."""

@@ -16,11 +16,14 @@ is the client.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
+import socket
 import sys
 from collections import deque
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from random import Random
 from typing import Literal, Protocol, cast
 
@@ -228,6 +231,7 @@ class _Relay:
         self._members = members
         pairs = [(source, sink) for source in members for sink in members if source != sink]
         self._links = {(a, b): RelayLink(Random(f"{seed} {a} {b}")) for a, b in pairs}
+        self._socket_servers: list[asyncio.Server] = []  # uvloop closes such a server if nothing refers to it.
 
     async def listen(self) -> dict[str, list[str]]:
         """Start the listeners. Return the addresses at which member `a` reaches member `b`, keyed by "a>b"."""
@@ -240,8 +244,19 @@ class _Relay:
                 addresses.setdefault(f"{source}>{sink}", []).append(address)
         return addresses
 
-    def handle_command(self, command: dict[str, object]) -> object:
-        if "from" in command:
+    async def _listen_on_socket(self, source: str, sink: str, path: Path) -> None:
+        listener = socket.socket(socket.AF_UNIX)
+        with contextlib.chdir(path.parent):  # The whole path may be too long for a Unix socket.
+            listener.bind(path.name)
+        factory = partial(
+            _AcceptedEndpoint, self._links[source, sink], self._links[sink, source], self._members[sink][0]
+        )
+        self._socket_servers.append(await asyncio.get_running_loop().create_unix_server(factory, sock=listener))
+
+    async def handle_command(self, command: dict[str, object]) -> object:
+        if "socket" in command:
+            await self._listen_on_socket(str(command["from"]), str(command["to"]), Path(str(command["socket"])))
+        elif "from" in command:
             link = self._links[str(command["from"]), str(command["to"])]
             shape = cast(dict[str, float], command["shape"])
             link.configure(cast(CutKind, command["cut"]), **shape)
@@ -254,7 +269,7 @@ async def _serve(members: dict[str, list[str]], seed: int) -> None:
     await asyncio.get_running_loop().connect_read_pipe(partial(asyncio.StreamReaderProtocol, lines), sys.stdin)
     print(json.dumps(await relay.listen()), flush=True)
     while line := await lines.readline():
-        print(json.dumps(relay.handle_command(json.loads(line))), flush=True)
+        print(json.dumps(await relay.handle_command(json.loads(line))), flush=True)
 
 
 if __name__ == "__main__":

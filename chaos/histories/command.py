@@ -16,7 +16,7 @@ from chaos.checkers.finding import Finding
 from chaos.checkers.operations import InvalidHistory, read
 from chaos.checkers.suite import check_history
 from chaos.disk.control import fuse_unavailable_reason
-from chaos.histories.faults import DISK_FAULTS, FAULT_KINDS
+from chaos.histories.faults import DISK_FAULTS, ETCD_FAULTS, FAULT_KINDS
 from chaos.histories.mutations import MUTATIONS
 from chaos.histories.run import HistoryPlan, HistoryReport, run, save_report
 from chaos.lab.errors import LabError
@@ -35,8 +35,15 @@ _MAX_FINDINGS_SHOWN = 5  # The number of findings printed per run. All of them a
     "--clients", type=click.IntRange(1, 64), default=10, show_default=True, help="Total clients in the three regions."
 )
 @click.option(
+    "--engine",
+    type=click.Choice(["raft", "etcd"]),
+    default="raft",
+    show_default=True,
+    help="The log engine. With etcd, each region has an etcd member, and faults affect these members too.",
+)
+@click.option(
     "--fault",
-    type=click.Choice(FAULT_KINDS),
+    type=click.Choice([*FAULT_KINDS, *ETCD_FAULTS]),
     multiple=True,
     help="Inject only this fault. Repeatable. Default: all faults.",
 )
@@ -72,12 +79,16 @@ def histories_command(keep_dir: Path | None, check: Path | None, runs: int, seed
     Examples:
       meridian chaos histories --runs 3
       meridian chaos histories --fault partition --fault freeze --seconds 60
+      meridian chaos histories --engine etcd --runs 3
       meridian chaos histories --mutation unconfirmed-reads --fault latency
       meridian chaos histories --check saved/seed-7.jsonl
     """
     if check is not None:
         sys.exit(_check_saved_history(check))
-    kinds = () if options["no_faults"] else tuple(options["fault"] or FAULT_KINDS)  # type: ignore[arg-type]
+    possible = (*FAULT_KINDS, *ETCD_FAULTS) if options["engine"] == "etcd" else FAULT_KINDS
+    kinds = () if options["no_faults"] else tuple(options["fault"] or possible)  # type: ignore[arg-type]
+    if not set(kinds) <= set(possible):
+        raise click.UsageError(f"--fault {min(set(kinds) - set(possible))} needs --engine etcd")
     if set(kinds) & set(DISK_FAULTS) and (reason := fuse_unavailable_reason()):
         click.echo(f"skipping disk faults: {reason}")
     best, unavailable_reason = best_wan_kind()
@@ -91,6 +102,7 @@ def histories_command(keep_dir: Path | None, check: Path | None, runs: int, seed
             fault_kinds=kinds,
             wan_kind="namespaces" if options["in_lab"] else "loopback",
             mutation=str(options["mutation"] or ""),
+            engine="etcd" if options["engine"] == "etcd" else "raft",
         )
         for number in range(runs)
     ]

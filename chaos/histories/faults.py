@@ -23,6 +23,15 @@ Disk faults:
 
 - `disk-full`: every write on the node fails with ENOSPC.
 - `slow-fsync`: every fsync on the node is delayed.
+
+On etcd, the network faults above also affect the region's etcd member. The following faults exist only on etcd. In
+those that affect one member, the target LEADER stands for etcd's leader.
+
+- `partition-etcd`: drop the traffic between the region's member and the other members. Nodes still reach all members.
+- `cut-from-etcd`: drop the traffic between the node and all members. It still reaches the other nodes.
+- `cut-from-nodes`: drop the traffic between the node and the other nodes. It still reaches all members.
+- `kill-etcd`, `kill-all-etcd`: kill the member or all members with SIGKILL, and start them when the fault ends.
+- `freeze-etcd`, `freeze-all-etcd`: send SIGSTOP to the member or to all members, and SIGCONT when the fault ends.
 """
 
 from __future__ import annotations
@@ -38,8 +47,10 @@ from random import Random
 
 from chaos.disk.control import LossyMount
 from chaos.disk.faults import Fault
+from chaos.harness.etcd import EtcdHarnessError
 from chaos.harness.node import NodeProcess
 from chaos.lab.cluster import Lab, parse_change
+from chaos.lab.etcd import LabEtcd, etcd_site
 from chaos.lab.topology import Pair
 
 NETWORK_FAULTS = (
@@ -65,8 +76,13 @@ PROCESS_FAULTS = (
 )
 DISK_FAULTS = ("disk-full", "slow-fsync")
 FAULT_KINDS = (*NETWORK_FAULTS, *PROCESS_FAULTS, *DISK_FAULTS)
+ETCD_NETWORK_FAULTS = ("partition-etcd", "cut-from-etcd", "cut-from-nodes")
+ETCD_PROCESS_FAULTS = ("kill-etcd", "kill-all-etcd", "freeze-etcd", "freeze-all-etcd")
+ETCD_FAULTS = (*ETCD_NETWORK_FAULTS, *ETCD_PROCESS_FAULTS)
 LEADER = "leader"
 
+_ETCD_MEMBER_FAULTS = ("partition-etcd", "kill-etcd", "freeze-etcd")
+_ETCD_LEADER_SECONDS = 0.5
 _DISK_FULL_FAULTS = tuple(Fault(operation, "ENOSPC") for operation in ("write", "create", "mkdir"))
 _DRAIN_SECONDS = 30.0
 _FLAP_DOWN_SECONDS, _FLAP_UP_SECONDS = 0.15, 0.25  # The down and up times of a flapping link.
@@ -118,13 +134,15 @@ class Injection:
 def draw_faults(rng: Random, seconds: float, regions: Iterable[str], kinds: Iterable[str]) -> tuple[NemesisFault, ...]:
     """Draw the faults of one run.
 
-    At most one network fault and one node fault are active at a time, and all faults end within `seconds`.
+    At most one network fault, one node fault and one fault of etcd's processes are active at a time. All faults end
+    within `seconds`.
     """
     names = list(regions)
     faults: list[NemesisFault] = []
     for group in (
-        [kind for kind in kinds if kind in NETWORK_FAULTS],
-        [kind for kind in kinds if kind not in NETWORK_FAULTS],
+        [kind for kind in kinds if kind in (*NETWORK_FAULTS, *ETCD_NETWORK_FAULTS)],
+        [kind for kind in kinds if kind in (*PROCESS_FAULTS, *DISK_FAULTS)],
+        [kind for kind in kinds if kind in ETCD_PROCESS_FAULTS],
     ):
         start_seconds = rng.uniform(0.5, 2.5)
         while group:
@@ -144,7 +162,8 @@ def draw_faults(rng: Random, seconds: float, regions: Iterable[str], kinds: Iter
                     other,
                 )
             )
-            start_seconds += duration_seconds + rng.uniform(0.3, 3.0)
+            # After an outage of all of etcd, the cluster needs time to commit writes that the next fault can affect.
+            start_seconds += duration_seconds + rng.uniform(0.3, 3.0) + (5.0 if kind.endswith("all-etcd") else 0.0)
     return tuple(sorted(faults, key=lambda fault: fault.start_seconds))
 
 
@@ -180,6 +199,9 @@ async def _resolve_target(fault: NemesisFault, environment: FaultEnvironment) ->
     names = list(environment.lab.nodes)
     if fault.target != LEADER:
         return fault.target
+    if fault.kind in _ETCD_MEMBER_FAULTS and (etcd := environment.lab.etcd):
+        with contextlib.suppress(EtcdHarnessError):
+            return etcd.regions[await asyncio.to_thread(etcd.leader, _ETCD_LEADER_SECONDS)]
     statuses = [await environment.lab.raft_status(name) for name in names]
     leaders = [name for name, status in zip(names, statuses, strict=True) if status and status.leader == name]
     return leaders[0] if leaders else fault.other or names[0]
@@ -193,6 +215,8 @@ def make_injection(fault: NemesisFault, victim: str, environment: FaultEnvironme
     """
     if fault.kind in NETWORK_FAULTS:
         return _network_injection(fault, victim, environment.lab)
+    if fault.kind in ETCD_FAULTS and environment.lab.etcd:
+        return _etcd_injection(fault.kind, victim, environment.lab.etcd)
     if fault.kind in DISK_FAULTS:
         faults = _DISK_FULL_FAULTS
         if fault.kind == "slow-fsync":
@@ -363,6 +387,28 @@ _PROCESS_INJECTIONS: Mapping[str, Callable[[NodeProcess], Injection]] = {
     "freeze-metadata": partial(_freeze_process, "metadata"),
     "freeze-gateway": partial(_freeze_process, "gateway"),
 }
+
+
+# etcd
+
+
+def _etcd_injection(kind: str, victim: str, etcd: LabEtcd) -> Injection:
+    if kind in ETCD_NETWORK_FAULTS:
+        site = etcd_site(victim) if kind == "partition-etcd" else victim
+        others = etcd.regions if kind == "cut-from-nodes" else [etcd_site(each) for each in etcd.regions]
+
+        async def set_cut(cut: bool) -> None:
+            etcd.wan.impair(site, others, cut=cut)
+
+        return Injection(partial(set_cut, True), partial(set_cut, False))
+
+    async def for_members(action: Callable[[int], None]) -> None:
+        for index, region in enumerate(etcd.regions):
+            if region == victim or kind not in _ETCD_MEMBER_FAULTS:
+                action(index)
+
+    begin, end = (etcd.kill, etcd.start) if kind.startswith("kill") else (etcd.pause, etcd.resume)
+    return Injection(partial(for_members, begin), partial(for_members, end))
 
 
 # Disks

@@ -19,6 +19,7 @@ from chaos.checkers.finding import Finding
 from chaos.checkers.operations import History, Operation, abbreviate
 from chaos.checkers.suite import check_history
 from chaos.disk.control import LossyMount, fuse_unavailable_reason
+from chaos.harness.etcd import Engine
 from chaos.harness.node import SHORT_LOG, NodeNotReady
 from chaos.histories.faults import DISK_FAULTS, FAULT_KINDS, FaultEnvironment, NemesisFault, draw_faults, run_fault
 from chaos.histories.mutations import mutation_environment
@@ -55,7 +56,7 @@ class HistoryPlan:
     """The parameters of a run.
 
     `wan_kind` is the lab's kind of network, or None for the best available. `mutation` is a name from
-    `chaos.histories.mutations`, or empty.
+    `chaos.histories.mutations`, or empty. The `ETCD_FAULTS` need the `engine` etcd.
     """
 
     seed: int
@@ -64,6 +65,7 @@ class HistoryPlan:
     fault_kinds: tuple[str, ...] = FAULT_KINDS
     wan_kind: WanKind | None = "loopback"
     mutation: str = ""
+    engine: Engine = "raft"
     workload: HistoryWorkload = field(default_factory=HistoryWorkload)
 
 
@@ -91,7 +93,10 @@ async def run(plan: HistoryPlan, work_dir: Path) -> HistoryReport:
     with contextlib.ExitStack() as stack:
         disks = _mount_disks(topology, work_dir, stack) if faulty_disks else {}
         settings = LabSettings(
-            SHORT_LOG, {name: disk.directory for name, disk in disks.items()}, mutation_environment(plan.mutation)
+            SHORT_LOG,
+            {name: disk.directory for name, disk in disks.items()},
+            mutation_environment(plan.mutation),
+            engine=plan.engine,
         )
         cluster = stack.enter_context(
             create_lab(topology, work_dir / "lab", kind=plan.wan_kind, seed=plan.seed, settings=settings)

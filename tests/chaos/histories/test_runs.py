@@ -13,7 +13,7 @@ from chaos.checkers import operations
 from chaos.checkers.suite import check_history, linearizability_verdicts
 from chaos.disk.control import fuse_unavailable_reason
 from chaos.histories.command import histories_command
-from chaos.histories.faults import NETWORK_FAULTS, PROCESS_FAULTS
+from chaos.histories.faults import ETCD_FAULTS, NETWORK_FAULTS, PROCESS_FAULTS
 from chaos.histories.run import HistoryPlan, HistoryReport, run, save_report
 from chaos.histories.workload import HistoryWorkload
 from tests.chaos.conftest import PorcupineCheck
@@ -33,6 +33,7 @@ ONE_TAG = HistoryWorkload(
     [
         pytest.param(HistoryPlan(SEED + 1, seconds=15, fault_kinds=NETWORK_FAULTS), id="network"),
         pytest.param(HistoryPlan(SEED + 2, seconds=15, fault_kinds=PROCESS_FAULTS), id="processes"),
+        pytest.param(HistoryPlan(SEED + 5, seconds=20, fault_kinds=ETCD_FAULTS, engine="etcd"), id="etcd"),
         # With the fixed seed, this partitions the leader, drains one node and kills the metadata server of another.
         pytest.param(
             HistoryPlan(SEED + 4, seconds=10, fault_kinds=(*NETWORK_FAULTS, *PROCESS_FAULTS)),

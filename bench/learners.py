@@ -50,13 +50,18 @@ def _measure(cluster: ProcessCluster, writes: int) -> Medians:
 
 
 def _median_seconds(node: NodeProcess, writes: int) -> float:
+    return statistics.median(time_pushes(node, writes))
+
+
+def time_pushes(node: NodeProcess, writes: int) -> list[float]:
+    """Push manifests one at a time over HTTP, and return the seconds that each push took after a warm-up."""
     seconds, headers = [], {"content-type": "application/vnd.example.bench"}
     with node.client() as client:
         for _ in range(WARM_UP_WRITES + writes):
             started = clock.monotonic()
             client.put("/v2/bench/manifests/v1", content=entropy.token_bytes(500), headers=headers).raise_for_status()
             seconds.append(clock.monotonic() - started)
-    return statistics.median(seconds[WARM_UP_WRITES:])
+    return seconds[WARM_UP_WRITES:]
 
 
 def run(directory: Path, learner_count: int, round_trip_seconds: float, writes: int) -> dict[str, Medians]:

@@ -29,7 +29,7 @@ from chaos.lab.cluster import create_lab
 from chaos.lab.topology import load_topology
 from consensus.errors import LogUnavailable
 from consensus.model.names import Digest, RepositoryName, StoreId
-from consensus.state.commands import BlobDescriptor, RecordBlobs, ResultStatus
+from consensus.state.commands import BlobDescriptor, Command, RecordBlobs, ResultStatus
 from consensus.system import clock
 from node.metadata.rpc import MetadataClient
 
@@ -97,7 +97,7 @@ class LeaderStability:
 
 
 class MetadataWriter:
-    """Proposes small commands directly to one node's metadata server."""
+    """Proposes commands directly to one node's metadata server."""
 
     def __init__(self, client: MetadataClient, proposer: int) -> None:
         self._client = client
@@ -106,6 +106,12 @@ class MetadataWriter:
         self._in_flight: set[int] = set()
 
     async def write(self) -> float:
+        """Propose a small command that is new each time. See `propose`."""
+        digest = Digest("sha256", hashlib.sha256(f"{self._proposer} {self._sequence}".encode()).hexdigest())
+        blobs = (BlobDescriptor(digest, self._sequence + 1),)
+        return await self.propose(RecordBlobs(RepositoryName("bench/wan"), _STORE, blobs))
+
+    async def propose(self, command: Command) -> float:
         """Propose one command and return its latency in seconds.
 
         Raises:
@@ -114,8 +120,6 @@ class MetadataWriter:
         self._sequence += 1
         sequence = self._sequence
         self._in_flight.add(sequence)
-        digest = Digest("sha256", hashlib.sha256(f"{self._proposer} {sequence}".encode()).hexdigest())
-        command = RecordBlobs(RepositoryName("bench/wan"), _STORE, (BlobDescriptor(digest, sequence),))
         started = clock.monotonic()
         try:
             result = await self._client.propose(self._proposer, sequence, min(self._in_flight) - 1, command)

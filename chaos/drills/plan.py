@@ -62,14 +62,19 @@ async def make_plan(drill: Drill, target: Target, repository: str) -> DrillPlan:
     """Inspect the cluster and plan the drill. This changes nothing.
 
     Raises:
-        InvalidDrill: the drill is destructive and the cluster is live, it names an unknown region, or the caller lacks
-            a permission.
+        InvalidDrill: the drill is destructive and the cluster is live, it does not apply to the log engine, it names
+            an unknown region, or the caller lacks a permission.
         ClusterNotReady: the cluster is not healthy, or would not survive a fault.
     """
     if target.kind == "live" and any(fault.is_destructive for fault in drill.faults):
         raise InvalidDrill(
             f"the drill {drill.name} is destructive, so it cannot run on a live cluster. Run it on the local cluster "
             "or in the lab."
+        )
+    if target.has_external_etcd and any(each.region == "majority" and each.action == "kill" for each in drill.faults):
+        raise InvalidDrill(
+            f"the drill {drill.name} does not apply to this cluster: its log is in etcd, which keeps its quorum when "
+            "nodes are killed. Run it in a lab that was started with `meridian lab up --engine etcd`."
         )
     status, regions = await target.call(get_cluster_status, ApiRequest()), await target.call(list_regions, ApiRequest())
     if target.kind == "live" and any(each.auth_mode != "none" for each in status.members):

@@ -61,6 +61,7 @@ class Target:
         self.client = client
         self.name = client.server
         self.avoid: Collection[str] = ()  # The regions that have a fault.
+        self.has_external_etcd = False  # Whether the log is known to be in an etcd that no fault affects.
         self._options = options or LiveOptions()
         self._regional: list[tuple[str, ApiClient]] = []
 
@@ -149,6 +150,7 @@ class LocalTarget(Target):
         password = (ADMIN, secret) if (secret := cluster.admin_password()) else None
         super().__init__(ApiClient(running[0].url(), password=password))
         self.name, self._cluster = str(cluster.data), cluster
+        self.has_external_etcd = bool(load(running[0].config_file, {}).etcd.endpoints)
         self._environments: dict[str, dict[str, str]] = {}
         sockets = {each.name: runtime_directory(load(each.config_file, {})) / API_SOCKET for each in running}
         self._regional = [(name, ApiClient(f"unix://{path}")) for name, path in sockets.items()]
@@ -221,6 +223,21 @@ class LabTarget(Target):
             ClientSite(name, global_url, _starting_at(name, routes), each.nameserver, namespace=each.namespace)
             for name, each in record.regions.items()
         ]
+
+    async def inject(self, region: str, faults: tuple[FaultType, ...], seconds: float, delay_ms: int = 0) -> None:
+        """Inject reversible faults. They also affect the region's etcd member, for which they do not expire."""
+        await super().inject(region, faults, seconds, delay_ms)
+        await self._impair_etcd(region, cut="isolate" in faults, delay_ms=delay_ms / 2)
+
+    async def clear(self, region: str) -> None:
+        """End the faults of `inject`."""
+        await self._impair_etcd(region, cut=False, delay_ms=0)
+        await super().clear(region)
+
+    async def _impair_etcd(self, region: str, *, cut: bool, delay_ms: float) -> None:
+        if self._record.engine == "etcd":
+            command = {"command": "impair-etcd", "region": region, "cut": cut, "delay_ms": delay_ms}
+            await asyncio.to_thread(send_command, self._directory, command)
 
     async def take_down(self, region: str, outage: Outage, seconds: float) -> None:
         """Stop or kill the region's processes, and for `wipe` also delete its data directory."""

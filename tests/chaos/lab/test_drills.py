@@ -1,4 +1,4 @@
-"""Runs every built-in drill in the default lab, whose round trips take 80, 150 and 220 ms."""
+"""Runs every built-in drill on both engines in the default lab, whose round trips take 80, 150 and 220 ms."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.timeout(600)
 
 
-@pytest.fixture(scope="module")
-def directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    path = tmp_path_factory.mktemp("drills")
+@pytest.fixture(scope="module", params=["raft", "etcd"])
+def directory(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    path = tmp_path_factory.mktemp(request.param)
     try:
-        result = meridian("lab", "up", "--detach", cwd=path)
+        result = meridian("lab", "up", "--detach", f"--engine={request.param}", cwd=path)
         assert result.returncode == 0, result
         yield path
     finally:

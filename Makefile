@@ -22,7 +22,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help up down demo test test-e2e test-slow test-chaos test-chaos-smoke coverage conformance soak fuzz check \
 	test-drills test-identity test-deploy test-security dist format docs docs-serve lock clean bench bench-compare bench-wan bench-layers bench-durable bench-s3 bench-pulls \
-	bench-leases bench-learners etcd-stubs
+	bench-leases bench-learners bench-scale etcd-stubs
 
 help: ## List the targets.
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 18
@@ -91,7 +91,8 @@ test-security: $(DEV) ## Compare scans with real scanners, and verify signature 
 test-chaos: $(DEV) ## Run the fault injection and property tests with a fresh random seed (MERIDIAN_SEED).
 	MERIDIAN_SEED=$${MERIDIAN_SEED:-random} $(PYTEST) --tier=chaos
 
-test-drills: $(DEV) ## Run every built-in drill in the WAN lab, and keep the reports in build/drills (10 minutes).
+test-drills: $(DEV) ## Run every built-in drill in the WAN lab on both engines, with reports in build/drills (20 minutes).
+	@.ci/install-clients etcd
 	@mkdir -p build
 	$(BIN)/python -m pytest --basetemp=build/drills tests/chaos/lab/test_drills.py $(ARGS)
 
@@ -122,6 +123,8 @@ soak: $(DEV) ## Run the crash, power loss, linearizability and simulation tests 
 	$(BIN)/meridian chaos regions --rounds $$(( $(ROUNDS) / 10 )) --fault partition --fault freeze
 	$(BIN)/meridian chaos fsyncs
 	$(BIN)/meridian chaos histories --runs $(RUNS) --seconds 30
+	@.ci/install-clients etcd
+	$(BIN)/meridian chaos histories --runs $$(( ($(RUNS) + 4) / 5 )) --seconds 30 --engine etcd
 	MERIDIAN_IMAGES=$(ROUNDS) $(BIN)/python -m pytest -q tests/clients/test_skopeo_regions.py tests/clients/test_many_images.py tests/chaos/lab/test_layers.py
 	MERIDIAN_KILLS=$(ROUNDS) $(BIN)/python -m pytest -q tests/chaos/crash/test_fetch_crashes.py tests/chaos/crash/test_policy_crashes.py
 	MERIDIAN_DURABLE_ROUNDS=$$(( ($(ROUNDS) + 3) / 4 )) MERIDIAN_COLLECT_SECONDS=$$(( $(ROUNDS) * 3 )) MERIDIAN_COLLECT_BLOBS=$$(( $(ROUNDS) * 1000 )) $(BIN)/python -m pytest -q tests/e2e/cluster/test_durable_push.py tests/e2e/node/test_gc.py
@@ -188,6 +191,10 @@ bench-leases: $(RUNTIME) ## Check the latency and failover goals of read leases 
 
 bench-learners: $(RUNTIME) ## Compare the latency of writes with nine learners and with none.
 	$(BIN)/python -m bench.learners
+
+bench-scale: $(RUNTIME) ## Measure both log engines with up to 12 nodes and a million manifests (needs wrk; ARGS).
+	@.ci/install-clients etcd
+	$(BIN)/python -m bench.scale $(ARGS)
 
 clean: ## Remove .venv, build output and caches. Cluster data is kept.
 	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .coverage*

@@ -21,7 +21,7 @@ ARCH ?= x86_64
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help up down demo test test-e2e test-slow test-chaos test-chaos-smoke coverage conformance soak fuzz check \
-	test-drills test-identity test-deploy test-security dist format docs docs-serve lock clean bench bench-compare bench-wan bench-layers bench-durable bench-s3 bench-pulls \
+	test-etcd test-on-etcd test-drills test-identity test-deploy test-security dist format docs docs-serve lock clean bench bench-compare bench-wan bench-layers bench-durable bench-s3 bench-pulls \
 	bench-leases bench-learners bench-scale etcd-stubs
 
 help: ## List the targets.
@@ -74,6 +74,14 @@ test-e2e: $(DEV) ## Run the tests with real processes, clients, S3 and the OCI c
 
 test-slow: $(DEV) ## Run the longest e2e tests, such as upgrades and membership changes, which CI does not run.
 	$(PYTEST) --tier=slow
+
+test-etcd: $(DEV) ## Test the etcd engine and the migration to it with a real etcd (MERIDIAN_TEST_ETCD).
+	@.ci/install-clients etcd
+	$(PYTEST) --tier=etcd tests/etcd
+
+test-on-etcd: $(DEV) ## Run the e2e and slow tests of clusters with the log in etcd.
+	@.ci/install-clients
+	MERIDIAN_TEST_ENGINE=etcd $(PYTEST) -m "not raft_only" $$(grep -rlE "running_cluster|isolated_regions|pair: " --include="test_*.py" tests/e2e)
 
 test-identity: $(DEV) ## Test logins with real Keycloak, Chromium and kube-apiserver, which CI does not run.
 	@.ci/install-clients identity

@@ -44,6 +44,7 @@ nav:
   - How-to guides:
       - Run a node: how-to/run-a-node.md
       - Set up a cluster: how-to/set-up-a-cluster.md
+      - Run on etcd: how-to/run-on-etcd.md
       - Deploy on AWS: how-to/deploy-on-aws.md
       - Deploy on Kubernetes: how-to/deploy-on-kubernetes.md
       - Run in a container: how-to/run-in-a-container.md
@@ -122,6 +123,7 @@ nav:
       - Architecture: explanation/architecture.md
       - Consistency: explanation/consistency.md
       - The embedded Raft: explanation/embedded-raft.md
+      - The log on etcd: explanation/etcd.md
       - Membership: explanation/membership.md
       - Replication: explanation/replication.md
       - Storage: explanation/storage.md
@@ -130,6 +132,7 @@ nav:
       - Scanning and admission: explanation/scanning.md
       - Encryption at rest: explanation/encryption-at-rest.md
       - Sizing: explanation/sizing.md
+      - Capacity: explanation/capacity.md
       - Upgrades: explanation/upgrades.md
       - Denial-of-service protection: explanation/dos-protection.md
   - Development:
@@ -187,3 +190,4 @@ nav:
           - decisions/0047-webhooks-follow-the-event-table.md
           - decisions/0048-verdicts-from-replicated-results.md
           - decisions/0049-unusual-activity-by-own-maximum.md
+          - decisions/0050-etcd-as-a-second-engine.md

@@ -25,7 +25,7 @@ from consensus.errors import DECODE_ERRORS, InvalidCommand, LogCompacted, LogCor
 from consensus.etcd.client import EtcdAccess
 from consensus.etcd.engine import EtcdLog
 from consensus.etcd.follower import LogFollower
-from consensus.etcd.keys import Batch
+from consensus.etcd.keys import LogBatch
 from consensus.etcd.migration import Migration
 from consensus.etcd.peers import MemberLinks
 from consensus.log.port import Entry, LeaderProof, LogStatus, Transition
@@ -64,7 +64,7 @@ class ClusterLogSettings:
 
 class _EtcdFile(msgspec.Struct, frozen=True):
     membership: Membership
-    last: Batch | None = None
+    last: LogBatch | None = None
 
 
 class _RaftTransport:
@@ -164,7 +164,7 @@ class ClusterLog:
         if isinstance(self._engine, EtcdLog) or target is None:
             return status
         problem = self._migration.problem if self._migration and not target.term else "this node is changing to etcd"
-        waiting = f"the new cluster is waiting for etcd: {problem or 'another member has not reached it'}"
+        waiting = f"the new cluster is waiting for etcd: {problem or 'the cut-over is about to be made'}"
         return replace(status, problem=problem, joining=status.joining or (waiting if target.is_initial else ""))
 
     @property

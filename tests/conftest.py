@@ -6,6 +6,7 @@ directory decides.
 Environment variables:
     MERIDIAN_SEED: unset for the fixed inputs of the gating tiers, `random` for fresh inputs, or the number that an
         earlier run printed in its header, to repeat that run.
+    MERIDIAN_TEST_ENGINE: `etcd` runs the clusters of the e2e tests on etcd in place of the embedded Raft.
     MERIDIAN_REQUIRE_CLIENTS: `1` turns every skip into a failure. CI sets it, because nothing may be missing there.
 """
 
@@ -44,8 +45,8 @@ hypothesis.settings.load_profile("meridian")
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 STRICT = os.environ.get("MERIDIAN_REQUIRE_CLIENTS") == "1"
-TIERS = ("fast", "e2e", "slow", "chaos", "identity", "deploy", "security")
-TIER_OF_DIRECTORY = {"clients": "e2e"} | {name: name for name in ("e2e", "chaos", "identity", "deploy", "security")}
+TIERS = ("fast", "e2e", "slow", "chaos", "identity", "deploy", "security", "etcd")
+TIER_OF_DIRECTORY = {"clients": "e2e"} | {name: name for name in TIERS if name not in {"fast", "slow"}}
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -42,7 +42,7 @@ LEARNER_DELAY_SECONDS = 10.0  # A learner leads only if no voter does.
 _logger = logging.getLogger(__name__)
 
 
-class Election:
+class EtcdElection:
     """One member's part in the choice of the leader. `run` must be running.
 
     Attributes:

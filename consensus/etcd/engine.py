@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from consensus.errors import InvalidCommand, LogCompacted, LogError, LogUnavailable, MembershipRefused
 from consensus.etcd.client import changed_at, put
-from consensus.etcd.election import CONFIRM_SECONDS, Election
+from consensus.etcd.election import CONFIRM_SECONDS, EtcdElection
 from consensus.etcd.follower import LogFollower
 from consensus.etcd.peers import ALIVE_SECONDS, MemberLinks
 from consensus.etcd.writer import LogWriter
@@ -37,7 +37,7 @@ class EtcdLog:
         self.view = follower.view
         self._follower = follower
         self._writer = LogWriter(follower)
-        self.election = Election(follower, self._writer, links, transitions)
+        self.election = EtcdElection(follower, self._writer, links, transitions)
         self._leader_linked_at = clock.monotonic()
         self._stopped = ""
         self._is_closed = False

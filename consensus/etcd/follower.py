@@ -18,8 +18,8 @@ import msgspec
 from consensus.errors import DECODE_ERRORS, InvalidCommand, LogCompacted, LogError, LogUnavailable
 from consensus.etcd import api_pb2 as api
 from consensus.etcd.client import CALL_SECONDS, EtcdAccess, EtcdConnection, changed_at, delete, exists, put
-from consensus.etcd.keys import Batch, Floor, KeySpace, Term
-from consensus.etcd.view import LogView
+from consensus.etcd.keys import Floor, KeySpace, LogBatch, Term
+from consensus.etcd.view import EtcdView
 from consensus.log.port import MAX_BATCH_BYTES, MAX_BATCH_ENTRIES, Entry
 from consensus.model.members import Membership
 from consensus.system import clock
@@ -48,10 +48,10 @@ class LogFollower:
     when the view or the connection changes.
     """
 
-    def __init__(self, access: EtcdAccess, membership: Membership, last: Batch | None, applied: int) -> None:
+    def __init__(self, access: EtcdAccess, membership: Membership, last: LogBatch | None, applied: int) -> None:
         assert membership.etcd
         self.keys = KeySpace(membership.etcd)
-        self.view = LogView(self.keys, membership, last)
+        self.view = EtcdView(self.keys, membership, last)
         self.changed = Broadcast()
         self.on_change: Callable[[], None] = lambda: None
         self.applied = applied
@@ -89,12 +89,12 @@ class LogFollower:
             try:
                 await self._follow(connection)
                 endpoints = cycle(self._endpoints)
-            except* LogCompacted:
+            except LogCompacted:
                 self._is_loaded, endpoints = False, cycle(self._endpoints)
-            except* LogError as errors:
-                self._disconnect(connection, str(errors.exceptions[0]))
-            except* (*DECODE_ERRORS, InvalidCommand, ValueError, IndexError) as errors:
-                problem = f"a key under {self.keys.root} in etcd is invalid ({errors.exceptions[0]}). {_GUIDE}"
+            except LogError as error:
+                self._disconnect(connection, str(error))
+            except (*DECODE_ERRORS, InvalidCommand, ValueError, IndexError) as error:
+                problem = f"a key under {self.keys.root} in etcd is invalid ({error}). {_GUIDE}"
                 self._disconnect(connection, problem)
             finally:
                 self._connection = None
@@ -134,7 +134,7 @@ class LogFollower:
         Raises:
             LogUnavailable: etcd did not answer, or the entries have just been trimmed.
         """
-        wanted: dict[Batch, list[bytes]] = {}
+        wanted: dict[LogBatch, list[bytes]] = {}
         size = reads = 0
         for batch in self.view.after(after, _MAX_READS):
             keys = self.keys.chunks(batch.name, batch.size_bytes) or [self.keys(f"log/{batch.name}")]
@@ -174,14 +174,16 @@ class LogFollower:
         self._connection, self._is_loaded, self.problem = connection, True, ""
         _logger.info("etcd_connected", extra={"endpoint": connection.endpoint, "commit": self.view.commit})
         self._notify()
-        async with asyncio.TaskGroup() as tasks:
-            running = tasks.create_task(self._watch(connection, revision + 1)), tasks.create_task(self._probe())
-            await asyncio.sleep(FIRST_ENDPOINT_SECONDS)
-            while connection.endpoint == self._endpoints[0] or not await self._is_first_endpoint_back():  # noqa: ASYNC110
-                await asyncio.sleep(FIRST_ENDPOINT_SECONDS)
-            self.problem = "this node is returning to its first etcd endpoint"
-            for task in running:
+        # Not a TaskGroup: it drops a cancellation that coincides with a failure, and `run` would then never end.
+        works = self._watch(connection, revision + 1), self._probe(), self._wait_for_first_endpoint(connection)
+        tasks = [asyncio.create_task(work) for work in works]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in tasks:
                 task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        next(task for task in tasks if task in done).result()
 
     async def _watch(self, connection: EtcdConnection, revision: int) -> None:
         async with aclosing(connection.watch(self.keys("floor"), self.keys("u"), revision)) as changes:
@@ -196,6 +198,13 @@ class LogFollower:
             if clock.monotonic() - self._answered_at >= PROBE_SECONDS:
                 await self.barrier()
             await asyncio.sleep(self._answered_at + PROBE_SECONDS - clock.monotonic())
+
+    async def _wait_for_first_endpoint(self, connection: EtcdConnection) -> None:
+        while True:
+            await asyncio.sleep(FIRST_ENDPOINT_SECONDS)
+            if connection.endpoint != self._endpoints[0] and await self._is_first_endpoint_back():
+                self.problem = "this node is returning to its first etcd endpoint"
+                return
 
     async def _is_first_endpoint_back(self) -> bool:
         connection = EtcdConnection(self._access, self._endpoints[0])

@@ -47,7 +47,7 @@ class Term(msgspec.Struct, frozen=True):
     nonce: str = ""
 
 
-class Batch(NamedTuple):
+class LogBatch(NamedTuple):
     """A committed batch, with the index of its last entry.
 
     Its name is `<index>-<nonce>-<kind>-<entries>-<bytes>`, so a list of the keys describes the whole log. The index in

@@ -82,11 +82,12 @@ class Migration:
             ready = {each.key for each in (await connection.get(api.RangeRequest(key=start, range_end=end))).kvs}
             if own_key not in ready:
                 await connection.write([], [put(own_key)])
-            self.problem = ""
-            are_all_ready = all(self._keys(f"ready/{each.id}") in ready for each in membership.members)
+                continue
+            missing = ", ".join(each.name for each in membership.members if self._keys(f"ready/{each.id}") not in ready)
+            self.problem = missing and f"it has reached etcd, but {missing} has not, or uses a different etcd"
             # The Raft logs of the voters must hold the entries up to the cut-over, so wait for all promotions.
             may_cut_over = not membership.etcd.hold and not any(each.promote for each in membership.members)
-            if are_all_ready and may_cut_over and self._raft.status.is_leader:
+            if not missing and may_cut_over and self._raft.status.is_leader:
                 with suppress(LogError):
                     await self._raft.change_membership(_cut_over(membership))
             await asyncio.sleep(RETRY_SECONDS if membership.etcd.hold else POLL_SECONDS)

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 import msgspec
 from msgspec.structs import replace
 
-from consensus.etcd.view import LogView
+from consensus.etcd.view import EtcdView
 from consensus.model.members import ETCD_VERSION, MAX_MEMBERS, Member, Membership, change_refusal
 from consensus.raft.admission import NAME_REUSE_SECONDS, REPLACE_AFTER_SECONDS, new_member
 from consensus.raft.discovery import JOINING_HELLO_SECONDS, Hello
@@ -42,7 +42,7 @@ class MemberLinks:
         on_take_over: Called with the term whose leader this member is asked to replace.
     """
 
-    def __init__(self, view: LogView, local: Member, transport: Transport, on_members: MembersCallback) -> None:
+    def __init__(self, view: EtcdView, local: Member, transport: Transport, on_members: MembersCallback) -> None:
         self.local_name = local.name
         self.connected: set[str] = set()
         self.cluster_version: Callable[[], int] = lambda: 0

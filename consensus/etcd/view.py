@@ -9,12 +9,12 @@ import msgspec
 
 from consensus.errors import LogUnavailable
 from consensus.etcd import api_pb2 as api
-from consensus.etcd.keys import Batch, Floor, KeySpace, Term, entry_count
+from consensus.etcd.keys import Floor, KeySpace, LogBatch, Term, entry_count
 from consensus.log.tail_cache import TailCache
 from consensus.model.members import Membership
 
 
-class LogView:
+class EtcdView:
     """The batches, the membership and the leader. `on_batch` is called for each new batch, in order.
 
     Attributes:
@@ -25,12 +25,12 @@ class LogView:
         revisions: The revision at which each key outside `log/` was last changed.
     """
 
-    def __init__(self, keys: KeySpace, membership: Membership, last: Batch | None) -> None:
+    def __init__(self, keys: KeySpace, membership: Membership, last: LogBatch | None) -> None:
         assert membership.etcd
-        self.on_batch: Callable[[Batch], None] = lambda _: None
+        self.on_batch: Callable[[LogBatch], None] = lambda _: None
         self.membership = membership
         self.floor = Floor(membership.etcd.index)
-        self.batches: list[Batch] = []
+        self.batches: list[LogBatch] = []
         self.last = last
         self.tail = TailCache()
         self.term = Term(membership.etcd.term)
@@ -44,7 +44,7 @@ class LogView:
         """The index of the last entry in the view."""
         return self.batches[-1].last_index if self.batches else self.floor.index
 
-    def after(self, index: int, limit: int) -> list[Batch]:
+    def after(self, index: int, limit: int) -> list[LogBatch]:
         """Return the first `limit` batches that have entries after `index`."""
         start = bisect_right(self.batches, index, key=lambda batch: batch.last_index)
         return self.batches[start : start + limit]
@@ -88,8 +88,8 @@ class LogView:
             else:
                 self._set(name, event.kv)
 
-    def _add(self, name: str, revision: int, *, is_new: bool) -> Batch:
-        batch = Batch(name, revision, self.commit + entry_count(name))
+    def _add(self, name: str, revision: int, *, is_new: bool) -> LogBatch:
+        batch = LogBatch(name, revision, self.commit + entry_count(name))
         self.batches.append(batch)
         if is_new:
             self.last = batch

@@ -17,7 +17,7 @@ from consensus.errors import LogError, LogFull, LogUnavailable
 from consensus.etcd import api_pb2 as api
 from consensus.etcd.client import CALL_SECONDS, changed_at, delete, exists, put, unchanged_after
 from consensus.etcd.follower import LogFollower
-from consensus.etcd.keys import CHUNK_BYTES, Batch, BatchKind, Floor, encode_batch
+from consensus.etcd.keys import CHUNK_BYTES, BatchKind, Floor, LogBatch, encode_batch
 from consensus.log.tail_cache import OVERHEAD_BYTES
 
 MAX_PENDING_BYTES = 64 * 1024 * 1024
@@ -40,7 +40,7 @@ class LogWriter:
         self._queue: deque[_Append] = deque()
         self._has_work = asyncio.Event()
         self._pending_bytes = 0
-        self._sent: dict[str, asyncio.Future[Batch]] = {}
+        self._sent: dict[str, asyncio.Future[LogBatch]] = {}
 
     async def run(self) -> None:
         """Send the queued commands until cancelled. The commands that arrive during a write share the next batch."""
@@ -68,7 +68,7 @@ class LogWriter:
         payloads: Sequence[bytes],
         conditions: Sequence[api.Compare] = (),
         operations: Sequence[api.RequestOp] = (),
-    ) -> Batch:
+    ) -> LogBatch:
         """Append one batch, and run `operations` in the same transaction, if all conditions hold.
 
         Raises:
@@ -76,7 +76,7 @@ class LogWriter:
             LogUnavailable: a condition does not hold, or the batch may or may not be in the log.
         """
         name, value = encode_batch(kind, payloads, self._view.commit)
-        seen: asyncio.Future[Batch] = asyncio.get_running_loop().create_future()
+        seen: asyncio.Future[LogBatch] = asyncio.get_running_loop().create_future()
         self._sent[name] = seen
         try:
             try:
@@ -137,7 +137,7 @@ class LogWriter:
         if not await connection.write([*is_usable, *map(exists, chunks), *conditions], [*batch, *operations]):
             raise LogUnavailable("another change was made in etcd at the same time; try again")
 
-    def _on_batch(self, batch: Batch) -> None:
+    def _on_batch(self, batch: LogBatch) -> None:
         if (seen := self._sent.get(batch.name)) and not seen.done():
             seen.set_result(batch)
 
@@ -173,7 +173,7 @@ class LogWriter:
         return appends
 
 
-def trimmable(batches: Sequence[Batch], upto: int, keep_bytes: int) -> int:
+def trimmable(batches: Sequence[LogBatch], upto: int, keep_bytes: int) -> int:
     """Return how many of the oldest batches end at or before `upto`, and are not among the newest `keep_bytes`."""
     count, kept_bytes = len(batches), 0
     while count and (

@@ -108,6 +108,7 @@ RESTARTS: Mapping[str, Mapping[str, frozenset[str]]] = {
         "ca_key": NODE,
         "congestion_control": NODE,
     },
+    "etcd": dict.fromkeys(("endpoints", "prefix", "ca", "certificate", "key", "username", "password_file"), METADATA),
     "supervisor": {
         "drain_seconds": NO_EXTRA,
         "start_timeout_seconds": NO_EXTRA,

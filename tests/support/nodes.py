@@ -19,11 +19,13 @@ from typing import Any
 import httpx
 
 from chaos.harness.cluster import ProcessCluster, loopback_cluster
+from chaos.harness.etcd import EtcdCluster
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess, Settings
 from chaos.harness.policy import replace_policy_request
 from consensus.state.view import StateReader
 from node.cluster.stores import MemberStore, member_stores
 from tests.support.cli import meridian
+from tests.support.etcd import ENGINE, running_etcd
 from tests.support.waiting import eventually
 
 TEST_SETTINGS: Settings = {"supervisor.drain_seconds": 10, "supervisor.restart_backoff_max_seconds": 1}
@@ -47,7 +49,7 @@ def running_node(
 
 
 @contextmanager
-def running_cluster(
+def running_cluster(  # noqa: PLR0913
     directory: Path,
     *names: str,
     gateways: int,
@@ -55,16 +57,22 @@ def running_cluster(
     settings: Mapping[str, Settings] | None = None,
     relayed: Sequence[str] = ("peer_api",),
     isolated: bool = False,
+    etcd: EtcdCluster | None = None,
 ) -> Iterator[ProcessCluster]:
     """Yield the named voters and the `learners` once all are ready and at the highest version. Kill them on exit.
 
     `settings` holds extra settings by member. By default only blobs pass through the relay, so that `throttle` does not
-    delay Raft.
+    delay Raft. The log is in `etcd` if that is given, and otherwise in the engine that MERIDIAN_TEST_ENGINE names.
     """
     common = {**TEST_SETTINGS, "node.gateways": gateways}
-    with loopback_cluster(
-        directory, names, common, learners=learners, relayed=relayed, isolated=isolated, prefix=KILL_ON_PARENT_EXIT
-    ) as cluster:
+    with (
+        running_etcd(directory) if ENGINE == "etcd" and not etcd else contextlib.nullcontext(etcd) as engine,
+        loopback_cluster(
+            directory, names, common, learners=learners, relayed=relayed, isolated=isolated, prefix=KILL_ON_PARENT_EXIT
+        ) as cluster,
+    ):
+        if engine:
+            cluster.use_etcd(engine.endpoints)
         for name, node in cluster.nodes.items():
             node.configure((settings or {}).get(name, {}))
             node.start()

@@ -1,0 +1,227 @@
+"""The log on an etcd that fails, is compacted, is full, is replaced or requires credentials."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from chaos.harness.etcd import EtcdCluster
+from consensus.errors import LogFull, LogUnavailable
+from consensus.etcd import follower
+from consensus.etcd.client import EtcdAccess
+from consensus.etcd.engine import EtcdLog
+from consensus.log.port import Entry
+from consensus.transport.faults import CUT
+from tests.support.certificates import make_certificate
+from tests.support.consensus.log_suite import fill, read
+from tests.support.content import MIB
+from tests.support.etcd import CreateMembers, running_etcd
+from tests.support.raft.engines import until_usable
+from tests.support.waiting import until
+
+
+def compact(etcd: EtcdCluster) -> None:
+    revision = json.loads(etcd.etcdctl("get", "x", "--write-out=json"))["header"]["revision"]
+    etcd.etcdctl("compact", str(revision), "--physical")
+
+
+async def assert_refused(log: EtcdLog, reason: str) -> None:
+    await until(lambda: reason in log.status.problem)
+    with pytest.raises(LogUnavailable):
+        await log.append(b"refused")
+    with pytest.raises(LogUnavailable):
+        await log.read_index()
+
+
+async def append_when_possible(log: EtcdLog, payload: bytes) -> int:
+    indexes: list[int] = []
+
+    async def has_appended() -> bool:
+        with suppress(LogUnavailable):
+            indexes.append(await log.append(payload))
+        return bool(indexes)
+
+    await until(has_appended)
+    return indexes[0]
+
+
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+async def test_log_continues_on_another_endpoint(tmp_path: Path, create: CreateMembers, fault: str) -> None:
+    with running_etcd(tmp_path) as etcd:
+        leader = etcd.leader()
+        endpoints = (*etcd.endpoints[leader:], *etcd.endpoints[:leader])
+        log = await (await create(EtcdAccess(endpoints), "a")).open("a")
+        first = await log.append(b"before")
+        getattr(etcd, fault)(leader)
+        second = await append_when_possible(log, b"after")
+        assert await read(log, first - 1, 1) + await read(log, second - 1, 1) == [
+            Entry(first, b"before"),
+            Entry(second, b"after"),
+        ]
+
+
+async def test_member_returns_to_its_first_endpoint(
+    shared_etcd: EtcdCluster, create: CreateMembers, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def endpoints_used() -> list[str]:
+        return [vars(each)["endpoint"] for each in caplog.records if each.msg == "etcd_connected"]
+
+    monkeypatch.setattr(follower, "FIRST_ENDPOINT_SECONDS", 0.2)
+    caplog.set_level("INFO")
+    members = await create(shared_etcd, "a")
+    shared_etcd.kill(0)
+    log = await members.open("a")
+    shared_etcd.start(0)
+    await until(lambda: endpoints_used()[-1] == shared_etcd.endpoints[0])
+    await append_when_possible(log, b"entry")
+
+
+async def test_log_can_be_closed_while_its_connection_fails(tmp_path: Path, create: CreateMembers) -> None:
+    with running_etcd(tmp_path, 1) as etcd:
+        logs = [await (await create(etcd, "a")).open("a") for _ in range(10)]
+    async with asyncio.timeout(10):
+        await asyncio.gather(*(log.close() for log in logs))
+
+
+async def test_member_whose_revision_was_compacted_misses_no_entry(tmp_path: Path, create: CreateMembers) -> None:
+    with running_etcd(tmp_path, 1) as etcd:
+        members, is_cut = await create(etcd, "ab"), False
+        writer = await members.open("a")
+        lagging = await members.open("b", EtcdAccess(link_delay=lambda _: CUT if is_cut else 0.0))
+        is_cut = True
+        await until(lambda: lagging.status.problem)
+        indexes = await fill(writer, 20, 16)
+        compact(etcd)
+        is_cut = False
+        assert await read(lagging, 0, 20) == await read(writer, 0, 20)
+        assert await append_when_possible(lagging, b"next") > indexes[-1]
+
+
+async def test_full_etcd_refuses_writes_keeps_entries_and_recovers(tmp_path: Path, create: CreateMembers) -> None:
+    with running_etcd(tmp_path, 1, flags=[f"--quota-backend-bytes={4 * MIB}"]) as etcd:
+        members = await create(etcd, "a")
+        log = await members.open("a")
+        etcd.etcdctl("put", "/other", "x")
+        acknowledged: list[Entry] = []
+
+        async def append_without_end() -> None:
+            while True:
+                payload = len(acknowledged).to_bytes(4, "big") * 25_000
+                acknowledged.append(Entry(await log.append(payload), payload))
+
+        with pytest.raises(LogFull, match="etcdctl alarm disarm"):
+            await append_without_end()
+        assert await log.read_index() == acknowledged[-1].index  # The write that was refused is not in the log.
+
+        await members.stop("a")
+        log = members.start("a")
+        assert await read(log, 0, len(acknowledged)) == acknowledged
+        etcd.kill(0)
+        etcd.flags = []
+        etcd.start(0)
+        etcd.leader()
+        etcd.etcdctl("alarm", "disarm")
+        await until(lambda: log.leader_proof)
+        assert await log.append(b"next") > acknowledged[-1].index
+
+
+async def test_different_etcd_is_refused_until_the_right_one_returns(tmp_path: Path, create: CreateMembers) -> None:
+    with running_etcd(tmp_path, 1) as etcd:
+        members, data = await create(etcd, "ab"), etcd.members[0].directory / "data"
+        log = await members.open("a")
+        index = await log.append(b"kept")
+        etcd.kill(0)
+        data.rename(tmp_path / "original")
+        etcd.start(0)
+        await assert_refused(log, "does not have this cluster's log")
+        await assert_refused(members.start("b"), "does not have this cluster's log")  # It has not seen any entry.
+        assert not etcd.etcdctl("get", "", "--prefix").strip()
+
+        etcd.kill(0)
+        shutil.rmtree(data)
+        (tmp_path / "original").rename(data)
+        etcd.start(0)
+        assert await append_when_possible(log, b"next") > index
+        assert await read(members["b"], 0, 1) == [Entry(index, b"kept")]
+
+
+async def test_restored_etcd_is_refused_by_all_members(tmp_path: Path, create: CreateMembers) -> None:
+    with running_etcd(tmp_path, 1) as etcd:
+        members, data = await create(etcd, "ab"), etcd.members[0].directory / "data"
+        log = await members.open("a")
+        await members.open("b")
+        await members.stop("b")
+        etcd.kill(0)
+        shutil.copytree(data, tmp_path / "backup")
+        etcd.start(0)
+        await append_when_possible(log, b"not in the backup")
+        await members.stop("a")
+        etcd.kill(0)
+        shutil.rmtree(data)
+        (tmp_path / "backup").rename(data)
+        etcd.start(0)
+        etcd.leader()
+        behind = await members.open("b")  # It cannot notice the loss, and it overtakes the old revision.
+        await fill(behind, 10, 16)
+        await assert_refused(members.start("a"), "restored from a backup")
+        await assert_refused(behind, "restored from a backup")
+
+
+async def test_deleted_and_damaged_keys_stop_the_log(tmp_path: Path, create: CreateMembers) -> None:
+    with running_etcd(tmp_path, 1) as etcd:
+        damaged, deleted, invalid = logs = [await create(etcd, "a") for _ in range(3)]
+        for members in logs:
+            await fill(await members.open("a"), 3, 16)
+        await damaged.stop("a")
+        etcd.etcdctl("del", f"{damaged.target.root}log/{2:019}", "--prefix")
+        await assert_refused(damaged.start("a"), "another program has changed its keys")
+        etcd.etcdctl("del", deleted.target.root, "--prefix")
+        await assert_refused(deleted["a"], "its data was deleted")
+        etcd.etcdctl("put", f"{invalid.target.root}term", "{")
+        await assert_refused(invalid["a"], "is invalid")
+
+
+async def test_tls_and_a_user_who_may_use_only_the_prefix(tmp_path: Path, create: CreateMembers) -> None:
+    server, client, other = ({"crt": tmp_path / f"{n}.crt", "key": tmp_path / f"{n}.key"} for n in "sco")
+    for files in (server, client, other):
+        make_certificate(files["crt"], files["key"])
+    flags = [f"--cert-file={server['crt']}", f"--key-file={server['key']}", f"--trusted-ca-file={client['crt']}"]
+    flags += ["--client-cert-auth", "--bcrypt-cost=4"]
+    as_client = [f"--cacert={server['crt']}", f"--cert={client['crt']}", f"--key={client['key']}"]
+    with running_etcd(tmp_path, 1, flags=flags, etcdctl_flags=as_client) as etcd:
+        for command in (
+            *("user add root:root", "role add root", "user grant-role root root", "user add app:secret"),
+            *("role add app", "role grant-permission app readwrite /app/ --prefix", "user grant-role app app"),
+            "auth enable",
+        ):
+            etcd.etcdctl(*command.split())
+        password = tmp_path / "password"
+        password.write_text("secret\n")
+        paths = map(str, (server["crt"], client["crt"], client["key"]))
+        access = EtcdAccess(tuple(etcd.endpoints), *paths, "app", str(password))  # type: ignore[arg-type, call-arg]
+        members = await create(access, "ab", "/app")
+        log = await members.open("a")
+        await log.compact((await fill(log, 3, MIB))[-1])
+        with pytest.raises(LogUnavailable, match="permission denied"):
+            await create(access, "a", "/other")
+        for wrong, reason in (
+            (replace(access, ca=str(other["crt"])), "CERTIFICATE_VERIFY_FAILED"),
+            (replace(access, certificate="", key=""), "is unavailable"),
+            (replace(access, username="root"), "invalid user ID or password"),
+            (replace(access, password_file=str(tmp_path / "missing")), "cannot read the etcd credentials"),
+        ):
+            await assert_refused(members.start("b", wrong), reason)
+            await members.stop("b")
+
+        etcd.etcdctl("--user=root:root", "user", "delete", "app")
+        await assert_refused(log, "invalid user ID or password")
+        etcd.etcdctl("--user=root:root", "user", "add", "app:changed")
+        etcd.etcdctl("--user=root:root", "user", "grant-role", "app", "app")
+        password.write_text("changed")
+        await until_usable(log)

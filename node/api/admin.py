@@ -191,7 +191,7 @@ def _check_cluster(metadata: MetadataStatus | None) -> str:
     if metadata.joining:
         return metadata.joining
     if metadata.leader is None:
-        return "no leader: a majority of the members is unreachable"
+        return f"no leader: {metadata.problem or 'a majority of the members is unreachable'}"
     return f"applied index {metadata.applied}, but the leader {metadata.leader} has not confirmed that it is the latest"
 
 

@@ -184,7 +184,7 @@ class LeaseReader(Generic[S]):
         self._lease_status = lease_status
         self._sync = sync
         self._coalescer = Coalescer(self._request_read_index)
-        self._no_quorum = False  # Whether the last attempt of the running read-index request found no quorum.
+        self._no_quorum = ""  # The error, if the last attempt of the running read-index request found no quorum.
         self._stale_seconds = stale_seconds
         self._observe = observe
         self._stable_watcher = _StableIndexWatcher(lease_status)
@@ -277,7 +277,7 @@ class LeaseReader(Generic[S]):
             while not pending.done() and not limit.is_reached(clock.boottime(), self._no_leader_seconds()):
                 await asyncio.wait([pending], timeout=_POLL_SECONDS)
                 if self._no_quorum and _request_writes():
-                    raise self._reject("writes need a quorum, but a majority of the members is unreachable")
+                    raise self._reject(f"writes need a quorum, but {self._no_quorum.removeprefix('no quorum: ')}")
             if pending.done():
                 return await pending
         except TimeoutError:
@@ -300,11 +300,11 @@ class LeaseReader(Generic[S]):
                     try:
                         return await self._sync()
                     except LogUnavailable as error:
-                        self._no_quorum = isinstance(error, LogPartitioned)
+                        self._no_quorum = str(error) if isinstance(error, LogPartitioned) else ""
                         await asyncio.sleep(backoff)
                         backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)
         finally:
-            self._no_quorum = False
+            self._no_quorum = ""
 
     async def _return_once_stable(
         self, result: _QueryResult[T], mode: ReadMode, limit: _WaitLimit, read_index_seconds: float = 0.0

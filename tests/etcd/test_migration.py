@@ -6,7 +6,7 @@ import asyncio
 import json
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -96,7 +96,7 @@ def test_pulls_are_served_throughout_and_all_counters_keep_increasing(
     assert after["term"] > before["term"]
     assert after["applied"] > status["cut_over_index"] > before["applied"]
     assert [node.pids() for node in nodes] == pids
-    assert len(call(us, "GET", f"/events?types=cluster.migrated&after={cursor}")["items"]) == 1
+    assert len(call(us, "GET", "/events", types="cluster.migrated", after=cursor)["items"]) == 1
     assert len(set(asyncio.run(cluster.wait_converged()).values())) == 1
     assert all(key.startswith(status["keys"]) for key in etcd.etcdctl("get", "", "--prefix", "--keys-only").split())
 
@@ -137,6 +137,12 @@ def test_migration_waits_for_every_member_and_can_be_abandoned(
     assert (read_tag(us, "v1"), read_tag(us, "v2")) == (b"content", b"content")
 
 
+def tags_at(node: NodeProcess) -> set[str]:
+    with node.client() as client:
+        headers = {"meridian-consistency": "linearizable"}
+        return set(retry_on_503(lambda: client.get("/v2/team/app/tags/list", headers=headers)).json()["tags"])
+
+
 def reach_step(step: str, cluster: ProcessCluster, etcd: EtcdCluster) -> None:
     """Start the migration, and return as soon as it has taken `step`. Later steps cannot follow before the kill."""
     leader = asyncio.run(cluster.leader())
@@ -169,7 +175,7 @@ def test_kill_at_each_step_loses_no_acknowledged_write(
     cluster: ProcessCluster, etcd: EtcdCluster, step: str, victims: str
 ) -> None:
     nodes = list(cluster.nodes.values())
-    acknowledged: dict[str, int] = {}
+    acknowledged: set[str] = set()
 
     def writer(name: str) -> Callable[[], None]:
         numbers = iter(range(1_000_000))
@@ -178,13 +184,13 @@ def test_kill_at_each_step_loses_no_acknowledged_write(
             tag = f"{name}-{next(numbers)}"
             with suppress(httpx.TransportError):
                 if put_tag(cluster[name], tag, tag.encode()).status_code == 201:
-                    acknowledged[tag] = len(acknowledged)
+                    acknowledged.add(tag)
 
         return write
 
     def wait_for_writes() -> None:
         old = set(acknowledged)
-        eventually(lambda: {tag.partition("-")[0] for tag in set(acknowledged) - old} == set(MEMBERS))
+        eventually(lambda: {tag.partition("-")[0] for tag in acknowledged - old} == set(MEMBERS))
 
     with in_threads(*map(writer, MEMBERS)):
         wait_for_writes()
@@ -202,8 +208,5 @@ def test_kill_at_each_step_loses_no_acknowledged_write(
         assert migrate(nodes[0])["phase"] == "done"
         wait_for_writes()
     for node in nodes:
-        with closing(node.client()) as client:
-            headers = {"meridian-consistency": "linearizable"}
-            listing = retry_on_503(lambda client=client: client.get("/v2/team/app/tags/list?n=10000", headers=headers))  # type: ignore[misc]
-        assert set(listing.json()["tags"]) >= set(acknowledged)
+        assert tags_at(node) >= acknowledged
     assert len(set(asyncio.run(cluster.wait_converged()).values())) == 1

@@ -71,7 +71,9 @@ def test_frozen_etcd_leaves_lease_reads_then_stale_reads_and_nodes_recover(
     assert [node.pids() for node in nodes] == pids
 
 
-def test_one_member_is_enough_to_write_and_others_catch_up_from_a_snapshot(cluster: ProcessCluster) -> None:
+def test_one_member_is_enough_to_write_and_others_catch_up_from_a_snapshot(
+    cluster: ProcessCluster, etcd: EtcdCluster
+) -> None:
     eu, us, ap = cluster.nodes.values()
     old_id = id_of(membership_of(cluster, "eu"), "ap")
     cluster.kill(["us", "ap"])
@@ -79,11 +81,12 @@ def test_one_member_is_enough_to_write_and_others_catch_up_from_a_snapshot(clust
     us.start()
     wait_until_ready(us)
     behind, _ = cluster.state_hash("ap")
+    floor = json.loads(succeeds(eu.directory, "cluster", "migrate", "--status", "--json"))["keys"] + "floor"
     numbers = iter(range(100_000))
 
     def is_trimmed() -> bool:
         push_tag(eu, "large", b"%d" % next(numbers) * 20_000)
-        return bool(eu.admin("/status").json()["first_index"] > behind + 1)
+        return bool(json.loads(etcd.etcdctl("get", floor, "--print-value-only"))["index"] > behind + 1)
 
     eventually(is_trimmed, 120)
     ap.start()
@@ -122,7 +125,7 @@ def test_cluster_is_recovered_from_a_member_after_etcd_has_lost_its_data(
         etcd.start(index)
     eventually(lambda: "does not have this cluster's log" in meridian("doctor", cwd=eu.directory).stdout)
     eventually(lambda: serves(eu, "stale"))
-    assert "etcd" in fails(eu.directory, 1, "cluster", "demote", "ap")
+    assert "etcd at" in fails(eu.directory, 3, "cluster", "demote", "ap")
 
     assert [node.stop() for node in (eu, us, ap)] == [0, 0, 0]
     succeeds(eu.directory, "cluster", "recover", "--yes")

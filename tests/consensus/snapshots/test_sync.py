@@ -15,6 +15,7 @@ from consensus.log.port import SnapshotTarget
 from consensus.proposer import Proposer
 from consensus.raft.engine import RaftLog
 from consensus.replica import Replica
+from consensus.snapshots import sync
 from consensus.snapshots.sync import SnapshotSync
 from consensus.state.commands import ResultStatus
 from consensus.state.machine import StateMachine
@@ -165,6 +166,28 @@ class _TermOnlyLog:
 
     async def term_at(self, _: int) -> int:
         return 1
+
+
+async def test_snapshot_is_fetched_from_another_member_if_the_first_is_down(
+    members: Members, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Log:
+        async def wait_snapshot_needed(self) -> str:
+            return next(senders)
+
+    monkeypatch.setattr(sync, "STALL_SECONDS", 0.5)
+    senders = itertools.chain(["c"], itertools.repeat("a"))
+    await fill(members, "a", 0, 50)
+    await members.stop("c")
+    peers = {name: members.relays[name].address for name in "ac"}
+    transport = GrpcTransport("b", "127.0.0.1:0", peers, CLUSTER_ID, credentials_of("b"), incarnation=1)
+    snapshot_sync = SnapshotSync.open(cast(SnapshotTarget, Log()), tmp_path / "new", CLUSTER_ID, transport.channel)
+    try:
+        async with asyncio.timeout(DEADLINE_SECONDS):
+            assert (await snapshot_sync.fetch_when_needed(lambda: 0)).metadata.applied > 50
+    finally:
+        snapshot_sync.close()
+        transport.close()
 
 
 async def test_requests_during_a_snapshot_do_not_trigger_another(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.access import RBAC, apply, create_robot
-from tests.support.cli import succeeds
+from tests.support.cli import meridian, succeeds
 from tests.support.management import document
 from tests.support.nodes import running_cluster
 from tests.support.waiting import eventually
@@ -28,7 +28,7 @@ def test_burst_of_denials_on_a_follower_becomes_an_event(tmp_path: Path) -> None
             with us.client() as client:  # The burst is repeated, because a new leader may not have started to read yet.
                 for number in range(60):
                     assert client.get(f"/v2/secret{number}/manifests/latest", auth=credentials).is_client_error
-            return succeeds(us.directory, "anomalies").partition("\n")[2]
+            return meridian("anomalies", cwd=us.directory).stdout.partition("\n")[2]
 
         table = eventually(probe_and_list, 60)
         (event,) = json.loads(succeeds(eu.directory, "anomalies", "--json"))

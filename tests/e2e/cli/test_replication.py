@@ -270,6 +270,7 @@ def test_slow_transfer_reports_progress_until_wait_returns(relayed_pair: Process
 
 
 @pytest.mark.chaos
+@pytest.mark.raft_only
 def test_wait_without_quorum_resolves_digests_but_not_tags(pair: ProcessCluster) -> None:
     eu, us = pair["eu"], pair["us"]
     with eu.client() as client:

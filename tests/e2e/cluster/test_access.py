@@ -27,6 +27,7 @@ from chaos.harness.node import NodeProcess
 from chaos.network.control import LinkShape
 from consensus.raft.identity import Fingerprint
 from tests.support.cli import succeeds
+from tests.support.etcd import ENGINE
 from tests.support.nodes import running_cluster, running_node, wait_until_ready
 from tests.support.oci_client import push_image, retry_on_503
 from tests.support.waiting import eventually
@@ -143,6 +144,7 @@ def test_the_request_after_a_revocation_is_refused_in_every_region(
 
 
 @pytest.mark.slow
+@pytest.mark.raft_only
 def test_learner_without_a_lease_asks_the_leader_once_for_each_pull(cluster: ProcessCluster, clients: Clients) -> None:
     edge, credentials = clients[LEARNER], create_robot(cluster["eu"], "edge", "reader")
     token = log_in(edge, credentials)
@@ -227,7 +229,8 @@ def test_no_secret_reaches_the_files_of_a_node(cluster: ProcessCluster, clients:
         pull(client, log_in(client, ("alice", secrets[-1]))).raise_for_status()
         eventually(partial(files_with, node.data_dir / "audit", [f"key {personal.json()['id']}"]))
         assert files_with(node.directory, secrets) == {node.directory / "tls/node.key"}
-        assert {"wal", "state"} <= {each.parent.name for each in files_with(node.data_dir, ["careful"])}
+        searched = {"wal", "state"} if ENGINE == "raft" else {"state"}
+        assert searched <= {each.parent.name for each in files_with(node.data_dir, ["careful"])}
 
 
 def files_with(directory: Path, texts: Sequence[str]) -> set[Path]:
@@ -306,6 +309,7 @@ def test_forced_removal_and_restore_keep_accounts_and_revoke_tokens(tmp_path: Pa
 
 
 @pytest.mark.slow
+@pytest.mark.raft_only
 def test_salvage_replays_a_lost_push_and_a_lost_revocation(tmp_path: Path) -> None:
     with secured_cluster(tmp_path, gateways=1, relayed=()) as cluster, cluster["eu"].client() as client:
         eu, us, ap = cluster.nodes.values()

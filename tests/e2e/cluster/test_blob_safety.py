@@ -17,6 +17,7 @@ import pytest
 from chaos.harness.images import IMAGE_MANIFEST, build_manifest, descriptor_of, digest_of, write_layout_index
 from chaos.harness.node import NodeProcess
 from tests.support.cli import meridian
+from tests.support.etcd import ENGINE
 from tests.support.management import document
 from tests.support.nodes import blobs_at, running_cluster
 from tests.support.oci_client import push_layers, stream_blob
@@ -150,7 +151,7 @@ def test_removal_of_the_leader_moves_its_blobs_first(tmp_path: Path) -> None:
 
         result = meridian(*remove, cwd=ap.directory)
         assert (result.returncode, result.stdout) == (0, "ap-1 has been removed\n"), result
-        assert "fewer than 3 voters" in result.stderr
+        assert ("fewer than 3 voters" in result.stderr) == (ENGINE == "raft")
         ap.kill()
         assert (blobs_at(eu), blobs_at(us)) == (digests, set())
         assert us.api(removal).json()["removed"]

@@ -98,6 +98,7 @@ def check(node: NodeProcess) -> tuple[int, dict[str, str]]:
 
 
 @pytest.mark.slow
+@pytest.mark.raft_only
 def test_writes_lost_by_a_block_level_rollback_are_detected_and_salvaged(cluster: ProcessCluster) -> None:
     eu, us, ap = cluster.nodes.values()
     asyncio.run(cluster.move_leader("eu"))
@@ -172,6 +173,7 @@ def lose_a_tag(cluster: ProcessCluster, leader: str, *, block_level: bool) -> by
 
 @pytest.mark.slow
 @pytest.mark.parametrize("leader", ["us", "ap"])
+@pytest.mark.raft_only
 def test_member_with_the_lost_tag_halts_whichever_member_led(cluster: ProcessCluster, leader: str) -> None:
     eu, us, ap = cluster.nodes.values()
     manifest = lose_a_tag(cluster, leader, block_level=True)
@@ -198,6 +200,7 @@ def test_member_with_the_lost_tag_halts_whichever_member_led(cluster: ProcessClu
 
 
 @pytest.mark.slow
+@pytest.mark.raft_only
 def test_copy_that_is_written_over_the_files_of_a_crashed_member_is_recognized(cluster: ProcessCluster) -> None:
     eu, us, _ = cluster.nodes.values()
     fingerprint = us.data_dir / "wal" / "fingerprint"
@@ -228,6 +231,7 @@ def test_copied_directory_cannot_lose_a_tag(cluster: ProcessCluster) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.raft_only
 def test_rolled_back_member_that_the_leader_remembers_halts(cluster: ProcessCluster) -> None:
     eu, us, ap = cluster.nodes.values()
     asyncio.run(cluster.move_leader("eu"))

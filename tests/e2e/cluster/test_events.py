@@ -273,6 +273,7 @@ def test_open_stream_does_not_delay_a_graceful_stop(regions: IsolatedRegions) ->
 
 
 @pytest.mark.slow
+@pytest.mark.raft_only
 def test_region_without_a_quorum_ends_streams_and_serves_stale_pages(regions: IsolatedRegions) -> None:
     client = regions.clients[EU]
     regions.push(EU, b"before", repository="quorum")

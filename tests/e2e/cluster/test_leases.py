@@ -129,6 +129,7 @@ def test_every_region_serves_reads_under_its_lease(regions: IsolatedRegions) -> 
     assert rejected.status_code == 400
 
 
+@pytest.mark.raft_only
 def test_partitioned_region_serves_lease_reads_and_then_stale_reads(regions: IsolatedRegions) -> None:
     local = follower(regions)
     regions.push(EU, b"frozen")

@@ -121,6 +121,7 @@ def test_residency_rule_holds_while_metadata_server_is_frozen(cluster: ProcessCl
 
 
 @pytest.mark.chaos
+@pytest.mark.raft_only
 def test_unsatisfiable_and_unconfirmed_policies_are_reported(cluster: ProcessCluster) -> None:
     eu, us, ap = (cluster[name] for name in ("eu", "us", "ap"))
     unsatisfiable = policy_documents({"durability": [{"repositories": ["prod/*"], "copies": 4}]})

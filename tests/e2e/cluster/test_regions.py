@@ -223,6 +223,7 @@ def test_stopping_leader_transfers_leadership(regions: IsolatedRegions) -> None:
     regions.start(leader)
 
 
+@pytest.mark.raft_only
 def test_region_without_quorum_marks_reads_stale_and_recovers(regions: IsolatedRegions) -> None:
     regions.push(EU, b"before", repository="one")
     blob = b"layer"

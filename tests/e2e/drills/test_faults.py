@@ -107,6 +107,7 @@ def test_region_refuses_clients_until_the_fault_is_cleared_or_expires(cluster: P
     assert [us.count_events(f"fault_{kind}") for kind in ("injected", "cleared", "expired")] == [3, 1, 1]
 
 
+@pytest.mark.raft_only
 def test_delay_slows_log_entries_and_peer_calls(cluster: ProcessCluster) -> None:
     eu, ap = cluster["eu"], cluster["ap"]
     assert inject(eu, "ap", "delay").status_code == 400
@@ -136,6 +137,7 @@ def test_fault_needs_another_region_that_is_not_drained(cluster: ProcessCluster)
             eu.api(f"/regions/{region}/drain", method="DELETE").raise_for_status()
 
 
+@pytest.mark.raft_only
 def test_faults_and_drains_together_leave_a_quorum_and_a_healthy_region(cluster: ProcessCluster) -> None:
     eu, us = cluster["eu"], cluster["us"]
     try:
@@ -211,6 +213,7 @@ def test_loss_of_the_leader_is_split_into_detection_election_and_lease_expiry(cl
 
 
 @pytest.mark.slow
+@pytest.mark.raft_only
 def test_loss_of_a_follower_is_a_lease_expiry_and_makes_isolation_unsafe(cluster: ProcessCluster) -> None:
     eu, us = cluster["eu"], cluster["us"]
     inject(eu, "ap", "refuse-clients").raise_for_status()

@@ -111,6 +111,7 @@ def test_last_region_is_refused_in_a_race_and_drains_expire(cluster: ProcessClus
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.raft_only
 def test_health_is_steady_through_an_election_and_fails_without_a_quorum(cluster: ProcessCluster) -> None:
     eu, us, ap = (cluster[name] for name in MEMBERS)
     assert {*map(health, (eu, us, ap))} == {200}

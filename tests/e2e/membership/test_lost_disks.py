@@ -42,6 +42,7 @@ def assert_all_have_the_tag(cluster: ProcessCluster) -> None:
     assert {read_tag(node, "v1") for node in cluster.nodes.values()} == {b"content"}
 
 
+@pytest.mark.raft_only
 def test_wiped_member_forms_no_quorum_with_a_lagging_one(cluster: ProcessCluster) -> None:
     eu, us, ap = cluster.nodes.values()
     old_id = id_of(membership_of(cluster, "eu"), "us")
@@ -60,6 +61,7 @@ def test_wiped_member_forms_no_quorum_with_a_lagging_one(cluster: ProcessCluster
 
 
 @pytest.mark.slow
+@pytest.mark.raft_only
 def test_new_nodes_in_edited_member_lists_form_no_quorum_with_a_lagging_member(cluster: ProcessCluster) -> None:
     eu, us, ap = cluster.nodes.values()
     assert ap.stop() == 0
@@ -97,6 +99,7 @@ def test_wiped_bootstrap_node_waits_for_its_peers_and_replaces_its_member(cluste
 
 
 @pytest.mark.slow
+@pytest.mark.raft_only
 def test_member_of_a_destroyed_cluster_does_not_mix_with_its_successor(cluster: ProcessCluster) -> None:
     eu, sa = cluster["eu"], cluster.add("sa")
     sa.start()

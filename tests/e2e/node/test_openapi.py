@@ -25,6 +25,7 @@ from node.api.management.openapi import openapi_document
 from node.features.access import FEATURE as ACCESS
 from node.features.enabled import KINDS, OPERATIONS
 from node.management.operation import PREFIX
+from tests.support.etcd import ENGINE
 from tests.support.identity.issuer import CLIENT_ID, running_issuer
 from tests.support.management import document, drill_summary
 from tests.support.nodes import running_node, wait_until_ready
@@ -314,7 +315,7 @@ def check_fault_operations(call: ValidatingClient) -> None:
     fault = "/regions/{region}/fault"
     call("GET /regions", 200, until=lambda content: all(each["members"][0]["healthy"] for each in content["regions"]))
     call(f"POST {fault}", 200, {"faults": ["refuse-clients"], "seconds": 600}, region="eu")
-    call(f"POST {fault}", 409, {"faults": ["isolate"], "seconds": 600}, region="eu")
+    call(f"POST {fault}", 409 if ENGINE == "raft" else 200, {"faults": ["isolate"], "seconds": 600}, region="eu")
     assert call("GET /faults", 200)["faults"]
     call(f"DELETE {fault}", 404, region="zz")
     assert not call(f"DELETE {fault}", 200, region="eu")["faults"]

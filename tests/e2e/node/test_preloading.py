@@ -101,7 +101,7 @@ def test_every_lazy_import_is_preloaded_on_a_member_with_s3_and_authentication()
     loaded = set(subprocess.check_output([sys.executable, "-c", program], text=True).split())
     files = [file for name in loaded if (file := _source_file(name))]
     imported = {name for file in files for name in _imports_in_functions(file)}
-    assert "consensus.raft.engine" in imported
+    assert "consensus.cluster_log" in imported
     assert {name for name in imported if _source_file(name) or name.startswith("pysyncobj")} - loaded == set()
 
 

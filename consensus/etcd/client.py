@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -194,6 +195,7 @@ class EtcdConnection:
             yield self._channel
         except grpc.aio.AioRpcError as error:
             details = (error.details() or "").rpartition("last error: ")[2].removeprefix("etcdserver: ")
+            details = re.sub(r"^UNKNOWN: ipv[46]:\S+: ", "", details)  # gRPC repeats the address.
             if "database space exceeded" in details:
                 raise LogFull(_FULL) from error
             outcome = "refused the request" if error.code() in _DENIED else "is unavailable"

@@ -111,6 +111,7 @@ def test_migration_waits_for_every_member_and_can_be_abandoned(
     cluster: ProcessCluster, etcd: EtcdCluster, tmp_path: Path
 ) -> None:
     eu, us, ap = cluster.nodes.values()
+    assert "expected http://HOST:PORT" in fails(eu.directory, 2, "cluster", "migrate", "--etcd", "etcd:2379")
     assert "no etcd is given" in fails(eu.directory, 1, "cluster", "migrate")
     result = meridian("cluster", "migrate", f"--etcd=http://{free_addresses(1)[0]}", "--timeout=1", cwd=eu.directory)
     assert (result.returncode, "is unavailable" in result.stdout) == (3, True), result

@@ -63,6 +63,7 @@ def test_frozen_etcd_leaves_lease_reads_then_stale_reads_and_nodes_recover(
         assert serves(node, "stale")
         eventually(lambda node=node: put_tag(node, "refused").status_code == 503)  # type: ignore[misc]
     assert "etcd at" in meridian("doctor", cwd=nodes[0].directory).stdout
+    assert "eu cannot use the log in etcd" in meridian("cluster", "status", cwd=nodes[0].directory).stdout
 
     for index in range(3):
         etcd.resume(index)
@@ -128,7 +129,8 @@ def test_cluster_is_recovered_from_a_member_after_etcd_has_lost_its_data(
     assert "etcd at" in fails(eu.directory, 3, "cluster", "demote", "ap")
 
     assert [node.stop() for node in (eu, us, ap)] == [0, 0, 0]
-    succeeds(eu.directory, "cluster", "recover", "--yes")
+    output = succeeds(eu.directory, "cluster", "recover", "--yes")
+    assert f"are under {old}. Delete them afterwards.\nThe new cluster will start a new log in etcd" in output
     for node in (us, ap):
         succeeds(node.directory, "cluster", "rejoin", "--yes")
     for node in (eu, us, ap):

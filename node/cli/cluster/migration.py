@@ -20,6 +20,8 @@ _SUMMARIES = {
     "none": "the cluster runs on the embedded Raft",
     "preparing": "the cluster runs on the embedded Raft, and will change to etcd as soon as every member has reached "
     "it.\nRun the command again to wait for that, or abandon the migration with --abort",
+    "holding": "the cluster runs on the embedded Raft, and not every member has reached etcd. The cut-over is on hold."
+    "\nRun the command again to wait, or abandon the migration with --abort",
     "held": "every member has reached etcd. Run the command without --hold to make the cut-over, or use --abort",
     "done": "the cluster runs on etcd",
 }
@@ -78,6 +80,8 @@ def migrate(
         _show(status, as_json)
         return
     urls = tuple(each.strip().rstrip("/") for each in endpoints.split(",") if each.strip())
+    if wrong := [url for url in urls if not url.startswith(("http://", "https://"))]:
+        raise click.BadParameter(f"expected http://HOST:PORT or https://HOST:PORT, got {wrong[0]}", param_hint="--etcd")
     status = client.call(api.start_migration, api.MigrationRequest(endpoints=urls, prefix=prefix, hold=hold))
     status = _wait(client, status, clock.monotonic() + timeout)
     _show(status, as_json)
@@ -119,4 +123,4 @@ def _show(status: MigrationStatus, as_json: bool) -> None:
         ]
         show_table(["member", "log", "state"], rows)
         click.echo()
-    click.echo(_SUMMARIES[status.phase])
+    click.echo(_SUMMARIES["holding" if status.hold and status.phase == "preparing" else status.phase])

@@ -144,11 +144,11 @@ def recover(path: Path | None, yes: bool) -> None:
         if not yes and click.prompt("To continue, type this node's name") != config.node.name:
             raise click.ClickException("the name does not match; nothing was changed")
     click.echo(f"{config.node.name} is now the only member of a new cluster. Start it, then:")
-    click.echo("  meridian cluster blobs     lists the images whose layers only the other members had")
     if config.cluster.ca_key:
         click.echo("  meridian cluster rejoin    on each of the other nodes lets it join again")
     else:
         click.echo("  meridian cluster token     adds members again")
+    click.echo("  meridian cluster blobs     after that, lists the images whose layers only the lost members had")
 
 
 def _other_members(config: Config, state: StateMachine) -> list[Member]:
@@ -182,6 +182,12 @@ def _describe_loss(config: Config, state: StateMachine, others: list[Member]) ->
     names = ", ".join(f"{member.name} ({member.region or 'unknown region'})" for member in others) or "none"
     click.echo(f"{config.node.name} has the log up to index {state.applied}. Its last change is from {time:%F %T} UTC.")
     click.echo(f"Members that will be removed: {names}")
+    if (membership := state.membership()) and membership.etcd:
+        click.echo(f"The old cluster's keys in etcd are under {membership.etcd.root}. Delete them afterwards.")
+    if config.etcd.endpoints:
+        click.echo(f"The new cluster will start a new log in etcd at {','.join(config.etcd.endpoints)}.")
+    elif membership and membership.etcd:
+        click.echo("The new cluster will use the embedded Raft, because etcd.endpoints is not set.")
     click.echo("These may be lost:")
     click.echo("  - pushes, deletions and other changes that the cluster acknowledged after that time")
     click.echo("  - layers that are stored only on the removed members, unless they join again with their disks")

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 _COLUMNS = ["member", "region", "role", "state", "release", "applied", "lag", "lease", "blobs", "certificate"]
 _GUIDE = "docs/how-to/check-a-cluster.md"
+_ETCD_GUIDE = "docs/how-to/run-on-etcd.md#troubleshoot"
 
 
 @click.command("status")
@@ -110,6 +111,9 @@ def _summary_lines(result: ClusterStatus) -> Iterator[str]:
     yield from (f"warning: {warning}" for warning in result.warnings)
     yield from (f"warning: {each.problem}. {each.fix}" for each in check_access(result))
     voters = [member for member in result.members if member.voter]
+    if not result.has_quorum and result.engine == "etcd":
+        yield f"{result.reported_by} cannot use the log in etcd, so its writes fail: see {_ETCD_GUIDE}"
+        return
     if not result.has_quorum:
         running = sum(_state(member) in {"up", "waiting"} for member in voters)
         yield f"voters running: {running} of {len(voters)}. There is no quorum, so writes fail: see {_GUIDE}"
@@ -117,10 +121,9 @@ def _summary_lines(result: ClusterStatus) -> Iterator[str]:
     count = f"voters up: {sum(member.up for member in voters)} of {len(voters)}"
     failures = result.tolerated_failures
     yield f"{count}. The cluster can tolerate {failures} more voter failure{'' if failures == 1 else 's'}"
-    if result.engine == "etcd":
-        yield "writes also need a quorum of etcd, which is not counted here"
     critical = [region for region, survives in result.survives_region_loss.items() if not survives]
     if critical:
         yield f"writes stop if any of these regions is lost: {', '.join(critical)}"
     else:
-        yield "writes continue if any one region is lost"
+        condition = ", provided that etcd keeps its quorum" if result.engine == "etcd" else ""
+        yield f"writes continue if any one region is lost{condition}"

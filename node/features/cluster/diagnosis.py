@@ -121,7 +121,7 @@ def check_cluster(status: ClusterStatus, now_ms: int) -> Iterator[Finding]:
         yield from (alarm_finding(row.member, row.alarm) for row in status.members if row.member == status.reported_by)
         return
     if status.engine_problem:
-        fix = "Check etcd and the [etcd] section of the configuration: see docs/how-to/run-on-etcd.md."
+        fix = "Look up this error in docs/how-to/run-on-etcd.md#troubleshoot."
         yield Finding("error", "etcd", f"{status.reported_by}: {status.engine_problem}", fix)
     elif not status.has_quorum:
         fix = "Start or reconnect the voters that are down. If they are lost for good, use `meridian cluster recover`."

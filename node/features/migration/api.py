@@ -64,6 +64,7 @@ class MigrationStatus(Schema, frozen=True):
         phase: "none" on the embedded Raft, "preparing" until every member has reached etcd, "held" if the cut-over
             then waits for the operator, and "done" after the cut-over.
         keys: The prefix of all keys of this cluster in etcd.
+        hold: Whether the cut-over waits for the operator.
         cut_over_index: The index of the last entry of the Raft log.
     """
 
@@ -72,6 +73,7 @@ class MigrationStatus(Schema, frozen=True):
     keys: str = ""
     cut_over_index: int | None = None
     members: tuple[MemberReadiness, ...] = ()
+    hold: bool = False
 
 
 @peer_call("migration")
@@ -147,4 +149,4 @@ async def _status(services: Services, membership: Membership | None) -> Migratio
             members.append(reply)
     is_held = target.hold and not any(each.problem for each in members)
     phase: MigrationPhase = "done" if membership.uses_etcd else "held" if is_held else "preparing"
-    return MigrationStatus(phase, target.endpoints, target.root, target.index or None, tuple(members))
+    return MigrationStatus(phase, target.endpoints, target.root, target.index or None, tuple(members), target.hold)

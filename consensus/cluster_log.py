@@ -161,7 +161,9 @@ class ClusterLog:
     def status(self) -> LogStatus:
         """The current status of the engine in use, and of a migration."""
         status, target = self._engine.status, self._cut_over or (self._committed.etcd if self._committed else None)
-        if isinstance(self._engine, EtcdLog) or target is None:
+        if isinstance(self._engine, EtcdLog):  # Earlier entries come from the Raft log on disk or from a snapshot.
+            return replace(status, first_index=min(status.first_index, self._position + 1))
+        if target is None:
             return status
         problem = self._migration.problem if self._migration and not target.term else "this node is changing to etcd"
         waiting = f"the new cluster is waiting for etcd: {problem or 'the cut-over is about to be made'}"

@@ -170,7 +170,10 @@ class EtcdConnection:
             await asyncio.sleep(delay)
         with self._translate_errors() as channel:
             call = channel.unary_unary(f"/etcdserverpb.{method}", _serialize, reply_type.FromString)
-            return await call(request, timeout=seconds, metadata=self._metadata)
+            reply = await call(request, timeout=seconds, metadata=self._metadata)
+        if reply is None:  # gRPC returns this for a reply that it cannot decode.
+            raise LogUnavailable(f"the server at {self.endpoint} is not etcd: its reply is invalid")
+        return reply
 
     @contextmanager
     def _stream(self, method: str, reply_type: Any, seconds: float | None) -> Iterator[Any]:

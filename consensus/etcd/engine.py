@@ -17,8 +17,10 @@ from consensus.etcd.writer import LogWriter
 from consensus.log.port import MAX_PAYLOAD_BYTES, Entry, LeaderProof, LogStatus, Transition
 from consensus.model.members import Membership, change_refusal
 from consensus.system import clock
+from consensus.transport.log_throttle import ThrottledLogger
 
 LEADER_UNREACHABLE_SECONDS = 5.0  # Long enough for another member to replace a leader that has died.
+TRIM_RETRY_SECONDS = 1.0
 
 _RETRY_SECONDS = 0.2
 
@@ -41,6 +43,8 @@ class EtcdLog:
         self._leader_linked_at = clock.monotonic()
         self._stopped = ""
         self._is_closed = False
+        self._failed_trim: tuple[int, int] | None = None  # The arguments of `compact`.
+        self._log = ThrottledLogger(_logger)
         follower.on_change, links.on_take_over = self._on_change, self.election.take_over
         links.update()
         self._task = asyncio.create_task(self._run(), name="etcd")
@@ -81,11 +85,13 @@ class EtcdLog:
     async def compact(self, upto: int, *, keep_bytes: int = 0) -> None:
         """Trim the entries that this member and a majority of the voters no longer need (see `Log.compact`)."""
         self._check_running()
+        self._failed_trim = None
         try:
             if member := self.links.local_member:
                 await self._writer.trim(member.id, min(upto, self.view.commit), keep_bytes)
-        except LogError as error:  # The next checkpoint of any member tries again.
-            _logger.warning("etcd_trim_failed", extra={"reason": str(error)})
+        except LogError as error:
+            self._failed_trim = upto, keep_bytes
+            self._log.warning("etcd_trim_failed", "", reason=str(error))
 
     async def change_membership(self, membership: Membership) -> int:
         """Append the next version of the membership (see `MembershipLog.change_membership`). It needs no leader."""
@@ -132,7 +138,7 @@ class EtcdLog:
     def status(self) -> LogStatus:
         """The current status. Without etcd, or without a link to the leader, this member counts as having no quorum."""
         view, election, member = self.view, self.election, self.links.local_member
-        problem = self._follower.problem
+        problem = self._follower.problem or self._writer.problem
         is_led = clock.monotonic() - self._leader_linked_at < LEADER_UNREACHABLE_SECONDS
         if not is_led:
             problem = problem or f"this member cannot reach {election.leader}, which grants the read leases"
@@ -162,9 +168,17 @@ class EtcdLog:
             async with asyncio.TaskGroup() as tasks:
                 for work in (self._follower.run, self._writer.run, self.election.run, self._tend_members):
                     tasks.create_task(work())
+                await self._retry_trims()
         except Exception as error:
             _logger.exception("etcd_engine_failed")
             self._stop(f"the etcd engine failed: {error!r}")
+
+    async def _retry_trims(self) -> None:
+        """Repeat a failed trim. A full etcd accepts no entries, so no further checkpoint would start one."""
+        while True:
+            await asyncio.sleep(TRIM_RETRY_SECONDS)
+            if failed := self._failed_trim:
+                await self.compact(failed[0], keep_bytes=failed[1])
 
     def _stop(self, reason: str) -> None:
         self._stopped = self._stopped or reason

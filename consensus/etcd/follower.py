@@ -59,7 +59,6 @@ class LogFollower:
         self._access = access
         self._endpoints = access.endpoints or membership.etcd.endpoints
         self._connection: EtcdConnection | None = None
-        self._is_loaded = False
         self._answered_at = clock.monotonic()
         self._round_trip = 0.1
         self._log = ThrottledLogger(_logger)
@@ -90,7 +89,7 @@ class LogFollower:
                 await self._follow(connection)
                 endpoints = cycle(self._endpoints)
             except LogCompacted:
-                self._is_loaded, endpoints = False, cycle(self._endpoints)
+                endpoints = cycle(self._endpoints)
             except LogError as error:
                 self._disconnect(connection, str(error))
             except (*DECODE_ERRORS, InvalidCommand, ValueError, IndexError) as error:
@@ -165,13 +164,12 @@ class LogFollower:
         """Follow the log on one connection. Return if the first endpoint should be used again."""
         await connection.open(2 * self.timeout_seconds)
         revision, state = await self._read_checked_state(connection)
-        if self._is_loaded:
-            revision = self.view.revisions["head"]
-        else:
-            self.view.load(state, await self._list_batches(connection, revision))
-            if self.view.commit < self.applied:
-                await self._stop_log(connection, self.applied)
-        self._connection, self._is_loaded, self.problem = connection, True, ""
+        # The watch never resumes at an old revision. etcd would send the backlog in one reply of unbounded size, and
+        # etcd 3.4 can omit a deletion at the revision that was compacted.
+        self.view.load(state, await self._list_batches(connection, revision))
+        if self.view.commit < self.applied:
+            await self._stop_log(connection, self.applied)
+        self._connection, self.problem = connection, ""
         _logger.info("etcd_connected", extra={"endpoint": connection.endpoint, "commit": self.view.commit})
         self._notify()
         # Not a TaskGroup: it drops a cancellation that coincides with a failure, and `run` would then never end.
@@ -188,9 +186,7 @@ class LogFollower:
     async def _watch(self, connection: EtcdConnection, revision: int) -> None:
         async with aclosing(connection.watch(self.keys("floor"), self.keys("u"), revision)) as changes:
             async for events in changes:
-                self._is_loaded = False  # Stays so if the events do not fit the view.
                 self.view.apply(events)
-                self._is_loaded = True
                 self._notify()
 
     async def _probe(self) -> None:
@@ -232,8 +228,10 @@ class LogFollower:
         if "stopped" in state:
             raise LogUnavailable(state["stopped"].value.decode(errors="replace"))
         found, floor = state.pop(names[-1], None), msgspec.json.decode(state["floor"].value, type=Floor)
-        if last and last.revision > floor.revision and (found is None or found.mod_revision != last.revision):
-            await self._stop_log(connection, last.last_index)
+        if last and last.last_index >= floor.index:
+            stored_at = floor.revision if last.last_index == floor.index else found and found.mod_revision
+            if stored_at != last.revision:
+                await self._stop_log(connection, last.last_index)
         return revision, state
 
     async def _read(self, connection: EtcdConnection, names: Sequence[str]) -> tuple[int, dict[str, api.KeyValue]]:

@@ -71,6 +71,7 @@ class EtcdView:
         Raises:
             LogUnavailable: the log cannot be followed from this view.
         """
+        pending = None
         for event in events:
             name = self._keys.name(event.kv.key)
             if event.type == api.Event.DELETE:
@@ -80,11 +81,13 @@ class EtcdView:
             elif name.startswith("log/"):
                 pending = name.removeprefix("log/"), event.kv
             elif name == "head":
-                self._check_count(self.floor.version + len(self.batches) + 1, event.kv)
+                self._check_count(self.floor.version + len(self.batches) + bool(pending), event.kv)
+                assert pending
                 batch = self._add(pending[0], event.kv.mod_revision, is_new=True)
                 for entry in batch.decode(pending[1].value) if pending[1].value else ():
                     self.tail.add(entry)
                 self._set(name, event.kv)
+                pending = None
             else:
                 self._set(name, event.kv)
 

@@ -7,6 +7,7 @@ retried here. The proposer retries its command, and the state machine applies it
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
@@ -19,6 +20,8 @@ from consensus.etcd.client import CALL_SECONDS, changed_at, delete, exists, put,
 from consensus.etcd.follower import LogFollower
 from consensus.etcd.keys import CHUNK_BYTES, BatchKind, Floor, LogBatch, encode_batch
 from consensus.log.tail_cache import OVERHEAD_BYTES
+from consensus.system import clock
+from consensus.transport.log_throttle import ThrottledLogger
 
 MAX_PENDING_BYTES = 64 * 1024 * 1024
 MAX_KEEP_BYTES = 64 * 1024 * 1024  # etcd holds its data in memory, and may be shared.
@@ -26,9 +29,11 @@ MAX_KEEP_BATCHES = 20_000  # A node that starts lists all batches.
 CONCURRENT_BATCHES = 4
 
 _BATCH_ENTRIES = 500
+_FULL_REPORT_SECONDS = 300.0
 _DELETE_BATCHES = 1000  # etcd applies nothing else during a deletion.
 
 _Append = tuple[bytes, asyncio.Future[int]]
+_logger = logging.getLogger(__name__)
 
 
 class LogWriter:
@@ -41,6 +46,13 @@ class LogWriter:
         self._has_work = asyncio.Event()
         self._pending_bytes = 0
         self._sent: dict[str, asyncio.Future[LogBatch]] = {}
+        self._full: tuple[str, float] | None = None  # The error and its time, if the last write found etcd full.
+        self._log = ThrottledLogger(_logger)
+
+    @property
+    def problem(self) -> str:
+        """The error of the last write if it found etcd full in the last few minutes, or ""."""
+        return self._full[0] if self._full and clock.monotonic() - self._full[1] < _FULL_REPORT_SECONDS else ""
 
     async def run(self) -> None:
         """Send the queued commands until cancelled. The commands that arrive during a write share the next batch."""
@@ -81,7 +93,10 @@ class LogWriter:
         try:
             try:
                 await self._commit(name, value, conditions, operations)
-            except LogFull:
+                self._full = None
+            except LogFull as error:
+                self._full = str(error), clock.monotonic()
+                self._log.warning("etcd_full", "", reason=str(error))
                 await self._follower.barrier()
                 if not seen.done():
                     raise
@@ -103,10 +118,9 @@ class LogWriter:
         keys, view, connection = self._keys, self._view, self._follower.connection
         await connection.write([exists(keys("head"))], [put(keys(f"checkpoints/{member_id}"), b"%d" % durable)])
         start, end = keys.under("checkpoints")
-        stored = {
-            each.key: each.value for each in (await connection.get(api.RangeRequest(key=start, range_end=end))).kvs
-        }
-        indexes = sorted(int(stored.get(keys(f"checkpoints/{each.id}"), 0)) for each in view.membership.voters)
+        reply = await connection.get(api.RangeRequest(key=start, range_end=end))
+        stored = {each.key: int(each.value[:19]) for each in reply.kvs if each.value.isdigit()}
+        indexes = sorted(stored.get(keys(f"checkpoints/{each.id}"), 0) for each in view.membership.voters) or [0]
         count = trimmable(view.batches, indexes[(len(indexes) - 1) // 2], min(keep_bytes, MAX_KEEP_BYTES))
         if not count:
             return

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+import grpc
 import pytest
 
 from chaos.harness.etcd import EtcdCluster
@@ -103,6 +104,57 @@ async def test_member_whose_revision_was_compacted_misses_no_entry(tmp_path: Pat
         assert await append_when_possible(lagging, b"next") > indexes[-1]
 
 
+async def test_backlog_is_fetched_in_batches_and_not_through_the_watch(
+    shared_etcd: EtcdCluster, create: CreateMembers
+) -> None:
+    """etcd would send the backlog of a watch in one reply, which a slow link does not deliver before the timeout."""
+    members, is_cut = await create(shared_etcd, "ab"), False
+    writer = await members.open("a")
+    lagging = await members.open("b", EtcdAccess(link_delay=lambda _: CUT if is_cut else 0.0))
+    is_cut = True
+    await until(lambda: lagging.status.problem)
+    indexes = await fill(writer, 30, 100_000)
+    is_cut = False
+    await until(lambda: lagging.status.commit >= indexes[-1])
+    assert not lagging.view.tail.batch(indexes[0])
+    assert await read(lagging, 0, 30) == await read(writer, 0, 30)
+
+
+async def test_leader_that_died_just_before_a_compaction_is_replaced(tmp_path: Path, create: CreateMembers) -> None:
+    with running_etcd(tmp_path, 1) as etcd:
+        members, is_cut = await create(etcd, "ab"), False
+        leader = await members.open("a")
+        other = await members.open("b", EtcdAccess(link_delay=lambda _: CUT if is_cut else 0.0))
+        await until(lambda: other.view.leader_reach == 2)
+        await leader.append(b"entry")
+        await other.read_index()
+        is_cut = True
+        await until(lambda: other.status.problem)
+        await members.stop("a")
+        await until(lambda: not etcd.etcdctl("get", f"{members.target.root}leader"))
+        compact(etcd)
+        is_cut = False
+        await until(lambda: other.leader_proof)
+
+
+async def test_trim_that_a_full_etcd_refused_is_repeated(tmp_path: Path, create: CreateMembers) -> None:
+    with running_etcd(tmp_path, 1, flags=[f"--quota-backend-bytes={4 * MIB}"]) as etcd:
+        log = await (await create(etcd, "a")).open("a")
+        with pytest.raises(LogFull):
+            await fill(log, 1000, 100_000)
+        assert "space quota" in log.status.problem
+        await log.compact(log.status.commit)
+        assert log.status.first_index == 1
+        etcd.kill(0)
+        etcd.flags = []
+        etcd.start(0)
+        etcd.leader()
+        etcd.etcdctl("alarm", "disarm")
+        await until(lambda: log.status.first_index > 1)
+        await append_when_possible(log, b"next")
+        assert not log.status.problem
+
+
 async def test_full_etcd_refuses_writes_keeps_entries_and_recovers(tmp_path: Path, create: CreateMembers) -> None:
     with running_etcd(tmp_path, 1, flags=[f"--quota-backend-bytes={4 * MIB}"]) as etcd:
         members = await create(etcd, "a")
@@ -151,7 +203,8 @@ async def test_different_etcd_is_refused_until_the_right_one_returns(tmp_path: P
         assert await read(members["b"], 0, 1) == [Entry(index, b"kept")]
 
 
-async def test_restored_etcd_is_refused_by_all_members(tmp_path: Path, create: CreateMembers) -> None:
+@pytest.mark.parametrize("is_trimmed", [False, True])
+async def test_restored_etcd_is_refused_by_all_members(tmp_path: Path, create: CreateMembers, is_trimmed: bool) -> None:
     with running_etcd(tmp_path, 1) as etcd:
         members, data = await create(etcd, "ab"), etcd.members[0].directory / "data"
         log = await members.open("a")
@@ -161,21 +214,28 @@ async def test_restored_etcd_is_refused_by_all_members(tmp_path: Path, create: C
         shutil.copytree(data, tmp_path / "backup")
         etcd.start(0)
         await append_when_possible(log, b"not in the backup")
+        await fill(log, 5, 16)
         await members.stop("a")
         etcd.kill(0)
         shutil.rmtree(data)
         (tmp_path / "backup").rename(data)
         etcd.start(0)
         etcd.leader()
-        behind = await members.open("b")  # It cannot notice the loss, and it overtakes the old revision.
-        await fill(behind, 10, 16)
+        for _ in range(15):  # Another program makes etcd pass the revision that `a` has seen.
+            etcd.etcdctl("put", "/other", "x")
+        behind = await members.open("b")  # It cannot notice the loss.
+        indexes = await fill(behind, 10, 16)
+        if is_trimmed:
+            etcd.etcdctl("put", f"{members.target.root}checkpoints/id-a", str(indexes[0]))
+            await behind.compact(indexes[0])
+            assert behind.status.first_index > 1
         await assert_refused(members.start("a"), "restored from a backup")
         await assert_refused(behind, "restored from a backup")
 
 
 async def test_deleted_and_damaged_keys_stop_the_log(tmp_path: Path, create: CreateMembers) -> None:
     with running_etcd(tmp_path, 1) as etcd:
-        damaged, deleted, invalid = logs = [await create(etcd, "a") for _ in range(3)]
+        damaged, deleted, invalid, touched = logs = [await create(etcd, names) for names in ("a", "a", "a", "ab")]
         for members in logs:
             await fill(await members.open("a"), 3, 16)
         await damaged.stop("a")
@@ -185,6 +245,25 @@ async def test_deleted_and_damaged_keys_stop_the_log(tmp_path: Path, create: Cre
         await assert_refused(deleted["a"], "its data was deleted")
         etcd.etcdctl("put", f"{invalid.target.root}term", "{")
         await assert_refused(invalid["a"], "is invalid")
+        etcd.etcdctl("put", f"{touched.target.root}checkpoints/id-b", "not a number")
+        await touched["a"].compact(100)
+        etcd.etcdctl("put", f"{touched.target.root}head", "x")
+        await assert_refused(touched["a"], "another program has changed its keys")
+
+
+async def test_server_that_is_not_etcd_is_reported(create: CreateMembers) -> None:
+    async def reply(*_: object) -> bytes:
+        return b"\xff\xff\xff"
+
+    handlers = {"Txn": grpc.unary_unary_rpc_method_handler(reply)}
+    server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("etcdserverpb.KV", handlers)])
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    try:
+        with pytest.raises(LogUnavailable, match="is not etcd"):
+            await create(EtcdAccess((f"http://127.0.0.1:{port}",)))
+    finally:
+        await server.stop(None)
 
 
 async def test_tls_and_a_user_who_may_use_only_the_prefix(tmp_path: Path, create: CreateMembers) -> None:

@@ -144,6 +144,30 @@ def tags_at(node: NodeProcess) -> set[str]:
         return set(retry_on_503(lambda: client.get("/v2/team/app/tags/list", headers=headers)).json()["tags"])
 
 
+def wait_for_cut_over(node: NodeProcess) -> None:
+    """Return as soon as a node has recorded the change of engines. Polling with pauses would miss that moment."""
+    while not (node.data_dir / "wal" / ETCD_FILE).exists():
+        assert node.is_running
+
+
+def test_late_and_new_members_can_be_killed_before_they_have_caught_up(
+    cluster: ProcessCluster, etcd: EtcdCluster
+) -> None:
+    eu, _, ap = cluster.nodes.values()
+    migrate(eu, "--etcd", etcd.endpoints[0], "--hold")
+    ap.kill()
+    retry_on_503(lambda: eu.api("/cluster/migration", {}, method="PUT")).raise_for_status()
+    eventually(lambda: membership_of(cluster, "eu").uses_etcd)
+    push_tag(eu, "v1")
+    for node in (ap, cluster.add("sa")):
+        node.start()
+        wait_for_cut_over(node)
+        node.kill()
+        node.start()
+        wait_until_ready(node)
+        assert read_tag(node, "v1") == b"content"
+
+
 def reach_step(step: str, cluster: ProcessCluster, etcd: EtcdCluster) -> None:
     """Start the migration, and return as soon as it has taken `step`. Later steps cannot follow before the kill."""
     leader = asyncio.run(cluster.leader())
@@ -161,8 +185,7 @@ def reach_step(step: str, cluster: ProcessCluster, etcd: EtcdCluster) -> None:
     request(node, etcd)
     if step == "released":  # The cut-over entry is appended at about this time.
         return
-    while not (node.data_dir / "wal" / ETCD_FILE).exists():  # Sleeping would miss the moment.
-        pass
+    wait_for_cut_over(node)
     if step != "cut over":
         push_tag(node, "on-etcd")
 

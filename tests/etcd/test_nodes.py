@@ -101,7 +101,7 @@ def test_one_member_is_enough_to_write_and_others_catch_up_from_a_snapshot(
     sa.start()
     wait_until_ready(ap, sa)
     assert (read_tag(ap, "v1"), read_tag(sa, "v1")) == (b"content", b"content")
-    succeeds(eu.directory, "cluster", "remove", "us", "--force", "--yes")
+    meridian("cluster", "remove", "us", "--force", cwd=eu.directory).check_returncode()
     assert wait_for_voters(cluster, "eu", "ap", "sa").is_removed(old_id)
     us.start()
     eventually(partial(_refuses_writes, us))
@@ -131,13 +131,13 @@ def test_cluster_is_recovered_from_a_member_after_etcd_has_lost_its_data(
     assert [node.stop() for node in (eu, us, ap)] == [0, 0, 0]
     output = succeeds(eu.directory, "cluster", "recover", "--yes")
     assert f"are under {old}. Delete them afterwards.\nThe new cluster will start a new log in etcd" in output
-    for node in (us, ap):
-        succeeds(node.directory, "cluster", "rejoin", "--yes")
-    for node in (eu, us, ap):
-        node.start()
-    wait_until_ready(eu, us, ap)
-    assert {read_tag(node, "v1") for node in (eu, us, ap)} == {b"content"}
-    push_tag(ap, "v2")
+    eu.start()
+    wait_until_ready(eu)
+    sa = cluster.add("sa")
+    sa.start()
+    wait_until_ready(sa)
+    assert (read_tag(eu, "v1"), read_tag(sa, "v1")) == (b"content", b"content")
+    push_tag(sa, "v2")
     status = json.loads(succeeds(eu.directory, "cluster", "migrate", "--status", "--json"))
     assert status["phase"] == "done"
     assert status["keys"] != old

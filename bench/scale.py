@@ -9,7 +9,8 @@ The last `--logged` manifests of a case are pushed through the log, which gives 
 written directly to the members' databases by the production command handlers. Through the log, a manifest costs about
 1 ms of CPU on each node, so that a million would take half an hour on two cores.
 
-The layers of the images are recorded but not stored. The nodes report them as lost, which adds to the idle CPU.
+The layers of the images are recorded but not stored. The nodes report them as lost, which adds to the idle CPU. The
+idle CPU is therefore also measured while the cluster is still empty.
 """
 
 from __future__ import annotations
@@ -166,12 +167,14 @@ async def measure(
 ) -> Figures:
     """Start the cluster, fill it, and return all figures. `seconds` is the duration of the timed measurements."""
     await cluster.start()
+    idle = await _idle_cpu(_processes(cluster, etcd), seconds / 2)
     empty, direct = _sizes(cluster, etcd), max(0, manifests - logged)
     if direct:
         await _fill_directly(cluster, direct)
     figures = await _push(cluster, range(direct, manifests))
     leader = await cluster.leader()
     follower = next(node for name, node in cluster.nodes.items() if name != leader)
+    figures |= {f"empty_{name}": value for name, value in idle.items()}
     figures |= await _idle_cpu(_processes(cluster, etcd), seconds)
     for name, size in _sizes(cluster, etcd).items():
         # etcd holds only the log, so the manifests that were written directly do not count for it.

@@ -96,13 +96,15 @@ class EtcdConnection:
         if channel:
             await channel.close(None)
 
-    async def write(self, conditions: Sequence[api.Compare], operations: Sequence[api.RequestOp]) -> bool:
+    async def write(
+        self, conditions: Sequence[api.Compare], operations: Sequence[api.RequestOp], seconds: float = CALL_SECONDS
+    ) -> bool:
         """Run the operations atomically if all conditions hold, and return whether they did.
 
         A transaction that fails with LogFull has been applied if it is the one that exceeded the quota.
         """
         request = api.TxnRequest(compare=conditions, success=operations)
-        return bool((await self._call("KV/Txn", request, api.TxnResponse)).succeeded)
+        return bool((await self._call("KV/Txn", request, api.TxnResponse, seconds)).succeeded)
 
     async def read(
         self, ranges: Sequence[api.RangeRequest], *, unused_key: bytes = b"", seconds: float = CALL_SECONDS

@@ -109,10 +109,7 @@ class LogFollower:
         """
         connection, started_at, seen = self.connection, clock.monotonic(), self.view.revisions["head"]
         try:
-            request = api.RangeRequest(key=self.keys("head"))
-            _, (reply,) = await connection.read([request], unused_key=self.keys("-"), seconds=self.timeout_seconds)
-            self._round_trip += (clock.monotonic() - started_at - self._round_trip) / 4
-            if (revision := reply.kvs[0].mod_revision if reply.kvs else 0) < seen:
+            if (revision := await self._read_head(connection)) < seen:
                 raise LogUnavailable(f"etcd at {connection.endpoint} has gone back in time")  # noqa: TRY301
             while self.view.revisions["head"] < revision and self._connection is connection:
                 if not await self.changed.wait(2 * self.timeout_seconds):
@@ -150,6 +147,39 @@ class LogFollower:
             raise LogUnavailable(f"etcd no longer has the entries after {after}")
         batches = (batch.decode(b"".join(values[key] for key in keys)) for batch, keys in wanted.items())
         return tuple(entry for entries in batches for entry in entries if entry.index > after)
+
+    async def _read_head(self, connection: EtcdConnection) -> int:
+        """Return the revision of `head` from the first of several staggered requests that succeeds.
+
+        etcd drops or refuses requests while its leader changes. That is no reason to move to a more distant endpoint.
+        """
+        answer: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        deadline = clock.monotonic() + self.timeout_seconds
+        failure: LogError = LogUnavailable(f"etcd at {connection.endpoint} is unavailable: it did not answer in time")
+
+        async def attempt() -> None:
+            nonlocal failure
+            started_at, request = clock.monotonic(), api.RangeRequest(key=self.keys("head"))
+            try:
+                _, (reply,) = await connection.read([request], unused_key=self.keys("-"))
+            except LogError as error:
+                failure = error
+                return
+            self._round_trip += (clock.monotonic() - started_at - self._round_trip) / 4
+            if not answer.done():
+                answer.set_result(reply.kvs[0].mod_revision if reply.kvs else 0)
+
+        attempts = []
+        try:
+            while not answer.done():
+                if self._connection is not connection or (remaining := deadline - clock.monotonic()) <= 0:
+                    raise failure
+                attempts.append(asyncio.create_task(attempt()))
+                await asyncio.wait([answer], timeout=min(remaining, _RETRY_SECONDS + 1.5 * self._round_trip))
+            return answer.result()
+        finally:
+            for task in attempts:
+                task.cancel()
 
     def _disconnect(self, connection: EtcdConnection, problem: str) -> None:
         if self._connection is connection or not problem.endswith("was closed"):  # Keep the cause of the closing.

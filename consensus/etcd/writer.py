@@ -29,6 +29,7 @@ MAX_KEEP_BATCHES = 20_000  # A node that starts lists all batches.
 CONCURRENT_BATCHES = 4
 
 _BATCH_ENTRIES = 500
+_MIN_BYTES_PER_SECOND = 50_000
 _FULL_REPORT_SECONDS = 300.0
 _DELETE_BATCHES = 1000  # etcd applies nothing else during a deletion.
 
@@ -148,7 +149,9 @@ class LogWriter:
         for number, key in enumerate(chunks):
             await connection.write(is_usable, [put(key, value[number * CHUNK_BYTES : (number + 1) * CHUNK_BYTES])])
         batch = [put(keys(f"log/{name}"), b"" if chunks else value), put(keys("head"))]
-        if not await connection.write([*is_usable, *map(exists, chunks), *conditions], [*batch, *operations]):
+        # etcd drops a write silently while its leader changes, so a small write is not given long.
+        seconds = min(self._follower.timeout_seconds + len(value) / _MIN_BYTES_PER_SECOND, CALL_SECONDS)
+        if not await connection.write([*is_usable, *map(exists, chunks), *conditions], [*batch, *operations], seconds):
             raise LogUnavailable("another change was made in etcd at the same time; try again")
 
     def _on_batch(self, batch: LogBatch) -> None:

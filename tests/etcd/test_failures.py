@@ -67,6 +67,19 @@ async def test_log_continues_on_another_endpoint(tmp_path: Path, create: CreateM
         ]
 
 
+async def test_lost_requests_cost_neither_the_connection_nor_the_leadership(
+    shared_etcd: EtcdCluster, create: CreateMembers
+) -> None:
+    delays: list[float] = []
+    members = await create(shared_etcd, "a")
+    log = await members.open("a", EtcdAccess(link_delay=lambda _: delays.pop() if delays else 0.0))
+    connection, term = log._follower.connection, log.status.term
+    for _ in range(3):
+        delays.append(60.0)  # The next request never arrives, as when etcd's leader changes.
+        await log.read_index()
+    assert (log._follower.connection, log.status.term) == (connection, term)
+
+
 async def test_member_returns_to_its_first_endpoint(
     shared_etcd: EtcdCluster, create: CreateMembers, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -1,7 +1,7 @@
 """The connection to etcd: choosing an endpoint, checking that it has this cluster's log, and following that log.
 
-A connection is used only after the check, and only while its watch is running. Any failure ends it, and the next
-endpoint is tried. A wrong or restored etcd therefore looks like an unreachable one, with a different reason: the node
+A connection is used only after the check, and only while its watch is running. Any failure ends it, and all
+endpoints are tried. A wrong or restored etcd therefore looks like an unreachable one, with a different reason: the node
 keeps its data, serves stale pulls, and recovers by itself if the right etcd returns.
 """
 
@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
-from contextlib import aclosing, suppress
-from itertools import cycle
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, aclosing, contextmanager, suppress
 
 import msgspec
 
@@ -33,11 +32,13 @@ FIRST_ENDPOINT_SECONDS = 60.0  # The interval between attempts to return to the 
 TERM_GAP = 1000
 
 _RETRY_SECONDS = 0.2
+_HEAD_START_SECONDS = 0.4
 _MAX_READS = 100  # etcd's default limit is 128 operations in a transaction.
 _LIST_KEYS = 5000
 _STATE_KEYS = ("floor", "head", "leader", "members", "stopped", "term")
 _GUIDE = "See docs/how-to/run-on-etcd.md"
 
+_Checked = tuple[EtcdConnection, int, dict[str, api.KeyValue]]  # With the revision and the keys that were checked.
 _logger = logging.getLogger(__name__)
 
 
@@ -81,20 +82,16 @@ class LogFollower:
         return self._connection
 
     async def run(self) -> None:
-        """Connect to the endpoints in turn, and follow the log until cancelled."""
-        endpoints = cycle(self._endpoints)
+        """Connect to etcd, and follow the log until cancelled."""
+        failed = ""
         while True:
-            connection = EtcdConnection(self._access, next(endpoints))
+            connection, revision, state = await self._connect(sorted(self._endpoints, key=failed.__eq__))
+            failed = connection.endpoint
             try:
-                await self._follow(connection)
-                endpoints = cycle(self._endpoints)
-            except LogCompacted:
-                endpoints = cycle(self._endpoints)
-            except LogError as error:
-                self._disconnect(connection, str(error))
-            except (*DECODE_ERRORS, InvalidCommand, ValueError, IndexError) as error:
-                problem = f"a key under {self.keys.root} in etcd is invalid ({error}). {_GUIDE}"
-                self._disconnect(connection, problem)
+                with self._reporting_failure(connection):
+                    with suppress(LogCompacted):
+                        await self._follow(connection, revision, state)
+                    failed = ""
             finally:
                 self._connection = None
                 self._notify()
@@ -190,16 +187,51 @@ class LogFollower:
         self.on_change()
         self.changed.notify()
 
-    async def _follow(self, connection: EtcdConnection) -> None:
+    @contextmanager
+    def _reporting_failure(self, connection: EtcdConnection) -> Iterator[None]:
+        try:
+            yield
+        except LogError as error:
+            self._disconnect(connection, str(error))
+        except (*DECODE_ERRORS, InvalidCommand, ValueError, IndexError) as error:
+            self._disconnect(connection, f"a key under {self.keys.root} in etcd is invalid ({error}). {_GUIDE}")
+
+    async def _connect(self, endpoints: Sequence[str]) -> _Checked:
+        """Return the first connection that passes the check. Each endpoint has a head start over the next one."""
+        found: asyncio.Future[_Checked] = asyncio.get_running_loop().create_future()
+
+        async def keep_trying(endpoint: str, delay_seconds: float) -> None:
+            while True:
+                await asyncio.sleep(delay_seconds)
+                connection, delay_seconds = EtcdConnection(self._access, endpoint), _RETRY_SECONDS
+                async with AsyncExitStack() as stack:
+                    stack.push_async_callback(connection.close)
+                    with self._reporting_failure(connection):
+                        await connection.open(2 * self.timeout_seconds)
+                        revision, state = await self._read_checked_state(connection)
+                        if not found.done():
+                            found.set_result((connection, revision, state))
+                            stack.pop_all()
+                        return
+
+        tasks = [asyncio.create_task(keep_trying(each, n * _HEAD_START_SECONDS)) for n, each in enumerate(endpoints)]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        done.pop().result()
+        return found.result()
+
+    async def _follow(self, connection: EtcdConnection, revision: int, state: dict[str, api.KeyValue]) -> None:
         """Follow the log on one connection. Return if the first endpoint should be used again."""
-        await connection.open(2 * self.timeout_seconds)
-        revision, state = await self._read_checked_state(connection)
         # The watch never resumes at an old revision. etcd would send the backlog in one reply of unbounded size, and
         # etcd 3.4 can omit a deletion at the revision that was compacted.
         self.view.load(state, await self._list_batches(connection, revision))
         if self.view.commit < self.applied:
             await self._stop_log(connection, self.applied)
-        self._connection, self.problem = connection, ""
+        self._connection, self.problem, self._answered_at = connection, "", clock.monotonic()
         _logger.info("etcd_connected", extra={"endpoint": connection.endpoint, "commit": self.view.commit})
         self._notify()
         # Not a TaskGroup: it drops a cancellation that coincides with a failure, and `run` would then never end.

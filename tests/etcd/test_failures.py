@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
+import socket
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -78,6 +79,30 @@ async def test_lost_requests_cost_neither_the_connection_nor_the_leadership(
         delays.append(60.0)  # The next request never arrives, as when etcd's leader changes.
         await log.read_index()
     assert (log._follower.connection, log.status.term) == (connection, term)
+
+
+async def test_member_that_reconnects_leaves_the_leader_in_place(
+    shared_etcd: EtcdCluster, create: CreateMembers
+) -> None:
+    members, is_cut = await create(shared_etcd, "ab"), False
+    term = (await members.open("a")).status.term
+    other = await members.open("b", EtcdAccess(link_delay=lambda _: CUT if is_cut else 0.3))
+    is_cut = True
+    await until(lambda: not other.status.quorum)
+    is_cut = False
+    await until(lambda: not other.status.problem)
+    assert other.status.leader == "a"
+    await other.append(b"entry")
+    assert other.status.term == term
+
+
+async def test_endpoints_that_hang_do_not_delay_the_others(shared_etcd: EtcdCluster, create: CreateMembers) -> None:
+    members = await create(shared_etcd, "a")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        hanging = [f"http://127.0.0.1:{silent.getsockname()[1]}"] * 3
+        log = members.start("a", EtcdAccess((*hanging, shared_etcd.endpoints[1])))
+        async with asyncio.timeout(5):  # One after another, they would take more than 6 s.
+            await until(lambda: not log.status.problem)
 
 
 async def test_member_returns_to_its_first_endpoint(

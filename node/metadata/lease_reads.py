@@ -277,7 +277,8 @@ class LeaseReader(Generic[S]):
             while not pending.done() and not limit.is_reached(clock.boottime(), self._no_leader_seconds()):
                 await asyncio.wait([pending], timeout=_POLL_SECONDS)
                 if self._no_quorum and _request_writes():
-                    raise self._reject(f"writes need a quorum, but {self._no_quorum.removeprefix('no quorum: ')}")
+                    reason = self._no_quorum.partition(": ")[2] or "a majority of the members is unreachable"
+                    raise self._reject(f"writes need a quorum, but {reason}")
             if pending.done():
                 return await pending
         except TimeoutError:

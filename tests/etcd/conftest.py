@@ -8,7 +8,7 @@ import pytest
 
 from chaos.harness.etcd import EtcdCluster
 from consensus.etcd.client import EtcdAccess
-from tests.support.etcd import CreateMembers, EtcdMembers, running_etcd
+from tests.support.consensus.etcd import CreateMembers, EtcdMembers, running_etcd
 
 
 @pytest.fixture(scope="module")

@@ -13,10 +13,10 @@ from consensus.etcd.client import EtcdAccess
 from consensus.log.port import Entry
 from consensus.model.members import Member
 from consensus.transport.faults import CUT
+from tests.support.consensus.etcd import CreateMembers, EtcdMembers
 from tests.support.consensus.leadership_suite import LeadershipSuite, OpenLeader, wait_for_proof
 from tests.support.consensus.log_suite import LogSuite, OpenLog, fill, read
 from tests.support.content import MIB
-from tests.support.etcd import CreateMembers, EtcdMembers
 from tests.support.waiting import until
 
 

@@ -21,9 +21,9 @@ from consensus.etcd.engine import EtcdLog
 from consensus.log.port import Entry
 from consensus.transport.faults import CUT
 from tests.support.certificates import make_certificate
+from tests.support.consensus.etcd import CreateMembers, running_etcd
 from tests.support.consensus.log_suite import fill, read
 from tests.support.content import MIB
-from tests.support.etcd import CreateMembers, running_etcd
 from tests.support.raft.engines import until_usable
 from tests.support.waiting import until
 

@@ -20,7 +20,7 @@ from chaos.harness.node import NodeProcess
 from chaos.harness.ports import free_addresses
 from consensus.cluster_log import ETCD_FILE
 from tests.support.cli import fails, meridian, succeeds
-from tests.support.etcd import running_etcd
+from tests.support.consensus.etcd import running_etcd
 from tests.support.membership.checks import membership_of, push_tag, put_tag, read_tag
 from tests.support.nodes import running_cluster, wait_until_ready
 from tests.support.oci_client import retry_on_503

@@ -15,7 +15,7 @@ from chaos.harness.cluster import ProcessCluster
 from chaos.harness.etcd import EtcdCluster
 from chaos.harness.node import SHORT_LOG, NodeProcess
 from tests.support.cli import fails, meridian, succeeds
-from tests.support.etcd import running_etcd
+from tests.support.consensus.etcd import running_etcd
 from tests.support.membership.checks import id_of, membership_of, push_tag, put_tag, read_tag, wait_for_voters
 from tests.support.nodes import running_cluster, wait_until_ready
 from tests.support.waiting import eventually

@@ -25,7 +25,7 @@ from chaos.harness.policy import replace_policy_request
 from consensus.state.view import StateReader
 from node.cluster.stores import MemberStore, member_stores
 from tests.support.cli import meridian
-from tests.support.etcd import ENGINE, running_etcd
+from tests.support.consensus.etcd import ENGINE, running_etcd
 from tests.support.waiting import eventually
 
 TEST_SETTINGS: Settings = {"supervisor.drain_seconds": 10, "supervisor.restart_backoff_max_seconds": 1}

@@ -27,7 +27,7 @@ from chaos.harness.node import NodeProcess
 from chaos.network.control import LinkShape
 from consensus.raft.identity import Fingerprint
 from tests.support.cli import succeeds
-from tests.support.etcd import ENGINE
+from tests.support.consensus.etcd import ENGINE
 from tests.support.nodes import running_cluster, running_node, wait_until_ready
 from tests.support.oci_client import push_image, retry_on_503
 from tests.support.waiting import eventually

@@ -17,7 +17,7 @@ import pytest
 from chaos.harness.images import IMAGE_MANIFEST, build_manifest, descriptor_of, digest_of, write_layout_index
 from chaos.harness.node import NodeProcess
 from tests.support.cli import meridian
-from tests.support.etcd import ENGINE
+from tests.support.consensus.etcd import ENGINE
 from tests.support.management import document
 from tests.support.nodes import blobs_at, running_cluster
 from tests.support.oci_client import push_layers, stream_blob

@@ -8,7 +8,7 @@ import pytest
 
 from chaos.harness.ports import free_addresses
 from tests.support.cli import fails, succeeds
-from tests.support.etcd import ENGINE
+from tests.support.consensus.etcd import ENGINE
 from tests.support.membership.checks import push_tag, wait_for_voters
 from tests.support.nodes import running_cluster, wait_until_ready
 from tests.support.oci_client import push_blob_to, retry_on_503

@@ -25,7 +25,7 @@ from node.api.management.openapi import openapi_document
 from node.features.access import FEATURE as ACCESS
 from node.features.enabled import KINDS, OPERATIONS
 from node.management.operation import PREFIX
-from tests.support.etcd import ENGINE
+from tests.support.consensus.etcd import ENGINE
 from tests.support.identity.issuer import CLIENT_ID, running_issuer
 from tests.support.management import document, drill_summary
 from tests.support.nodes import running_node, wait_until_ready

@@ -24,7 +24,7 @@ import shutil
 import statistics
 import tempfile
 from collections.abc import Sequence
-from contextlib import ExitStack, closing
+from contextlib import AsyncExitStack, ExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -33,21 +33,23 @@ from bench.harness.report import RESULTS_DIR, replace_section
 from bench.learners import time_pushes
 from bench.million import size_bytes
 from bench.snapshots import commands
-from bench.wan import open_writers
 from chaos.harness import procfs
 from chaos.harness.cluster import REGION_NAMES, ProcessCluster, loopback_cluster
 from chaos.harness.etcd import EtcdCluster
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess
 from consensus.db import files
+from consensus.proposer import Proposer
 from consensus.state.context import ApplyContext
 from consensus.state.machine import HANDLERS
 from consensus.state.view import StateReader
 from consensus.system import clock
+from node.metadata.rpc import MetadataClient
 
 CASES = ("3x10000", "6x10000", "12x10000", "3x1000000")
 ENGINES = ("raft", "etcd")
 IN_FLIGHT = 128
 PULLED_TAGS = 1000
+WRITE_TIMEOUT_SECONDS = 120.0
 CATCH_UP_TIMEOUT_SECONDS = 1800.0
 SETTINGS = {"node.gateways": 1, "telemetry.access_log": False}
 # A new node must not replay the log if that lacks the manifests that were written directly. It has to be trimmed.
@@ -94,12 +96,20 @@ async def _fill_directly(cluster: ProcessCluster, manifests: int) -> None:
 async def _push(cluster: ProcessCluster, images: range) -> Figures:
     """Push images through the metadata servers of all nodes. An image takes two writes: its blobs and its manifest."""
     remaining, latencies = iter(images), list[float]()
-    async with open_writers(cluster, cluster.nodes) as writers:
-        await asyncio.gather(*(writer.write() for writer in writers.values()))  # This waits out any old leases.
+    async with AsyncExitStack() as stack:
+        writers = {}
+        for name, node in cluster.nodes.items():  # Like a gateway, a proposer retries while the leader changes.
+            stack.push_async_callback((client := MetadataClient(node.runtime_dir / "metadata.sock")).close)
+            writers[name] = Proposer(client, "bench", deadline_seconds=WRITE_TIMEOUT_SECONDS)
+        first, *_ = commands(images[0])
+        await asyncio.gather(*(writer.propose(first) for writer in writers.values()))  # This waits out any old leases.
 
         async def push(name: str) -> None:
             for image in remaining:
-                latencies.extend([await writers[name].propose(command) for command in commands(image)])
+                for command in commands(image):
+                    sent_at = clock.monotonic()
+                    await writers[name].propose(command)
+                    latencies.append(clock.monotonic() - sent_at)
 
         started, names = clock.monotonic(), list(writers)
         await asyncio.gather(*(push(names[number % len(names)]) for number in range(IN_FLIGHT)))

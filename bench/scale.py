@@ -48,6 +48,7 @@ from node.metadata.rpc import MetadataClient
 CASES = ("3x10000", "6x10000", "12x10000", "3x1000000")
 ENGINES = ("raft", "etcd")
 IN_FLIGHT = 128
+MAX_NODES_PER_CORE = 3  # With more, IN_FLIGHT writes starve the nodes until they time out, so each gets only one.
 PULLED_TAGS = 1000
 WRITE_TIMEOUT_SECONDS = 120.0
 CATCH_UP_TIMEOUT_SECONDS = 1800.0
@@ -112,9 +113,10 @@ async def _push(cluster: ProcessCluster, images: range) -> Figures:
                     latencies.append(clock.monotonic() - sent_at)
 
         started, names = clock.monotonic(), list(writers)
-        await asyncio.gather(*(push(names[number % len(names)]) for number in range(IN_FLIGHT)))
+        in_flight = IN_FLIGHT if len(names) <= MAX_NODES_PER_CORE * (os.cpu_count() or 1) else len(names)
+        await asyncio.gather(*(push(names[number % len(names)]) for number in range(in_flight)))
         rate = len(latencies) / (clock.monotonic() - started)
-    return {"writes_per_second": rate, **_percentiles("saturated_write", latencies)}
+    return {"writes_in_flight": in_flight, "writes_per_second": rate, **_percentiles("saturated_write", latencies)}
 
 
 def _percentiles(name: str, seconds: Sequence[float]) -> Figures:

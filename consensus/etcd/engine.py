@@ -139,6 +139,8 @@ class EtcdLog:
         """The current status. Without etcd, or without a link to the leader, this member counts as having no quorum."""
         view, election, member = self.view, self.election, self.links.local_member
         problem = self._follower.problem or self._writer.problem
+        if not self._follower.is_reachable:
+            problem = problem or "etcd is unavailable: it has not answered for several seconds"
         is_led = clock.monotonic() - self._leader_linked_at < LEADER_UNREACHABLE_SECONDS
         if not is_led:
             problem = problem or f"this member cannot reach {election.leader}, which grants the read leases"

@@ -311,6 +311,15 @@ def check_region_operations(call: ValidatingClient) -> None:
     assert not call(f"DELETE {drain}", 200, region="eu")["drained"]
 
 
+def check_migration_operations(call: ValidatingClient) -> None:
+    path, is_raft = "/cluster/migration", ENGINE == "raft"
+    assert call(f"GET {path}", 200)["phase"] == ("none" if is_raft else "done")
+    call(f"PUT {path}", 400, {"endpoints": ["http://127.0.0.1:0"]})
+    assert call(f"PUT {path}", 200, {"endpoints": ["http://127.0.0.1:1"]} if is_raft else {})["members"]
+    call(f"PUT {path}", 409, {"endpoints": ["http://127.0.0.1:2"]})
+    call(f"DELETE {path}", 200 if is_raft else 409)
+
+
 def check_fault_operations(call: ValidatingClient) -> None:
     fault = "/regions/{region}/fault"
     call("GET /regions", 200, until=lambda content: all(each["members"][0]["healthy"] for each in content["regions"]))
@@ -369,6 +378,7 @@ def test_every_operation_of_a_cluster_responds_as_documented(pair: ProcessCluste
         check_advisory_operations(call)
         check_region_operations(call)
         check_fault_operations(call)
+        check_migration_operations(call)
 
         pair["eu"].kill()
         members = {each["member"]: each for each in call("GET /replication/regions", 200)["members"]}
@@ -384,7 +394,8 @@ def test_every_operation_of_a_cluster_responds_as_documented(pair: ProcessCluste
         pair["eu"].start()
         wait_until_ready(*pair.nodes.values())
         check_membership_operations(call, pair)
-        assert {operation.name for operation in OPERATIONS if operation not in ACCESS.operations} <= call.succeeded
+        missing = {operation.name for operation in OPERATIONS if operation not in ACCESS.operations} - call.succeeded
+        assert missing == (set() if ENGINE == "raft" else {"abort_migration"})
 
 
 def check_account_operations(call: ValidatingClient) -> None:

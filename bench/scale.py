@@ -53,8 +53,9 @@ PULLED_TAGS = 1000
 WRITE_TIMEOUT_SECONDS = 120.0
 CATCH_UP_TIMEOUT_SECONDS = 1800.0
 SETTINGS = {"node.gateways": 1, "telemetry.access_log": False}
-# A new node must not replay the log if that lacks the manifests that were written directly. It has to be trimmed.
-TRIMMED_LOG = {"wal.segment_bytes": 1 << 20, "wal.retain_bytes": 1 << 20}
+# A new node must not replay the log if that lacks the manifests that were written directly. It has to be trimmed,
+# but not so far that a member which falls behind during the pushes needs a snapshot.
+TRIMMED_LOG = {"wal.segment_bytes": 1 << 20, "wal.retain_bytes": 8 << 20}
 ETCD_FLAGS = (f"--quota-backend-bytes={8 << 30}",)
 
 Figures = dict[str, Any]  # The results of one case. A name ends in its unit.
@@ -212,6 +213,9 @@ async def run_case(engine: str, case: str, *, logged: int, seconds: float) -> Fi
             cluster.use_etcd(etcd.endpoints)
         try:
             figures = await measure(cluster, etcd, manifests, logged=logged, seconds=seconds)
+        except Exception as error:
+            error.add_note(cluster.log_tails())
+            raise
         finally:
             await cluster.close()
     figures |= {"run_seconds": clock.monotonic() - started, "load_average_before": load_average}

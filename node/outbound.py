@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 MAX_DISCARDED_BYTES, MAX_DISCARD_SECONDS = 64 * 1024, 0.1  # The effort that keeping a connection open is worth.
 MAX_OVERHEAD_BYTES = 128 * 1024  # What a host may send for one request besides the expected body.
+MAX_FIRST_READ_BYTES = 8 * 1024 * 1024  # The part of a body that can be received together with the headers.
 MAX_REDIRECTS, MAX_SILENCE_SECONDS = 5, 60.0  # Of a download.
 
 _CONDITIONS = {"If-None-Match": "ETag", "If-Modified-Since": "Last-Modified"}
@@ -94,7 +95,7 @@ class Outbound:
             TimeoutError: the response was not complete after `seconds`.
         """
         headers = {"Accept-Encoding": "identity", **headers}
-        with _translated_errors():
+        with translated_errors():
             async with (
                 self._open_client(ca_certificate, 2 * max_bytes) as client,
                 asyncio.timeout(seconds),
@@ -118,7 +119,7 @@ class Outbound:
 
         deadline, headers = asyncio.get_running_loop().time() + seconds, {"Accept-Encoding": "identity", **conditions}
         timeout = ClientTimeout(connect=MAX_SILENCE_SECONDS, sock_read=MAX_SILENCE_SECONDS)
-        with suppress(TimeoutError), _translated_errors(), path.open("wb") as file:
+        with suppress(TimeoutError), translated_errors(), path.open("wb") as file:
             for _ in range(MAX_REDIRECTS + 1):
                 async with (
                     self._open_client("", 2 * max_bytes) as client,
@@ -147,11 +148,15 @@ class Outbound:
         """Return a client that reuses its connection. The caller must close it."""
         return OutboundSession(lambda: self._open_client(ca_certificate, MAX_DISCARDED_BYTES))
 
-    def _open_client(self, ca_certificate: str, body_bytes: int) -> aiohttp.ClientSession:
+    def streaming_client(self, ca_certificate: str = "") -> aiohttp.ClientSession:
+        """Return a client that does not limit the size of bodies. The caller must limit its reads, and close it."""
+        return self._open_client(ca_certificate, None)
+
+    def _open_client(self, ca_certificate: str, body_bytes: int | None) -> aiohttp.ClientSession:
         import aiohttp
 
         connector = aiohttp.TCPConnector(socket_factory=self._open_socket, ssl=client_context(ca_certificate))
-        connector._factory = partial(_limited_protocol(body_bytes + MAX_OVERHEAD_BYTES), asyncio.get_running_loop())
+        connector._factory = partial(_limited_protocol(body_bytes), asyncio.get_running_loop())
         return aiohttp.ClientSession(connector=connector, auto_decompress=False, cookie_jar=aiohttp.DummyCookieJar())
 
     def _open_socket(self, address_info: tuple[Any, ...]) -> socket.socket:
@@ -174,11 +179,11 @@ class OutboundSession:
             OutboundError: the address is not allowed, or the exchange failed.
             TimeoutError: there was no status after `seconds`.
         """
-        with _translated_errors():
+        with translated_errors():
             self._client = self._client or self._open_client()
             async with asyncio.timeout(seconds):
                 response = await self._client.post(url, headers=headers, data=body, allow_redirects=False)
-        with suppress(OutboundError, OSError), _translated_errors():
+        with suppress(OutboundError, OSError), translated_errors():
             async with response, asyncio.timeout(MAX_DISCARD_SECONDS):  # An unfinished response closes the connection.
                 while await response.content.readany() and response.content.total_bytes < MAX_DISCARDED_BYTES:
                     pass
@@ -192,13 +197,17 @@ class OutboundSession:
 
 
 @lru_cache(maxsize=16)
-def _limited_protocol(max_bytes: int) -> Any:
-    """Return a protocol class that drops its connection once it has received `max_bytes` for one request.
+def _limited_protocol(body_bytes: int | None) -> Any:
+    """Return a protocol class that drops its connection once it has received too much for one request.
+
+    If `body_bytes` is None, only the data outside the response's body counts.
 
     aiohttp limits neither informational (1xx) nor unrequested responses, and has no public way to do so. Without this,
     a host could fill the memory and occupy the event loop.
     """
     from aiohttp.client_proto import ResponseHandler
+
+    max_bytes = MAX_OVERHEAD_BYTES + (MAX_FIRST_READ_BYTES if body_bytes is None else body_bytes)
 
     class LimitedProtocol(ResponseHandler):
         _received_bytes = 0
@@ -208,6 +217,8 @@ def _limited_protocol(max_bytes: int) -> Any:
             super().set_response_params(**parameters)
 
         def data_received(self, data: bytes) -> None:
+            if body_bytes is None and self._payload is not None and not self._payload.is_eof():
+                self._received_bytes -= len(data)
             remaining, self._received_bytes = max_bytes - self._received_bytes, self._received_bytes + len(data)
             super().data_received(data[: max(remaining, 0)])
             if len(data) > remaining and self.transport:
@@ -217,7 +228,8 @@ def _limited_protocol(max_bytes: int) -> Any:
 
 
 @contextmanager
-def _translated_errors() -> Iterator[None]:
+def translated_errors() -> Iterator[None]:
+    """Turn the errors of the HTTP client library into OutboundError."""
     import aiohttp
 
     try:

@@ -49,7 +49,7 @@ SUB_LAYERS = {
         "replicator",
         "registry",
         "resources",
-        "auth controllers",
+        "auth controllers distribution",
         "management",
         "api features",
         "console local",

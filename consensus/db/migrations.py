@@ -134,6 +134,7 @@ MIGRATIONS: dict[int, tuple[str, ...]] = {
     7: (*_QUOTAS, *_RETENTION, *_WEBHOOKS),
     8: _SCANS,
     9: (),  # This version adds the migration to etcd.
+    10: (),  # This version adds the kinds Upstream and Mirror.
 }
 
 

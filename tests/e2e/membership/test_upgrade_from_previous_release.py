@@ -19,9 +19,9 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(500)]
 
-OLD_RELEASE, OLD_VERSION = "0.8.0", 8
+OLD_RELEASE, OLD_VERSION = "0.9.0", 9
 MEMBERS = ("eu", "us", "ap")
-NEW_REQUEST = {"endpoints": ["http://127.0.0.1:1"], "hold": True}
+NEW_REQUEST = {"resources": [{"kind": "Upstream", "name": "a", "spec": {"url": "http://127.0.0.1:1", "prefix": "a"}}]}
 
 
 def install(build: Path | None, node: NodeProcess, load: RegistryLoad) -> None:
@@ -50,7 +50,7 @@ def test_releases_work_together_and_new_features_wait_for_the_last_member(tmp_pa
         eventually(lambda: call(eu, "GET", "/cluster/version")["cluster_version"] == OLD_VERSION)
         with RegistryLoad([node.address for node in nodes]) as load:
             install(None, eu, load)
-            refused = retry_on_503(lambda: eu.api("/cluster/migration", NEW_REQUEST, method="PUT"))
+            refused = retry_on_503(lambda: eu.api("/apply", NEW_REQUEST))
             assert f"needs cluster version {OLD_VERSION + 1}" in refused.text
             eventually(lambda: reaches_all(eu) and reaches_all(us))  # Each release decodes the replies of the other.
             install(old_build, eu, load)
@@ -60,5 +60,5 @@ def test_releases_work_together_and_new_features_wait_for_the_last_member(tmp_pa
             load.wait_for_progress()
         assert not load.failures
         assert call(ap, "GET", "/cluster/version")["cluster_version"] == MAX_CLUSTER_VERSION
-        retry_on_503(lambda: ap.api("/cluster/migration", NEW_REQUEST, method="PUT")).raise_for_status()
-        assert call(us, "GET", "/cluster/migration")["phase"] == "preparing"
+        retry_on_503(lambda: ap.api("/apply", NEW_REQUEST)).raise_for_status()
+        assert call(us, "GET", "/resources/Upstream/a")["spec"]["prefix"] == "a"

@@ -10,7 +10,14 @@ from pathlib import Path
 
 import pytest
 
-COMMITS = {"0.3.0": "f2acceb", "0.4.0": "9ef01b3", "0.6.1": "25cdbc1", "0.7.0": "8693988", "0.8.0": "edad4b9"}
+COMMITS = {
+    "0.3.0": "f2acceb",
+    "0.4.0": "9ef01b3",
+    "0.6.1": "25cdbc1",
+    "0.7.0": "8693988",
+    "0.8.0": "edad4b9",
+    "0.9.0": "6340e37",
+}
 
 
 def extract_release(release: str, root: Path) -> Path:

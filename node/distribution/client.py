@@ -1,0 +1,193 @@
+"""Reading from another registry (OCI distribution specification 1.1, "Pull" and "Content Discovery").
+
+Nothing that the registry sends is trusted: manifests are checked against their digests, and all sizes are limited.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import suppress
+from typing import NamedTuple, TypeVar
+
+import msgspec
+
+from consensus.errors import DECODE_ERRORS, InvalidManifest, InvalidName
+from consensus.model import manifest as manifests
+from consensus.model.manifest import MAX_MANIFEST_BYTES, ParsedManifest, parse_manifest
+from consensus.model.names import Digest, Reference, RepositoryName, Tag, parse_media_type
+from node.distribution.session import RegistrySession, RemoteError
+
+MAX_LIST_BYTES, MAX_LIST_ITEMS, MAX_LIST_PAGES = 16 * 1024 * 1024, 1_000_000, 20_000
+MAX_RESUMPTIONS = 5  # Of one blob's download.
+
+_ACCEPT = {
+    "Accept": ", ".join(
+        (manifests.OCI_INDEX, manifests.OCI_MANIFEST, manifests.DOCKER_LIST, manifests.DOCKER_MANIFEST, "*/*")
+    )
+}
+
+T = TypeVar("T")
+
+
+class RemoteManifest(NamedTuple):
+    """The exact bytes of a manifest, their digest, and what they reference."""
+
+    digest: Digest
+    content: bytes
+    parsed: ParsedManifest
+
+    @property
+    def media_type(self) -> str:
+        """The type to send as Content-Type."""
+        return self.parsed.facts.media_type
+
+
+class _Referrer(msgspec.Struct):
+    digest: str
+
+
+class _ListPage(msgspec.Struct):
+    tags: list[str] | None = None
+    repositories: list[str] | None = None
+    manifests: list[_Referrer] | None = None
+
+
+def pull_scope(repository: RepositoryName) -> str:
+    """Return the token scope for reading a repository."""
+    return f"repository:{repository}:pull"
+
+
+class RegistryClient:
+    """The read operations of one registry. All methods raise RemoteError."""
+
+    def __init__(self, session: RegistrySession) -> None:
+        self.session = session
+
+    async def ping(self) -> None:
+        """Check that the registry responds, and that it accepts the credentials."""
+        async with self.session.request("GET", "/v2/") as response:
+            spec = self.session.spec  # Many registries serve public images, but refuse this request without a login.
+            await self.session.require(
+                response, 200, *([] if spec.username or spec.token or spec.ecr_region else [401])
+            )
+
+    async def resolve(self, repository: RepositoryName, reference: Reference) -> Digest | None:
+        """Return the digest of a manifest, or None if it does not exist. Rate limits rarely count this HEAD request."""
+        path = f"/v2/{repository}/manifests/{reference}"
+        async with self.session.request("HEAD", path, pull_scope(repository), headers=_ACCEPT) as response:
+            await self.session.require(response, 200, 404, 405)
+            if response.status == 404:
+                return None
+            with suppress(InvalidName):
+                return Digest.parse(response.headers.get("Docker-Content-Digest", ""))
+        found = await self.manifest(repository, reference)
+        return found.digest if found else None
+
+    async def manifest(self, repository: RepositoryName, reference: Reference) -> RemoteManifest | None:
+        """Return a verified manifest, or None if it does not exist."""
+        path = f"/v2/{repository}/manifests/{reference}"
+        async with self.session.request("GET", path, pull_scope(repository), headers=_ACCEPT) as response:
+            await self.session.require(response, 200, 404)
+            if response.status == 404:
+                return None
+            content = await self.session.read(response, MAX_MANIFEST_BYTES)
+        declared, content_type = response.headers.get("Docker-Content-Digest"), response.headers.get("Content-Type")
+        try:
+            parsed = parse_manifest(content, parse_media_type(content_type) if content_type else "")
+            expected = reference if isinstance(reference, Digest) else Digest.parse(declared) if declared else None
+        except (InvalidManifest, InvalidName) as error:
+            raise RemoteError(f"sent an invalid manifest: {error}"[:400]) from None
+        algorithm = expected.algorithm if expected else "sha256"
+        digest = Digest(algorithm, hashlib.new(algorithm, content).hexdigest())
+        if expected not in (None, digest):
+            raise RemoteError(f"sent a manifest with the digest {digest} instead of {expected}")
+        return RemoteManifest(digest, content, parsed)
+
+    async def has_blob(self, repository: RepositoryName, digest: Digest) -> bool:
+        """Return whether the repository has the blob."""
+        async with self.session.request("HEAD", f"/v2/{repository}/blobs/{digest}", pull_scope(repository)) as response:
+            await self.session.require(response, 200, 404)
+            return response.status == 200
+
+    async def blob(self, repository: RepositoryName, digest: Digest) -> tuple[int | None, AsyncGenerator[bytes]]:
+        """Start a download, and return the declared size, if any, and the content. A missing blob has status 404.
+
+        The caller must verify the content and close the generator. A broken download continues with a range request.
+        """
+        sizes: list[int | None] = []
+        chunks = self._download(repository, digest, sizes)
+        await anext(chunks)
+        return sizes[0], chunks
+
+    async def tags(self, repository: RepositoryName) -> list[Tag]:
+        """Return all valid tags of a repository. A missing repository has status 404."""
+        pages = self._pages(f"/v2/{repository}/tags/list?n=1000", pull_scope(repository))
+        return [tag async for page in pages for name in page.tags or () if (tag := _parse(Tag, name))]
+
+    async def repositories(self) -> list[RepositoryName]:
+        """Return all valid names in the catalog. Many registries have none, or show it only to administrators."""
+        pages = self._pages("/v2/_catalog?n=1000", "registry:catalog:*")
+        return [
+            each async for page in pages for name in page.repositories or () if (each := _parse(RepositoryName, name))
+        ]
+
+    async def referrers(self, repository: RepositoryName, subject: Digest) -> list[Digest] | None:
+        """Return the manifests that refer to `subject`, or None if the registry has no referrers API."""
+        pages = self._pages(f"/v2/{repository}/referrers/{subject}", pull_scope(repository))
+        try:
+            return [
+                each async for page in pages for item in page.manifests or () if (each := _parse(Digest, item.digest))
+            ]
+        except RemoteError as error:
+            if error.status in (400, 404, 405, 406):
+                return None
+            raise
+
+    async def _download(
+        self, repository: RepositoryName, digest: Digest, sizes: list[int | None]
+    ) -> AsyncGenerator[bytes]:
+        """Add the declared size to `sizes`, yield b"", and then yield the content."""
+        path, offset = f"/v2/{repository}/blobs/{digest}", 0
+        for remaining in reversed(range(MAX_RESUMPTIONS + 1)):
+            start, headers = offset, {"Range": f"bytes={offset}-"} if offset else {}
+            try:
+                async with self.session.request("GET", path, pull_scope(repository), headers=headers) as response:
+                    if offset and not response.headers.get("Content-Range", "").startswith(f"bytes {offset}-"):
+                        raise RemoteError(f"broke off the download of {digest}, and did not resume it")  # noqa: TRY301
+                    await self.session.require(response, 206 if offset else 200)
+                    if not offset:
+                        sizes.append(response.content_length)
+                        yield b""
+                    async for chunk in response.content.iter_any():
+                        offset += len(chunk)
+                        yield chunk
+                    return
+            except RemoteError:
+                if offset == start or not remaining:
+                    raise
+
+    async def _pages(self, target: str, scope: str) -> AsyncIterator[_ListPage]:
+        """Yield the pages of a list, following the Link headers (RFC 8288)."""
+        items = 0
+        for _ in range(MAX_LIST_PAGES):
+            async with self.session.request("GET", target, scope) as response:
+                await self.session.require(response, 200)
+                body, following = await self.session.read(response, MAX_LIST_BYTES), response.links.get("next")
+            try:
+                page = msgspec.json.decode(body, type=_ListPage)
+            except DECODE_ERRORS:
+                raise RemoteError("sent a list that is not valid JSON") from None
+            yield page
+            if following is None or str(following["url"]) == target:
+                return
+            target, items = str(following["url"]), items + len(page.tags or page.repositories or page.manifests or ())
+            if items > MAX_LIST_ITEMS:
+                break
+        raise RemoteError(f"sent a list with more than {MAX_LIST_ITEMS} items or {MAX_LIST_PAGES} pages")
+
+
+def _parse(kind: type[T], text: str) -> T | None:
+    with suppress(InvalidName):
+        return kind.parse(text)  # type: ignore[attr-defined, no-any-return]
+    return None

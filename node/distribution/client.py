@@ -154,7 +154,8 @@ class RegistryClient:
             try:
                 async with self.session.request("GET", path, pull_scope(repository), headers=headers) as response:
                     if offset and not response.headers.get("Content-Range", "").startswith(f"bytes {offset}-"):
-                        raise RemoteError(f"broke off the download of {digest}, and did not resume it")  # noqa: TRY301
+                        reason = f"broke off the download of {digest}, and did not resume it"
+                        raise RemoteError(reason, is_transient=True)  # noqa: TRY301
                     await self.session.require(response, 206 if offset else 200)
                     if not offset:
                         sizes.append(response.content_length)

@@ -39,11 +39,13 @@ class RemoteError(Exception):
     """A request to another registry has failed. The message is a phrase whose subject is that registry.
 
     `status` is the HTTP status, or 0 if there was no valid response. `retry_seconds` is its Retry-After header, or 0.
+    `is_transient` is true if the same request may succeed later.
     """
 
-    def __init__(self, reason: str, status: int = 0, retry_seconds: int = 0) -> None:
+    def __init__(self, reason: str, status: int = 0, retry_seconds: int = 0, *, is_transient: bool = False) -> None:
         super().__init__(reason)
         self.status, self.retry_seconds = status, retry_seconds
+        self.is_transient = is_transient or status in (408, 429, 500, 502, 503, 504)
 
 
 class _Authorization(NamedTuple):
@@ -197,9 +199,11 @@ class RegistrySession:
                 try:
                     yield
                 except TimeoutError:
-                    raise RemoteError(f"did not respond within {self.spec.timeout_seconds:g} s") from None
+                    raise RemoteError(
+                        f"did not respond within {self.spec.timeout_seconds:g} s", is_transient=True
+                    ) from None
         except OutboundError as error:
-            raise RemoteError(f"is unavailable: {error}") from None
+            raise RemoteError(f"is unavailable: {error}", is_transient=True) from None
 
 
 def _status_error(verb: str, response: aiohttp.ClientResponse, message: str = "") -> RemoteError:

@@ -68,6 +68,8 @@ nav:
       - Limit request rates: how-to/limit-request-rates.md
       - Use the web console: how-to/use-the-console.md
       - Push and pull: how-to/push-and-pull.md
+      - Cache another registry: how-to/cache-another-registry.md
+      - Move from another registry: how-to/move-from-another-registry.md
       - Drain a region: how-to/drain-a-region.md
       - Upgrade a cluster: how-to/upgrade.md
       - Manage resources: how-to/manage-resources.md
@@ -191,3 +193,4 @@ nav:
           - decisions/0048-verdicts-from-replicated-results.md
           - decisions/0049-unusual-activity-by-own-maximum.md
           - decisions/0050-etcd-as-a-second-engine.md
+          - decisions/0052-upstream-content-enters-as-a-push.md

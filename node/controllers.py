@@ -16,8 +16,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
-import msgspec
-
 from consensus.errors import ConsensusError, CursorExpired, LogUnavailable
 from consensus.model.spec import ResourceSpec
 from consensus.proposer import Proposer, current_actor
@@ -103,13 +101,8 @@ class ControllerContext:
         Raises:
             SecretUnavailable: a secret cannot be decrypted.
         """
-        specs = {}
-        for stored in await self.read(lambda txn: list_resources(txn, kind.name)):
-            spec = msgspec.json.decode(stored.spec)
-            for name in spec.keys() & kind.secret_fields:
-                spec[name] = await self.keyring.decrypt(spec[name], kind.secret_purpose(stored.name, name))
-            specs[stored.name] = msgspec.convert(spec, kind.spec_type)
-        return specs
+        stored = await self.read(lambda txn: list_resources(txn, kind.name))
+        return {each.name: await self.keyring.decrypt_spec(kind, each.name, each.spec) for each in stored}
 
     async def every(self, seconds: float) -> AsyncIterator[None]:
         """Yield after each pause of `seconds`, once this node's state includes all acknowledged writes."""

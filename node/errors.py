@@ -24,6 +24,7 @@
     ├── TagConflict             the tag does not point to the expected manifest
     ├── ConditionFailed         the digest does not satisfy If-Match or If-None-Match
     ├── OperationDisabled       the configuration disables the operation
+    ├── UpstreamUnavailable     content is not stored, and could not be fetched from its upstream
     ├── OutcomeUnknown          the command may or may not have been applied; retry
     ├── StateUnconfirmed        this node's state may be out of date; retry, or use another region
     ├── ClientsRefused          a drill has made this region refuse clients; use another region
@@ -303,6 +304,26 @@ class ConditionFailed(RegistryError):
 
 class OperationDisabled(RegistryError):
     """The configuration disables the operation."""
+
+
+class UpstreamUnavailable(RegistryError):
+    """Content could not be fetched from an upstream. `retry_seconds` is the wait that it asked for, or a default."""
+
+    def __init__(self, reason: str, retry_seconds: int = 0) -> None:
+        super().__init__(reason)
+        self.retry_seconds = retry_seconds or 5
+
+
+class UpstreamNotFound(UpstreamUnavailable):
+    """The upstream does not have the content."""
+
+
+class UpstreamRefused(UpstreamUnavailable):
+    """The upstream denies access to the content, or a rule forbids storing it."""
+
+
+class UpstreamRateLimited(UpstreamUnavailable):
+    """The upstream has answered with 429."""
 
 
 class OutcomeUnknown(RegistryError):

@@ -60,6 +60,7 @@ _LAZY = {
     "token": "node.cli.auth.accounts:token",
     "user": "node.cli.auth.accounts:user",
     "vulnerabilities": "node.cli.security.scan:vulnerabilities",
+    "upstream": "node.cli.registries.upstreams:upstream",
     "webhook": "node.cli.lifecycle.webhooks:webhook",
     "whoami": "node.cli.auth.login:whoami",
 }

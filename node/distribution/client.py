@@ -120,9 +120,9 @@ class RegistryClient:
         await anext(chunks)
         return sizes[0], chunks
 
-    async def tags(self, repository: RepositoryName) -> list[Tag]:
+    async def tags(self, repository: RepositoryName, max_items: int = MAX_LIST_ITEMS) -> list[Tag]:
         """Return all valid tags of a repository. A missing repository has status 404."""
-        pages = self._pages(f"/v2/{repository}/tags/list?n=1000", pull_scope(repository))
+        pages = self._pages(f"/v2/{repository}/tags/list?n=1000", pull_scope(repository), max_items)
         return [tag async for page in pages for name in page.tags or () if (tag := _parse(Tag, name))]
 
     async def repositories(self) -> list[RepositoryName]:
@@ -168,7 +168,7 @@ class RegistryClient:
                 if offset == start or not remaining:
                     raise
 
-    async def _pages(self, target: str, scope: str) -> AsyncIterator[_ListPage]:
+    async def _pages(self, target: str, scope: str, max_items: int = MAX_LIST_ITEMS) -> AsyncIterator[_ListPage]:
         """Yield the pages of a list, following the Link headers (RFC 8288)."""
         items = 0
         for _ in range(MAX_LIST_PAGES):
@@ -183,9 +183,9 @@ class RegistryClient:
             if following is None or str(following["url"]) == target:
                 return
             target, items = str(following["url"]), items + len(page.tags or page.repositories or page.manifests or ())
-            if items > MAX_LIST_ITEMS:
+            if items > max_items:
                 break
-        raise RemoteError(f"sent a list with more than {MAX_LIST_ITEMS} items or {MAX_LIST_PAGES} pages")
+        raise RemoteError(f"sent a list with more than {max_items} items or {MAX_LIST_PAGES} pages")
 
 
 def _parse(kind: type[T], text: str) -> T | None:

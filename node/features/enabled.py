@@ -25,6 +25,7 @@ from node.features.resources import FEATURE as RESOURCES
 from node.features.retention import FEATURE as RETENTION
 from node.features.rules import FEATURE as RULES
 from node.features.scanning import FEATURE as SCANNING
+from node.features.upstreams import FEATURE as UPSTREAMS
 from node.features.webhooks import FEATURE as WEBHOOKS
 
 FEATURES = (
@@ -51,6 +52,7 @@ FEATURES = (
     RETENTION,
     RULES,
     SCANNING,
+    UPSTREAMS,
     WEBHOOKS,
 )
 

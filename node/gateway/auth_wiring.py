@@ -32,4 +32,6 @@ def with_authentication(
     )
     stack.push_async_callback(logins.external.close)
     authenticator = RbacAuthenticator(services.state, consistency, services.access, logins, throttle)
-    return replace(services, authenticator=authenticator, logins=logins), partial(issue_token, authenticator)
+    return replace(services, authenticator=authenticator, logins=logins), partial(
+        issue_token, authenticator, services.registry
+    )

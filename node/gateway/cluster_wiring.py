@@ -32,6 +32,7 @@ from node.features.enrollment.authority import member_trust
 from node.features.enrollment.join import serve_join
 from node.features.faults.member import CALLS as FAULT_CALLS
 from node.features.regions.report import member_health
+from node.features.upstreams.messages import upstream_job
 from node.http.request import Observer
 from node.http.server import HttpServer
 from node.management.services import Services
@@ -47,7 +48,8 @@ from node.replicator.rpc import ReplicatorClient
 from node.resources.keys import KEY_CALLS, KeyFiles
 from node.runtime.faults import FaultFile
 from node.runtime.identity import NodeIdentity
-from node.runtime.launch import ProcessSpec
+from node.runtime.ipc import IpcClient
+from node.runtime.launch import UPSTREAM_SOCKET, ProcessSpec
 from node.storage.base import NodeStore
 from node.storage.downloads import FilesystemDownloads
 from node.storage.upload_tail import UploadTails
@@ -72,6 +74,7 @@ class ClusterServices:
     members: MemberView
     copy_holder: CopyHolder
     upload_tails: UploadTails
+    upstream_jobs: IpcClient
 
 
 async def connect(
@@ -111,6 +114,7 @@ async def connect(
     copy_holder = CopyHolder(local, blobs, replicator, gateways=config.node.gateways or len(os.sched_getaffinity(0)))
     announcer = UploadAnnouncer(local, cluster)
     stack.push_async_callback(announcer.close)
+    stack.push_async_callback((upstream_jobs := IpcClient(Path(launch.runtime, UPSTREAM_SOCKET))).close)
     return ClusterServices(
         peer_identity=peer_identity,
         remote_blobs=remote_blobs,
@@ -122,6 +126,7 @@ async def connect(
         members=members,
         copy_holder=copy_holder,
         upload_tails=UploadTails(config.data / "uploads", blobs),
+        upstream_jobs=upstream_jobs,
     )
 
 
@@ -181,6 +186,7 @@ async def serve_peer_api(
             **peer_routes(*(call.bind(management) for call in FAULT_CALLS if management)),
             **peer_routes(member_trust.bind(config)),
             **(peer_routes(member_health.bind(management)) if management else {}),
+            **peer_routes(upstream_job.bind(services.upstream_jobs)),
             **peer_routes(*(call.bind(services.copy_holder) for call in COPY_CALLS)),
             f"{UPLOADS_PATH}/".encode(): upload_tail_route(services.upload_tails),
         },

@@ -39,6 +39,7 @@ from node.console.app import with_console
 from node.features.admission.gate import AdmissionGate
 from node.features.enabled import KINDS, OPERATIONS
 from node.features.retention.pulls import PullRecorder
+from node.features.upstreams.cache import start_cache
 from node.gateway.initial_metrics import initialize_metrics
 from node.http.forwarded import TrustedProxies
 from node.http.server import HttpServer
@@ -227,6 +228,8 @@ async def _open_registry(
         remote=services.remote if services else None,
     )
     management = _management_services(health, views, consistency, proposer, member, registry=registry)
+    replicator = services.replicator if services else None
+    registry.upstreams = await start_cache(launch, management, blobs, replicator, stack)
     management, access_control = _control_access(launch, management, consistency, stack, identity)
     probe = HealthProbe(health, consistency, views, access_control.refusal)
     activity_file = Path(launch.runtime, ACTIVITY_FILE)

@@ -6,6 +6,7 @@ A lookup returns None if it would have to wait, or if the content is missing. Th
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 from consensus.model.names import Digest, Reference, RepositoryName
@@ -13,7 +14,6 @@ from consensus.state.lookup_cache import LookupCache
 from consensus.state.view import ManifestView, ReadTxn, StateReader
 from consensus.system import clock
 from node.metadata.consistency import Consistency
-from node.registry.admission import AdmissionCheck
 from node.registry.manifest_cache import ManifestCache
 from node.storage.filesystem import FilesystemStore
 from node.storage.reader import FileReader
@@ -23,6 +23,9 @@ from replication.stores import BlobStore
 
 class FastPulls:
     """Non-blocking manifest and blob lookups for a node in `region`.
+
+    `valid_until` returns the Unix time in milliseconds from which a manifest needs an admission check or a
+    revalidation, or None if it never does.
 
     Methods raise sqlite3.Error or StateRejected if the state database cannot be read.
     """
@@ -35,10 +38,10 @@ class FastPulls:
         manifest_cache: ManifestCache,
         blobs: BlobStore,
         *,
-        admission: AdmissionCheck,
+        valid_until: Callable[[ReadTxn, RepositoryName, Reference, Digest], int | None],
     ) -> None:
         self._region = region
-        self._admission = admission
+        self._valid_until = valid_until
         self._manifests = LookupCache(views, self._resolve, lambda found: found[1] is not None)
         self._sizes = LookupCache(views, self._size)
         self._consistency = consistency
@@ -47,12 +50,12 @@ class FastPulls:
         self._files = blobs if isinstance(blobs, FilesystemStore) else None
 
     def resolve(self, repository: RepositoryName, reference: Reference) -> ManifestView | None:
-        """Resolve a tag or digest, or return None if that is not possible immediately or needs an admission check."""
+        """Resolve a tag or digest, or return None if that is not possible immediately or needs a check."""
         found = self._consistency.try_fast_read(partial(self._manifests.find, repository, reference))
         if found is None:
             return None
         if found[1] is not None and found[1] <= clock.wall_ms():
-            self._manifests.forget(repository, reference)  # The slow path is about to compute a new verdict.
+            self._manifests.forget(repository, reference)  # The slow path is about to make the check.
             return None
         return found[0]
 
@@ -79,7 +82,7 @@ class FastPulls:
         self, txn: ReadTxn, repository: RepositoryName, reference: Reference
     ) -> tuple[ManifestView, int | None] | None:
         view = txn.resolve(repository, reference)
-        return (view, self._admission.admitted_until(txn, repository, view.digest)) if view else None
+        return (view, self._valid_until(txn, repository, reference, view.digest)) if view else None
 
     def _size(self, txn: ReadTxn, repository: RepositoryName, digest: Digest) -> int | None:
         view = txn.blob(repository, digest)

@@ -74,6 +74,7 @@ class ManifestPush:
     `media_type` is empty if the request has no Content-Type. `digest` is the digest that the client specified, or None
     for a push by tag. `condition` applies to the tags, and a condition that is not static allows only one tag. `client`
     is the key for per-client limits. `raise_on_disconnect` waits until the client disconnects and then raises.
+    `sparse` allows an index with missing child manifests, whatever the configuration.
     """
 
     content: bytes
@@ -83,6 +84,7 @@ class ManifestPush:
     condition: Condition = UNCONDITIONAL
     client: str = ""
     raise_on_disconnect: Callable[[], Coroutine[Any, Any, NoReturn]] | None = None
+    sparse: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,10 +178,9 @@ class ManifestPusher:
         else:
             digest, parsed = await asyncio.to_thread(_hash_and_parse, push)
         tag = None if push.condition.is_static or not push.tags else push.tags[0]
-        if len(parsed.sizes) + len(parsed.optional) <= _LOOKUP_BATCH:
-            lookup = await self._look_up(repository, parsed, tag)
-        else:
-            lookup = await self._look_up_in_batches(repository, parsed, tag)
+        sparse = self._sparse or push.sparse
+        is_small = len(parsed.sizes) + len(parsed.optional) <= _LOOKUP_BATCH
+        lookup = await (self._look_up if is_small else self._look_up_in_batches)(repository, parsed, tag, sparse)
         location_commands: Sequence[RecordBlobs] = ()
         previous_targets, is_late = list[Digest | None](), False
         if lookup.policy:
@@ -199,7 +200,7 @@ class ManifestPusher:
             content=push.content,
             facts=lookup.facts,
             tags=push.tags,
-            sparse=self._sparse,
+            sparse=sparse,
         )
         if tag:
             put_operation = self._put(command, push.condition, lookup.current)
@@ -218,9 +219,11 @@ class ManifestPusher:
         except RuleViolated:
             await self._consistency.read(check)
 
-    async def _look_up(self, repository: RepositoryName, parsed: ParsedManifest, tag: Tag | None) -> _Lookup:
+    async def _look_up(
+        self, repository: RepositoryName, parsed: ParsedManifest, tag: Tag | None, sparse: bool
+    ) -> _Lookup:
         """Check the manifest's references, and return the state that the push depends on."""
-        find = partial(self._find, repository=repository, parsed=parsed, tag=tag)
+        find = partial(self._find, repository=repository, parsed=parsed, tag=tag, sparse=sparse)
         lookup = None if parsed.ambiguous or parsed.optional or tag else self._views.read(find)
         if lookup is None or lookup.missing:
             lookup = await self._consistency.read(find)
@@ -235,10 +238,12 @@ class ManifestPusher:
             )
         return lookup
 
-    async def _look_up_in_batches(self, repository: RepositoryName, parsed: ParsedManifest, tag: Tag | None) -> _Lookup:
+    async def _look_up_in_batches(
+        self, repository: RepositoryName, parsed: ParsedManifest, tag: Tag | None, sparse: bool
+    ) -> _Lookup:
         lookups = []
         for batch in _batches(parsed):
-            lookups.append(await self._look_up(repository, batch, tag))
+            lookups.append(await self._look_up(repository, batch, tag, sparse))
             await asyncio.sleep(0)
         blobs = tuple(dict.fromkeys(chain.from_iterable(each.facts.blobs for each in lookups)))
         manifests = tuple(chain.from_iterable(each.facts.manifests for each in lookups))
@@ -282,10 +287,12 @@ class ManifestPusher:
         except ExceptionGroup as failures:
             raise failures.exceptions[0] from failures
 
-    def _find(self, txn: ReadTxn, *, repository: RepositoryName, parsed: ParsedManifest, tag: Tag | None) -> _Lookup:
+    def _find(
+        self, txn: ReadTxn, *, repository: RepositoryName, parsed: ParsedManifest, tag: Tag | None, sparse: bool
+    ) -> _Lookup:
         facts = _classify_children(txn, repository, parsed)
         missing, sizes = txn.check_references(repository, facts.blobs, facts.manifests)
-        if self._sparse:
+        if sparse:
             children = set(facts.manifests)
             missing = [digest for digest in missing if digest not in children]
         elif facts.manifests and not missing and txn.cluster_version < 3:  # Later, the state machine checks this.

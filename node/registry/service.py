@@ -61,6 +61,7 @@ from node.registry.policy import ResidencyCheck, check_residency, durability_pol
 from node.registry.rules import QuotaCheck, check_tags_deletable
 from node.registry.upload_ids import UploadIds
 from node.registry.uploads import UploadLimits, UploadListener, UploadService
+from node.registry.upstreams import NO_UPSTREAMS
 from replication.fetch.sources import BlobRequest, HoldersUnreachable, SourcesUnreachable
 from replication.placement.scan import build_blob_request, is_allowed, is_denied, mount_sources
 from replication.stores import BlobNotFound, BlobReader, BlobStore, StoreFailed, StoreUnavailable, UploadStore
@@ -161,8 +162,9 @@ class Registry:
         )
         self.ensure_copies = self._pushes.ensure_copies
         self.admission = admission
+        self.upstreams = NO_UPSTREAMS  # The cache is built on this object, so the gateway sets it afterwards.
         self.fast_pulls = FastPulls(
-            self._region, views, self._consistency, self._manifest_cache, blobs, admission=admission
+            self._region, views, self._consistency, self._manifest_cache, blobs, valid_until=self._valid_until
         )
         self.residency = ResidencyCheck(self._region, views, self._consistency)
         self.artifacts = ArtifactWriter(uploads, blobs.store_id, proposer)
@@ -180,6 +182,11 @@ class Registry:
             listener_for=self._upload_listener,
             check_accepting=self._check_accepting,
         )
+
+    async def default_repository(self, repository: RepositoryName) -> RepositoryName:
+        """Return the result of `UpstreamAccess.by_default`. Only another name than the given one is confirmed."""
+        find = partial(self.upstreams.by_default, repository=repository)
+        return repository if self._views.read(find) == repository else await self._consistency.read(find)
 
     # Manifests
 
@@ -444,6 +451,13 @@ class Registry:
         Neither the subject nor the repository needs to exist.
         """
         return await self._consistency.read(lambda txn: txn.referrers(repository, subject, artifact_type, after, limit))
+
+    def _valid_until(
+        self, txn: ReadTxn, repository: RepositoryName, reference: Reference, digest: Digest
+    ) -> int | None:
+        admitted = self.admission.admitted_until(txn, repository, digest)
+        fresh = self.upstreams.fresh_until(txn, repository, reference)
+        return min((each for each in (admitted, fresh) if each is not None), default=None)
 
     def _upload_listener(self, repository: RepositoryName) -> UploadListener | None:
         if self._remote is None:

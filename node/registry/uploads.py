@@ -198,11 +198,24 @@ class UploadService:
             await _discard(chunks)  # The upload was already completed, but the response was lost.
 
     async def push(
-        self, repository: RepositoryName, chunks: Chunks, digest: Digest, client: str = "", declared_bytes: int = 0
+        self,
+        repository: RepositoryName,
+        chunks: Chunks,
+        digest: Digest,
+        client: str = "",
+        declared_bytes: int = 0,
+        *,
+        on_start: Callable[[str], None] | None = None,
     ) -> None:
-        """Upload a whole blob in one call. On failure the upload is removed. Errors are as for `begin` and `finish`."""
+        """Upload a whole blob in one call. On failure the upload is removed. Errors are as for `begin` and `finish`.
+
+        `on_start` is called with the signed ID of the upload.
+        """
         chunks = self._within_quotas(repository, digest, chunks, 0, declared_bytes)
-        await self._fill_and_commit(repository, await self._begin(repository, digest.algorithm, client), chunks, digest)
+        upload = await self._begin(repository, digest.algorithm, client)
+        if on_start:
+            on_start(self._upload_ids.sign(upload.upload_id, repository))
+        await self._fill_and_commit(repository, upload, chunks, digest)
 
     async def _fill_and_commit(
         self, repository: RepositoryName, upload: Upload, chunks: Chunks, digest: Digest

@@ -102,6 +102,7 @@ class _Service:
         self._calls: dict[str, Callable[..., Awaitable[object]]] = {
             "Prefetch": self._prefetch,
             "MirrorUpload": self._mirror_upload,
+            "LocateMirror": self._locate_mirror,
             "RecordReads": self._record_reads,
             "PullStats": self._pull_stats,
             "Report": self._report,
@@ -161,6 +162,10 @@ class _Service:
             return self._upload_mirror.start(RemoteUpload(*upload))
         self._upload_mirror.finish(RemoteUpload(*upload), _decode(blob))
         return True
+
+    async def _locate_mirror(self, upload: tuple[str, str, str]) -> str:
+        mirror, remote = self._upload_mirror, RemoteUpload(*upload)
+        return mirror.local_upload_id(remote) if mirror and mirror.start(remote) else ""
 
     async def _record_reads(self, *reads: tuple[str, bytes]) -> bool:
         if self._read_tracker:
@@ -292,6 +297,10 @@ class ReplicatorClient:
         Return False, without raising, if the upload is not mirrored.
         """
         return bool(await self._call(bool, "MirrorUpload", astuple(upload), _encode(blob) if blob else None))
+
+    async def locate_mirror(self, upload: RemoteUpload) -> str:
+        """Mirror an upload on another member, and return the ID of the local copy, or "" if there is none yet."""
+        return await self._call(str, "LocateMirror", astuple(upload)) or ""
 
     async def record_reads(self, blobs: Sequence[BlobRead]) -> bool:
         """Report recent client reads. Return False, without raising, if the call fails."""

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
+import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from msgspec import Meta
@@ -30,6 +31,7 @@ from node.config.schema import Config
 from node.errors import SecretUnavailable
 from node.metadata.background_reads import BackgroundReader
 from node.metadata.outcomes import propose
+from node.resources.kinds import ResourceKind, S
 from node.schemas.replication import Schema
 
 KEY_KIND = "SecretKey"  # An internal kind, which the API does not expose. The name of a resource is a key id.
@@ -157,6 +159,13 @@ class Keyring:
             SecretUnavailable: no reachable member has the key, or the value is damaged.
         """
         return _decrypt(await self._find(value.partition(":")[0]), value, purpose)
+
+    async def decrypt_spec(self, kind: ResourceKind[S], name: str, stored: bytes) -> S:
+        """Decode the stored spec of a resource together with its secrets. Raises SecretUnavailable like `decrypt`."""
+        spec = msgspec.json.decode(stored)
+        for field in spec.keys() & kind.secret_fields:
+            spec[field] = await self.decrypt(spec[field], kind.secret_purpose(name, field))
+        return msgspec.convert(spec, kind.spec_type)
 
     async def rotate(self) -> bytes:
         """Create a key, send it to every member, make it the active key, and return it.

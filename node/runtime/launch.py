@@ -20,7 +20,8 @@ from node.config.schema import Config
 METADATA_SOCKET = "metadata.sock"
 REPLICATOR_SOCKET = "blobs.sock"  # Keep this no longer than the name above: socket paths have a length limit.
 API_SOCKET = "api.sock"
-SOCKETS = (METADATA_SOCKET, REPLICATOR_SOCKET, API_SOCKET)
+UPSTREAM_SOCKET = "upstream.sock"
+SOCKETS = (METADATA_SOCKET, REPLICATOR_SOCKET, API_SOCKET, UPSTREAM_SOCKET)
 UNSUPPORTED_FILE = "unsupported"
 THROTTLE_FILE = "rate-limits"
 ACTIVITY_FILE = "last-client"

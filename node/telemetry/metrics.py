@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any
 from node.config import loader
 from node.telemetry.lifecycle_metrics import LifecycleMetrics
 from node.telemetry.security_metrics import SecurityMetrics
+from node.telemetry.upstream_metrics import UpstreamMetrics
 from replication.placement.slo import SloTracker
 from replication.reports import BacklogReport
 
@@ -176,10 +177,11 @@ class Metrics:
         self.policy = PolicyMetrics()
         self.lifecycle = LifecycleMetrics()
         self.security = SecurityMetrics()
+        self.upstreams = UpstreamMetrics()
 
     def collectors(self) -> list[Any]:
         """Return all declared metrics."""
-        groups = (self, self.policy, self.lifecycle, self.security)
+        groups = (self, self.policy, self.lifecycle, self.security, self.upstreams)
         return [each for group in groups for each in vars(group).values() if hasattr(each, "describe")]
 
     def _add_node_metrics(self) -> None:

@@ -118,6 +118,11 @@ class UploadMirror:
         mirror.task = asyncio.get_running_loop().create_task(self._run(remote_upload, mirror))
         return True
 
+    def local_upload_id(self, remote_upload: RemoteUpload) -> str:
+        """Return the ID of the local upload that stores a mirror's data, or "" if there is none yet."""
+        mirror = self._mirrors.get(remote_upload)
+        return mirror.upload_id if mirror else ""
+
     def finish(self, remote_upload: RemoteUpload, request: BlobRequest) -> None:
         """Finish mirroring an upload that was committed as the given blob, and fetch the rest normally."""
         if mirror := self._mirrors.pop(remote_upload, None):

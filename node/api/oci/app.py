@@ -25,6 +25,7 @@ from node.api.oci.fast_path import PullFastPath
 from node.api.oci.routes import RouteMatch
 from node.api.oci.upload_proxy import UploadProxy
 from node.api.oci.uploads import with_absolute_location
+from node.api.oci.upstreams import locate_repository
 from node.config.schema import Config
 from node.errors import ClientsRefused, StateUnconfirmed
 from node.http.errors import ClientClosedRequest, MethodNotAllowed, RouteUnknown
@@ -197,7 +198,7 @@ async def _dispatch(context: Context, match: RouteMatch, request: Request) -> Re
     request.repository = match.repository.value if match.repository else ""
     request.allowed = match.route.endpoints
     check_consistency(request)
-    endpoint = match.route.endpoints.get(request.method)
+    endpoint, arguments = match.route.endpoints.get(request.method), match.arguments
     if request.method == "OPTIONS":
         return Response(200, ((b"allow", ", ".join((*request.allowed, "OPTIONS")).encode()),))
     if endpoint is None:
@@ -207,10 +208,13 @@ async def _dispatch(context: Context, match: RouteMatch, request: Request) -> Re
             raise ClientsRefused(reason)
         if reason := context.registry.halt_reason():
             raise StateUnconfirmed(reason)
+        if endpoint.action is Action.PULL and match.repository:
+            repository = await locate_repository(context, request, match.repository)
+            request.repository, arguments = repository.value, (repository, *arguments[1:])
         await access.authorize(context.access.authenticator, request, endpoint.action)
     if request.method not in ("GET", "HEAD"):
         current_actor.set(request.actor)
-    return await endpoint.handle(context, request, *match.arguments)
+    return await endpoint.handle(context, request, *arguments)
 
 
 async def _run_lifespan(receive: Receive, send: Send) -> None:

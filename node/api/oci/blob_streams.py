@@ -14,6 +14,7 @@ from node.http.errors import ClientClosedRequest
 from node.http.request import SEND_FILE, Message, Request
 from node.http.response import Header
 from node.registry.remote.reader import DownloadReader
+from node.registry.remote.unverified import UnverifiedReader
 from node.storage.reader import FileReader
 from node.storage.s3.reader import BucketReader
 from replication.fetch.passthrough import Passthrough
@@ -70,7 +71,7 @@ class BlobBody:
     @property
     def _is_remote(self) -> bool:
         """Whether the reader waits for another node, and can read only the range for which it was opened."""
-        return isinstance(self._reader, DownloadReader | Passthrough)
+        return isinstance(self._reader, DownloadReader | Passthrough | UnverifiedReader)
 
     @property
     def _ending(self) -> bytes:

@@ -7,12 +7,16 @@ from functools import partial
 from urllib.parse import urlsplit
 
 from consensus.model.names import Digest, RepositoryName
+from consensus.state.view import BlobView
 from node.api.oci.blob_streams import BlobBody, OpenReader
 from node.api.oci.context import Context
 from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, require_match
 from node.api.oci.ranges import ByteRange, parse_ranges
+from node.api.oci.upstreams import upstreams_for
+from node.errors import BlobUnknown, UpstreamUnavailable
 from node.http.request import Request
 from node.http.response import IMMUTABLE, Header, Response
+from node.registry.upstreams import UnstoredBlob
 from replication.peers.messages import REGION_HEADER
 from replication.stores import BlobNotFound, BlobReader
 
@@ -20,14 +24,18 @@ from replication.stores import BlobNotFound, BlobReader
 async def get_blob(context: Context, request: Request, repository: RepositoryName, text: str) -> Response:
     """Serve a blob or ranges of it (end-2). HEAD returns its size, and a matching If-None-Match returns 304."""
     digest = Digest.parse(text)
-    view = await context.registry.blob(repository, digest, prefetch=request.method == "GET")
+    view = await _find_blob(context, request, repository, digest)
     headers = (*blob_headers(digest), blob_location(repository, digest))
     require_match(request, digest)
     if is_fresh(request, digest):
         return Response(304, headers)
     if request.method == "HEAD":
-        await context.registry.require_available(repository, digest, view.size_bytes)
+        if isinstance(view, BlobView):
+            await context.registry.require_available(repository, digest, view.size_bytes)
         return Response(200, headers, length=view.size_bytes)
+    if isinstance(view, UnstoredBlob):
+        ranges = _requested_ranges(request, digest, view.size_bytes)
+        return await _blob_response(headers, view.open, ranges, view.size_bytes)
     # S3 sends the whole object if several ranges are requested.
     if context.redirect_url and b"," not in request.headers.get(b"range", b""):
         with suppress(BlobNotFound):  # Without a local copy, fall through and fetch from another node.
@@ -38,6 +46,24 @@ async def get_blob(context: Context, request: Request, repository: RepositoryNam
     ranges = _requested_ranges(request, digest, view.size_bytes)
     open_reader = partial(context.registry.open_blob, repository, digest, view.size_bytes)
     return await _blob_response(headers, open_reader, ranges, view.size_bytes)
+
+
+async def _find_blob(
+    context: Context, request: Request, repository: RepositoryName, digest: Digest
+) -> BlobView | UnstoredBlob:
+    """Look up a blob, and fetch it from the repository's upstream if it is missing."""
+    find, upstreams = partial(context.registry.blob, repository, digest), upstreams_for(context, request)
+    try:
+        return await find(prefetch=request.method == "GET")
+    except BlobUnknown as unknown:
+        if not upstreams.is_cached(repository):
+            raise
+        try:
+            return await upstreams.blob(repository, digest) or await find()
+        except UpstreamUnavailable:
+            if request.method == "HEAD":  # This usually starts a push, which must work without the upstream.
+                raise unknown from None
+            raise
 
 
 async def get_local_blob(context: Context, request: Request, text: str) -> Response:

@@ -53,6 +53,10 @@ An exception class that is not listed uses the rule of its nearest base class.
     ├── OperationDisabled       405 UNSUPPORTED, Allow
     ├── ManagementError         503 UNAVAILABLE, Retry-After: a login needs a key or provider that is unavailable
     │   └── InvalidRequest      400 UNSUPPORTED
+    ├── UpstreamUnavailable     503 UNAVAILABLE, Retry-After, names the upstream and the reason
+    │   ├── UpstreamNotFound    404 NAME_UNKNOWN
+    │   ├── UpstreamRefused     403 DENIED
+    │   └── UpstreamRateLimited 429 TOOMANYREQUESTS, Retry-After
     ├── OutcomeUnknown          503 UNAVAILABLE, Retry-After
     ├── ClientsRefused          503 UNAVAILABLE, Retry-After
     └── StateUnconfirmed        503 UNAVAILABLE, Retry-After
@@ -194,6 +198,10 @@ RULES: dict[type[BaseException], ErrorRule] = {
     errors.OperationDisabled: ErrorRule(405, "UNSUPPORTED"),
     errors.ManagementError: ErrorRule(503, "UNAVAILABLE", 2),
     errors.InvalidRequest: ErrorRule(400, "UNSUPPORTED"),
+    errors.UpstreamUnavailable: ErrorRule(503, "UNAVAILABLE", 5),
+    errors.UpstreamNotFound: ErrorRule(404, "NAME_UNKNOWN"),
+    errors.UpstreamRefused: ErrorRule(403, "DENIED"),
+    errors.UpstreamRateLimited: ErrorRule(429, "TOOMANYREQUESTS"),
     errors.OutcomeUnknown: _UNAVAILABLE,
     errors.ClientsRefused: ErrorRule(503, "UNAVAILABLE", 2),
     errors.StateUnconfirmed: ErrorRule(503, "UNAVAILABLE", 2),
@@ -289,7 +297,7 @@ def _headers(request: Request, error: Exception, rule: ErrorRule) -> list[Header
     if rule.retry_seconds:
         headers.append((b"retry-after", b"%d" % rule.retry_seconds))
     match error:
-        case access.RateLimited():
+        case access.RateLimited() | errors.UpstreamRateLimited():
             headers.append((b"retry-after", b"%d" % error.retry_seconds))
         case errors.UploadOutOfOrder():
             headers += progress_headers(error.progress)

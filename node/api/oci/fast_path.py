@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sqlite3
 from functools import lru_cache, partial
+from urllib.parse import parse_qsl
 
 from consensus.errors import ConsensusError
 from consensus.model.names import Digest, Reference, RepositoryName, parse_reference
@@ -16,8 +17,9 @@ from node.access import Action
 from node.api.oci import routes
 from node.api.oci.blobs import blob_headers, blob_location, content_range
 from node.api.oci.context import Context
-from node.api.oci.manifests import manifest_headers, skips_existing_images
+from node.api.oci.manifests import manifest_headers
 from node.api.oci.ranges import parse_ranges
+from node.api.oci.upstreams import skips_existing_images
 from node.http.batch import Batch
 from node.http.errors import RangeUnsatisfiable, RouteUnknown
 from node.http.head import RequestHead
@@ -70,6 +72,8 @@ class PullFastPath:
         head_suffix = b"%bx-request-id: %b\r\n%b\r\n\r\n" % (self._vary_line, request_id.encode(), date_line)
         blob = reference if route is routes.BLOB and isinstance(reference, Digest) else None
         try:
+            if b"?" in head.url:
+                repository = self._registry.upstreams.for_host(repository, _host_of(head.url))
             caller = self._access.try_authenticate(headers.get(b"authorization"), client)
             if caller is None or not caller.allows(Action.PULL, repository.value):
                 return False
@@ -89,7 +93,7 @@ class PullFastPath:
         record = RequestRecord(
             request_id, method.decode(), route.name, sent[0], seconds, 0, sent[1], repository.value, client, span
         )
-        self._records.add(partial(self._record, record, caller.name, pull, sent[2]))
+        self._records.add(partial(self._record, record, caller.name, (route, repository, reference), sent[2]))
         return True
 
     def _record(self, record: RequestRecord, principal: str, pull: _Pull, digest: Digest) -> None:
@@ -171,8 +175,7 @@ def _send(writer: SocketWriter, lines: bytes, reader: FileReader, offset: int, c
 def _parse_pull(method: bytes, url: bytes) -> _Pull | None:
     """Return the route, repository and reference of a pull, or None for any other request.
 
-    The query is ignored because no pull depends on it. containerd uses it to name the upstream registry that it expects
-    this one to mirror.
+    The query is not part of the result.
     """
     try:
         match = routes.match(url.partition(b"?")[0])
@@ -185,6 +188,12 @@ def _parse_pull(method: bytes, url: bytes) -> _Pull | None:
     except (RouteUnknown, ConsensusError):
         pass
     return None
+
+
+@lru_cache(maxsize=1024)
+def _host_of(url: bytes) -> str:
+    """Return the parameter `ns`, with which containerd names the registry that it expects this one to mirror."""
+    return dict(parse_qsl(url.partition(b"?")[2].decode())).get("ns", "")
 
 
 @lru_cache(maxsize=2048)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import lru_cache, partial
 from typing import NoReturn
 
@@ -13,7 +13,8 @@ from node.access import Action
 from node.api.oci.access import reauthorize
 from node.api.oci.context import Context
 from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, require_match
-from node.errors import ContentTooLarge, ImageRefused, ManifestUnknown
+from node.api.oci.upstreams import may_be_pushing, precedes_push, skips_existing_images, upstreams_for
+from node.errors import ContentTooLarge, ImageRefused, ManifestUnknown, UpstreamUnavailable
 from node.http.errors import (
     BodyTimeout,
     ClientClosedRequest,
@@ -38,12 +39,22 @@ async def get_manifest(context: Context, request: Request, repository: Repositor
 
     A manifest has only one representation, so it is served whatever the Accept header lists (RFC 9110, section 12.5.1).
     """
-    reference = _parse_lookup_reference(text)
-    view, content, needs_check = await context.registry.manifest(
-        repository, reference, with_content=request.method != "HEAD"
-    )
+    reference, upstreams = _parse_lookup_reference(text), upstreams_for(context, request)
+    try:
+        unstored = await upstreams.manifest(repository, reference)
+    except UpstreamUnavailable:
+        if may_be_pushing(request, reference):
+            raise ManifestUnknown(repository, reference) from None
+        raise
+    if unstored:
+        view, content, needs_check = *unstored, False
+    else:
+        view, content, needs_check = await context.registry.manifest(
+            repository, reference, with_content=request.method != "HEAD"
+        )
     headers = manifest_headers(view.digest, view.media_type, isinstance(reference, Digest))
     if needs_check:
+        await upstreams.attachments(repository, view.digest)
         headers += await _check_admission(context, request, repository, reference, view.digest)
     if request.method == "HEAD" and skips_existing_images(request.headers):
         await context.registry.require_pullable(repository, view.digest)
@@ -65,29 +76,11 @@ async def _check_admission(
     try:
         warning = await context.registry.admission.check(repository, digest, name, is_exempt=is_exempt)
     except ImageRefused:
-        if _precedes_push(request, reference) and request.caller.allows(Action.PUSH, repository.value):
+        if precedes_push(request, reference) and request.caller.allows(Action.PUSH, repository.value):
             raise ManifestUnknown(repository, reference) from None
         raise
     text = warning.replace("\\", "/").replace('"', "'").encode("ascii", "replace")
     return ((b"warning", b'299 - "%b"' % text),) if warning else ()
-
-
-def _precedes_push(request: Request, reference: Reference) -> bool:
-    """Return whether this looks like the existence check of a client that would abort its push on a 403.
-
-    containerd and the tools that are built on it accept only the type that they push, and `*/*`. ORAS asks by digest.
-    """
-    is_containerd = request.headers.get(b"accept", b"").split(b", ")[1:] == [b"*/*"]
-    is_oras = isinstance(reference, Digest) and request.headers.get(b"user-agent", b"").startswith(b"oras/")
-    return request.method == "HEAD" and (is_containerd or is_oras)
-
-
-def skips_existing_images(headers: Mapping[bytes, bytes]) -> bool:
-    """Return whether the client ends a push when a HEAD request finds the manifest, without checking its blobs.
-
-    crane and the other tools that are built on go-containerregistry do so. They pull with GET.
-    """
-    return b"go-containerregistry" in headers.get(b"user-agent", b"")
 
 
 async def put_manifest(context: Context, request: Request, repository: RepositoryName, text: str) -> Response:

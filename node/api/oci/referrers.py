@@ -14,6 +14,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.state.view import MAX_REFERRERS_BYTES, Referrer
 from node.api.oci.context import Context
 from node.api.oci.pagination import PIECE_BYTES, next_link, parse_page
+from node.api.oci.upstreams import upstreams_for
 from node.http.request import Request
 from node.http.response import Header, Response
 
@@ -34,6 +35,7 @@ async def get_referrers(context: Context, request: Request, repository: Reposito
     subject = Digest.parse(text)
     artifact_type = request.parameter("artifactType") or None
     requested, batch_size = parse_page(request), context.limits.page_size
+    await upstreams_for(context, request).attachments(repository, subject)
     listing = partial(context.registry.referrers, repository, subject, artifact_type)
     page = _Page(listing, Digest.parse(requested.after) if requested.after else None, requested.limit)
     if context.long_lists.has_long_pages:  # In a flood of such requests, even their first batches are expensive.

@@ -18,6 +18,8 @@ from node.access import Action
 from node.api.oci.consistency import forbid_later_stale_reads
 from node.api.oci.context import Context
 from node.api.oci.pagination import PIECE_BYTES, PageRequest, next_link, parse_page
+from node.api.oci.upstreams import upstreams_for
+from node.errors import RepositoryUnknown
 from node.http.request import Request
 from node.http.response import JSON, Response, json_response
 
@@ -25,8 +27,17 @@ Listing = Callable[[str | None, int], Awaitable[list[str]]]  # Returns up to a n
 
 
 async def get_tags(context: Context, request: Request, repository: RepositoryName, _: str) -> Response:
-    """List tags in ASCII order (end-8)."""
-    listing = partial(context.registry.tags, repository)
+    """List tags in ASCII order (end-8), including those of the repository's upstream."""
+    upstreams = upstreams_for(context, request)
+
+    async def merged(after: str | None, limit: int) -> list[str]:
+        try:
+            stored = await context.registry.tags(repository, after, limit)
+        except RepositoryUnknown:
+            return await upstreams.tags(repository, after, limit, is_optional=False)
+        return sorted({*stored, *await upstreams.tags(repository, after, limit, is_optional=True)})[:limit]
+
+    listing = merged if upstreams.is_cached(repository) else partial(context.registry.tags, repository)
     path = f"/v2/{repository}/tags/list"
     return await _list(context, request, listing, path=path, key="tags", name=repository.value)
 

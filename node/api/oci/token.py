@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from contextlib import suppress
 from urllib.parse import parse_qs
 
 import msgspec
 
+from consensus.errors import InvalidName
+from consensus.model.names import RepositoryName
 from consensus.system import clock
 from node.access import InvalidCredentials
 from node.auth import tokens
@@ -18,11 +21,12 @@ from node.auth.authenticator import RbacAuthenticator, parse_basic
 from node.auth.principal import Principal
 from node.auth.providers.identity import AuthorizationPending
 from node.auth.state import AccessState
-from node.errors import ContentTooLarge
+from node.errors import ContentTooLarge, StateUnconfirmed
 from node.http.errors import BodyTimeout, MalformedRequest
 from node.http.request import Request
 from node.http.response import JSON, Response
 from node.metadata.lease_reads import read_options
+from node.registry.service import Registry
 from node.telemetry.logs import timestamp
 
 MAX_BODY_BYTES = 64 * 1024
@@ -41,7 +45,7 @@ _GRANT_FIELDS = {
 _Form = Mapping[str, list[str]]
 
 
-async def issue_token(auth: RbacAuthenticator, request: Request) -> Response:
+async def issue_token(auth: RbacAuthenticator, registry: Registry, request: Request) -> Response:
     """Check the request's credentials, if any, and issue a token for the allowed part of the requested scopes."""
     if options := read_options.get():
         options.writes = False  # A partitioned region must still issue tokens.
@@ -61,7 +65,7 @@ async def issue_token(auth: RbacAuthenticator, request: Request) -> Response:
     is_offline = grant_type != "password" or "true" in form.get("offline_token", ())
     issued = await auth.logins.issue(
         principal,
-        scopes,
+        [*await _default_upstream_scopes(registry, scopes), *scopes],
         offline=is_offline or "offline" in form.get("access_type", ()),
         secret=fields.get("password") or fields.get("refresh_token", ""),
     )
@@ -75,6 +79,17 @@ async def issue_token(auth: RbacAuthenticator, request: Request) -> Response:
         **({"refresh_token": issued.refresh} if issued.refresh else {}),
     }
     return Response(200, _HEADERS, msgspec.json.encode(body))
+
+
+async def _default_upstream_scopes(registry: Registry, scopes: list[tokens.AccessEntry]) -> list[tokens.AccessEntry]:
+    """Return the scopes that pulls from the default upstream need. Docker asks only for the name that it pulls."""
+    added = []
+    for scope in scopes:
+        with suppress(InvalidName, StateUnconfirmed):
+            if scope.type == "repository" and "pull" in scope.actions:
+                name = await registry.default_repository(RepositoryName.parse(scope.name))
+                added += [tokens.AccessEntry(scope.type, name.value, ("pull",))] if name.value != scope.name else []
+    return added
 
 
 def _grant(request: Request, form: _Form) -> tuple[str, dict[str, str]]:

@@ -54,12 +54,7 @@ class WebhookEndpoint:
 
     async def _headers(self, message_id: str, body: bytes) -> dict[str, str]:
         if self._decrypted is None:
-            fields = msgspec.json.decode(self._stored.spec)
-            for name in fields.keys() & WEBHOOK.secret_fields:
-                fields[name] = await self._keyring.decrypt(
-                    fields[name], WEBHOOK.secret_purpose(self._stored.name, name)
-                )
-            self._decrypted = msgspec.convert(fields, Webhook)
+            self._decrypted = await self._keyring.decrypt_spec(WEBHOOK, self._stored.name, self._stored.spec)
         now_seconds = clock.wall_ms() // 1000
         headers = {
             "Content-Type": payload.CONTENT_TYPE,

@@ -20,7 +20,7 @@ _NOT_FORWARDED = ("connection", "transfer-encoding", "content-length", "server",
 class FaultyProxy:
     """The controls of a proxy. `fault` applies to the requests whose path contains `only`.
 
-    "corrupt" changes the last byte of a body. "pause" sends half of a body and waits for `resume`. "break" closes the
+    "corrupt" changes the last byte of a body. "pause" sends half of a body and waits for `resume`, after which the fault may be another. "break" closes the
     connection halfway through a body, unless a range was requested.
     """
 
@@ -84,7 +84,9 @@ def faulty_proxy(target: str) -> Iterator[FaultyProxy]:
             if fault == "break":
                 self.close_connection = True
                 return
-            proxy.resume.wait(60 if fault == "pause" else 0)
+            if fault == "pause":
+                proxy.resume.wait(60)
+                fault = proxy.fault
             self.wfile.write(content[half:-1] + bytes([content[-1] ^ 1]) if fault == "corrupt" else content[half:])
 
         do_GET = do_HEAD = do_PUT = do_POST = do_PATCH = do_DELETE = forward  # noqa: N815

@@ -1,0 +1,58 @@
+"""The parts of a request that decide whether it uses an upstream, and which one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from consensus.model.names import Digest, Reference, RepositoryName
+from node.access import Action
+from node.api.oci.context import Context
+from node.http.request import Request
+from node.registry.upstreams import NO_UPSTREAMS, UpstreamAccess
+
+
+def upstreams_for(context: Context, request: Request) -> UpstreamAccess:
+    """Return the upstreams, or none if the client wants only stored content (RFC 9111, section 5.2.1.7)."""
+    is_stored_only = b"only-if-cached" in request.headers.get(b"cache-control", b"")
+    return NO_UPSTREAMS if is_stored_only else context.registry.upstreams
+
+
+async def locate_repository(context: Context, request: Request, repository: RepositoryName) -> RepositoryName:
+    """Return the repository that a pull denotes. A client that uses this registry as a mirror sends no prefix.
+
+    The check with which a push starts must not be answered by the default upstream, or the client would skip uploads.
+    """
+    upstreams = upstreams_for(context, request)
+    if host := request.parameter("ns"):  # containerd names the registry for which it expects a mirror.
+        return upstreams.for_host(repository, host)
+    is_check = request.route == "blob" or skips_existing_images(request.headers) or precedes_push(request)
+    if upstreams is NO_UPSTREAMS or (request.method == "HEAD" and is_check):
+        return repository
+    return await context.registry.default_repository(repository)
+
+
+def may_be_pushing(request: Request, reference: Reference) -> bool:
+    """Return whether a request for a manifest may be the check with which a push starts. A failure would end it."""
+    is_check = precedes_push(request, reference) or (
+        request.method == "HEAD" and skips_existing_images(request.headers)
+    )
+    return is_check and request.caller.allows(Action.PUSH, request.repository)
+
+
+def precedes_push(request: Request, reference: Reference | None = None) -> bool:
+    """Return whether this looks like the existence check of a client that would abort its push on a 403.
+
+    containerd and the tools that are built on it accept only the type that they push, and `*/*`. ORAS asks by digest.
+    """
+    is_containerd = request.headers.get(b"accept", b"").split(b", ")[1:] == [b"*/*"]
+    is_by_digest = isinstance(reference, Digest) if reference else b":" in request.path
+    is_oras = is_by_digest and request.headers.get(b"user-agent", b"").startswith(b"oras/")
+    return request.method == "HEAD" and (is_containerd or is_oras)
+
+
+def skips_existing_images(headers: Mapping[bytes, bytes]) -> bool:
+    """Return whether the client ends a push when a HEAD request finds the manifest, without checking its blobs.
+
+    crane and the other tools that are built on go-containerregistry do so. They pull with GET.
+    """
+    return b"go-containerregistry" in headers.get(b"user-agent", b"")

@@ -1,0 +1,89 @@
+"""The one call through which gateways reach the jobs of the member that fetches from an upstream."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from node.cluster.calls import peer_call
+from node.errors import UpstreamNotFound, UpstreamRateLimited, UpstreamRefused, UpstreamUnavailable
+from node.runtime.ipc import IpcClient
+from node.schemas.replication import Schema
+
+POLL_SECONDS = 2.0  # A call returns after this time at the latest, so that callers notice a failed member.
+TAGS_PER_REPLY = 1000
+
+JobType = Literal["manifest", "attachments", "blob", "tags", "ping"]
+
+
+class JobRequest(Schema, frozen=True):
+    """A request to start or join a job.
+
+    Attributes:
+        reference: The tag or digest.
+        after: The tag after which a list continues.
+        job: The id from an earlier reply, to get the result of that job even if it has failed.
+        accepts_early: Whether the caller can use content that has not been stored yet.
+    """
+
+    type: JobType
+    upstream: str
+    repository: str = ""
+    reference: str = ""
+    after: str = ""
+    job: str = ""
+    accepts_early: bool = False
+
+
+class EarlyContent(Schema, frozen=True):
+    """Content that is not stored yet: a verified manifest, or the upload to which a blob is being written."""
+
+    size_bytes: int
+    digest: str = ""
+    media_type: str = ""
+    manifest: bytes = b""
+    repository: str = ""
+    signed_upload_id: str = ""
+
+
+class JobFailure(Schema, frozen=True):
+    """The reason for a failure, with the status that clients get."""
+
+    status: int
+    message: str
+    retry_seconds: int = 0
+
+    def error(self) -> UpstreamUnavailable:
+        """Return the exception for a client."""
+        kind = {403: UpstreamRefused, 404: UpstreamNotFound, 429: UpstreamRateLimited}.get(self.status)
+        return (kind or UpstreamUnavailable)(self.message, self.retry_seconds)
+
+
+class JobReply(Schema, frozen=True):
+    """The state of a job. Once it `is_done` without a failure, its content is in the replicated state.
+
+    `fresh_seconds` is the time for which the job need not be repeated.
+    """
+
+    member: str
+    region: str
+    job: str = ""
+    is_done: bool = False
+    failure: JobFailure | None = None
+    fresh_seconds: float = 0
+    early: EarlyContent | None = None
+    tags: tuple[str, ...] = ()
+
+
+@peer_call("upstream-jobs", processing_seconds=lambda _: POLL_SECONDS)
+async def upstream_job(jobs: IpcClient, request: JobRequest) -> JobReply:
+    """Pass a request to the gateway that runs this member's jobs.
+
+    Raises:
+        UpstreamUnavailable: that gateway does not respond.
+    """
+    try:
+        return msgspec.msgpack.decode(await jobs.call(msgspec.msgpack.encode(request), 2 * POLL_SECONDS), type=JobReply)
+    except OSError as error:
+        raise UpstreamUnavailable("the process that fetches from upstreams is restarting. Retry shortly.") from error

@@ -1,0 +1,310 @@
+"""Copying content from one upstream into the registry.
+
+Content enters as in a push: blobs through uploads, and a manifest after its blobs. Quotas, residency, durability, tag
+rules, events and scans therefore apply without knowing about upstreams. Only an index may lack its platforms.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import AsyncExitStack, aclosing, suppress
+from functools import partial
+from typing import Any
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from consensus.errors import DECODE_ERRORS, InvalidManifest
+from consensus.model.manifest import parse_manifest
+from consensus.model.names import Digest, Reference, RepositoryName, Tag
+from consensus.model.rules import attachment_subject
+from consensus.state.view import ReadTxn
+from node.distribution.client import RegistryClient, RemoteManifest
+from node.distribution.session import RegistrySession, RemoteError
+from node.errors import RegistryError, TagConflict
+from node.features.admission.kind import admission_policies
+from node.features.admission.verdict import needs_scan
+from node.features.upstreams.kind import ACTOR, UPSTREAM, UpstreamRoute
+from node.features.upstreams.messages import EarlyContent
+from node.management.services import Services
+from node.outbound import Outbound
+from node.registry.conditions import ANYTHING, Condition
+from node.registry.manifest_push import ManifestPush
+from node.telemetry.metrics import metrics
+
+MAX_DOWNLOADS = 16  # Blobs per upstream.
+MAX_PARALLEL = 8  # The blobs, platforms or attachments of one manifest.
+MAX_ATTACHMENTS, MAX_MANIFESTS = 100, 1000  # Per subject, and per job.
+MAX_EARLY_BYTES = 128 * 1024  # A larger manifest does not fit in a reply, and is served only once it is stored.
+MAX_TAGS = 100_000
+MAX_MOUNT_SOURCES = 100
+COSIGN_SUFFIXES = (".sig", ".att", ".sbom")
+
+Publish = Callable[[EarlyContent], None]
+FetchBlob = Callable[[RepositoryName, Digest], Awaitable[None]]
+
+log = logging.getLogger(__name__)
+
+
+class _Download:
+    """The lock on the download of one digest, and the upload that its holder is writing."""
+
+    def __init__(self) -> None:
+        self.lock = asyncio.Lock()
+        self.early: EarlyContent | None = None
+        self.listeners: list[Publish] = []
+        self.has_failed = False
+
+
+class UpstreamTransfers:
+    """The transfers from one version of an upstream. `fetch_blob` runs `blob` as a job that callers share.
+
+    All methods raise RemoteError, and the errors of pushes.
+    """
+
+    def __init__(self, services: Services, route: UpstreamRoute, fetch_blob: FetchBlob) -> None:
+        self.services, self.route, self.fetch_blob = services, route, fetch_blob
+        self.unstored: dict[tuple[RepositoryName, Digest], RemoteManifest] = {}
+        self._stack = AsyncExitStack()
+        self._client: RegistryClient | None = None
+        self._slots = asyncio.Semaphore(MAX_DOWNLOADS)
+        self._downloads = WeakValueDictionary[Digest, _Download]()
+
+    async def client(self) -> RegistryClient:
+        """Return the client, which is created on first use."""
+        if self._client is None:
+            spec = await self.services.keyring.decrypt_spec(UPSTREAM, self.route.name, self.route.stored)
+            if self._client is None:
+                http = Outbound(self.services.config).streaming_client(spec.ca_certificate)
+                self._stack.push_async_callback(http.close)
+                self._client = RegistryClient(RegistrySession(http, spec))
+        return self._client
+
+    async def close(self) -> None:
+        """Close the connections."""
+        await self._stack.aclose()
+
+    async def manifest(self, repository: RepositoryName, reference: Reference, publish: Publish) -> Digest | None:
+        """Store or revalidate a manifest. Return its digest if the stored copy was already current.
+
+        `publish` receives the manifest before its blobs are stored.
+        """
+        return await _ImageFetch(self, await self.client(), repository).store(reference, publish=publish)
+
+    async def complete(self, repository: RepositoryName, digest: Digest) -> None:
+        """Store the new attachments of a manifest, and any platforms that an admission policy needs."""
+        await _ImageFetch(self, await self.client(), repository).complete(digest)
+
+    async def tags(self, repository: RepositoryName) -> list[str]:
+        """Return the upstream's tags in ASCII order."""
+        tags = await (await self.client()).tags(self.remote_name(repository), MAX_TAGS)
+        return sorted({tag.value for tag in tags})
+
+    async def blob(self, repository: RepositoryName, digest: Digest, publish: Publish) -> None:
+        """Add a blob to the repository. It is downloaded only if no other repository of this upstream has it.
+
+        A digest alone must not give access to a blob, so the upstream has to confirm that this repository has it.
+        """
+        client, remote, read = await self.client(), self.remote_name(repository), self.services.read
+        download = self._downloads.setdefault(digest, _Download())
+        is_shared = download.lock.locked() or self.services.state.read(partial(self._sources, digest))
+        needs_check = is_shared and not await read(lambda txn: txn.blob(repository, digest))
+        if needs_check and not await client.has_blob(remote, digest):
+            raise RemoteError("does not have this blob", 404)
+        download.listeners.append(publish)
+        if download.early:
+            publish(download.early)
+        async with download.lock:
+            if download.has_failed:  # Clients may have read some of its bytes, so they must not continue with another.
+                raise RemoteError("did not deliver the blob, which was being fetched for another repository")
+            for source in await read(partial(self._sources, digest)) if is_shared else ():
+                if await self.services.registry.mount_blob(repository, digest, source):
+                    return
+            async with self._slots:
+                try:
+                    await self._download(client, repository, digest, download)
+                except BaseException:
+                    download.has_failed = True
+                    del self._downloads[digest]
+                    raise
+                finally:
+                    download.early = None
+
+    def remote_name(self, repository: RepositoryName) -> RepositoryName:
+        """Return the upstream's name for a repository."""
+        if (name := self.route.remote_name(repository)) is None:
+            raise RemoteError("no longer provides this repository", 404)
+        return name
+
+    def _sources(self, digest: Digest, txn: ReadTxn) -> list[RepositoryName]:
+        names = map(RepositoryName, txn.repositories_with(digest, MAX_MOUNT_SOURCES))
+        return [name for name in names if self.route.remote_name(name)]
+
+    async def _download(
+        self, client: RegistryClient, repository: RepositoryName, digest: Digest, download: _Download
+    ) -> None:
+        declared_bytes, chunks = await client.blob(self.remote_name(repository), digest)
+        sizes = (each.parsed.sizes.get(digest) for (name, _), each in self.unstored.items() if name == repository)
+        size_bytes = declared_bytes or next(filter(None, sizes), 0)
+
+        async def counted() -> AsyncIterator[bytes]:
+            received_bytes = 0
+            async for chunk in chunks:
+                metrics().upstreams.received_bytes.labels(self.route.name).inc(len(chunk))
+                if (received_bytes := received_bytes + len(chunk)) > size_bytes > 0:
+                    raise RemoteError(f"sent more than the {size_bytes} bytes of the blob")
+                yield chunk
+
+        def on_start(signed_id: str) -> None:
+            download.early = EarlyContent(
+                size_bytes=size_bytes, repository=repository.value, signed_upload_id=signed_id
+            )
+            for publish in download.listeners:
+                publish(download.early)
+
+        async with aclosing(chunks):
+            uploads, client_key = self.services.registry.uploads, f"{ACTOR}/{self.route.name}"
+            await uploads.push(
+                repository, counted(), digest, client_key, size_bytes, on_start=on_start if size_bytes else None
+            )
+
+
+class _ImageFetch:
+    """The work of one job on the manifests of one repository."""
+
+    def __init__(self, transfers: UpstreamTransfers, client: RegistryClient, repository: RepositoryName) -> None:
+        self._transfers, self._client, self._repository = transfers, client, repository
+        self._remote, self._read = transfers.remote_name(repository), transfers.services.read
+        self._visited: set[Reference] = set()
+
+    async def store(
+        self, reference: Reference, *, publish: Publish = lambda _: None, is_attachment: bool = False
+    ) -> Digest | None:
+        """Store a manifest with everything that it needs, or return its digest if it is stored and current."""
+        repository, tag = self._repository, reference if isinstance(reference, Tag) else None
+        self._visited.add(reference)
+        if len(self._visited) > MAX_MANIFESTS:
+            raise RemoteError(f"has more than {MAX_MANIFESTS} platforms and attachments for one image")
+        old, is_followed = await self._read(partial(self._look_up, reference))
+        if old and not is_followed:
+            return old.digest
+        if tag and (old or is_attachment):
+            current = await self._client.resolve(self._remote, tag)
+            if current is None or (old and current == old.digest):  # A tag that the upstream has deleted is kept.
+                return old.digest if old else None
+            reference = current
+        manifest = await self._get(reference)
+        if len(manifest.content) <= MAX_EARLY_BYTES:
+            fields = {"digest": str(manifest.digest), "media_type": manifest.media_type}
+            publish(EarlyContent(size_bytes=len(manifest.content), manifest=manifest.content, **fields))
+        self._transfers.unstored[repository, manifest.digest] = manifest
+        try:
+            is_attachment = is_attachment or bool(tag and attachment_subject(tag.value))
+            await self._store_references(manifest, old, is_attachment=is_attachment)
+            await self._push(manifest, tag, old)
+        finally:
+            self._transfers.unstored.pop((repository, manifest.digest), None)
+        return None
+
+    async def complete(self, digest: Digest) -> None:
+        """See `UpstreamTransfers.complete`."""
+        manifest, _ = await self._read(partial(self._look_up, digest))
+        needs_all = await self._read(self._needs_all_platforms)
+        if manifest and needs_all:
+            await _run_all(partial(self.store, each) for each in manifest.parsed.facts.manifests)
+        await self._store_attachments(digest)
+
+    async def _get(self, reference: Reference) -> RemoteManifest:
+        known = None
+        if isinstance(reference, Digest):
+            known = self._transfers.unstored.get((self._repository, reference))
+            known = known or (await self._read(partial(self._look_up, reference)))[0]
+        if (manifest := known or await self._client.manifest(self._remote, reference)) is None:
+            raise RemoteError("does not have this manifest", 404)
+        return manifest
+
+    async def _store_references(
+        self, manifest: RemoteManifest, old: RemoteManifest | None, *, is_attachment: bool
+    ) -> None:
+        facts, repository = manifest.parsed.facts, self._repository
+        blobs = await self._transfers.services.local.read(lambda txn: txn.missing(repository, facts.blobs, ()))
+        children: Iterable[Digest] = facts.manifests
+        if children and not is_attachment and not await self._read(self._needs_all_platforms):
+            # A tag must not move to an index whose platforms would fail to pull if the upstream then went down.
+            before, after = _platforms(old.content) if old else {}, _platforms(manifest.content)
+            absent = await self._transfers.services.local.read(lambda txn: txn.missing(repository, (), [*before]))
+            used = {before[each] for each in before.keys() - absent}
+            children = [each for each in children if after.get(each) in used]
+        await _run_all(
+            [
+                partial(self._try_attachments, manifest.digest),
+                *(partial(self._transfers.fetch_blob, repository, each) for each in blobs),
+                *(partial(self.store, each, is_attachment=is_attachment) for each in children),
+            ]
+        )
+
+    async def _try_attachments(self, subject: Digest) -> None:
+        """Store the attachments before their subject, so that its first admission check finds its signatures."""
+        try:
+            await self._store_attachments(subject)
+        except (RemoteError, RegistryError, InvalidManifest) as error:  # They are tried again at each revalidation.
+            fields = {"upstream": self._transfers.route.name, "reason": f"the attachments of {subject}: {error}"}
+            log.warning("upstream_fetch_failed", extra=fields)
+
+    async def _store_attachments(self, subject: Digest) -> None:
+        referrers, name = await self._client.referrers(self._remote, subject), f"{subject.algorithm}-{subject.hex}"
+        suffixes = (*COSIGN_SUFFIXES, "") if referrers is None else COSIGN_SUFFIXES  # "" lists the referrers.
+        tags = [Tag(name + suffix) for suffix in suffixes if subject.algorithm == "sha256"]
+        new = [each for each in (*tags, *(referrers or ())[:MAX_ATTACHMENTS]) if each not in self._visited]
+        await _run_all(partial(self.store, each, is_attachment=True) for each in new)
+
+    async def _push(self, manifest: RemoteManifest, tag: Tag | None, old: RemoteManifest | None) -> None:
+        condition = Condition(match=frozenset([old.digest])) if old else Condition(none_match=ANYTHING)
+        push = ManifestPush(
+            manifest.content, manifest.media_type, manifest.digest, (tag,) if tag else (), condition, ACTOR, sparse=True
+        )
+        with suppress(TagConflict):  # A client has set the tag in the meantime.
+            await self._transfers.services.registry.push_manifest(self._repository, push)
+
+    def _look_up(self, reference: Reference, txn: ReadTxn) -> tuple[RemoteManifest | None, bool]:
+        """Return the stored manifest, and whether the upstream may replace it."""
+        view = txn.resolve(self._repository, reference)
+        if view is None or (found := txn.manifest(self._repository, view.digest)) is None:
+            return None, True
+        view, content = found
+        is_followed = isinstance(reference, Tag) and self._transfers.route.follows(txn, self._repository, reference)
+        return RemoteManifest(view.digest, content, parse_manifest(content, view.media_type)), is_followed
+
+    def _needs_all_platforms(self, txn: ReadTxn) -> bool:
+        policies = admission_policies(txn).of(self._repository.value).values()
+        return any(needs_scan(each) or each.require_provenance for each in policies)
+
+
+def _platforms(content: bytes) -> dict[Digest, tuple[Any, ...]]:
+    """Return the platform of each entry of an index. The result is empty for any other manifest."""
+    with suppress(*DECODE_ERRORS, LookupError, TypeError, AttributeError):
+        return {
+            Digest.parse(entry["digest"]): tuple(
+                str((entry.get("platform") or {}).get(name)) for name in ("os", "architecture", "variant")
+            )
+            for entry in msgspec.json.decode(content)["manifests"]
+        }
+    return {}
+
+
+async def _run_all(steps: Iterable[Callable[[], Awaitable[object]]]) -> None:
+    """Run a few steps at a time. After a failure, start no more of them, and raise it."""
+    remaining = iter(steps)
+
+    async def work() -> None:
+        for step in remaining:
+            await step()
+
+    try:
+        async with asyncio.TaskGroup() as group:
+            for _ in range(MAX_PARALLEL):
+                group.create_task(work())
+    except ExceptionGroup as failures:
+        raise failures.exceptions[0] from None

@@ -1,0 +1,70 @@
+"""The interface through which pulls use the pull-through cache (`node.features.upstreams`)."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
+
+from consensus.model.names import Digest, Reference, RepositoryName
+from consensus.state.view import ManifestView, ReadTxn
+from node.errors import UpstreamUnavailable
+from replication.stores import BlobReader
+
+
+class UnstoredBlob(NamedTuple):
+    """A blob that is being downloaded from an upstream. `open` returns a reader for the bytes [start, stop)."""
+
+    size_bytes: int
+    open: Callable[[int, int], Awaitable[BlobReader]]
+
+
+class UpstreamAccess:
+    """A gateway's access to the upstreams. This base class has none.
+
+    The methods that fetch do nothing for a repository that caches no upstream. They raise UpstreamUnavailable only if
+    the stored content cannot answer the request.
+    """
+
+    def is_cached(self, repository: RepositoryName) -> bool:
+        """Return whether a repository caches an upstream."""
+        return False
+
+    def for_host(self, repository: RepositoryName, host: str) -> RepositoryName:
+        """Return the repository that caches `host/repository`, or else `repository`."""
+        return repository
+
+    def by_default(self, txn: ReadTxn, repository: RepositoryName) -> RepositoryName:
+        """Return the default upstream's repository for a name that has never existed here, or else `repository`."""
+        return repository
+
+    def fresh_until(self, txn: ReadTxn, repository: RepositoryName, reference: Reference) -> int | None:
+        """Return the Unix time in milliseconds from which a pull of a stored manifest must call `manifest`, or None."""
+        return None
+
+    async def manifest(self, repository: RepositoryName, reference: Reference) -> tuple[ManifestView, bytes] | None:
+        """Fetch a missing manifest, or revalidate a tag. Return None if the state then has the answer.
+
+        A manifest whose blobs are still being downloaded is returned, unless an admission policy has to check it.
+
+        Raises:
+            ManifestUnknown: the upstream does not have it either.
+        """
+        return None
+
+    async def attachments(self, repository: RepositoryName, digest: Digest) -> None:
+        """Fetch any new signatures and other referrers of a manifest, at most once per TTL. This never fails."""
+
+    async def blob(self, repository: RepositoryName, digest: Digest) -> UnstoredBlob | None:
+        """Fetch a blob that the repository lacks. Return None if the state then has the answer."""
+        return None
+
+    async def tags(self, repository: RepositoryName, after: str | None, limit: int, *, is_optional: bool) -> list[str]:
+        """Return up to `limit` of the upstream's tags that follow `after`. If `is_optional`, a failure returns none."""
+        return []
+
+    async def ping(self, upstream: str) -> str:
+        """Log in to an upstream, and return the name of the member that fetches from it."""
+        raise UpstreamUnavailable("this node does not fetch from upstreams")
+
+
+NO_UPSTREAMS = UpstreamAccess()

@@ -1,0 +1,102 @@
+"""Admission, scanning, access rules and retention apply to cached images from their first pull on."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import httpx
+import pytest
+
+from chaos.harness.access import RBAC, create_robot
+from chaos.harness.images import IMAGE_INDEX, build_index
+from chaos.harness.node import NodeProcess
+from tests.support.cli import succeeds
+from tests.support.distribution.origin import ALLOW_LOOPBACK, Origin, get_manifest, is_stored, new_image, pull
+from tests.support.nodes import running_node
+from tests.support.security.advisories import osv_record
+from tests.support.security.images import Pushable, index_of, python_image, referrer, tag_attachment
+from tests.support.security.remote import apply_resource, enforce, final_refusal, import_advisories, refusal
+from tests.support.security.signing import SigningKey
+from tests.support.waiting import eventually
+
+KEY = SigningKey()
+
+
+def sign(origin: Origin, image: Pushable, form: str) -> None:
+    """Sign as cosign does in a registry without the referrers API."""
+    if form == "tag":
+        origin.publish("", tag_attachment(image, KEY.tag_signature(image.digest)))
+    else:
+        signature = referrer(image, KEY.bundle_signature(image.digest))
+        listing = Pushable(build_index([signature.descriptor]), IMAGE_INDEX, children=(signature,))
+        origin.publish(image.digest.replace(":", "-"), listing)
+
+
+@pytest.mark.parametrize("form", ["tag", pytest.param("bundle", marks=pytest.mark.slow)])
+def test_signatures_come_along_and_decide_the_first_pull(
+    node: NodeProcess, client: httpx.Client, origin: Origin, form: str
+) -> None:
+    origin.apply(node, tag_ttl_seconds=0)
+    enforce(node, origin.name, require_signature={"public_keys": [KEY.public_pem]})
+    signed, unsigned = origin.publish("signed", index_of(new_image())), origin.publish("unsigned")
+    sign(origin, signed, form)
+    assert "it is not signed" in refusal(client, origin.cached, "unsigned")
+    assert final_refusal(client, origin.cached, "signed") == ""
+    assert final_refusal(client, origin.cached, signed.children[0].digest) == ""
+    sign(origin, unsigned, form)
+    eventually(lambda: refusal(client, origin.cached, unsigned.digest) == "")
+
+
+def test_signature_is_cached_without_a_policy(node: NodeProcess, client: httpx.Client, origin: Origin) -> None:
+    origin.apply(node)
+    sign(origin, image := origin.publish("v1"), "bundle")
+    eventually(lambda: pull(client, origin.cached, "v1") and is_stored(client, origin.cached, "v1"))
+    origin.proxy.fault = "down"
+    (signature,) = client.get(f"/v2/{origin.cached}/referrers/{image.digest}").json()["manifests"]
+    pull(client, origin.cached, signature["digest"])
+
+
+@pytest.mark.slow
+def test_vulnerable_platform_blocks_the_first_pull(node: NodeProcess, client: httpx.Client, origin: Origin) -> None:
+    origin.apply(node)
+    import_advisories(node, osv_record("CVE-2024-1", "PyPI", "flask", severity="critical"))
+    enforce(node, origin.name, vulnerabilities={"not_covered": "allow"})
+    origin.publish("bad", index_of(python_image(safe="1"), python_image(flask="1.0")))
+    origin.publish("good", index_of(python_image(safe="1"), python_image(safe="2")))
+    assert refusal(client, origin.cached, "bad")
+    assert "CVE-2024-1 in flask 1.0" in final_refusal(client, origin.cached, "bad")
+    assert final_refusal(client, origin.cached, "good") == ""
+
+
+@pytest.mark.slow
+def test_retention_removes_a_cached_image_and_a_pull_restores_it(
+    node: NodeProcess, client: httpx.Client, origin: Origin, tmp_path: Path
+) -> None:
+    origin.apply(node)
+    images = {tag: origin.publish(tag) for tag in ("old", "new")}
+    for tag in images:
+        eventually(lambda tag=tag: pull(client, origin.cached, tag) and is_stored(client, origin.cached, tag))  # type: ignore[misc]
+    apply_resource(node, "RetentionPolicy", origin.name, repositories=[f"{origin.name}/**"], keep_last=1)
+    succeeds(tmp_path, "retention", "run", "--yes", MERIDIAN_SERVER=f"http://{node.address}")
+    eventually(lambda: not is_stored(client, origin.cached, "old"))
+    assert pull(client, origin.cached, "old") == images["old"].digest
+
+
+def test_access_is_checked_on_the_cached_name_before_anything_is_fetched(origin: Origin, tmp_path: Path) -> None:
+    with running_node(tmp_path, gateways=1, settings={**RBAC, **ALLOW_LOOPBACK}) as node, node.client() as client:
+        origin.apply(node, default=True)
+        image = origin.publish("v1")
+        wrong, right = (
+            create_robot(node, name, "reader", [glob]) for name, glob in {"a": origin.name, "b": origin.cached}.items()
+        )
+        for auth in (None, wrong):
+            client.auth = auth and httpx.BasicAuth(*auth)
+            for path in (f"{origin.cached}/manifests/v1", f"{origin.name}/manifests/v1?ns={origin.proxy.address}"):
+                assert client.get(f"/v2/{path}").status_code in (401, 403)
+            assert get_manifest(client, origin.name, "v1").status_code in (401, 403)
+        assert not origin.proxy.requests
+        client.auth = None
+        issued = client.get("/token", params={"scope": f"repository:{origin.name}:pull"}, auth=right)  # As Docker does.
+        client.headers["authorization"] = f"Bearer {json.loads(issued.content)['token']}"
+        assert pull(client, origin.name, "v1") == image.digest

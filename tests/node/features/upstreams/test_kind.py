@@ -1,0 +1,32 @@
+"""The validation of Upstream resources."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.management import document, managed_node
+
+HUB = {"url": "https://docker.io", "prefix": "hub"}
+
+
+@pytest.mark.parametrize(
+    ("specs", "reason"),
+    [
+        ([HUB, HUB], "would never be used"),
+        ([HUB | {"default": True}, HUB | {"prefix": "other", "default": True}], "only one Upstream"),
+        ([HUB | {"prefix": "meridian"}], "reserved"),
+        ([HUB | {"prefix": "hub/"}], "prefix"),
+        ([{"url": "https://docker.io"}], "prefix"),
+        ([HUB | {"url": "https://docker.io/v2/library"}], "url"),
+        ([HUB | {"url": "https://user:secret@docker.io"}], "no user name"),
+        ([HUB | {"password": "secret"}], "username must be set"),
+    ],
+)
+async def test_invalid_upstream_is_refused(tmp_path: Path, specs: list[dict[str, Any]], reason: str) -> None:
+    documents = [document("Upstream", f"u{number}", spec) for number, spec in enumerate(specs)]
+    async with managed_node(tmp_path) as node:
+        response = await node.try_apply(*documents)
+    assert (response.status_code // 100, reason in response.text) == (4, True), response.text

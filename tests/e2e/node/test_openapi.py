@@ -251,6 +251,12 @@ def check_webhook_operations(call: ValidatingClient) -> None:
     call("GET /webhooks/{name}/deliveries", 404, name="hook")
 
 
+def check_upstream_operations(call: ValidatingClient) -> None:
+    call(f"PUT {RESOURCE}", 200, {"spec": {"url": "http://127.0.0.1:9", "prefix": "up"}}, kind="Upstream", name="up")
+    assert call("GET /upstreams", 200)["items"][0]["state"] == "failing"
+    call(f"DELETE {RESOURCE}", 200, kind="Upstream", name="up")
+
+
 def check_catalog_operations(call: ValidatingClient, manifest: bytes) -> None:
     """Find and describe the image, and then delete its tag."""
     image, repository = "/images/{repository}/manifests/{reference}", "/repositories/{repository}"
@@ -371,6 +377,7 @@ def test_every_operation_of_a_cluster_responds_as_documented(pair: ProcessCluste
         check_policy_operations(call)
         check_audit_operations(call)
         check_webhook_operations(call)
+        check_upstream_operations(call)
         check_rule_operations(call)
         check_retention_operations(call, layer)
         check_scan_operations(call, manifest)

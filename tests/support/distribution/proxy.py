@@ -20,8 +20,8 @@ _NOT_FORWARDED = ("connection", "transfer-encoding", "content-length", "server",
 class FaultyProxy:
     """The controls of a proxy. `fault` applies to the requests whose path contains `only`.
 
-    "corrupt" changes the last byte of a body. "pause" sends half of a body and waits for `resume`, after which the fault may be another. "break" closes the
-    connection halfway through a body, unless a range was requested.
+    "corrupt" changes the last byte of a body. "pause" sends half of a body and waits for `resume`, after which the
+    fault may be another. "break" closes the connection halfway through a body, unless a range was requested.
     """
 
     address: str = ""

@@ -91,7 +91,7 @@ class RegistrySession:
         with self._translated_errors():
             url, rejected = self.url.join(URL(target, encoded=True)), None
             for _ in range(MAX_REDIRECTS + 2):
-                is_own = url.origin() == self.url.origin()
+                is_own = (url.scheme, url.host, url.port) == (self.url.scheme, self.url.host, self.url.port)
                 authorization = await self._authorize(scope, rejected) if is_own else ""
                 sent = {**headers, "Authorization": authorization} if authorization else headers
                 async with await self._send(method, url, sent, body) as response:

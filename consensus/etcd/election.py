@@ -9,6 +9,8 @@ A member may therefore take over at any time, and the rest decides only when tha
 
 - The key `leader` has an etcd lease, and disappears when the leader dies or is cut off from etcd.
 - A leader that reaches etcd may be cut off from the members. A voter that reaches more members replaces it.
+- etcd extends all leases by several seconds when its own leader changes. A voter that has had to reconnect to etcd
+  therefore does not wait for the key if it reaches a majority of the members, but not the leader.
 - An operator, or a leader that stops, asks a member to take over.
 """
 
@@ -36,6 +38,7 @@ CONFIRM_SECONDS = 0.25
 TTL_SECONDS = 2  # Of the etcd lease. etcd raises it to 1.5 times its own election timeout if that is longer.
 RENEW_SECONDS = 0.5
 CHALLENGE_SECONDS = 2.0  # How long a voter must reach more members than the leader before it takes over.
+UNREACHABLE_LEADER_SECONDS = 1.0  # How long a voter that has reconnected to etcd waits for its link to the leader.
 MINORITY_DELAY_SECONDS = 1.5  # The head start of the voters that reach most members.
 LEARNER_DELAY_SECONDS = 10.0  # A learner leads only if no voter does.
 
@@ -63,6 +66,7 @@ class EtcdElection:
         self._lease = 0
         self._confirmed_at: float | None = None
         self._requested_term = 0  # The term whose leader this member has been asked to replace.
+        self._interrupted_term = -1  # The last term in which this member has lost its connection to etcd.
         self._followed: tuple[int, str | None] = (0, None)
         self._wake = asyncio.Event()
 
@@ -97,6 +101,8 @@ class EtcdElection:
 
     def on_change(self) -> None:
         """React to a change of the view or the connection."""
+        if self._follower.problem and self._view.revisions:
+            self._interrupted_term = self._view.term.number
         previous, self._followed = self._followed, (self._view.term.number, self.leader)
         if previous != self._followed:
             now_ms, old, new = clock.wall_ms(), previous[1], self._followed[1]
@@ -143,11 +149,15 @@ class EtcdElection:
             return None
         if self._requested_term == view.term.number:
             return 0.0
+        has_majority = 2 * self._links.reach > len(view.membership.members)
         if self.leader is not None:
+            is_suspect = self._interrupted_term == view.term.number and self.leader not in self._links.connected
+            if member.voter and has_majority and is_suspect:
+                return UNREACHABLE_LEADER_SECONDS
             return CHALLENGE_SECONDS if member.voter and self._links.reach > (view.leader_reach or 0) else None
         if not member.voter:
             return LEARNER_DELAY_SECONDS
-        return 0.0 if 2 * self._links.reach > len(view.membership.members) else MINORITY_DELAY_SECONDS
+        return 0.0 if has_majority else MINORITY_DELAY_SECONDS
 
     async def _campaign(self) -> None:
         keys, view, self._requested_term = self._keys, self._view, 0

@@ -33,6 +33,8 @@ TERM_GAP = 1000
 
 _RETRY_SECONDS = 0.2
 _HEAD_START_SECONDS = 0.4
+# etcd drops the requests that arrive while its leader changes, so further attempts start while the first one waits.
+_ATTEMPT_OFFSETS_SECONDS = (0.0, 1.0, 2.0)
 _MAX_READS = 100  # etcd's default limit is 128 operations in a transaction.
 _LIST_KEYS = 5000
 _STATE_KEYS = ("floor", "head", "leader", "members", "stopped", "term")
@@ -203,7 +205,7 @@ class LogFollower:
         async def keep_trying(endpoint: str, delay_seconds: float) -> None:
             while True:
                 await asyncio.sleep(delay_seconds)
-                connection, delay_seconds = EtcdConnection(self._access, endpoint), _RETRY_SECONDS
+                connection, delay_seconds = EtcdConnection(self._access, endpoint), 2 * _RETRY_SECONDS
                 async with AsyncExitStack() as stack:
                     stack.push_async_callback(connection.close)
                     with self._reporting_failure(connection):
@@ -214,7 +216,11 @@ class LogFollower:
                             stack.pop_all()
                         return
 
-        tasks = [asyncio.create_task(keep_trying(each, n * _HEAD_START_SECONDS)) for n, each in enumerate(endpoints)]
+        tasks = [
+            asyncio.create_task(keep_trying(each, position * _HEAD_START_SECONDS + offset))
+            for position, each in enumerate(endpoints)
+            for offset in _ATTEMPT_OFFSETS_SECONDS
+        ]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:

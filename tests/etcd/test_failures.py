@@ -15,7 +15,7 @@ import pytest
 
 from chaos.harness.etcd import EtcdCluster
 from consensus.errors import LogFull, LogUnavailable
-from consensus.etcd import follower
+from consensus.etcd import election, follower
 from consensus.etcd.client import EtcdAccess
 from consensus.etcd.engine import EtcdLog
 from consensus.log.port import Entry
@@ -94,6 +94,22 @@ async def test_member_that_reconnects_leaves_the_leader_in_place(
     assert other.status.leader == "a"
     await other.append(b"entry")
     assert other.status.term == term
+
+
+async def test_member_that_reconnects_replaces_an_unreachable_leader_before_its_key_expires(
+    shared_etcd: EtcdCluster, create: CreateMembers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(election, "TTL_SECONDS", 600)  # As if etcd had extended the lease.
+    members, is_cut = await create(shared_etcd, "abc"), False
+    await members.open("a")
+    other = await members.open("b", EtcdAccess(link_delay=lambda _: CUT if is_cut else 0.0))
+    await members.open("c")
+    is_cut = True
+    members["a"].election.can_lead = False
+    members.network.transport("a").close()
+    await until(lambda: not other.status.quorum)
+    is_cut = False
+    await until(lambda: other.status.is_leader)
 
 
 async def test_endpoints_that_hang_do_not_delay_the_others(shared_etcd: EtcdCluster, create: CreateMembers) -> None:

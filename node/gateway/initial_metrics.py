@@ -60,6 +60,9 @@ def initial_series() -> dict[Any, Iterable[tuple[str, ...]]]:
         all_metrics.security.unusual_activity: product(SIGNALS),
         # These labels name resources. Their series are created when the node first sees the resource.
         all_metrics.policy.images: (),
+        all_metrics.upstreams.fetches: (),
+        all_metrics.upstreams.received_bytes: (),
+        all_metrics.upstreams.stale_responses: (),
         all_metrics.backup_failures: (),
         all_metrics.lifecycle.webhook_attempts: (),
     }

@@ -37,6 +37,12 @@ def multi_platform(**images: Pushable) -> Pushable:
     return Pushable(build_index(entries), IMAGE_INDEX, children=tuple(images.values()))
 
 
+def first_error(client: httpx.Client, path: str) -> httpx.Response:
+    """Repeat a request until it fails. On a slow machine, a manifest is served before its download has failed."""
+    response: httpx.Response = eventually(lambda: (found := client.get(path)).is_error and found)
+    return response
+
+
 def test_first_pull_stores_the_image_and_later_pulls_stay_local(
     node: NodeProcess, client: httpx.Client, origin: Origin
 ) -> None:
@@ -117,10 +123,7 @@ def test_wrong_layer_is_neither_served_nor_stored(node: NodeProcess, client: htt
     image, before = origin.publish("v1"), blobs_at(node)
     origin.proxy.fault, origin.proxy.only = "corrupt", "/blobs/"
     for path in ("manifests/v1", f"blobs/{digest_of(image.blobs[1])}"):
-        message = eventually(
-            lambda path=path: (r := client.get(f"/v2/{origin.cached}/{path}")).is_error and message_of(r)
-        )  # type: ignore[misc]
-        assert "sent wrong bytes" in message
+        assert "sent wrong bytes" in message_of(first_error(client, f"/v2/{origin.cached}/{path}"))
     assert (blobs_at(node), is_stored(client, origin.cached, "v1")) == (before, False)
     origin.proxy.fault = ""
     assert pull(client, origin.cached, "v1") == image.digest
@@ -241,7 +244,7 @@ def test_quota_refuses_the_first_pull(node: NodeProcess, client: httpx.Client, o
     origin.apply(node)
     origin.publish("v1", new_image(50_000))
     apply_resource(node, "Quota", origin.name, repositories=[f"{origin.name}/**"], max_bytes=10_000)
-    response = eventually(lambda: (found := get_manifest(client, origin.cached, "v1")).is_error and [found])[0]
+    response = first_error(client, f"/v2/{origin.cached}/manifests/v1")
     assert (response.status_code, "uota" in message_of(response)) == (403, True), response.text
 
 

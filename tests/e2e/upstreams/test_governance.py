@@ -12,7 +12,7 @@ from chaos.harness.access import RBAC, create_robot
 from chaos.harness.images import IMAGE_INDEX, build_index
 from chaos.harness.node import NodeProcess
 from tests.support.cli import succeeds
-from tests.support.distribution.origin import ALLOW_LOOPBACK, Origin, get_manifest, is_stored, new_image, pull
+from tests.support.distribution.origin import ALLOW_LOOPBACK, Origin, is_stored, new_image, pull
 from tests.support.nodes import running_node
 from tests.support.security.advisories import osv_record
 from tests.support.security.images import Pushable, index_of, python_image, referrer, tag_attachment
@@ -90,13 +90,10 @@ def test_access_is_checked_on_the_cached_name_before_anything_is_fetched(origin:
         wrong, right = (
             create_robot(node, name, "reader", [glob]) for name, glob in {"a": origin.name, "b": origin.cached}.items()
         )
-        for auth in (None, wrong):
-            client.auth = auth and httpx.BasicAuth(*auth)
-            for path in (f"{origin.cached}/manifests/v1", f"{origin.name}/manifests/v1?ns={origin.proxy.address}"):
-                assert client.get(f"/v2/{path}").status_code in (401, 403)
-            assert get_manifest(client, origin.name, "v1").status_code in (401, 403)
+        paths = [f"/v2/{name}/manifests/v1" for name in (origin.cached, origin.name)]
+        for path in (*paths, f"{paths[1]}?ns={origin.proxy.address}"):
+            assert {client.get(path).status_code, client.get(path, auth=wrong).status_code} <= {401, 403}
         assert not origin.proxy.requests
-        client.auth = None
         issued = client.get("/token", params={"scope": f"repository:{origin.name}:pull"}, auth=right)  # As Docker does.
         client.headers["authorization"] = f"Bearer {json.loads(issued.content)['token']}"
         assert pull(client, origin.name, "v1") == image.digest

@@ -41,6 +41,9 @@ def test_first_scrape_has_every_counter_at_zero_and_no_removed_series(tmp_path: 
     assert {each.name for each in counters if not each.samples} == {
         "meridian_backup_failures",
         "meridian_policy_images",
+        "meridian_upstream_fetches",
+        "meridian_upstream_received_bytes",
+        "meridian_upstream_stale_responses",
         "meridian_webhook_attempts",
     }
     assert 'meridian_http_requests_total{method="PUT",route="manifest",status="503"} 0.0' in body

@@ -54,7 +54,7 @@ class UpstreamAccess:
     async def attachments(self, repository: RepositoryName, digest: Digest) -> None:
         """Fetch any new signatures and other referrers of a manifest, at most once per TTL. This never fails."""
 
-    async def blob(self, repository: RepositoryName, digest: Digest) -> UnstoredBlob | None:
+    async def blob(self, repository: RepositoryName, digest: Digest, *, must_be_stored: bool) -> UnstoredBlob | None:
         """Fetch a blob that the repository lacks. Return None if the state then has the answer."""
         return None
 

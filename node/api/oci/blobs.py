@@ -12,7 +12,7 @@ from node.api.oci.blob_streams import BlobBody, OpenReader
 from node.api.oci.context import Context
 from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, require_match
 from node.api.oci.ranges import ByteRange, parse_ranges
-from node.api.oci.upstreams import upstreams_for
+from node.api.oci.upstreams import may_be_pushing, upstreams_for
 from node.errors import BlobUnknown, UpstreamUnavailable
 from node.http.request import Request
 from node.http.response import IMMUTABLE, Header, Response
@@ -58,10 +58,11 @@ async def _find_blob(
     except BlobUnknown as unknown:
         if not upstreams.is_cached(repository):
             raise
+        is_pushing = may_be_pushing(request)
         try:
-            return await upstreams.blob(repository, digest) or await find()
+            return await upstreams.blob(repository, digest, must_be_stored=is_pushing) or await find()
         except UpstreamUnavailable:
-            if request.method == "HEAD":  # This usually starts a push, which must work without the upstream.
+            if is_pushing:  # A push must work without the upstream.
                 raise unknown from None
             raise
 

@@ -43,7 +43,7 @@ async def get_manifest(context: Context, request: Request, repository: Repositor
     try:
         unstored = await upstreams.manifest(repository, reference)
     except UpstreamUnavailable:
-        if may_be_pushing(request, reference):
+        if may_be_pushing(request):
             raise ManifestUnknown(repository, reference) from None
         raise
     if unstored:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from urllib.parse import unquote
 
 from consensus.model.names import Digest, Reference, RepositoryName
 from node.access import Action
@@ -25,18 +26,21 @@ async def locate_repository(context: Context, request: Request, repository: Repo
     upstreams = upstreams_for(context, request)
     if host := request.parameter("ns"):  # containerd names the registry for which it expects a mirror.
         return upstreams.for_host(repository, host)
-    is_check = request.route == "blob" or skips_existing_images(request.headers) or precedes_push(request)
-    if upstreams is NO_UPSTREAMS or (request.method == "HEAD" and is_check):
+    if upstreams is NO_UPSTREAMS or _is_existence_check(request):
         return repository
     return await context.registry.default_repository(repository)
 
 
-def may_be_pushing(request: Request, reference: Reference) -> bool:
-    """Return whether a request for a manifest may be the check with which a push starts. A failure would end it."""
-    is_check = precedes_push(request, reference) or (
-        request.method == "HEAD" and skips_existing_images(request.headers)
+def may_be_pushing(request: Request) -> bool:
+    """Return whether a request may be a check with which a push starts. A failure would end that push."""
+    return _is_existence_check(request) and request.caller.allows(Action.PUSH, request.repository)
+
+
+def _is_existence_check(request: Request) -> bool:
+    is_by_digest = ":" in unquote(request.path.decode("latin-1"))
+    return request.method == "HEAD" and (
+        is_by_digest or skips_existing_images(request.headers) or precedes_push(request)
     )
-    return is_check and request.caller.allows(Action.PUSH, request.repository)
 
 
 def precedes_push(request: Request, reference: Reference | None = None) -> bool:
@@ -45,8 +49,7 @@ def precedes_push(request: Request, reference: Reference | None = None) -> bool:
     containerd and the tools that are built on it accept only the type that they push, and `*/*`. ORAS asks by digest.
     """
     is_containerd = request.headers.get(b"accept", b"").split(b", ")[1:] == [b"*/*"]
-    is_by_digest = isinstance(reference, Digest) if reference else b":" in request.path
-    is_oras = is_by_digest and request.headers.get(b"user-agent", b"").startswith(b"oras/")
+    is_oras = isinstance(reference, Digest) and request.headers.get(b"user-agent", b"").startswith(b"oras/")
     return request.method == "HEAD" and (is_containerd or is_oras)
 
 

@@ -28,6 +28,7 @@ from node.access import Action
 from node.config.schema import RegistryConfig
 from node.errors import Conflict, Gone, InvalidRequest, NotFound, Problem, RuleViolated, TooLarge
 from node.features.catalog.api import require_repository
+from node.features.upstreams.kind import route_of
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest
@@ -105,7 +106,8 @@ async def roll_back_tags(services: Services, request: RollbackRequest) -> Rollba
     plan = hashlib.sha256(msgspec.json.encode(changes)).hexdigest()
     if request.plan not in ("", plan):
         raise Conflict(_CHANGED)
-    command = MoveTags(tuple(move for move, _ in planned), REASON, config.sparse_indexes)
+    is_cached = any(map(services.registry.upstreams.is_cached, {move.repository for move, _ in planned}))
+    command = MoveTags(tuple(move for move, _ in planned), REASON, config.sparse_indexes or is_cached)
     try:
         encode_command(command)
     except InvalidCommand as error:
@@ -184,7 +186,7 @@ def _describe(txn: ReadTxn, move: TagMove, config: RegistryConfig, visited: set[
                 repository=repository,
                 digest=move.target,
                 visited=visited,
-                sparse=config.sparse_indexes,
+                sparse=config.sparse_indexes or route_of(txn, move.repository) is not None,
                 cluster_version=txn.cluster_version,
             )
         )

@@ -145,7 +145,8 @@ async def undo_retention_run(services: Services, request: UndoRequest) -> UndoRe
             total += len(steps)
             for start in range(0, len(steps), BATCH_STEPS):
                 started, batch = clock.monotonic(), tuple(steps[start : start + BATCH_STEPS])
-                sparse = services.config.registry.sparse_indexes
+                is_cached = services.registry.upstreams.is_cached(RepositoryName(name))
+                sparse = services.config.registry.sparse_indexes or is_cached
                 await propose(services.proposer, RestoreImages(RepositoryName(name), batch, reason, sparse))
                 await throttle(started)
     if not total:

@@ -40,11 +40,16 @@ from replication.stores import BlobReader, UploadNotFound
 
 REVALIDATE_SECONDS = 2.0  # How long a pull waits for the upstream if it can be served without it.
 RETRY_SECONDS = 5.0  # How long such pulls then do not ask again, and how long an unreachable member is avoided.
+MOVE_SECONDS = 15.0  # How long a pull of a tag that has moved waits for the new image to be stored.
 MANIFEST_SECONDS, BLOB_SECONDS = 25.0, 120.0  # How long a request waits for a job that has not failed.
 MAX_FRESH = 20_000
 MAX_SHARED_CALLS = 2000
 
 _Key = tuple[str, bytes, JobRequest]  # The upstream's name and stored spec, and a request.
+
+
+class _StillFetching(UpstreamUnavailable):
+    pass
 
 
 class UpstreamCache(UpstreamAccess):
@@ -69,7 +74,9 @@ class UpstreamCache(UpstreamAccess):
         """See `UpstreamAccess.for_host`."""
         for route in self._state.read(upstream_routes):
             is_named = host in route.spec.host_names or host in route.spec.hosts
-            if is_named and (name := repository if route.remote_name(repository) else route.local_name(repository)):
+            # With containerd's `override_path`, the name has the prefix already. `docker/dockerfile` does not.
+            has_prefix = "/" in str(route.remote_name(repository) or "")
+            if is_named and (name := repository if has_prefix else route.local_name(repository)):
                 return name
         return repository
 
@@ -104,7 +111,7 @@ class UpstreamCache(UpstreamAccess):
             except UpstreamNotFound:
                 raise ManifestUnknown(repository, reference) from None
         elif until_ms is not None:
-            reply = await self._refresh(route, key, accepts_early=not is_checked)
+            reply = await self._refresh(route, key, may_be_early=not is_checked)
         if reply is None or reply.is_done or (early := reply.early) is None:
             return None
         return ManifestView(Digest.parse(early.digest), early.media_type, early.size_bytes, 0), early.manifest
@@ -112,16 +119,17 @@ class UpstreamCache(UpstreamAccess):
     async def attachments(self, repository: RepositoryName, digest: Digest) -> None:
         """See `UpstreamAccess.attachments`."""
         if route := self._route(repository):
-            await self._refresh(route, _key(route, "attachments", repository, digest), accepts_early=False)
+            await self._refresh(route, _key(route, "attachments", repository, digest), may_be_early=False)
 
-    async def blob(self, repository: RepositoryName, digest: Digest) -> UnstoredBlob | None:
+    async def blob(self, repository: RepositoryName, digest: Digest, *, must_be_stored: bool) -> UnstoredBlob | None:
         """See `UpstreamAccess.blob`."""
         if (route := self._route(repository)) is None:
             return None
         await self._services.registry.residency.confirm(repository)
         key = _key(route, "blob", repository, digest)
         with suppress(UpstreamNotFound):
-            reply = await self._fetch(route, key, BLOB_SECONDS, accepts_early=True)
+            seconds = MANIFEST_SECONDS if must_be_stored else BLOB_SECONDS
+            reply = await self._fetch(route, key, seconds, accepts_early=not must_be_stored)
             if reply.early and not reply.is_done:
                 return UnstoredBlob(reply.early.size_bytes, partial(self._open_unstored, key[2], reply))
         return None
@@ -159,12 +167,19 @@ class UpstreamCache(UpstreamAccess):
     def _route(self, repository: RepositoryName) -> UpstreamRoute | None:
         return self._state.read(lambda txn: route_of(txn, repository))
 
-    async def _refresh(self, route: UpstreamRoute, key: _Key, *, accepts_early: bool) -> JobReply | None:
-        """Repeat a job if its result has expired. Return None if it is fresh, or if the job fails or takes too long."""
+    async def _refresh(self, route: UpstreamRoute, key: _Key, *, may_be_early: bool) -> JobReply | None:
+        """Repeat a job if its result has expired. Return None if it is fresh, or if the job fails or takes too long.
+
+        If a tag has moved, its new image is served early only after its download has had time to fail.
+        """
         if clock.wall_ms() < self._fresh_until_ms.get(key, 0) or is_stale_request():
             return None
         try:
-            return await self._fetch(route, key, REVALIDATE_SECONDS, accepts_early=accepts_early)
+            if (reply := await self._fetch(route, key, REVALIDATE_SECONDS, accepts_early=True)).is_done:
+                return reply
+            with suppress(*([_StillFetching] if may_be_early else [])):
+                reply = await self._fetch(route, key, MOVE_SECONDS, accepts_early=False)
+            return reply  # noqa: TRY300
         except UpstreamUnavailable:
             metrics().upstreams.stale_responses.labels(route.name).inc()
             self._remember(key, RETRY_SECONDS)
@@ -184,7 +199,7 @@ class UpstreamCache(UpstreamAccess):
             task.add_done_callback(partial(self._on_reply, key, shared))
         if not (await asyncio.wait([task], timeout=seconds))[0]:
             name = request.repository or "a response"
-            raise UpstreamUnavailable(f"{name} is still being fetched from upstream {route.name}. Retry shortly.")
+            raise _StillFetching(f"{name} is still being fetched from upstream {route.name}. Retry shortly.")
         if failure := task.result().failure:
             raise failure.error()
         return task.result()

@@ -43,7 +43,7 @@ MAX_RUNNING = 512  # Per upstream.
 MAX_FINISHED = 200_000  # Each tag of a list counts as one.
 MAX_LIST_SECONDS = 30.0
 
-_Key = tuple[str, bytes, str, str, str]  # The upstream's name and stored spec, the type, repository and reference.
+_Key = tuple[str, bytes, str, str, str]
 _ERRORS = (RemoteError, RegistryError, RequestError, ConsensusError, StoreError, sqlite3.Error, OSError)
 
 log = logging.getLogger(__name__)
@@ -51,6 +51,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(eq=False, slots=True)
 class _Job:
+    route: UpstreamRoute
     id: str = field(default_factory=entropy.new_uuid)
     started_at: float = field(default_factory=clock.monotonic)
     fresh_until: float = 0.0
@@ -68,6 +69,8 @@ class UpstreamJobs:
         self._running: dict[_Key, _Job] = {}
         self._finished: dict[_Key, _Job] = {}
         self._finished_size = 0
+        # The jobs that failed because of a blob. A client that already has the manifest may retry only that blob.
+        self._incomplete: dict[tuple[str, str], set[JobRequest]] = {}
         self._transfers: dict[tuple[str, bytes], UpstreamTransfers] = {}
 
     async def handle(self, message: bytes) -> bytes:
@@ -108,12 +111,12 @@ class UpstreamJobs:
 
     def _find(self, route: UpstreamRoute, request: JobRequest) -> _Job | None:
         """Return the job that answers a request, and start one if necessary. Return None if too many are running."""
-        key = (route.name, route.stored, request.type, request.repository, request.reference)
+        key = _key(route, request)
         if (job := self._finished.get(key)) and (job.id == request.job or self._is_fresh(job, request)):
             return job
         if key not in self._running and sum(each[0] == route.name for each in self._running) >= MAX_RUNNING:
             return None
-        return self._start(route, request)
+        return self._start(route, msgspec.structs.replace(request, job="", accepts_early=False))
 
     def _is_fresh(self, job: _Job, request: JobRequest) -> bool:
         if clock.monotonic() >= job.fresh_until or request.type != "manifest":
@@ -122,9 +125,9 @@ class UpstreamJobs:
         return self._services.state.read(lambda txn: txn.resolve(repository, reference)) is not None
 
     def _start(self, route: UpstreamRoute, request: JobRequest) -> _Job:
-        key = (route.name, route.stored, request.type, request.repository, request.reference)
+        key = _key(route, request)
         if (job := self._running.get(key)) is None:
-            job = self._running[key] = _Job()
+            job = self._running[key] = _Job(route)
             job.task = asyncio.create_task(self._run(job, route, request))
             job.task.add_done_callback(lambda _: self._retire(key, job))
         return job
@@ -135,6 +138,9 @@ class UpstreamJobs:
             job.fresh_until = job.started_at + await self._perform(job, route, request)
         except _BlobFailed as error:
             job.failure = error.failure
+            if len(self._incomplete) >= MAX_RUNNING:
+                self._incomplete.clear()
+            self._incomplete.setdefault((request.repository, error.digest), set()).add(request)
         except _ERRORS as error:
             job.failure = _describe(route, request, error)
             if job.failure.status != 404:
@@ -165,6 +171,8 @@ class UpstreamJobs:
                 return min(ttl_seconds, MAX_LIST_SECONDS)
             case "blob":
                 await transfers.blob(repository, Digest.parse(request.reference), publish)
+                for waiting in self._incomplete.pop((request.repository, request.reference), ()):
+                    self._find(route, waiting)
                 return 0.0
             case "ping":
                 await (await transfers.client()).ping()
@@ -177,8 +185,8 @@ class UpstreamJobs:
             job = self._start(route, request)
             await asyncio.wait([job.task])
             if job.failure:  # The manifest exists, so a missing blob is a fault of the upstream.
-                is_missing = job.failure.status == 404
-                raise _BlobFailed(msgspec.structs.replace(job.failure, status=503) if is_missing else job.failure)
+                status = 503 if job.failure.status == 404 else job.failure.status
+                raise _BlobFailed(str(digest), msgspec.structs.replace(job.failure, status=status))
 
         return fetch
 
@@ -195,15 +203,26 @@ class UpstreamJobs:
             self._finished_size -= _size(self._finished.pop(key))
 
     async def _close_unused(self, routes: list[UpstreamRoute]) -> None:
-        used = {each[:2] for each in self._running} | {(each.name, each.stored) for each in routes}
+        used = {(each.name, each.stored) for each in (*routes, *(job.route for job in self._running.values()))}
         for transfers in [self._transfers.pop(key) for key in self._transfers.keys() - used]:
             await transfers.close()
 
 
 class _BlobFailed(RemoteError):
-    def __init__(self, failure: JobFailure) -> None:
+    def __init__(self, digest: str, failure: JobFailure) -> None:
         super().__init__(failure.message)
-        self.failure = failure
+        self.digest, self.failure = digest, failure
+
+
+def _key(route: UpstreamRoute, request: JobRequest) -> _Key:
+    """Return the identity of a job. An edit of the upstream outdates all results, but does not interrupt a download."""
+    return (
+        route.name,
+        b"" if request.type == "blob" else route.stored,
+        request.type,
+        request.repository,
+        request.reference,
+    )
 
 
 def _size(job: _Job) -> int:

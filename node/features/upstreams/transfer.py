@@ -21,6 +21,7 @@ from consensus.model.manifest import parse_manifest
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.model.rules import attachment_subject
 from consensus.state.view import ReadTxn
+from consensus.system import clock
 from node.distribution.client import RegistryClient, RemoteManifest
 from node.distribution.session import RegistrySession, RemoteError
 from node.errors import RegistryError, TagConflict
@@ -32,6 +33,7 @@ from node.management.services import Services
 from node.outbound import Outbound
 from node.registry.conditions import ANYTHING, Condition
 from node.registry.manifest_push import ManifestPush
+from node.registry.rules import Addition, check_additions
 from node.telemetry.metrics import metrics
 
 MAX_DOWNLOADS = 16  # Blobs per upstream.
@@ -39,7 +41,8 @@ MAX_PARALLEL = 8  # The blobs, platforms or attachments of one manifest.
 MAX_ATTACHMENTS, MAX_MANIFESTS = 100, 1000  # Per subject, and per job.
 MAX_EARLY_BYTES = 128 * 1024  # A larger manifest does not fit in a reply, and is served only once it is stored.
 MAX_TAGS = 100_000
-MAX_MOUNT_SOURCES = 100
+MIN_BYTES_PER_SECOND = 10_000  # A slower download would keep its slot for too long.
+MAX_MOUNT_SOURCES, MAX_CHECKED_BLOBS = 100, 1000
 COSIGN_SUFFIXES = (".sig", ".att", ".sbom")
 
 Publish = Callable[[EarlyContent], None]
@@ -147,7 +150,8 @@ class UpstreamTransfers:
     ) -> None:
         declared_bytes, chunks = await client.blob(self.remote_name(repository), digest)
         sizes = (each.parsed.sizes.get(digest) for (name, _), each in self.unstored.items() if name == repository)
-        size_bytes = declared_bytes or next(filter(None, sizes), 0)
+        size_bytes = next(filter(None, sizes), declared_bytes or 0)
+        grace_until = clock.monotonic() + 3 * self.route.spec.timeout_seconds
 
         async def counted() -> AsyncIterator[bytes]:
             received_bytes = 0
@@ -155,6 +159,8 @@ class UpstreamTransfers:
                 metrics().upstreams.received_bytes.labels(self.route.name).inc(len(chunk))
                 if (received_bytes := received_bytes + len(chunk)) > size_bytes > 0:
                     raise RemoteError(f"sent more than the {size_bytes} bytes of the blob")
+                if clock.monotonic() > grace_until + received_bytes / MIN_BYTES_PER_SECOND:
+                    raise RemoteError(f"sent the blob at less than {MIN_BYTES_PER_SECOND} bytes per second")
                 yield chunk
 
         def on_start(signed_id: str) -> None:
@@ -180,9 +186,12 @@ class _ImageFetch:
         self._visited: set[Reference] = set()
 
     async def store(
-        self, reference: Reference, *, publish: Publish = lambda _: None, is_attachment: bool = False
+        self, reference: Reference, *, publish: Publish = lambda _: None, is_whole: bool = False
     ) -> Digest | None:
-        """Store a manifest with everything that it needs, or return its digest if it is stored and current."""
+        """Store a manifest with everything that it needs, or return its digest if it is stored and current.
+
+        An index is stored with all of its entries if it `is_whole`. Such a tag is also expected not to exist.
+        """
         repository, tag = self._repository, reference if isinstance(reference, Tag) else None
         self._visited.add(reference)
         if len(self._visited) > MAX_MANIFESTS:
@@ -190,19 +199,23 @@ class _ImageFetch:
         old, is_followed = await self._read(partial(self._look_up, reference))
         if old and not is_followed:
             return old.digest
-        if tag and (old or is_attachment):
+        if tag and (old or is_whole):
             current = await self._client.resolve(self._remote, tag)
             if current is None or (old and current == old.digest):  # A tag that the upstream has deleted is kept.
                 return old.digest if old else None
             reference = current
         manifest = await self._get(reference)
+        blobs = {each: manifest.parsed.sizes[each] for each in manifest.parsed.facts.blobs[:MAX_CHECKED_BLOBS]}
+        tags, sizes = {tag: manifest.digest} if tag else {}, {manifest.digest: len(manifest.content)}
+        # No client may get a manifest that its push is going to refuse.
+        await self._read(partial(check_additions, [Addition(repository, tags, sizes, blobs)]))
         if len(manifest.content) <= MAX_EARLY_BYTES:
             fields = {"digest": str(manifest.digest), "media_type": manifest.media_type}
             publish(EarlyContent(size_bytes=len(manifest.content), manifest=manifest.content, **fields))
         self._transfers.unstored[repository, manifest.digest] = manifest
         try:
-            is_attachment = is_attachment or bool(tag and attachment_subject(tag.value))
-            await self._store_references(manifest, old, is_attachment=is_attachment)
+            is_whole = is_whole or bool(tag and attachment_subject(tag.value))
+            await self._store_references(manifest, old, is_whole=is_whole)
             await self._push(manifest, tag, old)
         finally:
             self._transfers.unstored.pop((repository, manifest.digest), None)
@@ -225,13 +238,11 @@ class _ImageFetch:
             raise RemoteError("does not have this manifest", 404)
         return manifest
 
-    async def _store_references(
-        self, manifest: RemoteManifest, old: RemoteManifest | None, *, is_attachment: bool
-    ) -> None:
+    async def _store_references(self, manifest: RemoteManifest, old: RemoteManifest | None, *, is_whole: bool) -> None:
         facts, repository = manifest.parsed.facts, self._repository
         blobs = await self._transfers.services.local.read(lambda txn: txn.missing(repository, facts.blobs, ()))
         children: Iterable[Digest] = facts.manifests
-        if children and not is_attachment and not await self._read(self._needs_all_platforms):
+        if children and not is_whole and not await self._read(self._needs_all_platforms):
             # A tag must not move to an index whose platforms would fail to pull if the upstream then went down.
             before, after = _platforms(old.content) if old else {}, _platforms(manifest.content)
             absent = await self._transfers.services.local.read(lambda txn: txn.missing(repository, (), [*before]))
@@ -241,7 +252,7 @@ class _ImageFetch:
             [
                 partial(self._try_attachments, manifest.digest),
                 *(partial(self._transfers.fetch_blob, repository, each) for each in blobs),
-                *(partial(self.store, each, is_attachment=is_attachment) for each in children),
+                *(partial(self.store, each, is_whole=True) for each in children),
             ]
         )
 
@@ -254,13 +265,30 @@ class _ImageFetch:
             log.warning("upstream_fetch_failed", extra=fields)
 
     async def _store_attachments(self, subject: Digest) -> None:
-        referrers, name = await self._client.referrers(self._remote, subject), f"{subject.algorithm}-{subject.hex}"
+        """Store as many attachments as possible, and then raise the first error."""
+        failures, name, referrers = list[Exception](), f"{subject.algorithm}-{subject.hex}", None
+
+        async def store(reference: Reference) -> None:
+            try:
+                await self.store(reference, is_whole=True)
+            except (RemoteError, RegistryError, InvalidManifest) as error:
+                failures.append(error)
+
+        try:
+            async with asyncio.timeout(3 * self._transfers.route.spec.timeout_seconds):
+                referrers = await self._client.referrers(self._remote, subject)
+        except (RemoteError, TimeoutError) as error:
+            failures.append(error if isinstance(error, RemoteError) else RemoteError("sent an endless list"))
         suffixes = (*COSIGN_SUFFIXES, "") if referrers is None else COSIGN_SUFFIXES  # "" lists the referrers.
         tags = [Tag(name + suffix) for suffix in suffixes if subject.algorithm == "sha256"]
         new = [each for each in (*tags, *(referrers or ())[:MAX_ATTACHMENTS]) if each not in self._visited]
-        await _run_all(partial(self.store, each, is_attachment=True) for each in new)
+        await _run_all(partial(store, each) for each in new)
+        if failures:
+            raise failures[0]
 
     async def _push(self, manifest: RemoteManifest, tag: Tag | None, old: RemoteManifest | None) -> None:
+        if tag and not await self._read(lambda txn: self._transfers.route.follows(txn, self._repository, tag)):
+            return
         condition = Condition(match=frozenset([old.digest])) if old else Condition(none_match=ANYTHING)
         push = ManifestPush(
             manifest.content, manifest.media_type, manifest.digest, (tag,) if tag else (), condition, ACTOR, sparse=True

@@ -244,7 +244,8 @@ def test_quota_refuses_the_first_pull(node: NodeProcess, client: httpx.Client, o
     origin.apply(node)
     origin.publish("v1", new_image(50_000))
     apply_resource(node, "Quota", origin.name, repositories=[f"{origin.name}/**"], max_bytes=10_000)
-    response = first_error(client, f"/v2/{origin.cached}/manifests/v1")
+    response = get_manifest(client, origin.cached, "v1")
+    assert not origin.proxy.count("GET", "/blobs/")
     assert (response.status_code, "uota" in message_of(response)) == (403, True), response.text
 
 
@@ -255,3 +256,76 @@ def test_private_addresses_are_refused_and_shown(node: NodeProcess, origin: Orig
     rows = {each["name"]: each for each in json.loads(output)}
     assert (rows[origin.name]["state"], rows["metadata"]["state"]) == ("ok", "failing")
     assert "outbound.allowed_networks" in rows["metadata"]["error"]
+
+
+@pytest.mark.slow
+def test_moved_tag_keeps_its_image_if_the_new_layers_hang(
+    node: NodeProcess, client: httpx.Client, origin: Origin
+) -> None:
+    origin.apply(node, tag_ttl_seconds=0, timeout_seconds=2)
+    old = origin.cache(client, "v1")
+    origin.publish("v1")
+    origin.proxy.fault, origin.proxy.only = "hang", "/blobs/"
+    assert pull(client, origin.cached, "v1") == old.digest
+
+
+def test_immutable_tag_does_not_follow_even_early(node: NodeProcess, client: httpx.Client, origin: Origin) -> None:
+    origin.apply(node, tag_ttl_seconds=0)
+    old = origin.cache(client, "v1")
+    apply_resource(node, "ImmutabilityRule", origin.name, repositories=[origin.cached], tags=["*"])
+    origin.publish("v1")
+    assert (pull(client, origin.cached, "v1"), origin.proxy.count("GET", "/blobs/")) == (old.digest, 2)
+
+
+@pytest.mark.slow
+def test_image_is_stored_when_a_client_retries_the_layer_that_failed(
+    node: NodeProcess, client: httpx.Client, origin: Origin
+) -> None:
+    origin.apply(node)
+    layer = origin.publish("v1").blobs[1]
+    origin.proxy.fault, origin.proxy.only = "pause", digest_of(layer)
+    assert get_manifest(client, origin.cached, "v1").status_code == 200
+    origin.proxy.fault = "corrupt"
+    origin.proxy.resume.set()
+    eventually(lambda: any(origin.name in each["reason"] for each in node.events("upstream_fetch_failed")))
+    origin.proxy.fault = ""
+    assert client.get(f"/v2/{origin.cached}/blobs/{digest_of(layer)}").content == layer
+    eventually(lambda: is_stored(client, origin.cached, "v1"))
+
+
+@pytest.mark.slow
+def test_edit_of_the_upstream_does_not_interrupt_a_download(
+    node: NodeProcess, client: httpx.Client, origin: Origin, paused_layer: tuple[bytes, httpx.Response]
+) -> None:
+    layer, response = paused_layer
+    origin.apply(node, tag_ttl_seconds=1)
+    with client.stream("GET", f"/v2/{origin.cached}/blobs/{digest_of(layer)}") as second:
+        origin.proxy.resume.set()
+        assert response.read() == second.read() == layer
+    assert origin.proxy.count("GET", digest_of(layer)) == 1
+
+
+def test_checks_before_a_push_do_not_depend_on_the_upstream(
+    node: NodeProcess, client: httpx.Client, origin: Origin
+) -> None:
+    origin.apply(node)
+    origin.proxy.fault = "401"
+    for kind in ("manifests", "blobs"):
+        assert client.head(f"/v2/{origin.cached}/{kind}/{digest_of(b'new')}").status_code == 404
+
+
+def test_namespace_may_have_the_name_of_the_prefix(node: NodeProcess, client: httpx.Client, origin: Origin) -> None:
+    origin.apply(node)
+    nested, _ = origin.publish("v1", repository=origin.cached), origin.publish("v1")
+    for name in (origin.cached, f"{origin.name}/{origin.cached}"):  # Without and with containerd's override_path.
+        assert client.get(f"/v2/{name}/manifests/v1", params={"ns": origin.proxy.address}).content == nested.manifest
+
+
+def test_tag_of_a_partly_cached_index_can_be_rolled_back(
+    node: NodeProcess, client: httpx.Client, origin: Origin
+) -> None:
+    origin.apply(node, tag_ttl_seconds=0)
+    old = origin.cache(client, "v1", multi_platform(amd64=new_image()))
+    origin.cache(client, "v1", multi_platform(amd64=new_image()))
+    node.api("/rollbacks", {"repositories": origin.cached, "tags": "v1"}).raise_for_status()
+    assert get_manifest(client, origin.cached, "v1").content == old.manifest

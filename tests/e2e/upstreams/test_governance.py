@@ -41,6 +41,7 @@ def test_signatures_come_along_and_decide_the_first_pull(
     enforce(node, origin.name, require_signature={"public_keys": [KEY.public_pem]})
     signed, unsigned = origin.publish("signed", index_of(new_image())), origin.publish("unsigned")
     sign(origin, signed, form)
+    origin.proxy.fault, origin.proxy.only = "500", "/referrers/" if form == "tag" else ".sbom"
     assert "it is not signed" in refusal(client, origin.cached, "unsigned")
     assert final_refusal(client, origin.cached, "signed") == ""
     assert final_refusal(client, origin.cached, signed.children[0].digest) == ""

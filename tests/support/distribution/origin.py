@@ -16,6 +16,7 @@ from consensus.system import entropy
 from tests.support.distribution.proxy import FaultyProxy, faulty_proxy
 from tests.support.security.images import Pushable, image_of
 from tests.support.security.remote import apply_resource, push
+from tests.support.waiting import eventually
 
 ALLOW_LOOPBACK: Settings = {"outbound.allowed_networks": ["127.0.0.0/8"]}
 STORED_ONLY = {"cache-control": "only-if-cached"}
@@ -37,6 +38,12 @@ class Origin:
         """Push an image, by default a new one, to the repository that has the same name as the upstream."""
         item = item or new_image()
         push(self.client, repository or self.name, item, tag)
+        return item
+
+    def cache(self, client: httpx.Client, tag: str, item: Pushable | None = None) -> Pushable:
+        """Publish an image, and request its tag from Meridian until it is stored."""
+        item = self.publish(tag, item)
+        eventually(lambda: get_manifest(client, self.cached, tag) and is_stored(client, self.cached, item.digest))
         return item
 
     @property

@@ -75,6 +75,7 @@ nav:
       - Manage resources: how-to/manage-resources.md
       - Follow events: how-to/follow-events.md
       - Send webhooks: how-to/send-webhooks.md
+      - Mirror to another registry: how-to/mirror-to-another-registry.md
       - Audit a cluster: how-to/audit.md
       - Detect unusual activity: how-to/detect-unusual-activity.md
       - Roll back tags: how-to/roll-back-tags.md

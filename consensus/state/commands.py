@@ -488,10 +488,14 @@ class CheckState(Command, frozen=True):
 
 
 class Actor(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The user or component on whose behalf a command is proposed, with the client's IP address if there is one."""
+    """The user or component on whose behalf a command is proposed, with the client's IP address if there is one.
+
+    `is_mirror` means that the client is the mirror of another registry. It needs cluster version 10.
+    """
 
     name: Annotated[str, Meta(pattern=r"^[^\x00-\x1f]{1,255}\Z")]
     address: OptionalLabel = ""
+    is_mirror: bool = False
 
 
 SYSTEM = Actor("system")

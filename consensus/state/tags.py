@@ -12,6 +12,9 @@ from consensus.state.commands import CommandResult, DeleteTag, ResultReason
 from consensus.state.context import ApplyContext, find_repository, select_in
 from consensus.state.events import EventType
 
+# The marks of a change by the mirror of another registry, in its event and in the actor of the tag, which outlives it.
+MIRRORED_DETAIL, MIRRORED_SUFFIX = "mirrored", " (mirrored)"
+
 _FIND = "SELECT name, digest, mod_index FROM tags CROSS JOIN contents ON id = content WHERE repository = ? AND name IN"
 # With VALUES, SQLite knows that the statement writes one row, and does not open a statement journal.
 _SET = (
@@ -90,12 +93,14 @@ def write_tag(
     if ctx.cluster_version >= RULES_VERSION and (subject := attachment_subject(tag.name)):
         ctx.write(_FORGET_ATTACHMENT, subject.packed, repository_id, tag.name)  # A rollback must not undo this change.
     if target:
-        ctx.write(_SET, repository_id, tag.name, ctx.index, time_ms, ctx.actor.name, target.packed)
+        actor = ctx.actor.name + (MIRRORED_SUFFIX if ctx.actor.is_mirror else "")
+        ctx.write(_SET, repository_id, tag.name, ctx.index, time_ms, actor, target.packed)
     else:
         ctx.write("DELETE FROM tags WHERE repository = ? AND name = ?", repository_id, tag.name)
         tombstones.add(ctx, repository_id, tombstones.TAG, tag.name)
     ctx.write(_TOUCH_REPOSITORY, time_ms, ctx.index, bool(target) - bool(tag.digest), repository_id)
     event_type = EventType.TAG_SET if target else EventType.TAG_DELETED
+    detail = MIRRORED_DETAIL if ctx.actor.is_mirror else detail
     events.record(ctx, event_type, name, tag=tag.name, digest=target or tag.digest, previous=tag.digest, detail=detail)
     return ctx.index
 

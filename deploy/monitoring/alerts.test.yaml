@@ -26,6 +26,22 @@ tests:
         exp_samples:
           - {value: 1, labels: '{alertname="MeridianWebhookFailing", severity="warning", webhook="deploy"}'}
       - {expr: *firing, eval_time: 32m}
+  - name: One mirror fails for half an hour, and another for five minutes.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x40}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x40}
+      - {series: 'meridian_mirror_failing_seconds{job="meridian", instance="eu-1", mirror="ecr"}',
+         values: 0+60x30 0x9}
+      - {series: 'meridian_mirror_failing_seconds{job="meridian", instance="eu-1", mirror="hub"}',
+         values: 0x11 60+60x4 0x23}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 14m}
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianMirrorFailing", severity="warning", mirror="ecr"}'}
+      - {expr: *firing, eval_time: 32m}
   - name: A mass delete and a new network are reported at minute 5.
     interval: 1m
     input_series:

@@ -189,6 +189,14 @@ groups:
           summary: A webhook is not receiving events.
           description: Every attempt to send the next event to the webhook {{ $labels.webhook }} has failed.
           runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianwebhookfailing
+      - alert: MeridianMirrorFailing
+        expr: max by (job, mirror) (meridian_mirror_failing_seconds{job="meridian"}) > 600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Images are not reaching another registry.
+          description: The mirror {{ $labels.mirror }} keeps failing to copy one or more images.
+          runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianmirrorfailing
       - alert: MeridianUnusualActivity
         expr: |
           sum by (job, signal) (

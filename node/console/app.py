@@ -24,6 +24,7 @@ from node.console.pages import (
     login,
     operations,
     overview,
+    registries,
     repositories,
     retention,
     rules,
@@ -81,6 +82,7 @@ _MODULES = (
     settings,
     operations,
     webhooks,
+    registries,
     advisories,
     security,
 )

@@ -18,6 +18,7 @@ from node.features.faults import FEATURE as FAULTS
 from node.features.gc import FEATURE as GC
 from node.features.history import FEATURE as HISTORY
 from node.features.migration import FEATURE as MIGRATION
+from node.features.mirrors import FEATURE as MIRRORS
 from node.features.promotion import FEATURE as PROMOTION
 from node.features.regions import FEATURE as REGIONS
 from node.features.replication import FEATURE as REPLICATION
@@ -45,6 +46,7 @@ FEATURES = (
     GC,
     HISTORY,
     MIGRATION,
+    MIRRORS,
     PROMOTION,
     REGIONS,
     REPLICATION,

@@ -155,7 +155,7 @@ class _Dispatcher:
         return await self._backend.register(name)
 
     async def _propose(
-        self, proposer: int, sequence: int, acknowledged: int, command: bytes, actor: tuple[str, str]
+        self, proposer: int, sequence: int, acknowledged: int, command: bytes, actor: tuple[str, str, bool]
     ) -> bytes:
         result = await self._backend.propose(proposer, sequence, acknowledged, decode_command(command), Actor(*actor))
         return encode_result(result)
@@ -231,7 +231,7 @@ class MetadataClient:
     ) -> CommandResult:
         """Commit and apply `command` at most once per proposer and sequence number, and return its outcome."""
         response = await self._call(
-            "Propose", proposer, sequence, acknowledged, encode_command(command), (actor.name, actor.address)
+            "Propose", proposer, sequence, acknowledged, encode_command(command), msgspec.structs.astuple(actor)
         )
         try:
             return decode_result(response)

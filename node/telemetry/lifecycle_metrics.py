@@ -1,4 +1,4 @@
-"""The metrics of retention, tag rules, quotas, promotion and webhooks. Access them as `metrics().lifecycle`."""
+"""The metrics of retention, tag rules, quotas, promotion, webhooks and mirrors, as `metrics().lifecycle`."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ class LifecycleMetrics:
         self._add_retention_metrics()
         self._add_webhook_metrics()
         self._add_rule_metrics()
+        self._add_mirror_metrics()
 
     def _add_retention_metrics(self) -> None:
         from prometheus_client import Counter, Gauge
@@ -65,3 +66,15 @@ class LifecycleMetrics:
             ["webhook"],
             multiprocess_mode="livemostrecent",
         )
+
+    def _add_mirror_metrics(self) -> None:
+        from prometheus_client import Gauge
+
+        def gauge(name: str, help_text: str) -> Gauge:
+            help_text += " Only the member that runs the mirror reports it."
+            return Gauge(name, help_text, ["mirror"], multiprocess_mode="livemostrecent")
+
+        self.mirror_backlog = gauge("meridian_mirror_backlog_tags", "Tags that a mirror has yet to compare or copy.")
+        self.mirror_failed = gauge("meridian_mirror_failed_tags", "Tags whose copy has failed and will be retried.")
+        self.mirror_skipped = gauge("meridian_mirror_skipped_tags", "Tags that a mirror must not or cannot copy.")
+        self.mirror_failing = gauge("meridian_mirror_failing_seconds", "Age of the oldest unresolved failure, or 0.")

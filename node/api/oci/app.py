@@ -15,6 +15,7 @@ from starlette.types import ASGIApp
 
 from consensus.errors import InvalidName
 from consensus.proposer import current_actor
+from consensus.state.commands import Actor
 from consensus.system import clock
 from node.access import Action
 from node.api.oci import access, routes
@@ -27,6 +28,7 @@ from node.api.oci.upload_proxy import UploadProxy
 from node.api.oci.uploads import with_absolute_location
 from node.api.oci.upstreams import locate_repository
 from node.config.schema import Config
+from node.distribution.spec import MIRROR_HEADER, REMOTE_VERSION
 from node.errors import ClientsRefused, StateUnconfirmed
 from node.http.errors import ClientClosedRequest, MethodNotAllowed, RouteUnknown
 from node.http.request import FORWARDED, Observer, Receive, Request, Scope, Send
@@ -47,6 +49,7 @@ _EXPOSED_HEADERS = """
     Range Retry-After WWW-Authenticate X-Request-Id
 """
 _FORWARDING_HEADERS = frozenset({b"forwarded", b"x-forwarded-for", b"x-forwarded-host", b"x-forwarded-proto"})
+_MIRROR_HEADER = MIRROR_HEADER.lower().encode()
 
 log = logging.getLogger(__name__)
 
@@ -213,7 +216,9 @@ async def _dispatch(context: Context, match: RouteMatch, request: Request) -> Re
             request.repository, arguments = repository.value, (repository, *arguments[1:])
         await access.authorize(context.access.authenticator, request, endpoint.action)
     if request.method not in ("GET", "HEAD"):
-        current_actor.set(request.actor)
+        # Members of earlier releases cannot decode the mark.
+        is_mirror = bool(request.header(_MIRROR_HEADER)) and context.registry.cluster_version() >= REMOTE_VERSION
+        current_actor.set(Actor(request.caller.name, request.address, is_mirror))
     return await endpoint.handle(context, request, *arguments)
 
 

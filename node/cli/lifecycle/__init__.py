@@ -1,1 +1,1 @@
-"""The commands for retention, pins, purges, quotas, promotion and webhooks."""
+"""The commands for retention, pins, purges, quotas, promotion, webhooks and mirrors."""

@@ -62,6 +62,7 @@ PATHS = {
     "tag-rules": "/policies/tags",
     "quotas": "/policies/quotas",
     "webhooks": "/policies/webhooks",
+    "registries": "/policies/registries",
     "webhook": "/policies/webhooks/deploy",
     "vulnerabilities": "/security",
     "admission": "/security/admission?preview=1",
@@ -89,6 +90,8 @@ def test_every_page_is_accessible_at_both_widths_and_in_both_themes(page: Page, 
     site.cluster["eu"].apply(*sample_resources(["eu", "us"]))
     site.cluster["eu"].apply({"kind": "Webhook", "name": "deploy", "spec": {"url": "http://127.0.0.1:9/hook"}})
     site.cluster["eu"].apply({"kind": "AdvisorySource", "name": "osv", "spec": {"url": "http://127.0.0.1:9/all.zip"}})
+    mirror = {"url": "http://127.0.0.1:9", "repositories": ["**"], "prefix": "copies"}
+    site.cluster["eu"].apply({"kind": "Mirror", "name": "cloud", "spec": mirror})
     call(site.cluster["eu"], "POST", "/webhooks/deploy/replay", after="0")
     site.cluster["eu"].apply(policy(repositories=["demo/**"], keep_last=3))
     call(

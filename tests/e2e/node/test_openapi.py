@@ -241,6 +241,12 @@ def check_advisory_operations(call: ValidatingClient) -> None:
     call("DELETE /advisories/feeds/{name}", 404, name=name)
 
 
+def check_mirror_operations(call: ValidatingClient) -> None:
+    spec = {"url": "http://127.0.0.1:9", "repositories": ["**"], "paused": True}
+    call(f"PUT {RESOURCE}", 200, {"spec": spec}, kind="Mirror", name="cloud")
+    assert call("GET /mirrors", 200)["items"][0]["state"] == "paused"
+
+
 def check_webhook_operations(call: ValidatingClient) -> None:
     call(f"PUT {RESOURCE}", 200, {"spec": {"url": "http://127.0.0.1:9/", "paused": True}}, kind="Webhook", name="hook")
     assert call("GET /webhooks", 200)["items"][0]["state"] == "paused"
@@ -378,6 +384,7 @@ def test_every_operation_of_a_cluster_responds_as_documented(pair: ProcessCluste
         check_audit_operations(call)
         check_webhook_operations(call)
         check_upstream_operations(call)
+        check_mirror_operations(call)
         check_rule_operations(call)
         check_retention_operations(call, layer)
         check_scan_operations(call, manifest)

@@ -94,7 +94,7 @@ _OPERATION_GROUPS = {
        create_robot_key list_robot_keys delete_robot_key""": MAINTAINERS,
     "get_advisory_status": INSPECTORS,
     "upload_feed_part publish_feeds remove_feed": ADMINS,
-    "list_upstreams": INSPECTORS,
+    "list_upstreams list_mirrors": INSPECTORS,
     "list_webhooks list_webhook_deliveries": INSPECTORS,
     "send_webhook_test replay_webhook": ADMINS,
     """list_users list_backup_schedules get_blob_safety get_removal get_status get_cluster_status get_leases

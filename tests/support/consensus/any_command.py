@@ -160,6 +160,7 @@ ACTORS = st.builds(
     commands.Actor,
     st.text(st.characters(min_codepoint=32, exclude_categories=["Cs"]), min_size=1, max_size=255),
     OPTIONAL_LABELS,
+    st.booleans(),
 )
 ENVELOPES = st.builds(commands.Envelope, COUNTS, COUNTS, COUNTS, TIMES, COMMANDS, ACTORS, OPTIONAL_LABELS)
 _VIOLATION_KINDS = st.sampled_from(["move", "delete", "name", "bytes", "tags"])

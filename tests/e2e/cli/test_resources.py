@@ -53,6 +53,7 @@ SPECS = {
     "AdvisorySource": {"url": "http://127.0.0.1:9/all.zip", "interval_seconds": 3600},
     "Webhook": {"url": "https://ci.example.com/hook", "events": ["tag.*"], "paused": True},
     "Mirror": {"url": "https://registry.example.com", "repositories": ["team/**"], "paused": True},
+    "Upstream": {"url": "https://registry.example.com", "prefix": "example"},
     "User": {"disabled": True},
     "Robot": {"expires": "2030-01-31T00:00:00Z", "repositories": ["team/**"]},
     "Group": {"members": ["user:default", "group:corp/devs"]},

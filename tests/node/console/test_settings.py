@@ -57,6 +57,7 @@ SPECS: dict[str, dict[str, Any]] = {  # A kind that is not listed needs no field
     "AdvisorySource": {"url": URL, "interval_seconds": 3600},
     "Webhook": {"url": URL, "events": ["tag.*"], "secret": SECRET, "timeout_seconds": 0.5},
     "Mirror": {"url": "https://registry.example.com", "username": "ci", "password": SECRET, **TEAM},
+    "Upstream": {"url": "https://registry.example.com", "prefix": "example"},
     "AnomalyPolicy": {"enabled": False, "ignored_principals": ["robot:mirror"]},
     "Toy": {"text": "\nfirst\r\nsecond\n"},
 }

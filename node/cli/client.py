@@ -350,6 +350,15 @@ def open_client(server: str | None = None, ca: str | None = None, path: Path | N
     return ApiClient(url, ca, config, password=password, login=login)
 
 
+def open_registry_client(client: ApiClient) -> contextlib.AbstractContextManager[ApiClient]:
+    """Return a client of the same node with the address and credentials for the OCI API, which a socket lacks."""
+    if not client.server.startswith("unix:"):
+        return contextlib.nullcontext(client)
+    if client.config is None:
+        raise click.UsageError("a node's socket does not serve images; give the registry's address with --server")
+    return contextlib.closing(open_client(_registry_url(client.config), client.ca))
+
+
 def default_server() -> str:
     """Return the server, or the name of the saved login, that commands use without options. It is never a socket."""
     return _chosen_server(None) or _registry_url(load_config(None))

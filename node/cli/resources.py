@@ -164,7 +164,8 @@ def export(client: ApiClient, kinds: Sequence[str], output: str) -> None:
     """Print all resources as input for `meridian apply`.
 
     KIND limits the output to some kinds. The output is sorted, and has no versions, times or secret fields, so equal
-    resources give equal output. Exits with code 3 if the node cannot confirm that it is up to date.
+    resources give equal output. Exits with code 3 if the node cannot confirm that it is up to date. To export
+    images, use `meridian export-layout`.
 
     \b
     Examples:

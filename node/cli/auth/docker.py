@@ -86,9 +86,14 @@ def _store(entry: _Entry) -> None:
         logins.add(login, docker=True)
 
 
+def docker_config_file() -> Path:
+    """Return the path of Docker's configuration file, which need not exist."""
+    return (Path(environment().get("DOCKER_CONFIG") or Path("~/.docker").expanduser()) / "config.json").resolve()
+
+
 def register_helper(host: str) -> Path:
     """Name this helper for `host` in Docker's configuration file, which other tools read too, and return its path."""
-    path = (Path(environment().get("DOCKER_CONFIG") or Path("~/.docker").expanduser()) / "config.json").resolve()
+    path = docker_config_file()
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     try:
         settings = json.loads(path.read_bytes() or b"{}") if path.exists() else {}

@@ -1,0 +1,1 @@
+"""The comparison of `meridian import` with other tools."""

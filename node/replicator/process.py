@@ -1,6 +1,6 @@
 """The entry point of the replicator process, and the wiring of its components.
 
-The process owns the node's blob downloads and their connections, and keeps a few connections to every other member
+The process owns the node's blob downloads and their connections, and keeps connections to every other member
 open. However the process ends, partial downloads stay on disk and are resumed by the next request.
 """
 
@@ -94,6 +94,7 @@ async def run_replicator(
             cache_index=cache_index,
             work_source=ChainedWorkSource(placement, repairer),
             limiter=limiter,
+            max_stripes=peers.max_stripes,
         )
         await stack.enter_async_context(fetcher)
         upload_mirror = UploadMirror(ThrottledUploads(peers, limiter), uploads, blobs, fetcher)

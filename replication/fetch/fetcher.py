@@ -9,7 +9,8 @@ Each blob is fetched once, however many readers request it. Transfers have three
 3. Blobs that the `WorkSource` plans, although no reader has requested them.
 
 A background transfer that is slow, because its source is distant or unhealthy, gives up its slot. It then continues
-alongside the others or is resumed later.
+alongside the others or is resumed later. Small blobs from distant sources need no slot, so that all the layers of a
+small image arrive together.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from typing import Protocol, Self
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock, tracing
-from replication.fetch import ledbat
+from replication.fetch import ledbat, stripes
 from replication.fetch.progress import Subscription
 from replication.fetch.ratelimit import PASSTHROUGH_CONSUMER, UNLIMITED, BandwidthLimiter
 from replication.fetch.scheduler import MAX_REQUESTS
@@ -57,7 +58,7 @@ MAX_PREFETCH_QUEUE = 256  # The length of the prefetch queue.
 BACKGROUND_TRANSFERS = 2  # The number of slots for transfers without readers.
 BACKGROUND_REQUESTS = 1  # Per background transfer, while any reader is waiting.
 SLOW_SECONDS = 10.0  # After this time, a transfer no longer counts towards BACKGROUND_TRANSFERS.
-SMALL_BYTES = 1024 * 1024  # Nor does a POLICY transfer up to this size, which mostly waits for round trips.
+SMALL_BYTES = 1024 * 1024  # Nor does a copy or a distant prefetch up to this size, which waits for round trips.
 MAX_BACKGROUND_TRANSFERS = 8  # Including those. Applies separately to planned transfers and to the others.
 TIME_SLICE_SECONDS = 300.0  # The minimum time that a planned transfer runs before it is suspended for another.
 MAX_DEFERRED = 32  # The number of planned transfers that can be suspended and waiting to resume.
@@ -169,11 +170,12 @@ class Fetcher:
         cache_index: CacheIndex | None = None,
         work_source: WorkSource | None = None,
         limiter: BandwidthLimiter | None = None,
+        max_stripes: Callable[[], int] = lambda: 1,
     ) -> None:
         """Create a fetcher that writes to `downloads` and commits finished blobs to `blobs`.
 
         `observe` is called for every finished transfer, and `cache_index` is notified of every stored blob. `limiter`
-        applies to all incoming data.
+        applies to all incoming data. `max_stripes` returns the number of connections that small blobs may share.
         """
         self._source = source
         self._blobs = blobs
@@ -183,6 +185,7 @@ class Fetcher:
         self._cache_index = cache_index or EmptyCacheIndex()
         self._work_source = work_source or ChainedWorkSource()
         self._limiter = limiter
+        self._max_stripes = max_stripes
         self._planned: set[Transfer] = set()  # The transfers that came from the work source.
         self._blocklist = SourceBlocklist()
         self._stats = FetchStats()
@@ -443,6 +446,7 @@ class Fetcher:
         """Divide the range requests among the transfers. Transfers with readers are served first."""
         with_readers, idle = [transfer for transfer in self._transfers.values() if transfer.subscriptions], self._idle()
         slow, fast = [*filter(_needs_no_slot, idle)], [*filterfalse(_needs_no_slot, idle)]
+        slow = [*filterfalse(_is_small_prefetch, slow)]
         paused = (
             *fast[BACKGROUND_TRANSFERS:],
             *slow[BACKGROUND_TRANSFERS if with_readers else 2 * MAX_BACKGROUND_TRANSFERS :],
@@ -460,6 +464,20 @@ class Fetcher:
             transfer.max_requests = min(transfer.max_requests, max(1, ledbat.MAX_REQUESTS // len(spare_only)))
         for transfer in paused:
             transfer.max_requests = 0
+        self._size_stripes()
+
+    def _size_stripes(self) -> None:
+        """Divide the open connections among the small blobs by size. Blobs for clients do not yield to copies."""
+        missing: dict[Transfer, int] = {}
+        for transfer in self._transfers.values():
+            transfer.stripe_bytes = 0
+            if transfer.max_requests and transfer.is_latency_bound:
+                missing[transfer] = max(0, transfer.blob_request.size_bytes - transfer.received_bytes)
+        all_bytes = sum(missing.values())
+        client_bytes = sum(count for transfer, count in missing.items() if transfer.priority < Priority.POLICY)
+        for transfer in missing:
+            total_bytes = client_bytes if transfer.priority < Priority.POLICY else all_bytes
+            transfer.stripe_bytes = stripes.stripe_size(total_bytes, self._max_stripes())
 
     async def _run(self, transfer: Transfer, after: Collection[asyncio.Task[None]]) -> None:
         started_at = clock.monotonic()
@@ -517,7 +535,12 @@ def _describe(span: tracing.Span, transfer: Transfer) -> None:
 def _needs_no_slot(transfer: Transfer) -> bool:
     request = transfer.blob_request
     is_small_copy = request.priority is Priority.POLICY and request.size_bytes <= SMALL_BYTES
-    return is_small_copy or clock.monotonic() - transfer.started_at >= SLOW_SECONDS
+    return is_small_copy or _is_small_prefetch(transfer) or clock.monotonic() - transfer.started_at >= SLOW_SECONDS
+
+
+def _is_small_prefetch(transfer: Transfer) -> bool:
+    request = transfer.blob_request
+    return request.priority is Priority.PREFETCH and request.size_bytes <= SMALL_BYTES and transfer.is_latency_bound
 
 
 def _next_to_preempt(transfers: Collection[Transfer]) -> Transfer | None:

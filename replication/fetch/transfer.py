@@ -3,7 +3,8 @@
 The blob is fetched with several parallel range requests, chosen by `replication.fetch.scheduler`, and is written to
 disk as it arrives. For a distant source, each request covers a span, which is a fraction of a piece. The piece that
 readers are waiting for is then fetched in parallel too, and the end of the transfer does not depend on the slowest
-request. Readers see only verified bytes (`replication.fetch.verify`), and those never change.
+request. A small blob from a distant source is one span, which is fetched in stripes (`replication.fetch.stripes`).
+Readers see only verified bytes (`replication.fetch.verify`), and those never change.
 
 A corrupt part is fetched again. If a single source sent all of it, the other sources are used. Otherwise the transfer
 switches to requesting whole pieces, and fetches a piece with a corrupt part from one source only, so that the next
@@ -16,14 +17,15 @@ once more without them, and readers see no more of it until the whole blob match
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Coroutine
-from contextlib import aclosing, suppress
+from contextlib import AbstractAsyncContextManager, aclosing, suppress
 from typing import Any
 
 from consensus.model.names import StoreId
 from consensus.system import clock
-from replication.fetch import ledbat
+from replication.fetch import ledbat, stripes
 from replication.fetch.progress import Progress, Subscription
 from replication.fetch.ratelimit import BandwidthLimiter
 from replication.fetch.scheduler import MAX_REQUESTS, FailureCause, RangeRequest, RangeScheduler
@@ -33,13 +35,14 @@ from replication.fetch.sources import (
     BlobRequest,
     BlobSource,
     Priority,
+    RangeResponse,
     SourcesUnreachable,
     TransferAborted,
     TransferCorrupt,
     TransferError,
     require_size,
 )
-from replication.peers.directory import PeerBlobNotFound, PeerError, PeerProtocolError, PeerUnreachable
+from replication.peers.directory import DISTANT_SECONDS, PeerBlobNotFound, PeerError, PeerProtocolError, PeerUnreachable
 from replication.stores import (
     BlobNotFound,
     BlobStore,
@@ -60,6 +63,7 @@ class Transfer(Progress):
     """The download of one blob. Call `run` once.
 
     `max_requests` limits the concurrent range requests and may be changed at any time. 0 pauses the transfer.
+    `stripe_bytes` is the size of the stripes in which new requests are made, or 0 for no stripes.
     """
 
     def __init__(
@@ -83,6 +87,7 @@ class Transfer(Progress):
         self.part_digests_discarded = False  # When this is set, the sources blamed so far are cleared.
         self.source_errors: defaultdict[FailureCause, int] = defaultdict(int)
         self.max_requests = MAX_REQUESTS
+        self.stripe_bytes = 0
         self.was_requested = False  # A reader subscribed at some point, although it may have left.
         self.suspended = False  # The transfer was stopped without failing, and may be resumed.
         self._advertised = advertised or AdvertisedSources()
@@ -90,6 +95,7 @@ class Transfer(Progress):
         self._limiter = limiter or BandwidthLimiter()
         self._wakeup = asyncio.Event()
         self._requests: dict[RangeRequest, asyncio.Task[None]] = {}
+        self._striped_spans: set[int] = set()
         self._writes: set[asyncio.Task[None]] = set()
         self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         # The sources of each piece's unverified bytes. None stands for bytes from an earlier attempt.
@@ -117,6 +123,14 @@ class Transfer(Progress):
     def uses_ledbat(self) -> bool:
         """Whether the transfer is restricted to spare capacity for all of its sources."""
         return bool(self.blob_request.sources) and all(map(self._ledbat_window, self.blob_request.sources))
+
+    @property
+    def is_latency_bound(self) -> bool:
+        """Whether the blob is so small, and its sources so distant, that slow start takes most of the time."""
+        request = self.blob_request
+        if request.size_bytes > stripes.MAX_BLOB_BYTES or self.priority is Priority.REPAIR:
+            return False
+        return DISTANT_SECONDS <= min(map(self._source.rtt_seconds, request.sources), default=0.0) < math.inf
 
     @property
     def idle(self) -> bool:
@@ -179,7 +193,8 @@ class Transfer(Progress):
 
     async def _receive(self, download: Download) -> None:
         scheduler = self._create_scheduler(download)
-        default_span_bytes = download.pieces.piece_bytes if scheduler.has_near_source else SPAN_BYTES
+        uses_spans = not (scheduler.has_near_source or self.stripe_bytes)
+        default_span_bytes = SPAN_BYTES if uses_spans else download.pieces.piece_bytes
         default_span_bytes = (
             min(default_span_bytes, ledbat.span_bytes(self.blob_request.size_bytes))
             if self.uses_ledbat
@@ -312,8 +327,7 @@ class Transfer(Progress):
         self, download: Download, scheduler: RangeScheduler, request: RangeRequest, stop: int
     ) -> None:
         finishing = False
-        opening = self._source.stream_blob(request.source, self.blob_request.digest, request.position, stop)
-        async with opening as stream, aclosing(self.coalesce(stream.chunks)) as chunks:
+        async with self._open(request, stop) as stream, aclosing(self.coalesce(stream.chunks)) as chunks:
             require_size(stream, self.blob_request.size_bytes)
             if window := self._ledbat_window(request.source):
                 window.on_response(stop - request.position, request.started_at, clock.monotonic(), clock.wall_ms())
@@ -334,6 +348,14 @@ class Transfer(Progress):
                     return
         if request.position < stop:
             raise PeerUnreachable("the source ended the response early")
+
+    def _open(self, request: RangeRequest, stop: int) -> AbstractAsyncContextManager[RangeResponse]:
+        """Send the request. Only the first attempt at a span is striped, because stripes can overload a slow link."""
+        if 0 < self.stripe_bytes < stop - request.position and request.piece not in self._striped_spans:
+            self._striped_spans.add(request.piece)
+            striped = stripes.StripedRange(self.blob_request, request.position, stop, self.stripe_bytes)
+            return striped.open(self._source, request.source)
+        return self._source.stream_blob(request.source, self.blob_request.digest, request.position, stop)
 
     def _ledbat_window(self, store: StoreId) -> ledbat.LedbatWindow | None:
         return self._limiter.ledbat_window(self, store, self._source.rtt_seconds(store))

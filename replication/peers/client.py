@@ -27,6 +27,7 @@ from consensus.model.names import Digest, StoreId
 from consensus.system import clock, tracing
 from consensus.transport.faults import CUT, LinkDelay, no_delay
 from replication.peers.directory import (
+    DISTANT_SECONDS,
     PeerBlobDenied,
     PeerBlobNotFound,
     PeerDirectory,
@@ -46,6 +47,7 @@ from replication.peers.messages import (
     PeerResponse,
     RemoteUpload,
 )
+from replication.peers.pool import PeerConnector
 
 MAX_CONNECTIONS = 1024
 MAX_RESPONSE_BYTES = 256 * 1024
@@ -55,9 +57,12 @@ CONNECT_SECONDS = 4.0
 IDENTITY_SECONDS = 3.0
 STALL_SECONDS = 15.0
 UNRESPONSIVE_SECONDS = 4.0  # Shorter than the time after which the fetch scheduler cancels an unanswered request.
-IDLE_SECONDS = 30.0  # Shorter than the server's idle timeout, so that the client closes idle connections first.
+IDLE_SECONDS = 60.0  # Shorter than the server's idle timeout, so that the client closes idle connections first.
 WARM_CONNECTIONS = 4  # Per member.
 WARM_SECONDS = 12.0
+DISTANT_CONNECTIONS = 32  # Per distant member, for stripes. Fewer in a large cluster.
+MAX_DISTANT_CONNECTIONS = 384  # To all members. Every member applies this limit, so it also bounds those from them.
+REFRESH_SECONDS = 40.0  # The idle time after which those are used again. Leaves one WARM_SECONDS before they expire.
 MEMBER_POLL_SECONDS = 0.5
 
 BLOBS_PATH = "/meridian/peer/v1/blobs"
@@ -117,13 +122,13 @@ class PeerClient:
         self._cluster_id = cluster_id
         self._region = region
         self._tls = tls
-        connector = aiohttp.TCPConnector(
+        self._connector = PeerConnector(
             limit=MAX_CONNECTIONS,
             keepalive_timeout=IDLE_SECONDS,
             socket_factory=partial(_create_socket, congestion_control.encode()) if congestion_control else None,
         )
         self._session = aiohttp.ClientSession(
-            connector=connector,
+            connector=self._connector,
             auto_decompress=False,
             cookie_jar=aiohttp.DummyCookieJar(),
             read_bufsize=READ_AHEAD_BYTES,
@@ -266,15 +271,29 @@ class PeerClient:
         """Return the region of the store, or None if no member has reported that store."""
         return self.directory.region_of(store)
 
+    def max_stripes(self) -> int:
+        """Return how many concurrent requests to a distant member can expect to find an open connection."""
+        return self._distant_connections() * 7 // 8  # The others are for gossip, and for stripe counts that round up.
+
+    def _distant_connections(self) -> int:
+        return min(DISTANT_CONNECTIONS, MAX_DISTANT_CONNECTIONS // max(1, len(self._addresses)))
+
     async def keep_warm(self) -> None:
-        """Keep a few connections open to every member and measure round-trip times, until cancelled."""
+        """Keep connections open to every member and measure round-trip times, until cancelled.
+
+        A member that was unreachable gets its connections as soon as it has answered another request for its identity.
+        """
         while True:
             members = dict(self._addresses)
             self.directory.forget_removed()
             await asyncio.gather(*(self._warm(member) for member in members))
             due_at = clock.monotonic() + WARM_SECONDS
-            while (remaining := due_at - clock.monotonic()) > 0 and members == dict(self._addresses):  # noqa: ASYNC110
+            unreachable = members.keys() - self._rtt_seconds.keys()
+            while (remaining := due_at - clock.monotonic()) > 0 and members == dict(self._addresses):
                 await asyncio.sleep(min(remaining, MEMBER_POLL_SECONDS))
+                returned = unreachable & self._rtt_seconds.keys()
+                unreachable -= returned
+                await asyncio.gather(*map(self._warm, returned))
 
     async def _warm(self, member: str) -> None:
         async def probe() -> float:
@@ -289,8 +308,12 @@ class PeerClient:
             return
         results = await asyncio.gather(*(probe() for _ in range(WARM_CONNECTIONS)), return_exceptions=True)
         rtts = [result for result in results if isinstance(result, float)]
-        if rtts:
-            self._rtt_seconds[member] = min(rtts)
+        if not rtts:
+            return
+        self._rtt_seconds[member] = min(rtts)
+        address = self._addresses.get(member) if min(rtts) >= DISTANT_SECONDS else None
+        if address and self._connector.count_idle(address, REFRESH_SECONDS) < self.max_stripes():
+            await asyncio.gather(*(probe() for _ in range(self._distant_connections())), return_exceptions=True)
 
     async def request(self, member: str, request: PeerRequest) -> PeerResponse:
         """Send a request to a member and return the whole response.

@@ -22,6 +22,7 @@ from consensus.model.names import StoreId
 from consensus.system import clock
 
 MIN_REFRESH_SECONDS = 1.0
+DISTANT_SECONDS = 0.025  # From this round-trip time on, slow start costs more than the extra requests for stripes.
 
 log = logging.getLogger(__name__)
 

@@ -6,6 +6,7 @@ is safe because a blob left by another test does not belong to any repository.
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from argon2 import PasswordHasher
 from consensus.model import parts
 from node.storage.filesystem import FilesystemStore
 from replication.fetch import scheduler, transfer
+from replication.peers import client
 from tests.support.access import SecuredNode, secured_node
 from tests.support.gateway.cluster import InProcessCluster
 from tests.support.gateway.node import STORE_ID, InProcessNode, in_process_node
@@ -65,8 +67,10 @@ def shared_stores(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def cluster(shared_stores: Path, tmp_path: Path) -> Iterator[InProcessCluster]:
-    """An in-process cluster that has no members yet."""
+def cluster(shared_stores: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[InProcessCluster]:
+    """An in-process cluster that has no members yet. No member counts as distant, however busy this machine is."""
+    for module in (client, transfer):
+        monkeypatch.setattr(module, "DISTANT_SECONDS", math.inf)
     cluster = InProcessCluster(tmp_path / "nodes", CertificateAuthority(tmp_path / "ca"), shared_stores)
     yield cluster
     for endpoint in cluster.endpoints.values():

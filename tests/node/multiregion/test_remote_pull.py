@@ -57,6 +57,21 @@ async def test_remote_blob_is_served_and_cached(cluster: InProcessCluster) -> No
 
 
 @on_uvloop
+async def test_small_blob_from_distant_member_is_fetched_in_stripes(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("replication.fetch.transfer.DISTANT_SECONDS", 0.0)
+    async with two_regions(cluster) as (eu, us):
+        for size in (1, 10**6):  # After the first fetch, the round-trip time is known.
+            content = noise(size, "striped")
+            digest = await eu.push(content)
+            await us.record_blob(content, eu.store_id)
+            assert (await us.client.get(blob_url(digest))).content == content
+        sizes = [record.bytes_out for record in await blob_requests(eu, 1 + 28)]
+        assert (len(sizes), sum(sizes)) == (1 + 28, 1 + 10**6)
+
+
+@on_uvloop
 async def test_concurrent_pulls_share_one_transfer(cluster: InProcessCluster) -> None:
     content = noise(8 * MIB, "many")
     async with two_regions(cluster) as (eu, us):

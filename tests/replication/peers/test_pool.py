@@ -1,0 +1,121 @@
+"""Tests of the connections that a peer client keeps open, and of the order in which it reuses them."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+
+from node.config.schema import LimitsConfig
+from node.http.request import Receive, Scope, Send
+from node.http.server import HttpServer
+from node.runtime.service import background
+from replication.peers import client
+from replication.peers.client import DISTANT_CONNECTIONS, MAX_DISTANT_CONNECTIONS, WARM_CONNECTIONS, PeerClient
+from tests.support.gateway.fake_peer import FakePeer, never_respond
+from tests.support.http_server import on_uvloop
+from tests.support.member_certificates import CLUSTER_ID, CertificateAuthority
+from tests.support.replication.fetching import STORE
+from tests.support.waiting import until
+
+
+@dataclass
+class DistantMember:
+    """A member that responds after a delay. `ports` has the client's port of each request that it has answered."""
+
+    is_up: bool = True
+    failures: int = 0
+    ports: list[int] = field(default_factory=list)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        await asyncio.sleep(0.03)
+        await FakePeer("eu" if self.is_up else "another", STORE, never_respond)(scope, receive, send)
+        if self.is_up:
+            self.ports.append(scope["client"][1])
+        else:
+            self.failures += 1
+
+
+@asynccontextmanager
+async def client_of(member: DistantMember, directory: Path) -> AsyncIterator[PeerClient]:
+    files = CertificateAuthority(directory).issue("eu")
+    listener = socket.create_server(("127.0.0.1", 0), backlog=128)
+    peers = PeerClient({"eu": f"127.0.0.1:{listener.getsockname()[1]}"}, CLUSTER_ID, files.client_context())
+    server = HttpServer(member, LimitsConfig(), tls=files.server_context())
+    await server.start(listener)
+    try:
+        yield peers
+    finally:
+        await peers.close()
+        await server.drain(0)
+
+
+@on_uvloop
+async def test_most_recently_used_connection_is_reused(tmp_path: Path) -> None:
+    member = DistantMember()
+    async with client_of(member, tmp_path) as peers:
+        await asyncio.gather(*(peers.identity("eu") for _ in range(4)))
+        for _ in range(3):
+            await peers.identity("eu")
+    assert (len({*member.ports[:4]}), len({*member.ports[4:]})) == (4, 1)
+
+
+@on_uvloop
+async def test_distant_member_has_open_connections_that_are_refreshed_only_when_due(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    member = DistantMember()
+    async with client_of(member, tmp_path) as peers:
+        await peers._warm("eu")
+        opened = {*member.ports}
+        assert len(opened) == DISTANT_CONNECTIONS > peers.max_stripes()
+        member.ports.clear()
+        await peers._warm("eu")
+        assert len(member.ports) == 1 + WARM_CONNECTIONS
+        monkeypatch.setattr(client, "REFRESH_SECONDS", 0.0)
+        await peers._warm("eu")
+        assert {*member.ports} == opened
+
+
+@on_uvloop
+async def test_near_member_has_few_connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client, "DISTANT_SECONDS", 60.0)
+    member = DistantMember()
+    async with client_of(member, tmp_path) as peers:
+        await peers._warm("eu")
+    assert len({*member.ports}) == WARM_CONNECTIONS
+
+
+@on_uvloop
+async def test_member_that_starts_late_gets_its_connections_before_the_next_round(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(client, "WARM_SECONDS", 600.0)
+    monkeypatch.setattr(client, "MEMBER_POLL_SECONDS", 0.01)
+    member = DistantMember(is_up=False)
+    async with client_of(member, tmp_path) as peers, background(peers.keep_warm(), lambda: None):
+        await until(lambda: member.failures)
+        member.is_up = True
+        await peers.store_of("eu")  # As gossip does.
+        await until(lambda: len({*member.ports}) >= DISTANT_CONNECTIONS)
+
+
+@pytest.mark.parametrize(("others", "stripes"), [(2, 28), (12, 28), (49, 6)])
+async def test_large_cluster_stays_within_the_connection_limit(others: int, stripes: int) -> None:
+    peers = PeerClient({str(number): "host:1" for number in range(others)}, CLUSTER_ID, ssl.create_default_context())
+    try:
+        assert peers.max_stripes() == stripes
+        assert others * peers._distant_connections() <= MAX_DISTANT_CONNECTIONS
+    finally:
+        await peers.close()
+
+
+def test_connections_are_refreshed_before_either_side_closes_them() -> None:
+    longest_round = client.WARM_SECONDS + client.CONNECT_SECONDS
+    assert client.REFRESH_SECONDS + longest_round < client.IDLE_SECONDS < LimitsConfig().idle_seconds

@@ -21,7 +21,7 @@ ARCH ?= x86_64
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help up down demo test test-e2e test-slow test-chaos test-chaos-smoke coverage conformance soak fuzz check \
-	test-etcd test-on-etcd test-drills test-identity test-deploy test-security dist format docs docs-serve lock clean bench bench-compare bench-wan bench-layers bench-durable bench-s3 bench-pulls \
+	test-etcd test-on-etcd test-drills test-identity test-deploy test-security dist format docs docs-serve lock clean bench bench-compare bench-wan bench-cold bench-layers bench-durable bench-s3 bench-pulls \
 	bench-leases bench-learners bench-scale etcd-stubs
 
 help: ## List the targets.
@@ -180,6 +180,10 @@ bench-compare: $(RUNTIME) ## Compare the speed of the working tree with the revi
 
 bench-wan: $(RUNTIME) ## Measure write latency, throughput and leader stability over an emulated WAN (MINUTES).
 	$(BIN)/python -m bench.wan --minutes $(or $(MINUTES),10)
+
+bench-cold: $(RUNTIME) ## Measure cold pulls of small images (needs root and crane).
+	$(BIN)/python -m bench.cold
+	$(BIN)/python -m bench.cold --congestion-control bbr
 
 bench-layers: $(RUNTIME) ## Measure on-demand layer fetches between regions (needs root).
 	$(BIN)/python -m bench.fetch

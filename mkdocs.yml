@@ -195,4 +195,5 @@ nav:
           - decisions/0048-verdicts-from-replicated-results.md
           - decisions/0049-unusual-activity-by-own-maximum.md
           - decisions/0050-etcd-as-a-second-engine.md
+          - decisions/0051-small-blobs-are-fetched-in-stripes.md
           - decisions/0052-upstream-content-enters-as-a-push.md

@@ -1,8 +1,8 @@
 """A client process that runs inside one region of the lab.
 
 It reads commands from stdin and writes results to stdout, one JSON value per line. Timestamps come from
-CLOCK_MONOTONIC, which all regions on one machine share. `bench.fetch`, `bench.durable` and `bench.leases` start this
-process.
+CLOCK_MONOTONIC, which all regions on one machine share. `bench.fetch`, `bench.cold`, `bench.durable` and
+`bench.leases` start this process.
 """
 
 from __future__ import annotations
@@ -13,7 +13,9 @@ import json
 import os
 import re
 import socket
+import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -53,6 +55,21 @@ class ThrottledBlob(SyntheticBlob):
                 sent += len(part)
                 time.sleep(max(0.0, started + sent / self.bytes_per_second - clock.monotonic()))
                 yield part
+
+
+def push_layers(seed: str, size_bytes: int, layers: int) -> JsonObject:
+    """Push an image under the tag `seed` whose `size_bytes` are divided equally among several layers."""
+    config = SyntheticBlob.create(f"config {seed}", 300)
+    blobs = [SyntheticBlob.create(f"{seed} {number}", size_bytes // layers) for number in range(layers)]
+    manifest = build_manifest(
+        descriptor(config.digest, config.size_bytes, CONFIG),
+        [descriptor(blob.digest, blob.size_bytes, PLAIN_LAYER) for blob in blobs],
+    )
+    with contextlib.closing(_connect()) as connection:
+        for blob in (*blobs, config):
+            load.upload(connection, REPOSITORY, blob)
+        load.put_manifest(connection, REPOSITORY, seed, manifest, IMAGE_MANIFEST)
+    return {}
 
 
 def push(seed: str, size_bytes: int, bytes_per_second: float | None = None) -> JsonObject:
@@ -99,6 +116,15 @@ def pull(seed: str) -> JsonObject:
             _read_blob(connection, blob["digest"], clock.monotonic())
     finished = clock.monotonic()
     return {"seconds": finished - started, "ended": finished}
+
+
+def pull_with_crane(seed: str, crane: str) -> JsonObject:
+    """Pull the image with the tag `seed` with the program `crane`, and return the lifetime of that process."""
+    with tempfile.TemporaryDirectory() as directory:
+        reference = f"{os.environ['REGISTRY']}/{REPOSITORY}:{seed}"
+        started = clock.monotonic()
+        subprocess.run([crane, "pull", "--insecure", reference, f"{directory}/image.tar"], check=True)
+        return {"seconds": clock.monotonic() - started}
 
 
 def pull_concurrently(seed: str, size_bytes: int, clients: int) -> JsonObject:
@@ -276,7 +302,8 @@ def _read_head(connection: socket.socket) -> bytes:
 
 
 COMMANDS: dict[str, Callable[..., JsonObject]] = {
-    command.__name__: command for command in (push, upload, pull, pull_concurrently, read, serve_tcp, copy_tcp)
+    command.__name__: command
+    for command in (push, push_layers, upload, pull, pull_with_crane, pull_concurrently, read, serve_tcp, copy_tcp)
 }
 
 

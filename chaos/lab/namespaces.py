@@ -38,7 +38,7 @@ _TOOLS = ("ip", "nsenter")
 _MAX_LABS = 254
 _MTU_BYTES = 1500
 _QUEUED_PACKETS = 2000  # Buffers packets while the forwarder waits for a CPU. This queue is not part of the emulation.
-_SYSCTLS = {  # Keep buffer sizes and cached TCP metrics from determining a connection's throughput.
+SYSCTLS = {  # Keep buffer sizes and cached TCP metrics from determining a connection's throughput.
     "tcp_rmem": "4096 131072 67108864",
     "tcp_wmem": "4096 65536 67108864",
     "tcp_no_metrics_save": "1",
@@ -163,7 +163,7 @@ def _create_namespace(plan: _NamespacePlan, stack: contextlib.ExitStack) -> Name
     tun = os.open(_TUN, os.O_RDWR | os.O_NONBLOCK)
     stack.callback(os.close, tun)
     fcntl.ioctl(tun, _TUNSETIFF, struct.pack("16sH22x", b"wan0", _IFF_TUN | _IFF_NO_PI))
-    for name, value in _SYSCTLS.items():
+    for name, value in SYSCTLS.items():
         Path("/proc/sys/net/ipv4", name).write_text(value)
     _ip(plan.namespace_commands)
     return Namespace(descriptor, tun, plan.address)

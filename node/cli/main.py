@@ -50,7 +50,7 @@ _LAZY = {
     "login": "node.cli.auth.login:login",
     "logout": "node.cli.auth.login:logout",
     "manifest": "node.cli.catalog:manifest",
-    "mirror": "node.cli.lifecycle.mirrors:mirror",
+    "mirror": "node.cli.registries.mirrors:mirror",
     "repo": "node.cli.catalog:repo",
     "pin": "node.cli.lifecycle.retention:pin",
     "purge": "node.cli.lifecycle.retention:purge",

@@ -190,7 +190,7 @@ class _ImageFetch:
     ) -> Digest | None:
         """Store a manifest with everything that it needs, or return its digest if it is stored and current.
 
-        An index is stored with all of its entries if it `is_whole`. Such a tag is also expected not to exist.
+        With `is_whole`, an index is stored with all of its entries, and a tag that the upstream lacks is not an error.
         """
         repository, tag = self._repository, reference if isinstance(reference, Tag) else None
         self._visited.add(reference)

@@ -185,8 +185,7 @@ class LayoutWriter(LayoutReader):
                 with temporary.open("xb") as file:
                     async for chunk in chunks:
                         await asyncio.to_thread(file.write, chunk)
-                    file.flush()
-                    await asyncio.to_thread(disk.sync_file, file.fileno())
+                    await asyncio.to_thread(_flush_and_sync, file)
                 path.parent.mkdir(parents=True, exist_ok=True)
                 temporary.rename(path)
             finally:
@@ -255,6 +254,11 @@ def _parse_name(annotations: dict[str, str]) -> tuple[RepositoryName, Tag | None
     if (exported := annotations.get(_REPOSITORY)) and name in ("", f"{exported}:{tag}"):
         repository = exported  # Its first segment may look like a host. Tools that rename an image keep the annotation.
     return RepositoryName.parse(repository) if repository else UNNAMED, Tag.parse(tag) if tag else None
+
+
+def _flush_and_sync(file: BinaryIO) -> None:
+    file.flush()
+    disk.sync_file(file.fileno())
 
 
 def _blob_name(digest: Digest) -> str:

@@ -124,7 +124,8 @@ async def test_an_update_dates_and_reports_only_new_or_worse_findings(node: Mana
     await match_all(node)
     assert (await found(node, A), await events(node, "vulnerability.found")) == (times, reported)
     assert len(await events(node, "advisories.updated")) == 3
-    assert len([*(node.services.config.data / matching.INDEX_DIRECTORY).iterdir()]) <= 2
+    async with running_controller(node):  # `match_all` may stop the controller before it has deleted the old indexes.
+        await until(lambda: len([*(node.services.config.data / matching.INDEX_DIRECTORY).iterdir()]) == 1)
 
 
 @pytest.mark.parametrize("interruption", ["cancelled", "feeds changed"])

@@ -28,6 +28,7 @@ class FaultyProxy:
     fault: Fault = ""
     only: str = ""
     requests: list[tuple[str, str, int]] = field(default_factory=list)  # The method, path and status of each response.
+    unrecorded: set[object] = field(default_factory=set)  # The forwarded requests that are not in `requests` yet.
     resume: threading.Event = field(default_factory=threading.Event)
 
     @property
@@ -58,8 +59,12 @@ def faulty_proxy(target: str) -> Iterator[FaultyProxy]:
                     headers = {
                         name: value for name, value in self.headers.items() if name.lower() not in _NOT_FORWARDED
                     }
-                    connection.request(self.command, self.path, body, headers)
-                    self.relay(connection, fault)
+                    proxy.unrecorded.add(self)
+                    try:
+                        connection.request(self.command, self.path, body, headers)
+                        self.relay(connection, fault)
+                    finally:
+                        proxy.unrecorded.discard(self)
 
         def read_body(self) -> bytes:
             if self.headers["Transfer-Encoding"] != "chunked":
@@ -73,6 +78,7 @@ def faulty_proxy(target: str) -> Iterator[FaultyProxy]:
             response = connection.getresponse()
             content = response.read()
             proxy.requests.append((self.command, self.path, response.status))
+            proxy.unrecorded.discard(self)
             self.send_response(response.status)
             for name, value in response.getheaders():
                 if name.lower() not in _NOT_FORWARDED:

@@ -97,6 +97,7 @@ class Site:
             return await self.copy_of(tag or item.tag or item.digest, repository) == item.digest
 
         await until(has_arrived, 20)
+        await until(lambda: not self.proxy.unrecorded)  # The target shows a tag before the proxy has its response.
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:

@@ -56,9 +56,7 @@ def faulty_proxy(target: str) -> Iterator[FaultyProxy]:
                 self.respond(int(fault), b'{"errors":[{"message":"injected fault"}]}', Retry_After="7")
             else:
                 with closing(HTTPConnection(target, timeout=60)) as connection:
-                    headers = {
-                        name: value for name, value in self.headers.items() if name.lower() not in _NOT_FORWARDED
-                    }
+                    headers = {key: text for key, text in self.headers.items() if key.lower() not in _NOT_FORWARDED}
                     proxy.unrecorded.add(self)
                     try:
                         connection.request(self.command, self.path, body, headers)

@@ -20,7 +20,7 @@ from consensus.state import events
 from consensus.state.commands import TrimEvents
 from node.access import Caller
 from node.distribution.client import RegistryClient
-from node.distribution.session import RegistrySession
+from node.distribution.session import RegistrySession, RemoteError
 from node.distribution.spec import RemoteRegistry
 from node.features.mirrors import controller, sender
 from node.features.mirrors.status import list_mirrors
@@ -94,7 +94,9 @@ class Site:
 
     async def arrives(self, item: Pushable, tag: str = "", repository: str = "team/app") -> None:
         async def has_arrived() -> bool:
-            return await self.copy_of(tag or item.tag or item.digest, repository) == item.digest
+            with suppress(RemoteError):  # Distribution can return 500 for a manifest that it is just writing.
+                return await self.copy_of(tag or item.tag or item.digest, repository) == item.digest
+            return False
 
         await until(has_arrived, 20)
         await until(lambda: not self.proxy.unrecorded)  # The target shows a tag before the proxy has its response.

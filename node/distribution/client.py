@@ -148,16 +148,18 @@ class RegistryClient:
         self, repository: RepositoryName, digest: Digest, sizes: list[int | None]
     ) -> AsyncGenerator[bytes]:
         """Add the declared size to `sizes`, yield b"", and then yield the content."""
+        from aiohttp import ClientPayloadError
+
         path, offset = f"/v2/{repository}/blobs/{digest}", 0
         for remaining in reversed(range(MAX_RESUMPTIONS + 1)):
-            start, headers = offset, {"Range": f"bytes={offset}-"} if offset else {}
+            start, headers, response = offset, {"Range": f"bytes={offset}-"} if sizes else {}, None
             try:
                 async with self.session.request("GET", path, pull_scope(repository), headers=headers) as response:
-                    if offset and not response.headers.get("Content-Range", "").startswith(f"bytes {offset}-"):
+                    await self.session.require(response, 200, *([206] if sizes else []))
+                    if not response.headers.get("Content-Range", "bytes 0-").startswith(f"bytes {offset}-"):
                         reason = f"broke off the download of {digest}, and did not resume it"
                         raise RemoteError(reason, is_transient=True)  # noqa: TRY301
-                    await self.session.require(response, 206 if offset else 200)
-                    if not offset:
+                    if not sizes:
                         sizes.append(response.content_length)
                         yield b""
                     async for chunk in response.content.iter_any():
@@ -165,7 +167,9 @@ class RegistryClient:
                         yield chunk
                     return
             except RemoteError:
-                if offset == start or not remaining:
+                # aiohttp discards the unread bytes of a broken connection, so a busy reader may have received none.
+                is_broken = response and response.ok and isinstance(response.content.exception(), ClientPayloadError)
+                if not remaining or (offset == start and not is_broken):
                     raise
 
     async def _pages(self, target: str, scope: str, max_items: int = MAX_LIST_ITEMS) -> AsyncIterator[_ListPage]:

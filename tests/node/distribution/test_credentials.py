@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
@@ -13,7 +14,7 @@ from aiohttp import web
 from chaos.harness.images import OPAQUE, digest_of
 from consensus.model.names import Digest, RepositoryName, Tag
 from node.config.schema import Config, OutboundConfig
-from node.distribution.client import RegistryClient
+from node.distribution.client import MAX_RESUMPTIONS, RegistryClient
 from node.distribution.session import RegistrySession, RemoteError
 from node.distribution.spec import RemoteRegistry
 from node.outbound import Outbound
@@ -153,6 +154,59 @@ async def test_ecr_password_is_requested_once(hosts: Hosts, monkeypatch: pytest.
 async def test_bad_response_is_an_error(hosts: Hosts, respond: Respond, reason: str) -> None:
     with pytest.raises(RemoteError, match=reason):
         await hosts.client(await hosts.serve("127.0.0.1", respond)).manifest(APP, Tag("v1"))
+
+
+def breaking(ranges: list[str | None], *, times: int, then: Respond) -> Respond:
+    """Close the connection after the headers of the first responses, and record each request's range."""
+
+    async def respond(request: web.BaseRequest) -> web.StreamResponse:
+        ranges.append(request.headers.get("Range"))
+        if len(ranges) > times:
+            return await then(request)
+        response = web.StreamResponse(headers={"Content-Length": "4"})
+        response.force_close()
+        return response
+
+    return respond
+
+
+@pytest.mark.parametrize("then", [fixed(206, b"blob", Content_Range="bytes 0-3/4"), fixed(200, b"blob")])
+async def test_download_that_breaks_before_its_first_read_is_repeated(hosts: Hosts, then: Respond) -> None:
+    ranges = list[str | None]()
+    assert (
+        await read_blob(hosts.client(await hosts.serve("127.0.0.1", breaking(ranges, times=2, then=then)))) == b"blob"
+    )
+    assert ranges == [None, "bytes=0-", "bytes=0-"]
+
+
+@pytest.mark.parametrize(
+    ("times", "then", "reason", "requests"),
+    [
+        (100, fixed(), "closed before the response was complete", MAX_RESUMPTIONS + 1),
+        (1, fixed(429), "returned 429", 2),
+        (1, fixed(206, b"ob", Content_Range="bytes 2-3/4"), "did not resume", 2),
+    ],
+)
+async def test_download_that_cannot_be_resumed_fails_with_the_reason(
+    hosts: Hosts, times: int, then: Respond, reason: str, requests: int
+) -> None:
+    ranges = list[str | None]()
+    with pytest.raises(RemoteError, match=reason):
+        await read_blob(hosts.client(await hosts.serve("127.0.0.1", breaking(ranges, times=times, then=then))))
+    assert len(ranges) == requests
+
+
+async def test_download_that_sends_nothing_is_not_repeated(hosts: Hosts) -> None:
+    requests = []
+
+    async def stall(request: web.BaseRequest) -> web.StreamResponse:
+        requests.append(request)
+        await web.StreamResponse(headers={"Content-Length": "4"}).prepare(request)
+        return await asyncio.Future[web.StreamResponse]()
+
+    with pytest.raises(RemoteError, match="did not respond"):
+        await read_blob(hosts.client(await hosts.serve("127.0.0.1", stall), timeout_seconds=0.5))
+    assert len(requests) <= 1
 
 
 def test_own_aws_credentials_go_only_to_ecr() -> None:

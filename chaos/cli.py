@@ -125,9 +125,10 @@ def regions(fault: tuple[str, ...], work: Path | None, **options: float) -> None
 @chaos.command(short_help="Verify that the crash tests detect each missing fsync.")
 @click.option("--only", default="", help="Test only the fsync calls whose description contains this text.")
 @click.option("--control/--no-control", default=True, help="Also run the tests once with no fsync removed.")
+@click.option("--both", is_flag=True, help="Run the crash test even if a power cut has detected the missing fsync.")
 @click.option("--verbose", is_flag=True, help="Print a line after every round.")
 @click.option("--work", type=click.Path(path_type=Path), help="Directory for source copies, data and logs.")
-def fsyncs(only: str, control: bool, verbose: bool, work: Path | None) -> None:
+def fsyncs(only: str, control: bool, both: bool, verbose: bool, work: Path | None) -> None:
     """Remove each fsync from the code in turn and verify that the crash tests detect it.
 
     Prints the results as a Markdown table. The exit status is 1 if a missing fsync goes undetected, or if the tests
@@ -140,7 +141,7 @@ def fsyncs(only: str, control: bool, verbose: bool, work: Path | None) -> None:
     click.echo(TABLE_HEADER)
     control_runs = [None] if control else []
     for removal in [*control_runs, *(each for each in find_fsyncs(_SOURCE_ROOT) if only in str(each))]:
-        result = asyncio.run(run_without_fsync(removal, directory / "fsyncs", _SOURCE_ROOT, echo))
+        result = asyncio.run(run_without_fsync(removal, directory / "fsyncs", _SOURCE_ROOT, echo, both=both))
         click.echo(result.row)
         failed |= (removal is None) == result.detected
     sys.exit(failed)

@@ -19,7 +19,8 @@ from pathlib import Path
 from chaos.crash.single import CrashPlan, run_crash_test
 
 PACKAGES = ("consensus", "replication", "node")
-_DISK_MODULE = "consensus/system/disk.py"
+# The first module defines the sync functions. The second only measures their latency, on a temporary file.
+_EXCLUDED_MODULES = ("consensus/system/disk.py", "node/cli/doctor.py")
 _CALLS = frozenset({"sync_data", "sync_file", "sync_directory"})
 _SQLITE_REPLACEMENTS = (
     # SQLite calls fsync internally. These replacements turn that off.
@@ -61,7 +62,7 @@ class FsyncResult:
     """The result of testing one mutation.
 
     `crash_failure` is the first violation that the crash test found, and `power_cut_failure` is the first that the
-    power cut test found. Each is "" if that test passed.
+    power cut test found. Each is "" if that test passed or was not run.
     """
 
     removal: FsyncRemoval | None
@@ -100,32 +101,32 @@ def find_fsyncs(source_root: Path) -> list[FsyncRemoval]:
     for package in PACKAGES:
         for file in sorted((source_root / package).rglob("*.py")):
             path = str(file.relative_to(source_root))
-            if path != _DISK_MODULE:
+            if path not in _EXCLUDED_MODULES:
                 mutations += list(_find_calls(path, file.read_text()))
     return [*mutations, FsyncRemoval("SQLite", "PRAGMA synchronous", replacements=_SQLITE_REPLACEMENTS)]
 
 
 async def run_without_fsync(
-    removal: FsyncRemoval | None, work_dir: Path, source_root: Path, echo: Callable[[str], None]
+    removal: FsyncRemoval | None, work_dir: Path, source_root: Path, echo: Callable[[str], None], *, both: bool = True
 ) -> FsyncResult:
     """Run the crash and power cut tests on a copy of the product with one fsync removed.
 
     The crash test stops at the first violation. A `removal` of None is the control run, with nothing removed.
+    Without `both`, the slower crash test runs only if the power cut test finds nothing.
     """
     copy = work_dir / "product"
     shutil.rmtree(work_dir, ignore_errors=True)
     _copy_source(source_root, copy, removal)
+    power_cut_failure = _run_power_cuts(copy, source_root, removal.path if removal else "")
     kills, crash_failure = 0, ""
-    for number, attempt in enumerate(_ATTEMPTS, start=1):
+    for number, attempt in enumerate(_ATTEMPTS if both or not power_cut_failure else (), start=1):
         plan = replace(attempt, seed=number, source_root=copy)
         report = await run_crash_test(plan, work_dir / f"attempt-{number}", echo)
         kills += report.rounds + bool(report.violations)
         if report.violations:
             crash_failure = str(report.violations[0])
             break
-    return FsyncResult(
-        removal, kills, crash_failure, _run_power_cuts(copy, source_root, removal.path if removal else "")
-    )
+    return FsyncResult(removal, kills, crash_failure, power_cut_failure)
 
 
 def _run_power_cuts(copy: Path, source_root: Path, path: str) -> str:

@@ -10,6 +10,7 @@ from chaos.powercut.scenario import Ack, RecordAck
 from consensus.log.wal import Wal
 from consensus.raft.identity import Fingerprint, load_identity
 from consensus.system import atomic_file
+from consensus.system.directories import remove_file
 from node.runtime.data_swap import PREVIOUS_DIRECTORY, finish_swap, swap_entries
 
 
@@ -78,8 +79,42 @@ class DataSwapScenario:
         found = _files(directory)
         if acks or found != self._OLD:
             assert found == self._NEW, f"the directory has {found}"
-            (previous,) = (directory / PREVIOUS_DIRECTORY).iterdir()
-            assert _files(previous) == self._OLD, f"the old entries that remain are {_files(previous)}"
+            kept = [_files(each) for each in directory.glob(f"{PREVIOUS_DIRECTORY}/*")]
+            assert kept == ([self._OLD] if self._OLD else []), f"the old entries that remain are {kept}"
+
+
+class EmptyDataSwapScenario(DataSwapScenario):
+    """Adds the new entries to a data directory that has none to replace."""
+
+    name: ClassVar[str] = "data swap in an empty directory"
+    repeats: ClassVar[int] = 12
+    _OLD: ClassVar[dict[str, bytes]] = {}
+
+
+class FileRemovalScenario:
+    """Removes a file, as is done with an alarm, a revoked certificate and an unencrypted CA key."""
+
+    name: ClassVar[str] = "file removal"
+    covers: ClassVar[tuple[str, ...]] = ("consensus/system/directories.py",)
+    dense_changes: ClassVar[int] = 999
+    repeats: ClassVar[int] = 2
+
+    def prepare(self, directory: Path) -> None:
+        """Create the file."""
+        atomic_file.put(directory / "alarm", b"reason")
+
+    def run(self, directory: Path, ack: RecordAck) -> None:
+        """Remove the file."""
+        remove_file(directory / "alarm")
+        ack(("removed",))
+
+    def resume(self, directory: Path, ack: RecordAck) -> None:
+        """Repeat the removal."""
+        self.run(directory, ack)
+
+    def check(self, directory: Path, acks: Sequence[Ack]) -> None:
+        """Check that a finished removal was not undone."""
+        assert not (acks and _files(directory)), "the removed file has returned"
 
 
 def _files(directory: Path) -> dict[str, bytes]:

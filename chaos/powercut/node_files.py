@@ -15,7 +15,13 @@ from pathlib import Path
 from typing import ClassVar
 
 from chaos.disk.volume import SECTOR_BYTES
-from chaos.powercut.member_files import DataSwapScenario, MemberIdentityScenario
+from chaos.powercut.exported_files import BackupDirectoryScenario, LayoutScenario
+from chaos.powercut.member_files import (
+    DataSwapScenario,
+    EmptyDataSwapScenario,
+    FileRemovalScenario,
+    MemberIdentityScenario,
+)
 from chaos.powercut.raft_files import LogRestartScenario, LogTruncationScenario, VoteScenario
 from chaos.powercut.scenario import Ack, PowerCutScenario, RecordAck
 from chaos.powercut.snapshot_files import GenerationSwapScenario, SnapshotInstallScenario, SnapshotStoreScenario
@@ -395,10 +401,14 @@ SCENARIOS: tuple[PowerCutScenario, ...] = (
     SnapshotStoreScenario(),
     DataDirectoryScenario(),
     DataSwapScenario(),
+    EmptyDataSwapScenario(),
     CertificateAuthorityScenario(),
     BlobScenario(),
     StoreCreationScenario(),
     DownloadScenario(),
+    FileRemovalScenario(),
+    BackupDirectoryScenario(),
+    LayoutScenario(),
 )
 
 

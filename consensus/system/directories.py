@@ -1,4 +1,4 @@
-"""Durable creation of directories."""
+"""Durable creation of directories, and durable removal of files."""
 
 import contextlib
 from pathlib import Path
@@ -6,8 +6,8 @@ from pathlib import Path
 from consensus.system import disk
 
 
-def make_directory(path: Path) -> None:
-    """Durably create a directory and its missing parents, accessible only to the owner.
+def make_directory(path: Path, *, mode: int = 0o700) -> None:
+    """Durably create a directory and its missing parents, by default accessible only to the owner.
 
     Raises:
         OSError: a directory could not be created or synced.
@@ -19,5 +19,15 @@ def make_directory(path: Path) -> None:
         # can be in that state.
         disk.sync_directory(existing.parent)
     for directory in reversed(missing):
-        directory.mkdir(mode=0o700, exist_ok=True)
+        directory.mkdir(mode=mode, exist_ok=True)
         disk.sync_directory(directory.parent)
+
+
+def remove_file(path: Path) -> None:
+    """Durably remove a file, if it exists.
+
+    Raises:
+        OSError: the file could not be removed, or its directory is missing or could not be synced.
+    """
+    path.unlink(missing_ok=True)
+    disk.sync_directory(path.parent)

@@ -23,6 +23,7 @@ from consensus.errors import DECODE_ERRORS, InvalidManifest, InvalidName
 from consensus.model.manifest import MAX_MANIFEST_BYTES, OCI_INDEX, parse_manifest
 from consensus.model.names import Digest, Reference, RepositoryName, Tag, parse_media_type
 from consensus.system import atomic_file, disk
+from consensus.system.directories import make_directory
 from node.distribution.client import RemoteManifest
 from node.distribution.session import RemoteError
 
@@ -213,7 +214,7 @@ class LayoutWriter(LayoutReader):
     def save(self) -> None:
         """Write index.json, after the files that it references are durable."""
         index = {"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [*self._entries.values()]}
-        for directory in self._directory.glob("blobs/**/"):
+        for directory in (*self._directory.glob("blobs/**/"), self._directory):
             disk.sync_directory(directory)
         atomic_file.put(self._directory / "index.json", msgspec.json.encode(index), mode=0o666)
 
@@ -228,7 +229,7 @@ class LayoutWriter(LayoutReader):
 @contextmanager
 def writing_layout(directory: Path) -> Iterator[LayoutWriter]:
     """Create or open a layout, lock it, and save its index at the end, even after an error. Raises RemoteError."""
-    directory.mkdir(parents=True, exist_ok=True)
+    make_directory(directory, mode=0o777)
     if not (directory / "oci-layout").exists() and any(each.name != "oci-layout.new" for each in directory.iterdir()):
         raise RemoteError("is neither empty nor an OCI layout")
     lock = os.open(directory, os.O_RDONLY)

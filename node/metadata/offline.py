@@ -22,8 +22,8 @@ from consensus.model.members import Member, Membership
 from consensus.raft.identity import Fingerprint, load_identity
 from consensus.raft.storage import RaftStorage, to_entry
 from consensus.state.machine import StateMachine
-from consensus.system import clock, disk, entropy
-from consensus.system.directories import make_directory
+from consensus.system import clock, entropy
+from consensus.system.directories import make_directory, remove_file
 from node.config.schema import Config
 from node.metadata.engines import configured_member, initial_etcd_target
 from node.pki.credentials import MEMBER_FILE, TLS_DIRECTORY
@@ -74,8 +74,7 @@ def rejoin(config: Config) -> None:
     """
     if config.cluster.ca_key:
         with suppress(FileNotFoundError):
-            (config.data / TLS_DIRECTORY / MEMBER_FILE).unlink()
-            disk.sync_directory(config.data / TLS_DIRECTORY)
+            remove_file(config.data / TLS_DIRECTORY / MEMBER_FILE)
     with swap_entries(config.data, _HISTORY):
         pass
 
@@ -83,8 +82,7 @@ def rejoin(config: Config) -> None:
 def clear_alarm(config: Config) -> None:
     """Remove the alarm, and accept the log as the original. Raises OSError on failure."""
     Fingerprint(config.data / "wal").renew({})
-    (config.data / ALARM_FILE).unlink(missing_ok=True)
-    disk.sync_directory(config.data)
+    remove_file(config.data / ALARM_FILE)
 
 
 def copy_history(source: Path, target: Path, identity: NodeIdentity) -> str:

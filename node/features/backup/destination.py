@@ -44,6 +44,7 @@ class DirectoryDestination:
 
     def __init__(self, root: Path) -> None:
         self._root = root
+        self._durable: set[Path] = set()  # A directory that merely exists may be from a backup that was killed.
 
     def read(self, name: str) -> Chunks:
         """See `Destination.read`."""
@@ -53,8 +54,9 @@ class DirectoryDestination:
         """See `Destination.write`."""
         partial, path = self._root / PARTIAL_PREFIX / entropy.new_uuid(), self._root / name
         for directory in (partial.parent, path.parent):
-            if not directory.is_dir():
+            if directory not in self._durable or not directory.is_dir():
                 await asyncio.to_thread(make_directory, directory)
+                self._durable.add(directory)
         try:
             await write_file(partial, chunks)
             await asyncio.to_thread(_publish, partial, path, replace=replace)

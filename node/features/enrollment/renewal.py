@@ -16,7 +16,8 @@ from consensus.errors import ConsensusError
 from consensus.model.members import MEMBERSHIP_VERSION
 from consensus.proposer import Proposer
 from consensus.state.view import ReadTxn
-from consensus.system import clock, disk
+from consensus.system import clock
+from consensus.system.directories import remove_file
 from node.config.schema import Config
 from node.errors import RegistryError
 from node.features.enrollment.authority import KIND, Authority, StoredCa, get_authority, new_ca_file, store_authority
@@ -88,8 +89,7 @@ class Renewal:
         pem = path.read_bytes()
         new = await StoredCa.encrypt(CertificateAuthority.parse(pem, pem, path.parent), self.keyring)
         await store_authority(self.proposer, Authority(new))
-        path.unlink()
-        disk.sync_directory(path.parent)
+        remove_file(path)
 
     async def _follow_authority(self) -> None:
         config, own = self.config, credentials.read_certificate(self.config)

@@ -58,6 +58,11 @@ def test_every_fsync_call_can_be_mutated() -> None:
     assert all((ROOT / package).is_dir() for package in PACKAGES)
 
 
+@pytest.mark.fast
+def test_every_fsync_call_has_a_power_cut_scenario() -> None:
+    assert [str(each) for each in find_fsyncs(ROOT) if not scenarios_covering(each.path)] == []
+
+
 @needs_fuse
 @pytest.mark.parametrize(
     ("path", "stride"),
@@ -70,6 +75,8 @@ def test_every_fsync_call_can_be_mutated() -> None:
         ("node/runtime/data_swap.py", 1),
         ("consensus/raft/identity.py", 3),
         ("node/storage/", 9),
+        ("node/features/backup/", 1),
+        ("node/distribution/layout.py", 1),
     ],
 )
 def test_files_recover_from_power_cuts_between_changes(tmp_path: Path, path: str, stride: int) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from functools import partial
 from graphlib import TopologicalSorter
+from hashlib import sha256
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -32,6 +33,7 @@ from node.telemetry.metrics import metrics
 MAX_ATTEMPTS = 3
 MAX_SHARED_BLOBS = 100
 
+_EMPTY_JSON = f"sha256:{sha256(b'{}').hexdigest()}"
 _REFERENCES = "(SELECT * FROM manifest_blobs UNION ALL SELECT * FROM deleted_manifest_blobs)"
 _REPOSITORIES = (
     "WITH c AS (SELECT id FROM contents WHERE digest = ?1) SELECT id, name FROM repositories WHERE id IN ("
@@ -143,6 +145,7 @@ def _plan(request: PurgeRequest, txn: ReadTxn) -> tuple[list[_Purge], tuple[Shar
         names = txn.repositories_with(Digest.parse(blob), len(purges) + 1)
         if other := next((name for name in names if (name, blob) not in unlinked), None):
             shared[blob] = other
+    shared.pop(_EMPTY_JSON, None)  # It holds no secret, and purging it would delete most signatures and SBOMs.
     return purges, tuple(SharedBlob(*each) for each in sorted(shared.items())[:MAX_SHARED_BLOBS])
 
 

@@ -88,13 +88,20 @@ async def test_purge_of_a_layer_deletes_every_image_that_contains_it_for_good(re
         ("other/copy", 1),
         ("team/app", 5),
     ]
-    assert result["shared_blobs"] == [{"digest": digest_of(b"{}"), "repository": "team/app"}]
+    assert result["shared_blobs"] == []
     assert (await repo.manifests(), await repo.pull("shared")) == ({shared}, {shared})
     for each in (repo, copy):
         assert (await client.get(f"/v2/{each.name}/blobs/{SECRET}")).status_code == 404
         assert problems(await repo.api.client.post("/rollbacks", json={"repositories": each.name, "tags": "v1"}), 409)
     assert repo.api.node.state_reader.read(lambda txn: txn.query("SELECT count(*) FROM contents")) == [(1,)]
     assert problems(await repo.api.client.post("/purges", json={"digest": SECRET}), 404)
+
+
+async def test_purge_reports_a_shared_layer_but_not_the_empty_config(repo: Repo) -> None:
+    leaked = await repo.image(seed="secret")
+    await repo.image(seed="secret", subject=await repo.image("other"))
+    result = await repo.api.post("/purges", digest=leaked)
+    assert result["shared_blobs"] == [{"digest": SECRET, "repository": "team/app"}]
 
 
 async def test_purge_of_a_deleted_index_includes_its_children_and_reports_other_copies(repo: Repo) -> None:

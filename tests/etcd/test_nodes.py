@@ -126,7 +126,9 @@ def test_cluster_is_recovered_from_a_member_after_etcd_has_lost_its_data(
         etcd.start(index)
     eventually(lambda: "does not have this cluster's log" in meridian("doctor", cwd=eu.directory).stdout)
     eventually(lambda: serves(eu, "stale"))
-    assert "etcd at" in fails(eu.directory, 3, "cluster", "demote", "ap")
+    assert "quorum" in fails(eu.directory, 3, "cluster", "demote", "ap")
+    status = meridian("cluster", "status", cwd=eu.directory)
+    assert "etcd at" in status.stdout + status.stderr
 
     assert [node.stop() for node in (eu, us, ap)] == [0, 0, 0]
     output = succeeds(eu.directory, "cluster", "recover", "--yes")

@@ -313,6 +313,21 @@ async def test_read_that_rejects_stale_data_waits_for_an_election(node: Node, op
     assert [each.mode for each in options.traces] == [ReadMode.READ_INDEX]
 
 
+@pytest.mark.parametrize(("seconds", "reason"), [(3.0, "but etcd is unavailable"), (6.0, "this region has no quorum")])
+@on_virtual_time
+async def test_write_gets_the_reason_of_the_log_while_a_leader_is_expected(
+    node: Node, seconds: float, reason: str
+) -> None:
+    def no_quorum() -> int:
+        raise LogPartitioned("no quorum: etcd is unavailable")
+
+    node.sync = no_quorum
+    node.set_status(lease_until=0.0, leader_contact_at=clock.boottime() - seconds)
+    read_options.set(ReadOptions(writes=True))
+    with pytest.raises(StateUnconfirmed, match=reason):
+        await node.lease_reader.read(blob_query(1))
+
+
 @on_virtual_time
 async def test_read_for_a_write_fails_fast_without_a_quorum(node: Node) -> None:
     def no_quorum() -> int:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from msgspec import Meta
+from msgspec import Meta, convert
 
 from consensus.model import globs
 from consensus.model.globs import Glob, RepositoryGlob
 from consensus.model.names import RepositoryName
 from node.distribution.spec import REMOTE_VERSION, SECRET_SCOPE, NamePrefix, RemoteRegistry
 from node.features.advisories.feeds import REPOSITORY as ADVISORY_REPOSITORY
-from node.resources.kinds import ResourceKind
+from node.resources.kinds import ResourceKind, Review
 
 
 class Mirror(RemoteRegistry, frozen=True, kw_only=True):
@@ -53,4 +53,13 @@ class Mirror(RemoteRegistry, frozen=True, kw_only=True):
         return RepositoryName.parse(f"{self.prefix}/{repository}".removeprefix("/"))
 
 
-MIRROR = ResourceKind("Mirror", Mirror, since=REMOTE_VERSION, max_count=32, secret_scope=SECRET_SCOPE)
+async def _review(review: Review) -> None:
+    for _, name, stored in sorted({*review.after} - {*review.before}):
+        spec = convert(MIRROR.without_secrets(stored), Mirror)
+        if spec.url.startswith("http:") and spec.username:
+            review.warnings.append(f"Mirror/{name} sends its credentials without TLS")
+
+
+MIRROR: ResourceKind[Mirror] = ResourceKind(
+    "Mirror", Mirror, since=REMOTE_VERSION, max_count=32, secret_scope=SECRET_SCOPE, review=_review, related=("Mirror",)
+)

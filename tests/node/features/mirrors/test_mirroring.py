@@ -407,3 +407,17 @@ async def test_mark_of_a_mirror_stays_out_of_the_log_until_every_member_can_read
         headers = {"meridian-mirror": "1", "content-type": ONE.media_type}
         (await api.node.client.put("/v2/app/manifests/v1", content=ONE.manifest, headers=headers)).raise_for_status()
         assert [each["detail"] for each in await api.items("/events", types="tag.set")] == [""]
+
+
+@pytest.mark.parametrize(
+    ("scheme", "warnings"), [("https", []), ("http", ["Mirror/a sends its credentials without TLS"])]
+)
+async def test_password_without_tls_causes_a_warning(site: Site, scheme: str, warnings: list[str]) -> None:
+    spec = {
+        "url": f"{scheme}://{site.proxy.address}",
+        "username": USERNAME,
+        "password": PASSWORD,
+        "repositories": ["**"],
+    }
+    for dry_run in (True, False):
+        assert (await site.api.apply(document("Mirror", "a", spec), dry_run=dry_run))["warnings"] == warnings

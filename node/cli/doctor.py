@@ -72,7 +72,7 @@ def _check_cluster(client: ApiClient) -> Iterator[Finding]:
         return
     yield from diagnosis.check_cluster(status, clock.wall_ms())
     if client.config is None:
-        yield Finding("hint", "node", "no disk or settings were checked", "Run this on each node, without --server.")
+        yield Finding("hint", "node", "no disk or settings were checked", "Run this on each node, with --config.")
     if status.has_quorum:
         with suppress(RequestFailed, ApiError):
             yield from _check_data(client)

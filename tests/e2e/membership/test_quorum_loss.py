@@ -51,7 +51,8 @@ def test_survivor_becomes_a_new_cluster_that_locks_the_old_members_out_and_grows
         cluster.kill(cluster.nodes)
         declined = answer(eu, recover, "no")
         assert (declined.returncode, membership_of(cluster, "eu-1").members) == (1, old.members), declined
-        assert "Members that will be removed: ap-1 (ap), us-1 (us)\nThese may be lost:" in declined.stdout
+        assert "Members that will be removed: ap-1 (ap), us-1 (us)\n" in declined.stdout
+        assert "\nThese may be lost:" in declined.stdout
         assert "has the log up to index" in declined.stdout
         confirmed = answer(eu, recover, "eu-1")
         assert confirmed.returncode == 0, confirmed

@@ -311,8 +311,11 @@ class PeerClient:
         if not rtts:
             return
         self._rtt_seconds[member] = min(rtts)
-        address = self._addresses.get(member) if min(rtts) >= DISTANT_SECONDS else None
-        if address and self._connector.count_idle(address, REFRESH_SECONDS) < self.max_stripes():
+        # A member that is only busy must not count as distant, because the handshakes would make it busier.
+        address = self._addresses.get(member)
+        if not address or self._connector.network_rtt_seconds(address) < DISTANT_SECONDS:
+            return
+        if self._connector.count_idle(address, REFRESH_SECONDS) < self.max_stripes():
             await asyncio.gather(*(probe() for _ in range(self._distant_connections())), return_exceptions=True)
 
     async def request(self, member: str, request: PeerRequest) -> PeerResponse:

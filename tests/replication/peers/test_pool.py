@@ -26,7 +26,7 @@ from tests.support.waiting import until
 
 
 @dataclass
-class DistantMember:
+class SlowMember:
     """A member that responds after a delay. `ports` has the client's port of each request that it has answered."""
 
     is_up: bool = True
@@ -43,7 +43,7 @@ class DistantMember:
 
 
 @asynccontextmanager
-async def client_of(member: DistantMember, directory: Path) -> AsyncIterator[PeerClient]:
+async def client_of(member: SlowMember, directory: Path) -> AsyncIterator[PeerClient]:
     files = CertificateAuthority(directory).issue("eu")
     listener = socket.create_server(("127.0.0.1", 0), backlog=128)
     peers = PeerClient({"eu": f"127.0.0.1:{listener.getsockname()[1]}"}, CLUSTER_ID, files.client_context())
@@ -58,7 +58,7 @@ async def client_of(member: DistantMember, directory: Path) -> AsyncIterator[Pee
 
 @on_uvloop
 async def test_most_recently_used_connection_is_reused(tmp_path: Path) -> None:
-    member = DistantMember()
+    member = SlowMember()
     async with client_of(member, tmp_path) as peers:
         await asyncio.gather(*(peers.identity("eu") for _ in range(4)))
         for _ in range(3):
@@ -66,11 +66,18 @@ async def test_most_recently_used_connection_is_reused(tmp_path: Path) -> None:
     assert (len({*member.ports[:4]}), len({*member.ports[4:]})) == (4, 1)
 
 
+@pytest.fixture
+def loopback_is_distant(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Count any round-trip time that the kernel reports as distant."""
+    monkeypatch.setattr(client, "DISTANT_SECONDS", 1e-9)
+
+
+@pytest.mark.usefixtures("loopback_is_distant")
 @on_uvloop
 async def test_distant_member_has_open_connections_that_are_refreshed_only_when_due(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    member = DistantMember()
+    member = SlowMember()
     async with client_of(member, tmp_path) as peers:
         await peers._warm("eu")
         opened = {*member.ports}
@@ -84,21 +91,21 @@ async def test_distant_member_has_open_connections_that_are_refreshed_only_when_
 
 
 @on_uvloop
-async def test_near_member_has_few_connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "DISTANT_SECONDS", 60.0)
-    member = DistantMember()
+async def test_near_member_has_few_connections_even_if_it_responds_slowly(tmp_path: Path) -> None:
+    member = SlowMember()
     async with client_of(member, tmp_path) as peers:
         await peers._warm("eu")
     assert len({*member.ports}) == WARM_CONNECTIONS
 
 
+@pytest.mark.usefixtures("loopback_is_distant")
 @on_uvloop
 async def test_member_that_starts_late_gets_its_connections_before_the_next_round(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client, "WARM_SECONDS", 600.0)
     monkeypatch.setattr(client, "MEMBER_POLL_SECONDS", 0.01)
-    member = DistantMember(is_up=False)
+    member = SlowMember(is_up=False)
     async with client_of(member, tmp_path) as peers, background(peers.keep_warm(), lambda: None):
         await until(lambda: member.failures)
         member.is_up = True

@@ -38,8 +38,17 @@ def multi_platform(**images: Pushable) -> Pushable:
 
 
 def first_error(client: httpx.Client, path: str) -> httpx.Response:
-    """Repeat a request until it fails. On a slow machine, a manifest is served before its download has failed."""
-    response: httpx.Response = eventually(lambda: (found := client.get(path)).is_error and found)
+    """Repeat a request until it returns an error. On a slow machine, a response starts before its download fails."""
+
+    def attempt() -> httpx.Response | None:
+        try:
+            found = client.get(path)
+        except httpx.RemoteProtocolError:
+            return None
+        assert found.is_error or "/manifests/" in path, "a wrong blob was served completely"
+        return found if found.is_error else None
+
+    response: httpx.Response = eventually(attempt)
     return response
 
 
@@ -91,9 +100,8 @@ def test_tag_is_revalidated_with_head_after_its_ttl(node: NodeProcess, client: h
 def test_failing_upstream_leaves_cached_images_pullable(  # noqa: PLR0917
     node: NodeProcess, client: httpx.Client, origin: Origin, fault: Fault, status: int, reason: str
 ) -> None:
-    origin.apply(node, tag_ttl_seconds=0, timeout_seconds=0.5)
-    cached, uncached = origin.publish("cached"), origin.publish("uncached")
-    eventually(lambda: pull(client, origin.cached, "cached") and is_stored(client, origin.cached, "cached"))
+    origin.apply(node, tag_ttl_seconds=0, timeout_seconds=0.5 if fault == "hang" else 30)
+    cached, uncached = origin.cache(client, "cached"), origin.publish("uncached")
     origin.publish("cached")
     origin.proxy.fault = fault
     assert pull(client, origin.cached, "cached") == cached.digest
@@ -104,6 +112,8 @@ def test_failing_upstream_leaves_cached_images_pullable(  # noqa: PLR0917
     assert status != 429 or response.headers["retry-after"] == "7"
     assert not is_stored(client, origin.cached, "uncached")
     origin.proxy.fault = ""
+    if fault == "hang":  # On a slow machine, a healthy upstream can also exceed the short timeout.
+        origin.cache(client, "uncached", uncached)
     assert pull(client, origin.cached, "uncached") == uncached.digest
 
 

@@ -116,6 +116,7 @@ def test_layers_stay_out_of_a_denied_region(regions: IsolatedRegions, origin: Or
     assert not origin.proxy.requests
     assert get_manifest(regions.clients[US], origin.cached, "v1").status_code == 200
     pull(regions.clients[EU], origin.cached, "v1")
+    eventually(lambda: layer in blobs_at(regions.nodes[EU]))  # A client gets verified bytes before they are synced.
     assert [layer in blobs_at(node) for node in regions.nodes] == [True, False, True]
 
 

@@ -36,7 +36,7 @@ def status(client: ApiClient, as_json: bool) -> None:
     suspended for a while, and each of its reads then needs a round trip to the leader.
 
     Exits with code 3 if a member does not respond or has no lease, or if a new leader is still waiting for the previous
-    leader's leases to expire.
+    leader's leases to expire. A member that is set to --no-lease needs only contact with the leader.
 
     \b
     Examples:
@@ -48,14 +48,16 @@ def status(client: ApiClient, as_json: bool) -> None:
         show_json(result)
     else:
         _show(result.members)
-    click.get_current_context().exit(0 if all(map(_is_healthy, result.members)) else NOT_READY)
+    is_healthy = all(_is_healthy(each, result.ineligible) for each in result.members)
+    click.get_current_context().exit(0 if is_healthy else NOT_READY)
 
 
-def _is_healthy(member: MemberLeases) -> bool:
+def _is_healthy(member: MemberLeases, ineligible: Sequence[str]) -> bool:
     report = member.leases
     if report is None:
         return member.state == "standalone"
-    return report.lease_seconds > 0 and not (report.leadership and report.leadership.awaiting_old_leases)
+    can_read = not report.partitioned if member.member in ineligible else report.lease_seconds > 0
+    return can_read and not (report.leadership and report.leadership.awaiting_old_leases)
 
 
 def _show(members: Sequence[MemberLeases]) -> None:

@@ -315,10 +315,11 @@ class MemberLeases(Schema, frozen=True):
 class ClusterLeases(Schema, frozen=True):
     """The read lease status of every member, starting with the member that received the request.
 
-    Only the leader's entry lists the lease holders.
+    Only the leader's entry lists the lease holders. `ineligible` names the members that are set to hold no lease.
     """
 
     members: tuple[MemberLeases, ...]
+    ineligible: tuple[str, ...] = ()
 
 
 class PolicyWarnings(Schema, frozen=True):

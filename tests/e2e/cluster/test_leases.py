@@ -280,6 +280,20 @@ def test_lease_status_lists_leader_and_holders(regions: IsolatedRegions) -> None
     assert all(each["lease_seconds"] > 0 and each["in_roster"] and not each["reason"] for each in holders.values())
 
 
+@pytest.mark.slow
+def test_lease_status_accepts_a_member_that_is_set_to_hold_no_lease(regions: IsolatedRegions) -> None:
+    directory = regions.nodes[US].directory
+
+    def succeeds_with_leases(count: int) -> bool:
+        response = meridian("lease", "status", "--json", cwd=directory)
+        members = json.loads(response.stdout)["members"]
+        return not response.returncode and sum(each["leases"]["lease_seconds"] > 0 for each in members) == count
+
+    for option, count in (("--no-lease", 2), ("--lease", 3)):
+        assert meridian("cluster", "update", MEMBERS[AP], option, cwd=directory).returncode == 0
+        eventually(partial(succeeds_with_leases, count))
+
+
 def test_move_leader_transfers_leadership(regions: IsolatedRegions) -> None:
     local, leader = regions.nodes[EU].directory, regions.leader()
 

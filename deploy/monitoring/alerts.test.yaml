@@ -354,6 +354,7 @@ tests:
       - {series: 'meridian_copy_timeouts_total{job="meridian", instance="eu-1"}', values: 0x60}
       - {series: 'meridian_certificate_expiry_timestamp_seconds{job="meridian", instance="eu-1"}', values: 3888000x60}
       - {series: 'meridian_s3_requests_total{job="meridian", instance="eu-1", status="404"}', values: 0+10x60}
+      - {series: 'meridian_s3_requests_total{job="meridian", instance="eu-1", status="412"}', values: 0+10x60}
       - {series: 'meridian_s3_requests_total{job="meridian", instance="eu-1", status="503"}', values: 0x60}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[1h])', eval_time: 1h}

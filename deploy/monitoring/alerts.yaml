@@ -166,7 +166,7 @@ groups:
           runbook_url: https://docs.example.com/meridian/reference/alerts/#meridiandiskfull
       - alert: MeridianBucketErrors
         expr: |
-          sum by (job, instance) (rate(meridian_s3_requests_total{job="meridian", status!~"ok|404"}[5m]))
+          sum by (job, instance) (rate(meridian_s3_requests_total{job="meridian", status!~"ok|404|412"}[5m]))
           / sum by (job, instance) (rate(meridian_s3_requests_total{job="meridian"}[5m])) > 0.05
         for: 10m
         labels: {severity: warning}

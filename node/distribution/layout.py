@@ -226,12 +226,19 @@ class LayoutWriter(LayoutReader):
         self._add(entry | {"annotations": {_REPOSITORY: str(repository), **annotations}})
 
 
+def check_export_directory(directory: Path) -> None:
+    """Raise RemoteError unless a directory is absent, empty or an OCI layout."""
+    with _translated_errors("be read"), suppress(FileNotFoundError):
+        names = {each.name for each in directory.iterdir()} - {"oci-layout.new"}
+        if names and "oci-layout" not in names:
+            raise RemoteError("is neither empty nor an OCI layout")
+
+
 @contextmanager
 def writing_layout(directory: Path) -> Iterator[LayoutWriter]:
     """Create or open a layout, lock it, and save its index at the end, even after an error. Raises RemoteError."""
+    check_export_directory(directory)
     make_directory(directory, mode=0o777)
-    if not (directory / "oci-layout").exists() and any(each.name != "oci-layout.new" for each in directory.iterdir()):
-        raise RemoteError("is neither empty nor an OCI layout")
     lock = os.open(directory, os.O_RDONLY)
     try:
         with _translated_errors("be locked, because another export may be running"):

@@ -21,7 +21,7 @@ from node.cli.output import row_of, show_json, show_table
 from node.distribution.bulk import BulkCopy, CopyReport
 from node.distribution.client import RegistryClient
 from node.distribution.copy import CopyError, ImageCopier, ImageTarget
-from node.distribution.layout import UNNAMED, LayoutReader, LayoutWriter, writing_layout
+from node.distribution.layout import UNNAMED, LayoutReader, LayoutWriter, check_export_directory, writing_layout
 from node.distribution.push import RegistryWriter
 from node.distribution.session import RegistrySession, RemoteError
 from node.distribution.spec import RemoteRegistry
@@ -92,6 +92,7 @@ def run_export(client: ApiClient, directory: Path, options: CopyOptions) -> None
     async def run() -> CopyReport:
         async with _meridian(client) as meridian:
             with _naming(str(directory)):
+                check_export_directory(directory)
                 opened = nullcontext(LayoutWriter(directory)) if options.dry_run else writing_layout(directory)
                 with opened as layout:
                     return await _copy(meridian, layout, options)
@@ -209,7 +210,8 @@ def _show_report(report: CopyReport) -> None:
         if rows:
             show_table(columns, rows[:MAX_ROWS])
             click.echo(f"and {len(rows) - MAX_ROWS} more, which --json lists\n" if rows[MAX_ROWS:] else "")
-    verified = f"{report.verified_tags} tags and {report.verified_manifests} manifests have the source's digests"
+    tags, manifests = format_count(report.verified_tags, "tag"), format_count(report.verified_manifests, "manifest")
+    verified = f"{tags} and {manifests} have the source's digests"
     size = format_size(report.copied_bytes)
     click.echo(
         f"repositories: {report.repositories}\n"

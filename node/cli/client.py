@@ -252,6 +252,8 @@ class ApiClient:
             was_sent = isinstance(error, httpx.ReadError | httpx.ReadTimeout | httpx.RemoteProtocolError)
             hint = "; a change may or may not have taken effect" if was_sent and method != "GET" else ""
             hint = "; give the server's CA with --ca" if "CERTIFICATE_VERIFY_FAILED" in str(error) else hint
+            if was_sent and self.server.startswith("http:") and not isinstance(error, httpx.ReadTimeout):
+                hint += "; if the server uses TLS, start its address with https://"
             message = f"{self.server}: request failed: {error}{hint}"
             raise RequestFailed(message, timed_out=isinstance(error, httpx.TimeoutException)) from error
 

@@ -159,7 +159,7 @@ RULES: dict[type[BaseException], ErrorRule] = {
     stores.DigestMismatch: ErrorRule(400, "DIGEST_INVALID"),
     stores.StoreFull: _FULL,
     sources.TransferError: ErrorRule(
-        503, "UNAVAILABLE", 2, "the blob is stored on another node and could not be fetched. Retry shortly."
+        503, "UNAVAILABLE", 2, "the blob is not on this node and could not be fetched from another. Retry shortly."
     ),
     sources.HoldersUnreachable: ErrorRule(503, "UNAVAILABLE", 2),
     sources.BlobLost: ErrorRule(

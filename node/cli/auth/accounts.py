@@ -339,6 +339,8 @@ def create_token(client: ApiClient, /, name: str, expires: int, as_json: bool, *
     Example:
       meridian token create laptop --action pull --repository 'team/**' --expires 30d
     """
+    if not 0 < expires <= keys.MAX_TOKEN_SECONDS:
+        raise click.BadParameter("expected a duration between 1s and 366d", param_hint="'--expires'")
     client.timeout, request = SLOW_TIMEOUT_SECONDS, keys.PersonalTokenRequest(name=name, ttl_seconds=expires, **limits)
     _show_key(client.call(keys.create_personal_token, request), as_json)
     if "push" in request.actions and "pull" not in request.actions:

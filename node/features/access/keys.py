@@ -27,6 +27,7 @@ from node.schemas.replication import Schema
 from node.telemetry.logs import timestamp
 
 MAX_KEYS = 50  # For each robot or user.
+MAX_TOKEN_SECONDS = 366 * DAY_SECONDS
 
 KeyId = Annotated[str, Meta(max_length=63, description="The id of the key.")]
 
@@ -53,7 +54,7 @@ class PersonalTokenRequest(ApiRequest, frozen=True):
     """A request for a token. If `actions` or `repositories` is given, the token can do no more than that."""
 
     name: ResourceName
-    ttl_seconds: Annotated[int, Meta(ge=1, le=366 * DAY_SECONDS)] = 90 * DAY_SECONDS
+    ttl_seconds: Annotated[int, Meta(ge=1, le=MAX_TOKEN_SECONDS)] = 90 * DAY_SECONDS
     actions: Annotated[tuple[ActionName, ...], Meta(max_length=32)] = ()
     repositories: Annotated[tuple[RepositoryGlob, ...], Meta(max_length=16)] = ()
 

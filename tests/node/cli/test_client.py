@@ -81,6 +81,11 @@ def test_export_reads_every_page_linearizably(server: ScriptedServer) -> None:
     assert {each.headers["meridian-consistency"] for each in server.requests} == {"linearizable"}
 
 
+def test_closed_connection_suggests_tls(server: ScriptedServer) -> None:
+    server.responses.append("")
+    assert "start its address with https://" in server.run("export").stderr
+
+
 def test_stale_pages_cause_one_warning(server: ScriptedServer) -> None:
     for name, after in (("a", "A/a"), ("b", None)):
         server.add(page(name, after), header="Meridian-Stale: 17")

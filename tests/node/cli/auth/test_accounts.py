@@ -47,6 +47,11 @@ async def test_robot_is_created_rotated_and_deleted_with_its_binding(admin: Term
     assert (await is_accepted(admin, third), await names(admin, "RoleBinding")) == (False, ["user-root"])
 
 
+async def test_lifetime_of_a_token_is_limited(admin: Terminal) -> None:
+    assert "between 1s and 366d" in await admin.run("token create laptop --expires 367d", code=2)
+    await admin.run("token create laptop --expires 366d")
+
+
 async def test_failed_creation_leaves_nothing_behind(admin: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "needs the role typo" in await admin.run("robot create ci --role typo", code=1)
     monkeypatch.setattr("node.features.access.keys.MAX_KEYS", 0)

@@ -47,6 +47,8 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     - `blob_digests` are the blobs referenced by the manifest that was written or read.
     - `names` are the tags on a page, and `has_more` is whether another page follows.
     - `stale` (in seconds) and `index` are the values of Meridian-Stale and Meridian-Index.
+
+    `ahead_seconds` is not recorded. `staleness.allow_unstable_writes` sets it for the other checkers.
     """
 
     number: int
@@ -71,6 +73,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     has_more: bool = False
     stale: float | None = None
     index: int | None = None
+    ahead_seconds: float = 0.0
 
     @property
     def is_ok(self) -> bool:
@@ -95,7 +98,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def until(self) -> float:
         """The latest time at which the operation can have taken effect. It is infinite if indeterminate."""
-        return math.inf if self.is_indeterminate or self.end is None else self.end
+        return math.inf if self.is_indeterminate or self.end is None else self.end + self.ahead_seconds
 
     @property
     def since(self) -> float:

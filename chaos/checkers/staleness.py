@@ -10,10 +10,35 @@ model separately checks that the value was current within the reported staleness
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+
+from msgspec.structs import replace
 
 from chaos.checkers.finding import Finding
 from chaos.checkers.operations import Operation
+from consensus.leases import LEASE_SECONDS
+
+MAX_AHEAD_SECONDS = 2 * LEASE_SECONDS  # By then, a member that has not applied a committed write has no lease.
+
+
+def allow_unstable_writes(history: Sequence[Operation]) -> list[Operation]:
+    """Let each stale read take effect as late as the unacknowledged writes that it may reflect.
+
+    A partitioned node can have applied a committed write that a lease holder has not. That holder returns the previous
+    value until the write is stable, which is before the write is acknowledged.
+    """
+    writes: defaultdict[tuple[str, str | None], list[Operation]] = defaultdict(list)
+    for each in history:
+        if each.verb in ("put", "delete") and each.kind != "blob" and (each.is_ok or each.is_indeterminate):
+            for digest in {each.value, None}:  # A list has no digest, and can reflect any write in its repository.
+                writes[each.repository, digest].append(each)
+
+    def extend(read: Operation) -> Operation:
+        candidates = writes[read.repository, None if read.verb == "list" else read.response_digest]
+        latest = max((each.until for each in candidates if each.start < read.until < each.until), default=read.until)
+        return replace(read, ahead_seconds=min(latest - read.until, MAX_AHEAD_SECONDS))
+
+    return [extend(each) if each.stale is not None and each.is_ok else each for each in history]
 
 
 def check_monotonic_reads(history: Iterable[Operation]) -> Iterator[Finding]:

@@ -16,7 +16,7 @@ from chaos.checkers.finding import Finding
 from chaos.checkers.integrity import check_blobs_exist, check_digests, check_pages, check_statuses
 from chaos.checkers.operations import Operation, abbreviate
 from chaos.checkers.search import MAX_CONFIGURATIONS, Verdict, search
-from chaos.checkers.staleness import check_consistent_prefix, check_monotonic_reads
+from chaos.checkers.staleness import allow_unstable_writes, check_consistent_prefix, check_monotonic_reads
 from chaos.checkers.visibility import check_visibility
 
 _SHRINK_CONFIGURATIONS = 20_000  # The search limit for each attempt to shrink a counterexample.
@@ -38,6 +38,7 @@ def check_history(history: Sequence[Operation], max_configurations: int = MAX_CO
         *check_monotonic_reads(history),
         *check_consistent_prefix(history),
     ]
+    history = allow_unstable_writes(history)
     for tag, operations in operations_by_tag(history).items():
         findings += _check_tag(tag, operations, max_configurations)
     for (repository, digest), operations in operations_by_manifest(history).items():

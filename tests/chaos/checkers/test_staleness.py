@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from chaos.checkers.operations import Operation
 from chaos.checkers.suite import check_history
@@ -47,3 +48,14 @@ def test_valid_stale_reads_are_accepted(reads: list[Operation]) -> None:
 )
 def test_invalid_stale_reads_report_expected_anomaly(anomaly: str, reads: list[Operation]) -> None:
     assert anomaly in {finding.anomaly for finding in check_history([*WRITES, *reads])}
+
+
+@pytest.mark.parametrize("read", [stale_get(2, 2, 1, 5), page(2, 2, 2.5, "a", stale=100, index=5)], ids=["tag", "list"])
+def test_stale_read_may_be_ahead_only_until_the_write_is_acknowledged(read: Operation) -> None:
+    missing, much_later = get(3, 3, 3.5, None), get(3, 20, 21, None)
+    for end in (4, None):
+        assert not check_history([put(1, 1, end, 1), read, missing])
+        assert check_history([put(1, 1, end, 1), replace(read, stale=None, index=None), missing])
+        assert check_history([put(1, 1, end, 1), read, much_later])
+        assert check_history([put(1, 2.6, end, 1), read])
+    assert check_history([put(1, 1, 2.9, 1), read, missing])

@@ -67,6 +67,11 @@ class LossyMount:
         """
         self._send({"command": "crash", "survival_probability": survival_probability, "seed": seed})
 
+    def erase(self) -> None:
+        """Remove all files. All processes that use the file system must have exited."""
+        self._send({"command": "erase"})
+        self.crash()  # The remount clears the kernel's caches.
+
     def set_faults(self, faults: Iterable[Fault]) -> None:
         """Replace the set of injected faults. The faults stay active across crashes."""
         self._send({"command": "faults", "faults": [fault.to_json() for fault in faults]})

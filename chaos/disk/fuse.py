@@ -315,6 +315,8 @@ class FuseServer:
                 self.file_system.changes_left = command["after"]
             elif command["command"] == "writeback":
                 self.file_system.writeback_probability = command["probability"]
+            elif command["command"] == "erase":
+                self.file_system.volume = Volume()
             elif command["command"] == "free":
                 self.file_system.free_bytes = command["bytes"]
             _respond({"done": command["command"], "changes": self.file_system.changes})

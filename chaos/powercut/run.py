@@ -100,6 +100,7 @@ def _cut_points(mount: LossyMount, scenario: PowerCutScenario, stride: int) -> t
 
 
 def _new_directory(mount: LossyMount, name: str) -> Path:
+    mount.erase()  # A simulated crash visits every file, so the files of earlier cases would slow it down.
     directory = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=mount.directory))
     sync_directory(mount.directory)
     return directory
@@ -176,7 +177,7 @@ def scenarios_covering(path: str) -> list[PowerCutScenario]:
 
 
 if __name__ == "__main__":
-    with LossyMount(Path(tempfile.mkdtemp(prefix="meridian-powercuts-"))) as mounted:
+    with tempfile.TemporaryDirectory(prefix="meridian-powercuts-") as temporary, LossyMount(Path(temporary)) as mounted:
         try:
             count = run_power_cuts(mounted, scenarios=scenarios_covering("".join(sys.argv[1:2])))
         except PowerCutFailure as failure:

@@ -82,6 +82,7 @@ def test_every_fsync_call_has_a_power_cut_scenario() -> None:
 def test_files_recover_from_power_cuts_between_changes(tmp_path: Path, path: str, stride: int) -> None:
     with LossyMount(tmp_path / "disk") as mount:
         assert run_power_cuts(mount, scenarios=scenarios_covering(path), stride=stride) > 10
+        assert len([*mount.directory.iterdir()]) == 1, "the files of earlier cases must not accumulate"
 
 
 async def test_kill_ends_every_process_of_node(tmp_path: Path) -> None:

@@ -189,6 +189,10 @@ class SnapshotTarget(Protocol):
     A snapshot's `base` is the (index, term) of the last entry that it includes.
     """
 
+    @property
+    def status(self) -> LogStatus:
+        """The current status of the engine. Any thread may read it."""
+
     async def wait_snapshot_needed(self) -> str:
         """Wait until this node needs a snapshot, and return the name of a node that should have one.
 

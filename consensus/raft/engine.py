@@ -47,6 +47,9 @@ _SNAPSHOT_CHECK_SECONDS = 1.0  # The interval between checks of whether this mem
 _FINGERPRINT_SECONDS = 0.25  # The pause after each renewal of the fingerprint, which happens when the log grows.
 _POSITIONS_SECONDS = 2.0  # The interval between checks of the term and the peers' positions while the log is idle.
 
+CATCH_UP_BYTES = 256 * 1024 * 1024
+"""The most log that a leader retains beyond `keep_bytes` for followers that are catching up from a snapshot."""
+
 MembersCallback = Callable[[Mapping[str, Member], Membership | None], None]
 """Receives the nodes to which links are needed, and the committed membership. It runs on the Raft thread."""
 
@@ -84,6 +87,7 @@ class RaftLog:
         self._operations_lock = threading.Lock()
         self._pending_bytes = 0
         self._tail = TailCache()
+        self._catching_up: dict[str, int] = {}  # Used on the Raft thread. See `_update_catching_up`.
         self._commit = node.core.commit
         self._published_commit = self._commit  # Used on the Raft thread.
         self._published_leadership: _LeadershipState = (0, None, None, True)  # Used on the Raft thread.
@@ -491,7 +495,26 @@ class RaftLog:
         # Retain one committed entry. On startup the first entry is assumed to be committed, and it serves as the
         # previous entry in the log matching check.
         upto = min(upto, self._node.core.commit, storage.wal.last_index) - 1
-        return _capture_error(lambda: storage.wal.compact(upto, keep_bytes=keep_bytes))
+        self._update_catching_up(upto)
+
+        def compact() -> None:
+            storage.wal.compact(min(self._catching_up.values(), default=upto + 1) - 1, keep_bytes=keep_bytes)
+            storage.wal.compact(upto, keep_bytes=keep_bytes + CATCH_UP_BYTES)
+
+        return _capture_error(compact)
+
+    def _update_catching_up(self, upto: int) -> None:
+        """Record the match index of each connected follower that needed a snapshot and has not passed `upto` since.
+
+        If the leader compacted the entries that follow the snapshot, the follower would need another one.
+        """
+        core = self._node.core
+        self._catching_up = {
+            node.id: match_index
+            for node, match_index in core.match_indexes.items()
+            if core.is_leader and node in core.connected_nodes and match_index <= upto
+            if node.id in self._catching_up or core.next_indexes[node] <= core.storage.first_index
+        }
 
     def _update_timing(self) -> None:
         """Periodically count the members, and adapt the Raft timeouts and the batching window to the round trips."""

@@ -48,7 +48,8 @@ class SnapshotService:
 
     If no stored snapshot is new enough for a receiver, `on_needed` is called in a server thread with the receiver's
     applied index, so that the node can take a new snapshot. `authenticate` raises StreamRejected if the caller is not
-    a member.
+    a member. `first_index` returns the index at which this node's log begins. A new transfer never uses a snapshot
+    that leaves a gap before that index, because the receiver would need another snapshot right away.
     """
 
     def __init__(
@@ -57,11 +58,13 @@ class SnapshotService:
         cluster_id: str,
         on_needed: Callable[[int], None] = lambda _: None,
         authenticate: Callable[[grpc.ServicerContext], object] = lambda _: None,
+        first_index: Callable[[], int] = lambda: 1,
     ) -> None:
         self._store = store
         self._cluster_id = cluster_id
         self._on_needed = on_needed
         self._authenticate = authenticate
+        self._first_index = first_index
         self._streams = threading.BoundedSemaphore(MAX_STREAMS)
 
     def handler(self) -> grpc.GenericRpcHandler[bytes, bytes]:
@@ -97,6 +100,8 @@ class SnapshotService:
 
     def _send(self, name: str, offset: int, after: int) -> Iterator[bytes]:
         newest = self._store.newest
+        if newest is not None and newest.name != name and newest.applied + 1 < self._first_index():
+            after = max(after, newest.applied)
         if newest is None or newest.applied <= after:
             self._on_needed(after)
             yield _header("none", f"this node has no snapshot newer than entry {after}")

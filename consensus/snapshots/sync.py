@@ -81,7 +81,9 @@ class SnapshotSync:
 
     def service(self, authenticate: Callable[[grpc.ServicerContext], object] = lambda _: None) -> SnapshotService:
         """Return the gRPC service from which other nodes fetch snapshots. See `SnapshotService` for `authenticate`."""
-        return SnapshotService(self._store, self._cluster_id, self._on_needed, authenticate)
+        return SnapshotService(
+            self._store, self._cluster_id, self._on_needed, authenticate, lambda: self._log.status.first_index
+        )
 
     async def take_on_demand(self, state: StateMachine, in_thread: InThread[object]) -> None:
         """Take a snapshot whenever a peer needs one, until cancelled. Failures are logged, and the peer retries."""

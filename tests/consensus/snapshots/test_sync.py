@@ -10,9 +10,11 @@ from typing import cast
 
 import pytest
 
+from consensus.db.snapshot import VerifiedSnapshot
 from consensus.errors import LogUnavailable
 from consensus.log.port import SnapshotTarget
 from consensus.proposer import Proposer
+from consensus.raft import engine
 from consensus.raft.engine import RaftLog
 from consensus.replica import Replica
 from consensus.snapshots import sync
@@ -159,6 +161,79 @@ async def test_member_behind_the_compacted_log_installs_a_snapshot(members: Memb
     await members.start("c")  # The member must also restart from the installed snapshot.
     await members.wait_caught_up(*NAMES)
     assert len(await members.hashes()) == 1
+
+
+class Downloads:
+    """Counts the snapshots that members fetch, and delays their installation while `may_install` is clear."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.count = 0
+        self.may_install = asyncio.Event()
+        fetch = SnapshotSync.fetch_when_needed
+
+        async def fetch_and_wait(snapshot_sync: SnapshotSync, after: Callable[[], int]) -> VerifiedSnapshot:
+            snapshot = await fetch(snapshot_sync, after)
+            self.count += 1
+            await self.may_install.wait()
+            return snapshot
+
+        monkeypatch.setattr(SnapshotSync, "fetch_when_needed", fetch_and_wait)
+
+
+async def write_until_compacted(members: Members) -> None:
+    """Write until members a and b have compacted every entry that exists now."""
+    replicas = members.replicas
+    last_index = replicas["a"].applied + 1
+    async with asyncio.timeout(DEADLINE_SECONDS):
+        while min(replicas[name].status.first_index for name in "ab") <= last_index:
+            await fill(members, "a", replicas["a"].applied, 50)
+
+
+async def restart_behind_the_log(members: Members) -> None:
+    await members.stop("c")
+    await write_until_compacted(members)
+    await members.start("c")
+
+
+async def test_leader_retains_the_entries_written_during_a_snapshot_transfer(
+    members: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    downloads = Downloads(monkeypatch)
+    await restart_behind_the_log(members)
+    await until(lambda: downloads.count)
+    await fill(members, "a", 10_000, 800)
+    downloads.may_install.set()
+    await members.wait_caught_up("c")
+    assert downloads.count == 1
+    await write_until_compacted(members)
+
+
+async def test_stalled_snapshot_transfer_does_not_stop_compaction(
+    members: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(engine, "CATCH_UP_BYTES", 16384)
+    downloads = Downloads(monkeypatch)
+    await restart_behind_the_log(members)
+    await until(lambda: downloads.count)
+    await write_until_compacted(members)
+    downloads.may_install.set()
+    await members.wait_caught_up(*NAMES)
+    assert len(await members.hashes()) == 1
+
+
+async def test_stored_snapshot_that_is_older_than_the_log_is_not_sent(
+    members: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    downloads = Downloads(monkeypatch)
+    await restart_behind_the_log(members)
+    await until(lambda: downloads.count)
+    await members.stop("c")  # The leader now stores a snapshot that is newer than the state of c.
+    shutil.rmtree(members.directory / "c" / "snapshots")
+    await write_until_compacted(members)
+    downloads.may_install.set()
+    await members.start("c")
+    await members.wait_caught_up("c")
+    assert downloads.count == 2
 
 
 class _TermOnlyLog:

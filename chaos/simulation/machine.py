@@ -122,6 +122,7 @@ class Machine:
         self.suspended_seconds = 0.0  # The time for which the machine was suspended since it booted.
         self.steps = 0
         self._world = world
+        self.faults_stopped = False
         self._idle_interval = plan.idle_intervals[plan.names.index(name)]
         self.clock_rate, self._boot_time = plan.clock_rates[plan.names.index(name)], -131.0 * plan.names.index(name)
         self._rng = Random(f"machine/{plan.seed}/{name}")
@@ -395,7 +396,19 @@ class Machine:
         if self.member is not None:
             busy, self.volume.busy_seconds = self.volume.busy_seconds, 0.0
             self.paused_until = max(self.paused_until, self._world.now + busy)
-            self._wake(0.0001 if self.member.has_work else self._idle_interval * self._rng.uniform(0.8, 1.2))
+            self._wake(0.0001 if self.member.has_work else self._idle_seconds(self.member.core))
+
+    def _idle_seconds(self, core: RaftCore) -> float:
+        """Return the time until the next step if no input arrives.
+
+        A step shortly before a heartbeat postpones that heartbeat by a whole interval, which can make the leader step
+        down. That is a fault, so it must not happen after the faults have stopped.
+        """
+        seconds = self._idle_interval * self._rng.uniform(0.8, 1.2)
+        if self.faults_stopped and core.is_leader:
+            timing = self._world.plan.timing
+            return min(seconds, 0.75 * timing.check_quorum_timeout - timing.heartbeat)
+        return seconds
 
     def _step(self) -> None:
         member = self.member

@@ -239,6 +239,7 @@ class Nemesis:
             volume.full, volume.max_sync_seconds, volume.syncs_until_error = False, 0.0, 0
             machine.arm_crash(CrashTrigger())
             machine.pending_crashes.clear()
+            machine.faults_stopped = True
             machine.resume()
         for link in world.network.links.values():
             link.extra_delay = 0.0

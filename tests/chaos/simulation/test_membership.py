@@ -41,6 +41,11 @@ def test_invariants_hold_while_members_change(first_seed: int, seed_count: int, 
     assert sum(each.lost_quorums for each in outcomes) <= seed_count / 2
 
 
+def test_idle_leader_does_not_miss_heartbeats_after_the_faults() -> None:
+    """In this seed, the simulator once delayed a heartbeat so long that the leader stepped down at the very end."""
+    assert run(1968).invariant is None
+
+
 @pytest.mark.fast
 def test_mutations_apply_to_the_current_source() -> None:
     for guard in MEMBERSHIP_GUARDS:

@@ -124,3 +124,4 @@ class LogObserver:
         """Record that the snapshot has been installed."""
         self._installing_snapshot = False
         self.commit = max(self.commit, base)
+        self._world.checker.members.on_ack(self._name, base)  # As in `on_commit`, committed entries count as stored.

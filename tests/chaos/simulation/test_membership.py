@@ -46,6 +46,11 @@ def test_idle_leader_does_not_miss_heartbeats_after_the_faults() -> None:
     assert run(1968).invariant is None
 
 
+def test_learner_that_caught_up_from_a_snapshot_may_be_promoted() -> None:
+    """In this seed, the only entry that a learner acknowledges before its promotion is covered by its snapshot."""
+    assert run(7703).invariant is None
+
+
 @pytest.mark.fast
 def test_mutations_apply_to_the_current_source() -> None:
     for guard in MEMBERSHIP_GUARDS:

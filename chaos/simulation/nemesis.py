@@ -260,7 +260,14 @@ class Nemesis:
                 "a leader is elected after faults end", f"nothing was committed after index {commit_index}"
             )
         followers = [machine for machine in self._world.machines.values() if machine is not leader]
-        isolated = self._rng.choice(followers)
+        # A slow restart can outlast the faults. Cutting off another follower would then take away two members.
+        links = self._world.network.links
+        returning = [
+            each
+            for each in followers
+            if not (links[leader.name, each.name].connected and links[each.name, leader.name].connected)
+        ]
+        isolated = self._rng.choice(returning or followers)
         pairs = self._rng.choice(
             (
                 [*self._links_from(isolated.name), *self._links_to(isolated.name)],

@@ -102,6 +102,11 @@ def test_disabled_lease_rule_fails_a_seed_that_otherwise_passes(rule: str) -> No
     assert run(outcome.seed, engine=RULES[rule].engine, scenario=RULES[rule].scenario).invariant is None
 
 
+def test_stability_check_leaves_a_quorum_during_a_slow_restart() -> None:
+    """In this seed, one of two followers is still reconnecting when the check cuts off a follower."""
+    assert run(9124).invariant is None
+
+
 def test_trace_of_a_migration_is_independent_of_hash_seed() -> None:
     seed = first_migrating_seed()
     script = "from chaos.simulation.plan import draw\nfrom chaos.simulation.world import simulate\n"

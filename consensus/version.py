@@ -4,6 +4,6 @@ The cluster version is replicated, as in etcd. It determines which commands and 
 which schema the state has. Cluster version N was introduced by release 0.N. See docs/explanation/upgrades.md.
 """
 
-RELEASE = "0.10.0"
+RELEASE = "0.11.0"
 INITIAL_CLUSTER_VERSION = 2  # Every log starts at this version, so that replaying it gives the same state on any build.
-MAX_CLUSTER_VERSION = 10  # Each version above the initial one needs an entry in `consensus.db.migrations.MIGRATIONS`.
+MAX_CLUSTER_VERSION = 11  # Each version above the initial one needs an entry in `consensus.db.migrations.MIGRATIONS`.

@@ -135,6 +135,7 @@ MIGRATIONS: dict[int, tuple[str, ...]] = {
     8: _SCANS,
     9: (),  # This version adds the migration to etcd.
     10: (),  # This version adds the kinds Upstream and Mirror.
+    11: (),
 }
 
 

@@ -22,6 +22,8 @@ from typing import TYPE_CHECKING
 import hypothesis
 import pytest
 
+from tests.support.exclusive import machine_lock
+
 if TYPE_CHECKING:
     from bench.harness.s3_server import SeaweedServer
 
@@ -100,6 +102,16 @@ def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest
     report = yield
     _forbid_skip(report)
     return report
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Pause the other workers during a test with the marker `exclusive`. The wait does not count toward a timeout."""
+    if not hasattr(item.config, "workerinput"):
+        return (yield)
+    shared_directory = Path(item.config.option.basetemp).parent
+    with machine_lock(shared_directory, exclusive=item.get_closest_marker("exclusive") is not None):
+        return (yield)
 
 
 @pytest.fixture(scope="session")

@@ -31,6 +31,7 @@ def reads_since(before: Counter[str], node: NodeProcess, minimum: int) -> Counte
 
 
 @pytest.mark.slow
+@pytest.mark.exclusive  # Twelve members need more than one core even while they are idle.
 @pytest.mark.timeout(500)
 def test_learners_serve_linearizable_local_reads_and_writes_do_not_need_them(tmp_path: Path) -> None:
     with running_cluster(tmp_path, *VOTERS, gateways=1, relayed=()) as cluster:

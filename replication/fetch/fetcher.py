@@ -170,12 +170,12 @@ class Fetcher:
         cache_index: CacheIndex | None = None,
         work_source: WorkSource | None = None,
         limiter: BandwidthLimiter | None = None,
-        max_stripes: Callable[[], int] = lambda: 1,
+        max_stripes: Callable[[StoreId], int] = lambda _: 1,
     ) -> None:
         """Create a fetcher that writes to `downloads` and commits finished blobs to `blobs`.
 
         `observe` is called for every finished transfer, and `cache_index` is notified of every stored blob. `limiter`
-        applies to all incoming data. `max_stripes` returns the number of connections that small blobs may share.
+        applies to all incoming data. `max_stripes` returns how many connections to a store small blobs may share.
         """
         self._source = source
         self._blobs = blobs
@@ -477,7 +477,8 @@ class Fetcher:
         client_bytes = sum(count for transfer, count in missing.items() if transfer.priority < Priority.POLICY)
         for transfer in missing:
             total_bytes = client_bytes if transfer.priority < Priority.POLICY else all_bytes
-            transfer.stripe_bytes = stripes.stripe_size(total_bytes, self._max_stripes())
+            nearest = min(transfer.blob_request.sources, key=self._source.rtt_seconds)
+            transfer.stripe_bytes = stripes.stripe_size(total_bytes, self._max_stripes(nearest))
 
     async def _run(self, transfer: Transfer, after: Collection[asyncio.Task[None]]) -> None:
         started_at = clock.monotonic()

@@ -47,7 +47,7 @@ from replication.peers.messages import (
     PeerResponse,
     RemoteUpload,
 )
-from replication.peers.pool import PeerConnector
+from replication.peers.pool import MAX_HANDSHAKES, PeerConnector
 
 MAX_CONNECTIONS = 1024
 MAX_RESPONSE_BYTES = 256 * 1024
@@ -137,10 +137,12 @@ class PeerClient:
         )
         self.directory = PeerDirectory(self._addresses, self.identity)
         self._rtt_seconds: dict[str, float] = {}
+        self._distant_members: set[str] = set()  # The members to which connections for stripes are kept open.
 
     async def close(self) -> None:
         """Cancel pending identity requests and close all connections."""
         await self.directory.close()
+        await self._connector.cancel_handshakes()
         await self._session.close()
 
     async def identity(self, member: str) -> PeerIdentity:
@@ -271,8 +273,15 @@ class PeerClient:
         """Return the region of the store, or None if no member has reported that store."""
         return self.directory.region_of(store)
 
-    def max_stripes(self) -> int:
-        """Return how many concurrent requests to a distant member can expect to find an open connection."""
+    def max_stripes(self, store: StoreId) -> int:
+        """Return the number of concurrent requests into which the small blobs from a store may be divided.
+
+        The result is 1 unless the store is distant. Stripes would multiply the load on a member that is only busy.
+        """
+        member = self.directory.find_cached_by_store(store)
+        return self._stripe_connections() if member in self._distant_members else 1
+
+    def _stripe_connections(self) -> int:
         return self._distant_connections() * 7 // 8  # The others are for gossip, and for stripe counts that round up.
 
     def _distant_connections(self) -> int:
@@ -296,27 +305,44 @@ class PeerClient:
                 await asyncio.gather(*map(self._warm, returned))
 
     async def _warm(self, member: str) -> None:
-        async def probe() -> float:
-            started_at = clock.monotonic()
-            self.directory.update(await self.identity(member))
-            return clock.monotonic() - started_at
-
         try:
-            await probe()  # Probe once first, so that an unreachable member gets only one request.
+            await self._probe(member)  # Probe once first, so that an unreachable member gets only one request.
         except PeerError:
             self._rtt_seconds.pop(member, None)
             return
-        results = await asyncio.gather(*(probe() for _ in range(WARM_CONNECTIONS)), return_exceptions=True)
-        rtts = [result for result in results if isinstance(result, float)]
-        if not rtts:
+        durations = await self._probe_concurrently(member, WARM_CONNECTIONS)
+        if not durations:
             return
-        self._rtt_seconds[member] = min(rtts)
+        self._rtt_seconds[member] = min(durations)
+
         # A member that is only busy must not count as distant, because the handshakes would make it busier.
         address = self._addresses.get(member)
         if not address or self._connector.network_rtt_seconds(address) < DISTANT_SECONDS:
+            self._distant_members.discard(member)
             return
-        if self._connector.count_idle(address, REFRESH_SECONDS) < self.max_stripes():
-            await asyncio.gather(*(probe() for _ in range(self._distant_connections())), return_exceptions=True)
+        self._distant_members.add(member)
+        if self._connector.count_idle(address, REFRESH_SECONDS) < self._stripe_connections():
+            await self._open_stripe_connections(member, address)
+
+    async def _open_stripe_connections(self, member: str, address: str) -> None:
+        """Use or open all connections to a distant member. Each round opens at least MAX_HANDSHAKES missing ones."""
+        wanted = self._distant_connections()
+        for _ in range(math.ceil(wanted / MAX_HANDSHAKES)):
+            durations = await self._probe_concurrently(member, wanted)
+            has_failures = len(durations) < wanted
+            if has_failures or self._connector.count_idle(address, REFRESH_SECONDS) >= wanted:
+                return
+
+    async def _probe_concurrently(self, member: str, requests: int) -> list[float]:
+        """Send several probes at once, and return the durations in seconds of those that succeeded."""
+        results = await asyncio.gather(*(self._probe(member) for _ in range(requests)), return_exceptions=True)
+        return [result for result in results if isinstance(result, float)]
+
+    async def _probe(self, member: str) -> float:
+        """Request the member's identity, and return the duration of the request in seconds."""
+        started_at = clock.monotonic()
+        self.directory.update(await self.identity(member))
+        return clock.monotonic() - started_at
 
     async def request(self, member: str, request: PeerRequest) -> PeerResponse:
         """Send a request to a member and return the whole response.

@@ -5,31 +5,83 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
+from collections import defaultdict
 from contextlib import suppress
+from typing import Any
 
-from aiohttp import ClientRequest, ClientTimeout, TCPConnector
+from aiohttp import ClientConnectionError, ClientRequest, ClientTimeout, TCPConnector
 from aiohttp.connector import Connection
 from aiohttp.tracing import Trace
 from yarl import URL
 
 from consensus.system import clock
 
+MAX_HANDSHAKES = 8  # In progress at the same time, per member.
+HANDSHAKE_SECONDS = 8.0  # For TCP and TLS together. A request stops waiting sooner.
+
 _MIN_RTT = struct.Struct("=148xI")  # The field tcpi_min_rtt of Linux's struct tcp_info.
 
 
 class PeerConnector(TCPConnector):
-    """A connector that reuses the most recently used connection first.
+    """A connector that reuses the most recently used connection first, and does not flood a member with handshakes.
 
     aiohttp takes the connection that has been idle for longest. In a large pool, each request of a long transfer would
     then restart TCP slow start, and the connections that a burst has opened would never expire. aiohttp has no option
     for the order, so this class uses its attribute `_conns`, which holds (protocol, time of release) pairs.
+
+    A TLS handshake costs both sides more than a request. If every request to a slow member started a handshake and
+    abandoned it at its timeout, the retries would keep that member overloaded. Therefore only MAX_HANDSHAKES run at a
+    time for each member, and a handshake that outlasts its request adds its connection to the pool.
     """
 
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self._handshake_slots = defaultdict[URL, asyncio.Semaphore](lambda: asyncio.Semaphore(MAX_HANDSHAKES))
+        self._handshakes: set[asyncio.Task[Connection]] = set()
+
     async def connect(self, req: ClientRequest, traces: list[Trace], timeout: ClientTimeout) -> Connection:  # noqa: ASYNC109
-        """Return the idle connection that was released last, or open a new one."""
+        """Return the idle connection that was released last, or open a new one.
+
+        Raises:
+            TimeoutError: no connection was available within `timeout.connect` seconds.
+            aiohttp.ClientError: the connection or its handshake failed.
+        """
+        idle = self._conns.get(req.connection_key, ())
+        if any(protocol.is_connected() for protocol, _ in idle):
+            return await self._reuse_or_open(req, traces, timeout)
+
+        async with asyncio.timeout(timeout.connect):
+            handshake = await self._start_handshake(req, traces)
+            try:
+                await asyncio.wait([handshake])  # Cancelling this wait does not cancel the task.
+            except asyncio.CancelledError:
+                handshake.add_done_callback(_release_to_pool)
+                raise
+        if handshake.cancelled():
+            raise ClientConnectionError("the client has been closed")
+        return handshake.result()
+
+    async def cancel_handshakes(self) -> None:
+        """Cancel the handshakes in progress, and wait for them to end."""
+        while self._handshakes:
+            for handshake in self._handshakes:
+                handshake.cancel()
+            await asyncio.wait(self._handshakes)
+
+    async def _start_handshake(self, req: ClientRequest, traces: list[Trace]) -> asyncio.Task[Connection]:
+        """Wait for a free slot, and start to connect. The task takes an idle connection if there is one by then."""
+        slots = self._handshake_slots[req.url.origin()]
+        await slots.acquire()
+        handshake = asyncio.create_task(self._reuse_or_open(req, traces, ClientTimeout(connect=HANDSHAKE_SECONDS)))
+        self._handshakes.add(handshake)
+        handshake.add_done_callback(self._handshakes.discard)
+        handshake.add_done_callback(lambda _: slots.release())
+        return handshake
+
+    async def _reuse_or_open(self, req: ClientRequest, traces: list[Trace], limits: ClientTimeout) -> Connection:
         if idle := self._conns.get(req.connection_key):
             idle.rotate()
-        return await super().connect(req, traces, timeout)
+        return await super().connect(req, traces, limits)
 
     def count_idle(self, address: str, max_idle_seconds: float) -> int:
         """Return the number of open, idle connections to `host:port` that were used within `max_idle_seconds`."""
@@ -57,3 +109,8 @@ class PeerConnector(TCPConnector):
             for protocol, released_at in idle
             if protocol.transport and protocol.is_connected()
         ]
+
+
+def _release_to_pool(handshake: asyncio.Task[Connection]) -> None:
+    if not handshake.cancelled() and handshake.exception() is None:
+        handshake.result().release()

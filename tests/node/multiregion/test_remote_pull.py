@@ -61,14 +61,29 @@ async def test_small_blob_from_distant_member_is_fetched_in_stripes(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("replication.fetch.transfer.DISTANT_SECONDS", 0.0)
+    monkeypatch.setattr("replication.peers.client.DISTANT_SECONDS", 0.0)
     async with two_regions(cluster) as (eu, us):
-        for size in (1, 10**6):  # After the first fetch, the round-trip time is known.
+        await until(lambda: us.fetcher._max_stripes(eu.store_id) > 1)
+        for size in (1, 10**6):
             content = noise(size, "striped")
             digest = await eu.push(content)
             await us.record_blob(content, eu.store_id)
             assert (await us.client.get(blob_url(digest))).content == content
         sizes = [record.bytes_out for record in await blob_requests(eu, 1 + 28)]
         assert (len(sizes), sum(sizes)) == (1 + 28, 1 + 10**6)
+
+
+@on_uvloop
+async def test_small_blob_from_a_near_member_that_responds_slowly_is_fetched_with_one_request(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("replication.peers.client.PeerClient.rtt_seconds", lambda *_: 0.2)
+    content = noise(10**6, "busy")
+    async with two_regions(cluster) as (eu, us):
+        digest = await eu.push(content)
+        await us.record_blob(content, eu.store_id)
+        assert (await us.client.get(blob_url(digest))).content == content
+        assert [record.bytes_out for record in await blob_requests(eu, 1)] == [len(content)]
 
 
 @on_uvloop

@@ -65,7 +65,7 @@ async def striping_fetcher(
 ) -> AsyncIterator[Fetcher]:
     downloads = FilesystemDownloads.open(store.directory.parent / "downloads", store, incarnation="1")
     fetcher = Fetcher(
-        source, store, downloads, observe=lambda _: None, limiter=limiter, max_stripes=lambda: MAX_STRIPES
+        source, store, downloads, observe=lambda _: None, limiter=limiter, max_stripes=lambda _: MAX_STRIPES
     )
     async with asyncio.timeout(20), fetcher:
         yield fetcher

@@ -18,6 +18,8 @@ from node.http.server import HttpServer
 from node.runtime.service import background
 from replication.peers import client
 from replication.peers.client import DISTANT_CONNECTIONS, MAX_DISTANT_CONNECTIONS, WARM_CONNECTIONS, PeerClient
+from replication.peers.directory import DISTANT_SECONDS, PeerUnreachable
+from replication.peers.pool import MAX_HANDSHAKES
 from tests.support.gateway.fake_peer import FakePeer, never_respond
 from tests.support.http_server import on_uvloop
 from tests.support.member_certificates import CLUSTER_ID, CertificateAuthority
@@ -81,7 +83,7 @@ async def test_distant_member_has_open_connections_that_are_refreshed_only_when_
     async with client_of(member, tmp_path) as peers:
         await peers._warm("eu")
         opened = {*member.ports}
-        assert len(opened) == DISTANT_CONNECTIONS > peers.max_stripes()
+        assert len(opened) == DISTANT_CONNECTIONS > peers.max_stripes(STORE) > WARM_CONNECTIONS
         member.ports.clear()
         await peers._warm("eu")
         assert len(member.ports) == 1 + WARM_CONNECTIONS
@@ -91,11 +93,38 @@ async def test_distant_member_has_open_connections_that_are_refreshed_only_when_
 
 
 @on_uvloop
-async def test_near_member_has_few_connections_even_if_it_responds_slowly(tmp_path: Path) -> None:
+async def test_near_member_has_few_connections_and_no_stripes_even_if_it_responds_slowly(tmp_path: Path) -> None:
     member = SlowMember()
     async with client_of(member, tmp_path) as peers:
         await peers._warm("eu")
+        assert peers.rtt_seconds(STORE) > DISTANT_SECONDS
+        assert peers.max_stripes(STORE) == 1
     assert len({*member.ports}) == WARM_CONNECTIONS
+
+
+@on_uvloop
+async def test_retries_to_a_stalled_member_start_few_handshakes_and_waste_none(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = CertificateAuthority(tmp_path).issue("eu")
+    listener = socket.create_server(("127.0.0.1", 0), backlog=128)
+    address = f"127.0.0.1:{listener.getsockname()[1]}"
+    peers = PeerClient({"eu": address}, CLUSTER_ID, files.client_context())
+    server = HttpServer(SlowMember(), LimitsConfig(), tls=files.server_context())
+    try:
+        with monkeypatch.context() as impatient:
+            impatient.setattr(client, "CONNECT_SECONDS", 0.05)
+            for _ in range(3):
+                results = await asyncio.gather(*(peers.identity("eu") for _ in range(30)), return_exceptions=True)
+                assert {type(result) for result in results} == {PeerUnreachable}
+
+        await server.start(listener)
+        await until(lambda: peers._connector.count_idle(address, client.IDLE_SECONDS) == MAX_HANDSHAKES)
+        await asyncio.gather(*(peers.identity("eu") for _ in range(MAX_HANDSHAKES)))
+        assert len(server.connections) == MAX_HANDSHAKES
+    finally:
+        await peers.close()
+        await server.drain(0)
 
 
 @pytest.mark.usefixtures("loopback_is_distant")
@@ -117,7 +146,7 @@ async def test_member_that_starts_late_gets_its_connections_before_the_next_roun
 async def test_large_cluster_stays_within_the_connection_limit(others: int, stripes: int) -> None:
     peers = PeerClient({str(number): "host:1" for number in range(others)}, CLUSTER_ID, ssl.create_default_context())
     try:
-        assert peers.max_stripes() == stripes
+        assert peers._stripe_connections() == stripes
         assert others * peers._distant_connections() <= MAX_DISTANT_CONNECTIONS
     finally:
         await peers.close()

@@ -176,7 +176,7 @@ class Replica:
             raise InvalidCommand(f"Meridian {RELEASE} does not support cluster version {command.version}")
         if command.since > self.cluster_version:
             await self._require_cluster_version(command)
-        payload = encode(Envelope(proposer, sequence, acknowledged, clock.wall_ms(), command, actor, self._region))
+        payload = encode(Envelope(proposer, sequence, acknowledged, clock.cluster_ms(), command, actor, self._region))
         self._appending += 1
         try:
             index = await self._log.append(payload)

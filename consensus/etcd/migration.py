@@ -97,4 +97,4 @@ def _cut_over(membership: Membership) -> Membership:
     """Return the cut-over entry. The leader fills in its index and term when it appends the entry."""
     assert membership.etcd
     target = replace(membership.etcd, term=1)
-    return replace(membership, version=membership.version + 1, etcd=target, time_ms=clock.wall_ms())
+    return replace(membership, version=membership.version + 1, etcd=target, time_ms=clock.cluster_ms())

@@ -117,7 +117,7 @@ class MemberLinks:
             if reason := change if isinstance(change, str) else change_refusal(self._view.membership.members, change):
                 self._log.warning("membership_change_waiting", name, member=name, reason=reason)
             elif isinstance(change, Membership):
-                return replace(change, time_ms=clock.wall_ms(), actor="system:membership")
+                return replace(change, time_ms=clock.cluster_ms(), actor="system:membership")
         return None
 
     def _on_hello(self, peer: str, message: Message) -> None:

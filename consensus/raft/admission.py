@@ -86,7 +86,7 @@ class Admission(Leader, Discovery):
             if reason := change if isinstance(change, str) else self._refusal(self.membership, change):
                 self._throttled_log.warning("membership_change_waiting", name, member=name, reason=reason)
             elif isinstance(change, Membership):
-                self.add_membership(replace(change, time_ms=clock.wall_ms(), actor="system:membership"))
+                self.add_membership(replace(change, time_ms=clock.cluster_ms(), actor="system:membership"))
                 return True
         return False
 
@@ -145,7 +145,7 @@ class Admission(Leader, Discovery):
         if not agreeing.keys() >= set(self.configured_peers):
             return False
         first = replace(self.identity.member, voter=True)
-        membership = Membership(self._random_id() + self._random_id(), 1, (first,), time_ms=clock.wall_ms())
+        membership = Membership(self._random_id() + self._random_id(), 1, (first,), time_ms=clock.cluster_ms())
         membership = replace(membership, etcd=self.identity.etcd)
         for name in self.configured_peers:
             membership = membership.with_member(new_member(membership, agreeing[name]))
@@ -171,7 +171,7 @@ class Admission(Leader, Discovery):
         if len(members) <= len(self.peers):
             return False
         voters = tuple(replace(member, voter=True) for _, member in sorted(members.items()))
-        self.add_membership(Membership(self._random_id() + self._random_id(), 1, voters, time_ms=clock.wall_ms()))
+        self.add_membership(Membership(self._random_id() + self._random_id(), 1, voters, time_ms=clock.cluster_ms()))
         return True
 
     def _random_id(self) -> str:

@@ -19,11 +19,11 @@ import msgspec
 from consensus.errors import CursorExpired, CursorUnknown
 from consensus.model import globs
 from consensus.model.names import Digest
-from consensus.state.commands import MAX_TIME_MS
 from consensus.state.context import ApplyContext
 from consensus.state.view import ReadTxn
+from consensus.system.clock import MAX_CLOCK_SKEW_MS
 
-MAX_CLOCK_SKEW_MS = 60_000
+_MAX_ADJUSTMENT_MS = 60_000  # See `event_time`. The state depends on this value, so it must never change.
 MAX_SCANNED = 5000  # Rows examined for one filtered page, which takes a few milliseconds.
 
 _COLUMNS = (
@@ -110,11 +110,11 @@ def chain_hash(previous_hash: bytes, fields: Sequence[object]) -> bytes:
 def event_time(ctx: ApplyContext) -> int:
     """Return the time of the changes that the current command makes, in Unix milliseconds.
 
-    This is the proposer's clock, moved up to the previous event if that is slightly later. Times therefore never
-    decrease while the members' clocks agree, and a clock that is far off affects only its own member's events.
+    This is the proposer's `clock.cluster_ms`, moved up to the previous event if that is slightly later. Times therefore
+    decrease only if the majority's clocks are set back, and the correction of a fast clock then takes effect at once.
     """
     previous_ms = last_event(ctx)[1]
-    return previous_ms if 0 < previous_ms - ctx.proposed_ms <= MAX_CLOCK_SKEW_MS else ctx.proposed_ms
+    return previous_ms if 0 < previous_ms - ctx.proposed_ms <= _MAX_ADJUSTMENT_MS else ctx.proposed_ms
 
 
 def record(
@@ -231,24 +231,50 @@ def tag_history(txn: ReadTxn, repository: str, tag: str, before: int | None, lim
     ]
 
 
-def targets_at(txn: ReadTxn, repository: str, time_ms: int, now_ms: int = MAX_TIME_MS) -> dict[str, Digest | None]:
-    """Return the target that each tag had at a time, for the repository's tags that have changed since then.
+def cursor_at(txn: ReadTxn, time_ms: int, now_ms: int) -> int:
+    """Return the cursor of the last event that had happened at a Unix time in milliseconds. This scans all events.
 
-    The target is None if the tag did not exist. The time taken is proportional to the repository's tag events.
-
-    Events that are dated well after `now_ms` come from a wrong clock. They are ignored, because they would otherwise be
-    undone by a rollback to any time.
+    The search starts at the event with the closest earlier time, so events from a wrong clock elsewhere in the log do
+    not matter. It ends before the next event that is dated between that time and `now_ms`. The real time of any event
+    in between is unknown, and a rollback does not undo it.
 
     Raises:
         CursorExpired: events after that time have been trimmed.
     """
-    if time_ms < anchor(txn).time_ms:
+    plausible_ms = now_ms + MAX_CLOCK_SKEW_MS
+    query = "SELECT max(cursor) FROM events WHERE time_ms = (SELECT max(time_ms) FROM events WHERE time_ms <= ?)"
+    ((closest,),) = txn.query(query, time_ms)
+    if closest is None or time_ms < anchor(txn).time_ms <= plausible_ms:
         raise CursorExpired("the events after that time have been trimmed, so the tags of that time are unknown")
+
+    query = "SELECT min(cursor) FROM events WHERE cursor > ? AND time_ms > ? AND time_ms <= ?"
+    ((following,),) = txn.query(query, closest, time_ms, plausible_ms)
+    return latest_cursor(txn) if following is None else int(following) - 1
+
+
+def expiry_cutoff(txn: ReadTxn, before_ms: int, now_ms: int) -> int:
+    """Return the latest Unix time in milliseconds, at most `before_ms`, up to which all changes are really that old.
+
+    A change that follows a more recent event in the log was dated by a slow clock. This scans all events.
+    """
+    query = (
+        "SELECT min(time_ms) FROM events"
+        " WHERE cursor > (SELECT min(cursor) FROM events WHERE time_ms > ? AND time_ms <= ?)"
+    )
+    ((earliest_ms,),) = txn.query(query, before_ms, now_ms + MAX_CLOCK_SKEW_MS)
+    return before_ms if earliest_ms is None else max(0, min(before_ms, int(earliest_ms) - 1))
+
+
+def targets_at(txn: ReadTxn, repository: str, cursor: int) -> dict[str, Digest | None]:
+    """Return the target that each tag had after the event at `cursor`, for the tags that have changed since then.
+
+    The target is None if the tag did not exist. The time taken is proportional to the repository's tag events.
+    """
     query = (
         "SELECT tag, previous, min(cursor) FROM events WHERE repository = ? AND tag <> '' AND type GLOB 'tag.*'"
-        " AND time_ms > ? AND time_ms <= ? GROUP BY tag"
+        " AND +cursor > ? GROUP BY tag"  # The plus sign makes SQLite search by repository, and not by cursor.
     )
-    rows = txn.query(query, repository, time_ms, now_ms + MAX_CLOCK_SKEW_MS)
+    rows = txn.query(query, repository, cursor)
     return {tag: Digest.from_bytes(previous) if previous else None for tag, previous, _ in rows}
 
 

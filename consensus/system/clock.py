@@ -1,17 +1,60 @@
 """The only module that reads the system clocks.
 
-Other code calls it, or receives the time or a clock as an argument.
+Other code calls it, or receives the time or a clock as an argument. docs/explanation/clocks.md has the reasons for
+these rules:
+
+- Take order from the log, and never from a time.
+- Use `monotonic` for a deadline that stays in memory.
+- Use `cluster_ms` for a time that is stored or sent, and `age_ms` to decide whether such a time is recent.
+- Use `wall_ms` only to compare with this machine's own times, such as those of files and of TLS.
 """
 
+import math
 import time
+from collections.abc import Callable
+
+MAX_CLOCK_SKEW_MS = 60_000  # Two members' values of `cluster_ms` are assumed to differ by at most this.
+TOLERANCE_MS = 20_000  # A clock that is further than this from the majority's time is wrong.
+
+_majority_time: Callable[[], int | None] | None = None
 
 
 def wall_ms() -> int:
-    """Return the milliseconds since the epoch.
-
-    Use it for log timestamps and display, never to measure durations.
-    """
+    """Return the milliseconds since the epoch by this machine's clock, which can be wrong and can jump."""
     return time.time_ns() // 1_000_000
+
+
+def cluster_ms() -> int:
+    """Return the milliseconds since the epoch: `wall_ms`, or the majority's time if this machine's clock is wrong.
+
+    The result can still be wrong, and can jump, on a standalone node and if the clocks of a majority are wrong.
+    """
+    own_ms = wall_ms()
+    majority_ms = _majority_time() if _majority_time else None
+    if majority_ms is None or abs(own_ms - majority_ms) <= TOLERANCE_MS:
+        return own_ms
+    return majority_ms
+
+
+def follow_majority(majority_time: Callable[[], int | None]) -> None:
+    """Set this process's source of the majority's time, which returns Unix milliseconds, or None if it is unknown."""
+    global _majority_time  # noqa: PLW0603
+    _majority_time = majority_time
+
+
+def is_future(time_ms: float, now_ms: int) -> bool:
+    """Return whether the Unix time of something that has happened is so late that it comes from a wrong clock."""
+    return time_ms > now_ms + MAX_CLOCK_SKEW_MS
+
+
+def age_ms(time_ms: float) -> float:
+    """Return the milliseconds since a stored value of `cluster_ms`, or infinity if that time is in the future.
+
+    Work that was last done under a fast clock is therefore due as soon as the clock is corrected. Do not use this
+    function to delete data, because the real age of such a time is unknown.
+    """
+    now_ms = cluster_ms()
+    return math.inf if is_future(time_ms, now_ms) else max(0, now_ms - time_ms)
 
 
 def wall_ns() -> int:

@@ -132,21 +132,21 @@ class RbacAuthenticator:
             return self.anonymous(state)
         key = sha256(header).digest()
         cached = self._headers.get(key)
-        if cached and cached.principal.state is state and clock.wall_ms() < cached.principal.expires_ms:
+        if cached and cached.principal.state is state and clock.cluster_ms() < cached.principal.expires_ms:
             needs_check = cached.username and not self.logins.passwords.may_use_cache(cached.username, address)
             return None if needs_check else cached.principal
         scheme, _, token = header.partition(b" ")
         if scheme.lower() != b"bearer":
             return None
         principal = Principal(state, *tokens.decode(state, token.strip(), tokens.ACCESS))
-        if principal.expires_ms <= clock.wall_ms():
+        if principal.expires_ms <= clock.cluster_ms():
             raise InvalidCredentials(f"the credentials of {principal.name} have expired")
         return self._remember(key, principal)
 
     async def _log_in(self, state: AccessState, header: bytes, address: str) -> Principal:
         username, secret = parse_basic(header)
         principal = await self.logins.with_basic(state, username, secret, address)
-        principal.expires_ms = min(principal.expires_ms, clock.wall_ms() + BASIC_CACHE_MS)
+        principal.expires_ms = min(principal.expires_ms, clock.cluster_ms() + BASIC_CACHE_MS)
         assert principal.credential
         is_user = principal.name.startswith("user:")
         has_password = is_user and principal.credential.type != "key" and not principal.login.session

@@ -72,7 +72,7 @@ def new_key(**fields: Any) -> tuple[Credential, str]:
     """Return a new key's credential and its secret, which has 256 random bits and so needs no slow hash."""
     key_id = new_id()
     secret = f"mrd_{key_id}_{entropy.token_bytes(32).hex()}"
-    return Credential(id=key_id, type="key", hash=hash_key(secret), created_ms=clock.wall_ms(), **fields), secret
+    return Credential(id=key_id, type="key", hash=hash_key(secret), created_ms=clock.cluster_ms(), **fields), secret
 
 
 def hash_key(secret: str) -> str:
@@ -83,7 +83,7 @@ def hash_key(secret: str) -> str:
 async def new_password(password: str) -> Credential:
     """Return the credential for a new password."""
     hashed = await threads.run(_pool(), partial(_hasher().hash, password))
-    return Credential(id=new_id(), type="password", hash=hashed, created_ms=clock.wall_ms())
+    return Credential(id=new_id(), type="password", hash=hashed, created_ms=clock.cluster_ms())
 
 
 async def verify_password(credential: Credential | None, password: str) -> bool:

@@ -90,7 +90,7 @@ class ExternalLogins:
             raise InvalidCredentials(
                 f"a user name must be ASCII without spaces or colons, and a user can have at most {MAX_GROUPS} groups"
             )
-        account, now_ms = state.accounts.get(f"user:{name}"), clock.wall_ms()
+        account, now_ms = state.accounts.get(f"user:{name}"), clock.cluster_ms()
         fields = {"subject": identity.subject, "groups": groups, "checked_ms": now_ms}
         credential = account.credential("external") if account else None
 
@@ -131,7 +131,7 @@ class ExternalLogins:
             else:
                 return login
         except ProviderUnavailable:
-            if clock.wall_ms() - account.spec["checked_ms"] > OUTAGE_GRACE_MS:
+            if clock.cluster_ms() - account.spec["checked_ms"] > OUTAGE_GRACE_MS:
                 raise
             return login
         except InvalidCredentials:

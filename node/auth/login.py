@@ -131,7 +131,7 @@ class Logins:
         Raises:
             SecretUnavailable: the signing key cannot be created or decrypted now.
         """
-        now_ms, login, account = clock.wall_ms(), principal.login, principal.account
+        now_ms, login, account = clock.cluster_ms(), principal.login, principal.account
         key = await self._active_key(principal.state)
         if account and not login.session:
             login = login._replace(session=new_id(), expires_ms=self._session_end(principal, now_ms))
@@ -235,6 +235,6 @@ def _is_own_token(secret: str, username: str) -> bool:
 
 
 def _unexpired(principal: Principal) -> Principal:
-    if principal.expires_ms <= clock.wall_ms():
+    if principal.expires_ms <= clock.cluster_ms():
         raise InvalidCredentials(f"the credentials of {principal.name} have expired")
     return principal

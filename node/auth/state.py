@@ -114,7 +114,7 @@ class AccessState:
 
     def decide(self, account: Account | None, action: Action, repositories: str) -> Decision:
         """Explain whether an account, or an anonymous client for None, may perform an action."""
-        if account and (account.spec.get("disabled") or 0 < account.expires_ms <= clock.wall_ms()):
+        if account and (account.spec.get("disabled") or 0 < account.expires_ms <= clock.cluster_ms()):
             return Decision(False, f"{account.name} is disabled or has expired")
         if account and account.confinement and not account.confinement.covers(action, repositories):
             return Decision(False, f"it is outside the repositories of {account.confinement.source}")

@@ -93,7 +93,7 @@ def grant(principal: Principal, requested: Iterable[AccessEntry]) -> tuple[Acces
 
 def encode(key_id: str, private_pem: str, audience: str, login: Login, access: tuple[AccessEntry, ...] = ()) -> str:
     """Return a token that expires together with `login`."""
-    now, expires = clock.wall_ms() // 1000, login.expires_ms // 1000
+    now, expires = clock.cluster_ms() // 1000, login.expires_ms // 1000
     session = (login.credential, login.session, login.provider_token)
     claims = msgspec.to_builtins(_Claims(ISSUER, audience, login.principal, expires, now, now, access, *session))
     return jwt.encode({"alg": _ALGORITHM, "kid": key_id}, claims, _key(private_pem), algorithms=[_ALGORITHM])
@@ -117,7 +117,7 @@ def decode(state: AccessState, token: bytes, audience: str) -> tuple[Login, Toke
         raise InvalidCredentials("the token is invalid, or its key has been revoked. Log in again.") from error
     if (claims.iss, claims.aud) != (ISSUER, audience):
         raise InvalidCredentials("the token was issued for another purpose")
-    if not claims.nbf - MAX_CLOCK_SKEW_SECONDS <= clock.wall_ms() / 1000 < claims.exp:
+    if not claims.nbf - MAX_CLOCK_SKEW_SECONDS <= clock.cluster_ms() / 1000 < claims.exp:
         raise InvalidCredentials("the token has expired or is not valid yet. Log in again.")
     return Login(claims.sub, claims.cid, claims.sid, 1000 * claims.exp, claims.ext), _scope(claims.access)
 

@@ -35,7 +35,7 @@ def active_drains(txn: ReadTxn) -> dict[str, Drain]:
     return {
         region: each
         for region, each in drains.items()
-        if each.cluster_id == membership.cluster_id and (each.until_ms is None or clock.wall_ms() < each.until_ms)
+        if each.cluster_id == membership.cluster_id and (each.until_ms is None or clock.cluster_ms() < each.until_ms)
     }
 
 

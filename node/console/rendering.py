@@ -35,7 +35,7 @@ def short_digest(digest: str) -> str:
 
 def relative_time(time: str) -> str:
     """Format an RFC 3339 time as, for example, "3 hours ago" or "in 2 days"."""
-    seconds = clock.wall_ms() / 1000 - datetime.fromisoformat(time).timestamp()
+    seconds = clock.cluster_ms() / 1000 - datetime.fromisoformat(time).timestamp()
     for unit, length in _TIME_UNITS:
         if abs(seconds) >= length:
             amount = format_count(round(abs(seconds) / length), unit)
@@ -73,7 +73,7 @@ _environment.filters |= {
     "sentence": lambda text: text[:1].upper() + text[1:] + ("" if text.endswith(".") else "."),
 }
 _environment.tests["within"] = lambda field, key: field == key or field.startswith((f"{key}.", f"{key}["))
-_environment.tests["past"] = lambda time: 1000 * datetime.fromisoformat(time).timestamp() <= clock.wall_ms()
+_environment.tests["past"] = lambda time: 1000 * datetime.fromisoformat(time).timestamp() <= clock.cluster_ms()
 _environment.globals |= {
     "image_path": image_path,
     "pull_command": pull_command,

@@ -1,40 +1,108 @@
-"""Compares this node's clock with those of the other members, before blobs are deleted by age."""
+"""Compares this node's clock with those of the other members, and with the time since the machine booted."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+import logging
+import math
+from collections.abc import Collection, Sequence
+from contextlib import suppress
 from email.utils import parsedate_to_datetime
+from statistics import median_low
 
 from consensus.system import clock
+from node.runtime.majority_time import MajorityTimeFile
 from replication.peers.client import IDENTITY_PATH
 from replication.peers.directory import PeerError
 from replication.peers.messages import PeerRequest, PeerRequester
 
 MAX_SKEW_SECONDS = 300.0
 RESPONSE_TIMEOUT_SECONDS = 4.0
+MEASURE_SECONDS = 60.0  # The interval between measurements of the majority's time while this node's clock agrees.
+POLL_SECONDS = 1.0  # The same interval while it disagrees, or while the majority's time is unknown.
+SETTLE_SECONDS = 3600.0  # How long a node without other members deletes nothing by age after its clock jumps.
+
+log = logging.getLogger(__name__)
+
+
+class ClockJumps:
+    """Detects that this machine's clock has been set. A jump counts from the first call that sees it."""
+
+    def __init__(self) -> None:
+        self._booted_ms = _booted_ms()
+        self._jumped_at = -math.inf
+
+    def steady_seconds(self) -> float:
+        """Return the seconds since the clock last jumped by more than MAX_SKEW_SECONDS, or infinity if it has not."""
+        booted_ms = _booted_ms()
+        if abs(booted_ms - self._booted_ms) > 1000 * MAX_SKEW_SECONDS:
+            self._jumped_at = clock.monotonic()
+        self._booted_ms = booted_ms
+        return clock.monotonic() - self._jumped_at
 
 
 class ClockSkewCheck:
     """The clock-skew check of one node.
 
-    `others` are the names of the other members. `peers` may be None if there are none.
+    `others` are the names of the other members. `peers` may be None if there are none. Each clock is represented by
+    the Unix time in milliseconds at which this machine booted according to that clock, because this value is constant.
     """
 
     def __init__(self, peers: PeerRequester | None, others: Collection[str]) -> None:
         self._peers = peers
         self._others = others
+        self._jumps = ClockJumps()
+        self._settled_ms = _booted_ms()
 
     async def is_in_sync(self) -> bool:
-        """Return whether a majority of all members, including this one, have about this node's time."""
-        agreeing = await asyncio.gather(*map(self._agrees, self._others))
-        return 1 + sum(agreeing) > (1 + len(self._others)) / 2
+        """Return whether a majority of all members, including this one, have about this node's time.
 
-    async def _agrees(self, member: str) -> bool:
-        """Return whether the Date header of a response from `member` is close to the local time.
-
-        Any response will do, and its latency is well within the allowed skew.
+        A node without other members distrusts its clock after a jump, for SETTLE_SECONDS or until the jump is undone.
         """
+        if not self._others:
+            if self._jumps.steady_seconds() >= SETTLE_SECONDS:
+                self._settled_ms = _booted_ms()
+            return abs(_booted_ms() - self._settled_ms) <= 1000 * MAX_SKEW_SECONDS
+        clocks = await self._read_clocks()
+        return self._is_confirmed(_booted_ms(), clocks, 1000 * MAX_SKEW_SECONDS)
+
+    async def measure_majority(self) -> int | None:
+        """Return when this machine booted by the majority's clocks, or None unless a majority responds and agrees."""
+        clocks = await self._read_clocks()
+        median_ms = median_low(clocks)
+        return median_ms if self._is_confirmed(median_ms, clocks, clock.TOLERANCE_MS) else None
+
+    async def publish_majority_time(self, file: MajorityTimeFile) -> None:
+        """Keep the file up to date until cancelled. Without a majority, it keeps its last value."""
+        measured_at = -math.inf
+        was_wrong = False
+        while True:
+            majority_ms = file.now_ms()
+            skew_ms = 0 if majority_ms is None else clock.wall_ms() - majority_ms
+            is_wrong = abs(skew_ms) > clock.TOLERANCE_MS
+            if is_wrong and not was_wrong:
+                log.warning("clock_differs", extra={"seconds": skew_ms // 1000})
+            was_wrong = is_wrong
+
+            if majority_ms is None or is_wrong or clock.monotonic() - measured_at >= MEASURE_SECONDS:
+                measured_at = clock.monotonic()
+                booted_ms = await self.measure_majority()
+                if booted_ms is not None:
+                    with suppress(OSError):  # If the disk is full, the last value stays.
+                        await asyncio.to_thread(file.write, booted_ms)
+            await asyncio.sleep(POLL_SECONDS)
+
+    def _is_confirmed(self, booted_ms: int, clocks: Sequence[int], tolerance_ms: float) -> bool:
+        agreeing = sum(abs(other_ms - booted_ms) <= tolerance_ms for other_ms in clocks)
+        return agreeing > (1 + len(self._others)) / 2
+
+    async def _read_clocks(self) -> list[int]:
+        """Return the clocks of this node and of the members that respond."""
+        replies = await asyncio.gather(*map(self._read_clock, self._others))
+        return [_booted_ms(), *(reply for reply in replies if reply is not None)]
+
+    async def _read_clock(self, member: str) -> int | None:
+        """Read a member's clock from the Date header of any response, whose latency is well within the allowed skew."""
         assert self._peers
         request = PeerRequest(
             "GET", IDENTITY_PATH, [], None, expect_continue=False, timeout_seconds=RESPONSE_TIMEOUT_SECONDS
@@ -44,5 +112,9 @@ class ClockSkewCheck:
                 response = await self._peers.request(member, request)
             peer_time = parsedate_to_datetime(dict(response.headers).get("date", "")).timestamp()
         except (PeerError, TimeoutError, ValueError):
-            return False
-        return abs(clock.wall_ms() / 1000 - peer_time) <= MAX_SKEW_SECONDS
+            return None
+        return int(1000 * (peer_time - clock.boottime()))
+
+
+def _booted_ms() -> int:
+    return clock.wall_ms() - int(1000 * clock.boottime())

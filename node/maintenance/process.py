@@ -14,6 +14,7 @@ import signal
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
+from pathlib import Path
 
 import uvloop
 
@@ -41,6 +42,7 @@ from node.replicator.rpc import ReplicatorClient
 from node.resources.keys import KeyFiles, Keyring
 from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import ProcessSpec
+from node.runtime.majority_time import MajorityTimeFile
 from node.storage.base import NodeStore
 from node.storage.factory import open_store, open_uploads, wait_until_initialized
 from node.storage.filesystem import FilesystemStore
@@ -103,7 +105,9 @@ def _metadata_jobs(
     local = LocalMember(
         config.node.name, config.node.region, state=state, blobs=blobs, replicator=replicator, others=others
     )
-    cluster, is_clock_in_sync = ClusterClient(local, others, peers), ClockSkewCheck(peers, others).is_in_sync
+    cluster = ClusterClient(local, others, peers)
+    clocks = ClockSkewCheck(peers, others)
+    is_clock_in_sync = clocks.is_in_sync
     proposer = Proposer(metadata, f"{config.node.name}/maintenance")
 
     async def control(read: BackgroundReader) -> None:
@@ -134,6 +138,7 @@ def _metadata_jobs(
         )
         jobs["residency enforcement"] = enforcer.run
         jobs["certificate renewal"] = partial(run_with_reader, state, renew, "certificate renewal")
+        jobs["clock comparison"] = partial(clocks.publish_majority_time, MajorityTimeFile(Path(launch.runtime)))
         purpose = "hash comparison"
         jobs[purpose] = partial(run_with_reader, state, lambda _: compare_periodically(local, cluster), purpose)
     return jobs

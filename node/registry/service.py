@@ -553,7 +553,7 @@ class Registry:
         threshold_seconds = min(
             self._gc_grace_seconds / 2, grace_seconds(txn, self._gc_grace_seconds) - push_wait_seconds
         )
-        return is_marked(txn, repository, digest, clock.wall_ms() - int(1000 * threshold_seconds))
+        return is_marked(txn, repository, digest, clock.cluster_ms() - int(1000 * threshold_seconds))
 
     def _find_blob(self, repository: RepositoryName, digest: Digest, txn: ReadTxn) -> BlobView | None:
         view = txn.blob(repository, digest)

@@ -111,7 +111,7 @@ class PlacementController:
         """Record the result of a fetch in the backlog and the SLO tracker."""
         self._backlog.on_finished(digest, stored=stored, now=clock.monotonic(), tried=tried)
         if stored:
-            self._slo_tracker.record_stored(digest, clock.wall_ms())
+            self._slo_tracker.record_stored(digest, clock.cluster_ms())
 
     def request_rescan(self) -> None:
         """Request a new full scan, because a blob that the policy requires here was removed or was not planned."""
@@ -129,14 +129,14 @@ class PlacementController:
             age_seconds=round(self._backlog.age_seconds(clock.monotonic()), 1),
             remaining_bytes=remaining_bytes,
             eta_seconds=None if eta_seconds is None else round(eta_seconds, 1),
-            slos=self._slo_tracker.report(clock.wall_ms()),
+            slos=self._slo_tracker.report(clock.cluster_ms()),
         )
 
     async def load_limits(self) -> None:
         """Apply the bandwidth limits, if the metadata exists yet. Call this before any fetch starts."""
         with suppress(ConsensusError, sqlite3.Error, OSError):
             policy = await asyncio.to_thread(_read_policy, self._state_dir)
-            self._limiter.configure(policy.limits, clock.wall_ms())
+            self._limiter.configure(policy.limits, clock.cluster_ms())
 
     async def run(self, on_work: Callable[[], None]) -> None:
         """Plan fetches until cancelled. `on_work` is called when there are blobs to fetch."""
@@ -156,7 +156,7 @@ class PlacementController:
         """
         while True:
             policy = await read(lambda txn: txn.policy().policy)
-            self._limiter.configure(policy.limits, clock.wall_ms())
+            self._limiter.configure(policy.limits, clock.cluster_ms())
             await asyncio.sleep(POLL_SECONDS)
 
     async def _plan_loop(self, on_work: Callable[[], None], read: BackgroundReader) -> None:
@@ -209,7 +209,7 @@ class PlacementController:
 
     async def _caught_up_ms(self) -> int:
         """Return the current time if the metadata is caught up, and 0 otherwise."""
-        now_ms = clock.wall_ms()
+        now_ms = clock.cluster_ms()
         with suppress(LogUnavailable):
             return now_ms if (await self._get_status()).caught_up else 0
         return 0
@@ -221,7 +221,7 @@ class PlacementController:
         no earlier than the last time at which all pushes had been scanned. That time does not advance while the node is
         partitioned, so images delayed by a partition count as late.
         """
-        now_ms = clock.wall_ms()
+        now_ms = clock.cluster_ms()
         # Pushes from while the node was down are not tracked.
         for requirement, missing in result.pushes if self._scanned_until_ms else ():
             pushed_ms = max((fetch.pushed_ms for fetch in missing), default=0)
@@ -233,7 +233,7 @@ class PlacementController:
         )
 
     async def _fill_ready_queue(self, read: BackgroundReader) -> None:
-        planned = self._backlog.next(clock.monotonic(), clock.wall_ms())
+        planned = self._backlog.next(clock.monotonic(), clock.cluster_ms())
         try:
             requests = await read(partial(self._build_requests, planned))
         except BaseException:

@@ -26,11 +26,14 @@ import time
 import traceback
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 import msgspec
 from setproctitle import setproctitle
 
+from consensus.system import clock
 from node.runtime.launch import FAILED, MAX_REPORT_BYTES, ProcessSpec, failure_report
+from node.runtime.majority_time import MajorityTimeFile
 
 START_TIMEOUT_SECONDS = 60.0  # The first start has to wait until all modules are imported.
 CLOSE_SECONDS = 5.0
@@ -201,6 +204,8 @@ def main() -> None:
         program = _serve_fork_requests(connection, supervisor_pid, name)
     if program is not None:
         try:
+            if program.spec.config.cluster.members:
+                clock.follow_majority(MajorityTimeFile(Path(program.spec.runtime)).now_ms)
             importlib.import_module(program.module).main(program.spec)
         except BaseException as error:
             program.spec.report_failure(error)

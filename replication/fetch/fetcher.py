@@ -556,4 +556,4 @@ def _next_to_preempt(transfers: Collection[Transfer]) -> Transfer | None:
 
 def _lag_seconds(request: BlobRequest) -> float | None:
     """Return the time since the blob was pushed, or None if unknown. Clock skew never makes it negative."""
-    return max(0, clock.wall_ms() - request.pushed_ms) / 1000 if request.pushed_ms else None
+    return max(0, clock.cluster_ms() - request.pushed_ms) / 1000 if request.pushed_ms else None

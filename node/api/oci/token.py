@@ -74,7 +74,7 @@ async def issue_token(auth: RbacAuthenticator, registry: Registry, request: Requ
         "access_token": issued.access,
         "token_type": "Bearer",
         "expires_in": issued.seconds,
-        "issued_at": timestamp(clock.wall_ms()),
+        "issued_at": timestamp(clock.cluster_ms()),
         "scope": " ".join(map(str, issued.scopes)),
         **({"refresh_token": issued.refresh} if issued.refresh else {}),
     }

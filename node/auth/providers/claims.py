@@ -82,7 +82,7 @@ class ForeignToken:
             raise InvalidCredentials("the token is from another issuer")
         if audience not in ([registered.aud] if isinstance(registered.aud, str) else registered.aud):
             raise InvalidCredentials("the token is for another audience")
-        if not registered.nbf - _CLOCK_SKEW_SECONDS <= clock.wall_ms() / 1000 < registered.exp:
+        if not registered.nbf - _CLOCK_SKEW_SECONDS <= clock.cluster_ms() / 1000 < registered.exp:
             raise InvalidCredentials("the token has expired, or is not valid yet")
         return claims
 

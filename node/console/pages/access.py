@@ -81,7 +81,7 @@ async def create_robot(view: View) -> Response:
     if view["days"]:
         if not 1 <= view.number("days") <= MAX_DAYS:
             raise Refusal(400, f"a robot can be valid for 1 to {MAX_DAYS} days, or for ever if the field is empty")
-        spec["expires"] = timestamp(clock.wall_ms() + 1000 * DAY_SECONDS * view.number("days"))
+        spec["expires"] = timestamp(clock.cluster_ms() + 1000 * DAY_SECONDS * view.number("days"))
     warnings = await _create_account(view, "Robot", name, spec)
     key = await view.api.call(keys.create_robot_key, keys.RobotKeyRequest(name))
     return view.render("secret", key=key, title=f"Robot {name}", back="/access/robots", warnings=warnings)

@@ -35,7 +35,7 @@ async def show_activity(view: View) -> Response:
 async def show_audit(view: View) -> Response:
     """List the newest audit records of a period, from all members."""
     period = view["period"] if view["period"] in PERIODS else "hour"
-    since = timestamp(clock.wall_ms() - 1000 * PERIODS[period])
+    since = timestamp(clock.cluster_ms() - 1000 * PERIODS[period])
     query = AuditQuery(view["actor"], view["repositories"], view["types"], since, view["until"], view["after"])
     records = await view.soon(_read_audit(view, replace(query, limit=MAX_PAGE_SIZE)))
     is_cut = records is not None and len(records.items) == AUDIT_RECORDS_SHOWN

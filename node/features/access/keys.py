@@ -128,7 +128,7 @@ async def create_personal_token(services: Services, request: PersonalTokenReques
     """Create a personal access token for the caller, who must have logged in with a password or single sign-on."""
     account = _own_account(services)
     check_items(request.actions, ACTIONS_SINCE, await services.read(lambda txn: txn.cluster_version), "actions")
-    expires_ms = clock.wall_ms() + 1000 * request.ttl_seconds
+    expires_ms = clock.cluster_ms() + 1000 * request.ttl_seconds
     key, secret = new_key(
         name=request.name, expires_ms=expires_ms, actions=request.actions, repositories=request.repositories
     )

@@ -136,7 +136,7 @@ async def check_permission(services: Services, query: PermissionQuery) -> Permis
 @operation("POST", "/auth/logout", Action.CONNECT, Conflict)
 async def log_out(services: Services, request: LogoutRequest) -> AccountChanged:
     """Revoke the access and refresh tokens of a user's session. Keys and personal access tokens stay valid."""
-    caller, now_ms = services.caller, clock.wall_ms()
+    caller, now_ms = services.caller, clock.cluster_ms()
     if isinstance(caller, Principal) and (account := _session_owner(caller)):
         login = caller.login
 

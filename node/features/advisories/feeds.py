@@ -99,7 +99,7 @@ async def put_feed(read: BackgroundReader, writer: ArtifactWriter, name: str, co
         layers.append(descriptor(f"{MEDIA_TYPE}.part", digest, blob.size_bytes))
     title = {"org.opencontainers.image.title": name}  # No two feeds may share a manifest.
     manifest = await writer.put_artifact(REPOSITORY, MEDIA_TYPE, layers, Tag(name), annotations=title)
-    return Feed(content, str(manifest), clock.wall_ms())
+    return Feed(content, str(manifest), clock.cluster_ms())
 
 
 async def change_feeds(read: BackgroundReader, proposer: Proposer, changes: Mapping[str, Feed | None]) -> None:

@@ -76,7 +76,7 @@ class _Matcher:
         return bool(await self._context.read(lambda txn: feeds.read_task(feeds.MATCHING, txn).error))
 
     async def _back_off(self, failures: int, reason: str) -> None:
-        task = feeds.AdvisoryTask(self._version, clock.wall_ms(), failures, reason)
+        task = feeds.AdvisoryTask(self._version, clock.cluster_ms(), failures, reason)
         await self._context.propose(feeds.write_task(feeds.MATCHING, task))
         deadline = clock.monotonic() + min(RETRY_SECONDS * 2 ** min(failures - 1, 10), MAX_RETRY_SECONDS)
         while clock.monotonic() < deadline and await self._has_failed():
@@ -145,7 +145,7 @@ class _Matcher:
             except InspectionFailed:
                 self._index(digest).unlink(missing_ok=True)  # It may be damaged.
                 raise
-        now_ms, size_bytes = max(clock.wall_ms(), self._announced_ms + 1), 0
+        now_ms, size_bytes = max(clock.cluster_ms(), self._announced_ms + 1), 0
         dated, batch = dict[str, PackageMatches](), list[tuple[str, bytes]]()
         for (url, old), result in zip(rows, results, strict=False):
             dated[url] = _with_times(result, old, now_ms)

@@ -63,7 +63,9 @@ async def sync_sources(context: ControllerContext) -> None:
                     failures[name] = await _sync_if_due(context, name, source, versions[name], stored.get(name))
             replace_series(gauges.source_failures, failures)
             gauges.matching_failures.set((await context.read(partial(feeds.read_task, feeds.MATCHING))).failures)
-            gauges.advisories_age.set(min(((clock.wall_ms() - f.time_ms) / 1000 for f in stored.values()), default=0))
+            gauges.advisories_age.set(
+                min(((clock.cluster_ms() - f.time_ms) / 1000 for f in stored.values()), default=0)
+            )
     finally:
         replace_series(gauges.source_failures, {})  # The next leader reports them.
         for gauge in (gauges.matching_failures, gauges.advisories_age, gauges.matching_seconds):
@@ -78,12 +80,12 @@ async def _sync_if_due(
     task = task if task.version == version else feeds.AdvisoryTask(version)
     is_intact = feed is not None and await context.read(partial(feeds.is_intact, name, feed))
     delay = RETRY_SECONDS * 2 ** min(task.failures - 1, 30) if task.failures else math.inf if is_intact else 0
-    if clock.wall_ms() >= task.time_ms + 1000 * min(delay, source.interval_seconds):
+    if clock.cluster_ms() >= task.time_ms + 1000 * min(delay, source.interval_seconds):
         try:
             conditions = await _sync(context, name, source.url, task.conditions if is_intact else {})
-            task = feeds.AdvisoryTask(version, clock.wall_ms(), conditions=conditions)
+            task = feeds.AdvisoryTask(version, clock.cluster_ms(), conditions=conditions)
         except (OutboundError, InspectionFailed, RegistryError, StoreError, OSError) as error:
-            task = replace(task, time_ms=clock.wall_ms(), failures=task.failures + 1, error=f"cannot sync: {error}")
+            task = replace(task, time_ms=clock.cluster_ms(), failures=task.failures + 1, error=f"cannot sync: {error}")
         await context.propose(feeds.write_task(name, task))
     return task.failures
 

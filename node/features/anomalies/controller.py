@@ -60,7 +60,7 @@ async def detect(context: ControllerContext) -> None:
         if replies := [each for (each,) in await asyncio.gather(*calls) if isinstance(each, MemberActivity)]:
             cursors |= {each.member: each.cursor for each in replies}
             summaries = [*summarize(changes), *(each for reply in replies for each in reply.summaries)]
-            alarms = [alarm for each in summaries for alarm in detector.observe(each, clock.wall_ms())]
+            alarms = [alarm for each in summaries for alarm in detector.observe(each, clock.cluster_ms())]
             for signal, principal, reason in [*alarms, *(a for each in tags for a in detector.observe_tag(*each))]:
                 resource, detail = (re.sub("[^ -~]", "?", text) for text in (f"{signal}/{principal}", reason))
                 notice = Notice("activity.unusual", detail[:1000], resource=resource[:255])

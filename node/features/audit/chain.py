@@ -17,7 +17,7 @@ from msgspec import Meta
 from consensus.errors import InvalidName
 from consensus.model.names import Digest
 from consensus.state.commands import MAX_TIME_MS
-from consensus.state.events import MAX_CLOCK_SKEW_MS, Event, chain_hash
+from consensus.state.events import Event, chain_hash
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
@@ -123,7 +123,7 @@ def as_anchor(event: AuditRecord) -> AuditRecord:
 def _trimmed_by_policy(txn: ReadTxn) -> int:
     """Judge the anchor by unsigned data. This reveals only careless tampering, but needs no checkpoint."""
     (policy, version), latest = history_policy(txn), cursor_range(txn)[1]
-    oldest_ms = clock.wall_ms() - 1000 * policy.event_retention_seconds + MAX_CLOCK_SKEW_MS
+    oldest_ms = clock.cluster_ms() - 1000 * policy.event_retention_seconds + clock.MAX_CLOCK_SKEW_MS
     for cursor, entry, time_ms in txn.query("SELECT cursor, entry, time_ms FROM events ORDER BY cursor LIMIT 1"):
         # If the policy has changed since that event, an earlier policy may have trimmed it.
         if version >= entry or time_ms < oldest_ms or cursor <= latest - policy.max_events:

@@ -21,7 +21,7 @@ from consensus.errors import DECODE_ERRORS
 from consensus.proposer import Proposer
 from consensus.state.cluster import stored_membership
 from consensus.state.commands import ResourceWrite, WriteResources
-from consensus.state.events import MAX_CLOCK_SKEW_MS, event_times
+from consensus.state.events import event_times
 from consensus.state.resources import StoredResource, list_resources
 from consensus.state.view import ReadTxn
 from consensus.system import clock, entropy
@@ -177,7 +177,7 @@ def verify_trimming(checkpoints: Sequence[AuditCheckpoint], anchor: int, last: i
     # The anchor's own time cannot be verified, but it is no earlier than any of these.
     times = [each.time if each.cursor < anchor else each.oldest for each in earlier]
     earliest_ms = max((to_milliseconds(datetime.fromisoformat(time)) for time in times), default=0)
-    max_age_ms = clock.wall_ms() - earliest_ms + MAX_CLOCK_SKEW_MS
+    max_age_ms = clock.cluster_ms() - earliest_ms + clock.MAX_CLOCK_SKEW_MS
     for each in earlier:
         is_policy_current = each.cursor >= max(anchor, policy_change)  # A trimmed event may have changed it too.
         if is_policy_current and last - anchor < each.max_events and max_age_ms < 1000 * each.retention_seconds:
@@ -196,7 +196,7 @@ def stored_checkpoints(txn: ReadTxn) -> dict[str, AuditCheckpoint]:
 
 
 def _unsigned_checkpoint(head: AuditRecord, key: str, txn: ReadTxn) -> AuditCheckpoint:
-    (policy, _), (anchor, _), now_ms = retention.history_policy(txn), cursor_range(txn), clock.wall_ms()
+    (policy, _), (anchor, _), now_ms = retention.history_policy(txn), cursor_range(txn), clock.cluster_ms()
     oldest_ms = min([now_ms, *(time_ms for _, time_ms in event_times(txn, anchor, retention.BATCH_SIZE))])
     return AuditCheckpoint(
         cluster_id=_cluster_id(txn),

@@ -57,7 +57,7 @@ async def create_backup(
     config = source.config
     regions = {config.node.region, region or config.node.region}  # The blobs pass through the node's region.
     with tempfile.TemporaryDirectory(prefix="meridian-backup-") as directory:
-        path, time = Path(directory, "state"), datetime.fromtimestamp(clock.wall_ms() / 1000, UTC)
+        path, time = Path(directory, "state"), datetime.fromtimestamp(clock.cluster_ms() / 1000, UTC)
         backup_id = f"{time:%Y%m%dT%H%M%S}.{time.microsecond // 1000:03}Z-{entropy.token_bytes(4).hex()}"
         cluster_id, index = await asyncio.to_thread(state.copy_state, config.data / "state", path)
         linked = await asyncio.to_thread(state.blob_sizes, path, "links")

@@ -114,7 +114,7 @@ async def _run_when_due(context: ControllerContext) -> None:
     while True:
         _report(schedules := await context.read(_schedules))
         for stored, previous in schedules:
-            if stored.version != previous.version or clock.wall_ms() >= previous.next_run_ms:
+            if stored.version != previous.version or clock.cluster_ms() >= previous.next_run_ms:
                 status = msgspec.json.encode(await _run(context, stored, previous))
                 await context.propose(WriteResources((ResourceWrite(STATUS_KIND, stored.name, status),)))
                 break  # The other schedules may have changed in the meantime.
@@ -134,7 +134,7 @@ def _report(schedules: Sequence[tuple[StoredResource, ScheduleStatus]]) -> None:
 
 
 async def _run(context: ControllerContext, stored: StoredResource, previous: ScheduleStatus) -> ScheduleStatus:
-    config, name, started_ms = context.config, stored.name, clock.wall_ms()
+    config, name, started_ms = context.config, stored.name, clock.cluster_ms()
     spec = msgspec.json.decode(stored.spec, type=BackupSchedule)
     status = ScheduleStatus(
         name=name, version=stored.version, member=config.node.name, last_success_ms=previous.last_success_ms
@@ -157,7 +157,7 @@ async def _run(context: ControllerContext, stored: StoredResource, previous: Sch
         status = replace(status, last_success_ms=started_ms)
     if status.backup:  # Early retries of a finished backup would soon displace the older backups.
         return replace(status, next_run_ms=started_ms + 1000 * spec.interval_seconds)
-    return replace(status, next_run_ms=clock.wall_ms() + 1000 * min(spec.interval_seconds, RETRY_SECONDS))
+    return replace(status, next_run_ms=clock.cluster_ms() + 1000 * min(spec.interval_seconds, RETRY_SECONDS))
 
 
 async def _open_destination(

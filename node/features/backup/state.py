@@ -141,7 +141,9 @@ def detach(path: Path, blobs: Iterable[Digest], store_id: str = "", cluster_id: 
             connection.execute(f"DELETE FROM {table}")  # noqa: S608
         connection.execute("UPDATE meta SET cluster_id = ?", (cluster_id,))
         if cluster_id and files.read_meta(connection).cluster_version >= RULES_VERSION:
-            connection.execute("UPDATE meta SET tracked_since_ms = ?", (clock.wall_ms(),))  # Later pulls are unknown.
+            connection.execute(
+                "UPDATE meta SET tracked_since_ms = ?", (clock.cluster_ms(),)
+            )  # Later pulls are unknown.
         connection.execute("INSERT INTO stores SELECT 1, ?, applied FROM meta", (store_id,))
         insert = "INSERT INTO blob_locations SELECT id, 1 FROM blobs WHERE digest = ?"
         connection.executemany(insert, ((digest.packed,) for digest in blobs))

@@ -138,7 +138,7 @@ async def remove_by_force(services: Services, name: str, *, replaced: bool = Fal
         if member is None or first_id not in ("", member.id):  # A node with the same name may have joined since.
             return membership
         first_id = member.id
-        return membership.without(name, replaced=replaced, revoke_ms=clock.wall_ms())
+        return membership.without(name, replaced=replaced, revoke_ms=clock.cluster_ms())
 
     membership = await change_membership(services.read, services.metadata, change)
     await services.proposer.propose(RemoveLeaseHolder(name))
@@ -175,7 +175,7 @@ async def finish_removal(context: ControllerContext, name: str) -> None:
 
     def change(current: Membership) -> Membership:
         is_unchanged = current.members == membership.members  # Otherwise the scan is outdated.
-        return current.without(name, revoke_ms=clock.wall_ms()) if is_unchanged else current
+        return current.without(name, revoke_ms=clock.cluster_ms()) if is_unchanged else current
 
     if not removal.remaining_blobs:
         await change_membership(context.read, context.metadata, change)

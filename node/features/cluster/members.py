@@ -148,7 +148,7 @@ async def _try_change(
     if (await metadata.status()).leader not in {None, *(each.name for each in new.voters)}:
         await _move_leader(metadata, new)
     actor = current_actor.get().name.encode("ascii", "replace").decode()
-    await metadata.change_membership(replace(new, time_ms=clock.wall_ms(), actor=actor))
+    await metadata.change_membership(replace(new, time_ms=clock.cluster_ms(), actor=actor))
     return new
 
 

@@ -118,7 +118,7 @@ async def check_periodically(context: ControllerContext) -> None:
     if context.config.cluster.members:
         async for _ in context.every(POLL_SECONDS):
             latest = await asyncio.to_thread(read_check, context.config.data / "state")
-            if abs(clock.wall_ms() - latest.time_ms) > 1000 * INTERVAL_SECONDS:
+            if abs(clock.cluster_ms() - latest.time_ms) > 1000 * INTERVAL_SECONDS:
                 await context.propose(CheckState())
 
 

@@ -264,7 +264,7 @@ async def advance_rotation(context: ControllerContext) -> None:
         authority = await context.read(lambda txn: get_authority(txn, config.cluster.id))
         is_due = authority and authority.is_rotating and not await waiting_for(authority, config, context.cluster)
         await asyncio.sleep(POLL_SECONDS)
-        if authority and is_due and not is_replacing_a_member(await context.read(get_membership), clock.wall_ms()):
+        if authority and is_due and not is_replacing_a_member(await context.read(get_membership), clock.cluster_ms()):
             signer, previous = (authority.next, authority.signer) if authority.next else (authority.signer, None)
             await store_authority(context.proposer, Authority(signer, previous=previous, version=authority.version))
             log.info("ca_rotation_advanced", extra={"finished": previous is None})

@@ -135,7 +135,7 @@ class NewTokens(Schema, frozen=True):
 @operation("POST", "/cluster/tokens", Action.MANAGE, Conflict, SecretUnavailable)
 async def create_tokens(services: Services, request: TokenRequest) -> NewTokens:
     """Create single-use tokens with which new nodes join the cluster."""
-    stored = StoredToken(clock.wall_ms() + 1000 * request.ttl_seconds, request.role)
+    stored = StoredToken(clock.cluster_ms() + 1000 * request.ttl_seconds, request.role)
     return await _create(services, await _settled_authority(services), stored, request.count)
 
 
@@ -155,7 +155,7 @@ async def replace_member(services: Services, request: ReplaceRequest) -> NewToke
         member = removed.member
     else:
         raise MemberUnknown([name])
-    stored = StoredToken(clock.wall_ms() + 1000 * request.ttl_seconds, member.role, name, member.region)
+    stored = StoredToken(clock.cluster_ms() + 1000 * request.ttl_seconds, member.role, name, member.region)
     return await _create(services, authority, stored, 1)
 
 
@@ -171,7 +171,7 @@ async def _settled_authority(services: Services) -> Authority:
 
 async def _create(services: Services, authority: Authority, stored: StoredToken, count: int) -> NewTokens:
     tokens, _, membership = await services.read(_read_tokens)
-    expired = [name for name, each in tokens.items() if each.expires_ms < clock.wall_ms()]
+    expired = [name for name, each in tokens.items() if each.expires_ms < clock.cluster_ms()]
     if len(tokens) - len(expired) + count > MAX_TOKENS:
         raise Conflict(f"a cluster can have at most {MAX_TOKENS} join tokens: wait until some have expired")
     members = sorted(membership.members, key=lambda each: (each.name != services.config.node.name, not each.voter))
@@ -220,7 +220,7 @@ async def redeem(services: Services, request: JoinRequest) -> JoinReply:
     key = hashlib.sha256(public_key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).hexdigest()
     for _ in range(_ATTEMPTS):
         tokens, mod_index, membership = await services.read(_read_tokens)
-        used = use_token(request, key, tokens, membership, clock.wall_ms())
+        used = use_token(request, key, tokens, membership, clock.cluster_ms())
         authority = await _settled_authority(services)
         if used.ca != fingerprint(authority.signer.certificate):
             raise InvalidRequest("the token is for an earlier CA: create another with `meridian cluster token`")

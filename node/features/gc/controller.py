@@ -12,6 +12,7 @@ from functools import partial
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.commands import ExpireManifests, MarkBlobs, SweepBlobs
+from consensus.state.events import expiry_cutoff
 from consensus.state.gc_queries import (
     START,
     LinkCursor,
@@ -28,7 +29,7 @@ from node.metadata.background_reads import throttle
 MAX_ROUND_SECONDS = 600.0  # The longest pause between two rounds.
 PAGE_SIZE = 1000
 DIGESTS_PER_COMMAND = 100  # Applying more digests at once would delay pushes.
-UNCONFIRMED_CLOCK = "this node's clock is not confirmed by a majority of members"
+UNCONFIRMED_CLOCK = "this node's clock is not confirmed by a majority of members, or has just jumped"
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +59,10 @@ async def collect(context: ControllerContext) -> None:
 async def _expire_manifests(context: ControllerContext) -> None:
     """Remove the deleted manifests that are older than the rollback window."""
     policy, version = await context.read(history_policy)
-    before_ms = max(0, clock.wall_ms() - 1000 * policy.rollback_window_seconds)
+    now_ms = clock.cluster_ms()
+    before_ms = max(0, now_ms - 1000 * policy.rollback_window_seconds)
+    if await context.read(partial(has_expired_manifests, before_ms=before_ms)):
+        before_ms = await context.read(partial(expiry_cutoff, before_ms=before_ms, now_ms=now_ms))
     while await context.read(partial(has_expired_manifests, before_ms=before_ms)):
         started = clock.monotonic()
         await context.propose(ExpireManifests(before_ms, version))
@@ -82,7 +86,7 @@ async def _mark(context: ControllerContext, previous_index: int) -> None:
 
 async def _sweep_marked(context: ControllerContext, keep_seconds: float) -> None:
     """Remove from their repositories the blobs that were marked more than the grace period ago."""
-    before_ms = clock.wall_ms() - int(1000 * await context.read(lambda txn: grace_seconds(txn, keep_seconds)))
+    before_ms = clock.cluster_ms() - int(1000 * await context.read(lambda txn: grace_seconds(txn, keep_seconds)))
     after: LinkCursor | None = START
     while after is not None:
         started = clock.monotonic()

@@ -71,7 +71,7 @@ def plan_trim(txn: ReadTxn, controllers: tuple[str, ...], now_ms: int) -> Trim |
         for cursor, time_ms in times:
             if cursor <= latest - max_events or time_ms < now_ms - 1000 * max_age_seconds:
                 upto = cursor
-            elif time_ms <= now_ms + events.MAX_CLOCK_SKEW_MS:  # A time from a wrong clock must not block trimming.
+            elif not clock.is_future(time_ms, now_ms):  # A time from a wrong clock must not block trimming.
                 break
         return upto
 
@@ -87,7 +87,7 @@ def plan_trim(txn: ReadTxn, controllers: tuple[str, ...], now_ms: int) -> Trim |
 async def trim_events(context: ControllerContext) -> None:
     """Trim the events that the history policy no longer keeps."""
     async for _ in context.every(INTERVAL_SECONDS):
-        plan = partial(plan_trim, controllers=context.controllers, now_ms=clock.wall_ms())
+        plan = partial(plan_trim, controllers=context.controllers, now_ms=clock.cluster_ms())
         while (trim := await context.read(plan)) and await context.is_clock_in_sync():
             await context.propose(trim.command)
             for name, count in trim.missed.items():

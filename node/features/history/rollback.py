@@ -150,19 +150,19 @@ def _single_move(txn: ReadTxn, request: RollbackRequest) -> TagMove:
 
 def _moves_to_time(txn: ReadTxn, request: RollbackRequest, at: datetime) -> list[TagMove]:
     moves, time_ms = [], max(0, (at - _EPOCH) // timedelta(milliseconds=1))
-    if time_ms > clock.wall_ms() + events.MAX_CLOCK_SKEW_MS:
+    if clock.is_future(time_ms, clock.cluster_ms()):
         raise InvalidRequest(Problem("the time is in the future; check its time zone", "at"))
     candidates = catalog.repositories_with_prefix(txn, globs.literal_prefix(request.repositories))
     names = [name for name, _ in candidates if globs.matches((request.repositories,), name)]
     if not names:
         raise NotFound(f"no repository matches {request.repositories}")
+    try:
+        cursor = events.cursor_at(txn, time_ms, clock.cluster_ms())
+    except CursorExpired as error:
+        oldest = timestamp(events.anchor(txn).time_ms)
+        raise Gone(Problem(f"{error}; the earliest possible time is {oldest}", "at")) from error
     for name in names:
-        try:
-            targets = events.targets_at(txn, name, time_ms, clock.wall_ms())
-        except CursorExpired as error:
-            oldest = timestamp(events.anchor(txn).time_ms)
-            raise Gone(Problem(f"{error}; the earliest possible time is {oldest}", "at")) from error
-        for tag, target in sorted(targets.items()):
+        for tag, target in sorted(events.targets_at(txn, name, cursor).items()):
             if globs.matches((request.tags,), tag) and (target or not request.keep_new):
                 move = _move(txn, RepositoryName(name), Tag(tag), target)
                 moves += [move] if move.current != move.target else []

@@ -195,8 +195,8 @@ async def _wait_for_target(target: MirrorTarget, failure: CopyError) -> None:
 
 def _next_problem(reason: str, previous: _Problem | None) -> _Problem:
     """Return a problem whose retry is delayed in proportion to its age."""
-    since_ms = previous.since_ms if previous else clock.wall_ms()
-    delay = min(MIN_RETRY_SECONDS + max(0, clock.wall_ms() - since_ms) / 4000, MAX_RETRY_SECONDS)
+    since_ms = previous.since_ms if previous else clock.cluster_ms()
+    delay = min(MIN_RETRY_SECONDS + max(0, clock.cluster_ms() - since_ms) / 4000, MAX_RETRY_SECONDS)
     return _Problem(reason[:500], since_ms, clock.monotonic() + delay)
 
 

@@ -154,7 +154,7 @@ async def get_drain(services: Services, request: RegionRequest) -> DrainStatus:
     progress = DrainProgress(
         region=region,
         drained=drains,
-        drained_seconds=(clock.wall_ms() - drains[region].since_ms) / 1000,
+        drained_seconds=(clock.cluster_ms() - drains[region].since_ms) / 1000,
         members=reports,
         voters=[each.name for each in membership.voters],
         needed_voters=membership.needed_voters(len(membership.voters)),
@@ -191,7 +191,7 @@ def _require_region(region: str, known: Collection[str]) -> None:
 
 def _drain_command(request: DrainRequest, reports: list[MemberHealth], txn: ReadTxn) -> WriteResources:
     """Return the command that drains the region, unless another drain begins or ends first."""
-    membership, now_ms = get_membership(txn), clock.wall_ms()
+    membership, now_ms = get_membership(txn), clock.cluster_ms()
     if membership is None or txn.cluster_version < DRAIN_VERSION:
         raise Conflict(f"draining a region needs cluster version {DRAIN_VERSION}: see `meridian cluster version`")
     _require_region(request.region, {each.region for each in reports})

@@ -122,7 +122,7 @@ async def send_webhook_test(services: Services, request: WebhookRequest) -> Webh
     stored, progress = await services.read(partial(_find, request.name))
     origin = (services.caller.name, "", services.config.node.region)
     subject = ("", "", "", "", f"{WEBHOOK.name}/{stored.name}", "")
-    event = events.Event(0, 0, clock.wall_ms(), TEST_EVENT, *origin, *subject, entropy.token_bytes(32))
+    event = events.Event(0, 0, clock.cluster_ms(), TEST_EVENT, *origin, *subject, entropy.token_bytes(32))
     endpoint = WebhookEndpoint(services.config, services.keyring, stored)
     try:
         attempt = await endpoint.send(event, await build_body(services.read, services.local, event))

@@ -91,7 +91,7 @@ class _Sender:
         log.error("webhook_missed_events", extra={"webhook": self._name, "events": missed})
         metrics.metrics().controller_missed_events.labels(CONTROLLER.name).inc(missed)
         error = f"the events {self._cursor + 1} to {oldest} were trimmed before they could be sent"
-        self._attempts.append(DeliveryAttempt(clock.wall_ms(), oldest, "", "", 0, error, 0, member))
+        self._attempts.append(DeliveryAttempt(clock.cluster_ms(), oldest, "", "", 0, error, 0, member))
         self._cursor = oldest
         return []
 
@@ -173,7 +173,7 @@ async def _stable_cursor(context: ControllerContext, previous: int) -> int:
 
 
 def _publish_metrics(senders: dict[str, _Sender], progress: dict[str, WebhookProgress]) -> None:
-    lifecycle, now_ms = metrics.metrics().lifecycle, clock.wall_ms()
+    lifecycle, now_ms = metrics.metrics().lifecycle, clock.cluster_ms()
     lagging = {name: each.lag_since_ms for name, each in senders.items()}
     failing = {name: since and progress[name].failing_since_ms for name, since in lagging.items()}  # 0 while paused.
     for gauge, times in ((lifecycle.webhook_lag, lagging), (lifecycle.webhook_failing, failing)):

@@ -37,7 +37,7 @@ class WebhookEndpoint:
 
     async def send(self, event: Event, body: bytes) -> DeliveryAttempt:
         """Post an event's body once, and return the outcome. Only a 2xx status is a success."""
-        time_ms, started, status, error = clock.wall_ms(), clock.monotonic(), 0, ""
+        time_ms, started, status, error = clock.cluster_ms(), clock.monotonic(), 0, ""
         try:
             headers = await self._headers(payload.message_id(event), body)
             status = await self._session.post(self.spec.url, headers, body, seconds=self.spec.timeout_seconds)
@@ -55,7 +55,7 @@ class WebhookEndpoint:
     async def _headers(self, message_id: str, body: bytes) -> dict[str, str]:
         if self._decrypted is None:
             self._decrypted = await self._keyring.decrypt_spec(WEBHOOK, self._stored.name, self._stored.spec)
-        now_seconds = clock.wall_ms() // 1000
+        now_seconds = clock.cluster_ms() // 1000
         headers = {
             "Content-Type": payload.CONTENT_TYPE,
             "User-Agent": f"meridian/{RELEASE}",

@@ -61,7 +61,7 @@ def subject_of(event: Event) -> str:
 async def build_body(read: BackgroundReader, local: LocalMember, event: Event) -> bytes:
     """Return the body for an event. For a manifest that was just pushed by digest, this waits for its index."""
     data: dict[str, Any] = {"cursor": str(event.cursor), **{name: getattr(event, name) for name in _FIELDS}}
-    age_seconds = max(0, clock.wall_ms() - event.time_ms) / 1000
+    age_seconds = max(0, clock.cluster_ms() - event.time_ms) / 1000
     deadline = clock.monotonic() + (PARENT_WAIT_SECONDS - age_seconds if event.type == EventType.MANIFEST_PUSHED else 0)
     while (image := await read(partial(_describe, event))) and image.may_get_parent and clock.monotonic() < deadline:  # noqa: ASYNC110
         await asyncio.sleep(PARENT_POLL_SECONDS)

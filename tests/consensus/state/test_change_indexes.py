@@ -77,7 +77,7 @@ RETAINED_EVENT_QUERIES: list[Query] = [
     *((events.read_events, page) for page in ((None, 99), (0, 2), (3, 99))),
     (partial(events.read_events, repositories="r", types="tag.*"), (None, 99)),
     (events.tag_history, ("r", "v1", None, 9)),
-    (events.targets_at, ("r", 5_000)),
+    (events.targets_at, ("r", 5)),
 ]
 QUERIES: list[Query] = [
     *(("resolve", each) for each in product(NAMES, [Tag("latest"), Tag("v1"), Tag("never"), *DIGESTS, UNKNOWN])),

@@ -163,7 +163,7 @@ def test_times_are_right_after_a_quiet_period(state: Timeline) -> None:
 
 
 def test_times_never_decrease_under_small_clock_skew(state: Timeline) -> None:
-    offsets = (0, -1, -events.MAX_CLOCK_SKEW_MS, 500, 200, 501)
+    offsets = (0, -1, -60_000, 500, 200, 501)
     times = push_at(state, *(START_MS + offset for offset in offsets))
     assert [time_ms - START_MS for time_ms in times] == [0, 0, 0, 500, 500, 501]
 
@@ -178,7 +178,12 @@ def test_event_from_a_fast_clock_is_not_undone_by_later_rollbacks(state: Timelin
     for name, time_ms in (("a", START_MS), ("b", START_MS + 5 * YEAR_MS), ("c", START_MS + 2000)):
         state.now_ms = time_ms
         state.push(image(name, "v1"))
-    assert state.read(lambda txn: events.targets_at(txn, APP.value, START_MS + 3000, START_MS + 4000)) == {}
+    assert (
+        state.read(
+            lambda txn: events.targets_at(txn, APP.value, events.cursor_at(txn, START_MS + 3000, START_MS + 4000))
+        )
+        == {}
+    )
 
 
 def test_pages_cover_every_event_once(state: Timeline) -> None:
@@ -220,7 +225,7 @@ def test_tag_history_is_newest_first_and_omits_trimmed_events(state: Timeline) -
 
 def test_targets_at_returns_the_tags_that_changed_after_a_time(state: Timeline) -> None:
     def targets(time_ms: int) -> dict[str, Digest | None]:
-        return state.read(lambda txn: events.targets_at(txn, APP.value, time_ms))
+        return state.read(lambda txn: events.targets_at(txn, APP.value, events.cursor_at(txn, time_ms, state.now_ms)))
 
     state.push(image("old", "v1", "deleted", "unchanged"))
     state.now_ms += 1000

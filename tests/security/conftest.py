@@ -1,17 +1,20 @@
 """The tests of `make test-security`, which use real advisories, signature vectors, scanners and packages."""
 
-import os
+import lzma
+import shutil
 from pathlib import Path
 
 import pytest
 
 
 @pytest.fixture(scope="session")
-def test_data() -> Path:
-    """Return the directory that has `osv/` and `vectors/`. docs/development/testing.md describes it."""
-    if not (directory := os.environ.get("MERIDIAN_TEST_DATA")):
-        pytest.skip("MERIDIAN_TEST_DATA is not set")
-    return Path(directory).absolute()
+def test_data(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a copy of `data/` with `osv/PyPI.zip`, which is too large for the repository without xz."""
+    directory = tmp_path_factory.mktemp("data")
+    shutil.copytree(Path(__file__).with_name("data"), directory, dirs_exist_ok=True)
+    compressed = (directory / "osv/PyPI.zip.xz").read_bytes()
+    (directory / "osv/PyPI.zip").write_bytes(lzma.decompress(compressed))
+    return directory
 
 
 @pytest.fixture(scope="session")

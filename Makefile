@@ -11,7 +11,8 @@ LOCK := uv pip compile --quiet --no-config --universal --generate-hashes --no-an
 
 # Tests spend part of their time waiting for I/O, so there are more workers than cores.
 JOBS ?= $(shell n=$$(nproc); echo $$(( n < 6 ? n + 2 : 8 )))
-PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist loadfile $(ARGS)
+SERIAL_PYTEST = $(BIN)/python -m pytest $(if $(TEST_STATE),--record="$(TEST_STATE)")
+PYTEST = $(SERIAL_PYTEST) -n $(JOBS) --dist loadfile $(ARGS)
 ROUNDS ?= 100
 SEEDS ?= 10000
 RUNS ?= 150
@@ -20,7 +21,7 @@ ARCH ?= x86_64
 # Without cached bytecode, every node that a test starts would compile all modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help up down demo test test-e2e test-slow test-chaos test-chaos-smoke coverage conformance soak fuzz check \
+.PHONY: help up down demo test test-all test-e2e test-slow test-chaos test-chaos-smoke coverage conformance soak fuzz check \
 	test-etcd test-on-etcd test-drills test-identity test-deploy test-security dist format docs docs-serve lock clean bench bench-compare bench-wan bench-cold bench-layers bench-durable bench-s3 bench-pulls \
 	bench-leases bench-learners bench-scale etcd-stubs
 
@@ -69,6 +70,9 @@ dist: $(RUNTIME) ## Build the wheel, and a bundle that installs a systemd servic
 test: $(DEV) ## Run the fast tests, which need only Python (JOBS; ARGS is passed to pytest).
 	$(PYTEST) --tier=fast
 
+test-all: $(DEV) ## Run every tier, or resume an earlier run, and print one summary (needs root; TIERS, TEST_STATE).
+	@exec $(BIN)/python -m tests.runner --state "$(or $(TEST_STATE),build/test-all)" --tiers $(TIERS)
+
 test-e2e: $(DEV) ## Run the tests with real processes, clients, S3 and the OCI conformance suite.
 	$(PYTEST) --tier=e2e
 
@@ -85,16 +89,15 @@ test-on-etcd: $(DEV) ## Run the e2e and slow tests of clusters with the log in e
 
 test-identity: $(DEV) ## Test logins with real Keycloak, Chromium and kube-apiserver, which CI does not run.
 	@.ci/install-clients identity
-	$(BIN)/python -m pytest --tier=identity tests/identity $(ARGS)
+	$(SERIAL_PYTEST) --tier=identity tests/identity $(ARGS)
 
 test-deploy: $(DEV) dist ## Test everything in deploy/ with moto, containers, Kubernetes and Prometheus (needs root).
 	@.ci/install-clients deploy
-	MERIDIAN_REQUIRE_CLIENTS=1 $(BIN)/python -m pytest tests/deploy tests/e2e/node/test_tracing.py $(ARGS)
+	MERIDIAN_REQUIRE_CLIENTS=1 $(SERIAL_PYTEST) tests/deploy tests/e2e/node/test_tracing.py $(ARGS)
 
-test-security: $(DEV) ## Compare scans with real scanners, and verify signature vectors (needs MERIDIAN_TEST_DATA).
-	$(if $(MERIDIAN_TEST_DATA),,$(error set MERIDIAN_TEST_DATA to the directory that has osv/ and vectors/))
+test-security: $(DEV) ## Compare scans with real scanners, and verify signature vectors.
 	@.ci/install-clients security
-	MERIDIAN_REQUIRE_CLIENTS=1 $(BIN)/python -m pytest --tier=security tests/security $(ARGS)
+	MERIDIAN_REQUIRE_CLIENTS=1 $(SERIAL_PYTEST) --tier=security tests/security $(ARGS)
 
 test-chaos: $(DEV) ## Run the fault injection and property tests with a fresh random seed (MERIDIAN_SEED).
 	MERIDIAN_SEED=$${MERIDIAN_SEED:-random} $(PYTEST) --tier=chaos
@@ -102,7 +105,7 @@ test-chaos: $(DEV) ## Run the fault injection and property tests with a fresh ra
 test-drills: $(DEV) ## Run every built-in drill in the WAN lab on both engines, with reports in build/drills (20 minutes).
 	@.ci/install-clients etcd
 	@mkdir -p build
-	$(BIN)/python -m pytest --basetemp=build/drills tests/chaos/lab/test_drills.py $(ARGS)
+	$(SERIAL_PYTEST) --basetemp=build/drills tests/chaos/lab/test_drills.py $(ARGS)
 
 test-chaos-smoke: $(DEV) ## Run the short, fixed slice of the chaos tests that CI runs.
 	$(PYTEST) --tier=chaos -m smoke

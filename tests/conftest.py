@@ -13,6 +13,7 @@ Environment variables:
 from __future__ import annotations
 
 import os
+import platform
 import secrets
 import signal
 from collections.abc import Generator, Iterator
@@ -22,6 +23,7 @@ from typing import TYPE_CHECKING
 import hypothesis
 import pytest
 
+from tests.runner.recording import register_plugins
 from tests.support.exclusive import machine_lock
 
 if TYPE_CHECKING:
@@ -56,6 +58,9 @@ def pytest_configure(config: pytest.Config) -> None:
     if SEED and config.option.hypothesis_seed is None:
         config.option.hypothesis_seed = str(SEED)
 
+    engine = os.environ.get("MERIDIAN_TEST_ENGINE", "raft")
+    register_plugins(config, f"Python {platform.python_version()}, default engine {engine}, seed {SEED or 'fixed'}")
+
 
 def pytest_report_header() -> str:
     return f"seed: MERIDIAN_SEED={SEED}" if SEED else "seed: fixed"
@@ -81,6 +86,8 @@ def _belongs_to_tier(item: pytest.Item, tier: str) -> bool:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--tier", choices=TIERS, help="run only the tests of this tier")
+    parser.addoption("--record", type=Path, metavar="DIR", help="record the results in this state of `make test-all`")
+    parser.addoption("--resume", type=Path, metavar="FILE", help="list the tests in FILE, and omit recorded passes")
 
 
 def _forbid_skip(report: pytest.TestReport | pytest.CollectReport) -> None:

@@ -17,6 +17,7 @@ ROUNDS ?= 100
 SEEDS ?= 10000
 RUNS ?= 150
 ARCH ?= x86_64
+SERVER_PYTHON ?= 3.11
 
 # Without cached bytecode, every node that a test starts would compile all modules again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -28,7 +29,18 @@ unexport PYTHONDONTWRITEBYTECODE
 help: ## List the targets.
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 18
 
+# If PYTHON is given and the environment was made with another Python, it is made again. The installed tools are kept.
+identify = $(shell $(1) -c 'import os, sys; print(os.path.realpath(sys.base_prefix), sys.version)' 2>/dev/null)
+ifneq ($(origin PYTHON),file)
+ifneq ($(call identify,$(PYTHON)),$(call identify,$(BIN)/python))
+.PHONY: $(BIN)/python $(RUNTIME)
+endif
+endif
+
 $(BIN)/python:
+	@$(PYTHON) -c 'import sys, ensurepip; sys.version_info >= (3, 11) or sys.exit("Meridian needs Python 3.11 or later")'
+	@if [ -e $@ ]; then echo "$(VENV) was made with another Python, so it is made again with $(PYTHON)."; fi
+	@if [ -e $(VENV)/pyvenv.cfg ]; then rm -rf $(VENV)/bin $(VENV)/lib $(RUNTIME) $(DEV) $(DOCS); fi
 	$(PYTHON) -m venv $(VENV)
 
 $(RUNTIME): requirements.lock pyproject.toml | $(BIN)/python
@@ -53,19 +65,22 @@ down: $(RUNTIME) ## Stop the regions that `make up` started.
 demo: $(RUNTIME) ## Push and pull a small image, and fill the cluster of `make up` with sample content.
 	@exec $(BIN)/meridian local demo
 
-# The bundle's packages must suit the servers, which have Python 3.11 and at least glibc 2.34, and not this machine.
-dist: $(RUNTIME) ## Build the wheel, and a bundle that installs a systemd service without a network (ARCH).
+# The bundle's packages must suit the servers, which have SERVER_PYTHON and at least glibc 2.34, and not this machine.
+dist: $(RUNTIME) ## Build the wheel, and a bundle that installs a systemd service without a network (ARCH, SERVER_PYTHON).
 	rm -rf dist build/bundle
 	mkdir -p build/bundle/meridian
 	cp deploy/systemd/* build/bundle/meridian
+	echo $(SERVER_PYTHON) >build/bundle/meridian/python-version
+	$(BIN)/python deploy/select_requirements.py requirements.lock $(SERVER_PYTHON) >build/bundle/requirements.txt
 	$(BIN)/hatchling build --target wheel
-	$(BIN)/pip download --quiet --disable-pip-version-check --no-deps --require-hashes -r requirements.lock \
-		--python-version 3.11 $(foreach tag,_2_34 _2_28 _2_26 _2_17 2014,--platform manylinux$(tag)_$(ARCH)) \
+	$(BIN)/pip download --quiet --disable-pip-version-check --no-deps --require-hashes -r build/bundle/requirements.txt \
+		--python-version $(SERVER_PYTHON) $(foreach tag,_2_34 _2_28 _2_26 _2_17 2014,--platform manylinux$(tag)_$(ARCH)) \
 		--only-binary :all: --no-binary pysyncobj --dest build/bundle/meridian/wheels
 	$(BIN)/pip wheel --quiet --disable-pip-version-check --no-deps --use-pep517 --wheel-dir build/bundle/meridian/wheels \
 		dist/*.whl build/bundle/meridian/wheels/*.tar.gz
 	rm build/bundle/meridian/wheels/*.tar.gz
 	tar -C build/bundle --owner=0 --group=0 -czf dist/meridian-linux-$(ARCH).tar.gz meridian
+	@echo "The bundle is for servers with Python $(SERVER_PYTHON). Set SERVER_PYTHON to build it for another version."
 
 test: $(DEV) ## Run the fast tests, which need only Python (JOBS; ARGS is passed to pytest).
 	$(PYTEST) --tier=fast

@@ -1,6 +1,7 @@
 #!/bin/sh
 # Installs or upgrades Meridian in /opt/meridian, with its system user and its systemd unit. Run it as root from the
-# bundle that `make dist` builds. It needs Python 3.11 and no network, and it neither starts nor restarts the node.
+# bundle that `make dist` builds. It needs no network, and it neither starts nor restarts the node.
+# The file python-version names the Python that the bundle needs. Set PYTHON to its path if it is not on PATH.
 set -eu
 cd "$(dirname "$0")"
 umask 022
@@ -11,9 +12,19 @@ fail() {
 }
 [ "$(id -u)" = 0 ] || fail "run this script as root"
 [ -d wheels ] || fail "there is no wheels directory: run 'make dist', and use the script in the unpacked bundle"
-python3.11 -c 'import ensurepip' || fail "the bundle needs Python 3.11 with its venv module (Debian: python3-venv)"
+version=$(cat python-version)
+python=${PYTHON:-python$version}
+version_of() {
+	"$1" -c 'import ensurepip, sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null
+}
+[ "$(version_of "$python")" = "$version" ] ||
+	fail "this bundle needs Python $version with its venv module (Debian: python3-venv). Install it, set PYTHON to its \
+path, or build a bundle for this server's Python with 'make dist SERVER_PYTHON=3.N'"
 
-python3.11 -m venv /opt/meridian
+# The venv module would keep the links to the Python of an earlier installation, and PATH may lead to those links.
+python=$(readlink -f "$(command -v "$python")")
+rm -f /opt/meridian/bin/python*
+"$python" -m venv /opt/meridian
 /opt/meridian/bin/pip install --quiet --disable-pip-version-check --no-index --no-deps --force-reinstall wheels/*.whl
 /opt/meridian/bin/python -c 'import grpc' || fail "grpc cannot be loaded: install the C++ runtime library, libstdc++"
 ln -sf /opt/meridian/bin/meridian /usr/local/bin/meridian

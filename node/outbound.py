@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import urljoin, urlsplit
 
+from consensus.system.tls import verifying_context
 from node.config.schema import Config
 
 if TYPE_CHECKING:
@@ -50,7 +51,7 @@ class OutboundResponse(NamedTuple):
 @lru_cache(maxsize=64)
 def client_context(ca_certificate: str) -> ssl.SSLContext:
     """Return a TLS context that verifies host names, and trusts the given PEM certificates or else the system's."""
-    return ssl.create_default_context(cadata=ca_certificate or None)
+    return verifying_context(cadata=ca_certificate or None)
 
 
 def is_valid_url(text: str) -> bool:

@@ -27,6 +27,7 @@ from chaos.harness.ports import free_addresses
 from consensus.db.files import read_meta
 from consensus.db.reader import open_reader
 from consensus.model.policy import ReplicationPolicy
+from consensus.system import linux
 from consensus.system.clock import monotonic
 from consensus.version import MAX_CLUSTER_VERSION
 from node.config.schema import Config, NodeConfig
@@ -333,7 +334,7 @@ class NodeProcess:
 
 def _open_pidfd(pid: int) -> int | None:
     try:
-        return os.pidfd_open(pid)
+        return linux.pidfd_open(pid)
     except ProcessLookupError:
         return None
 
@@ -341,7 +342,7 @@ def _open_pidfd(pid: int) -> int | None:
 def _signal_pidfd(descriptor: int | None, signum: int) -> None:
     if descriptor is not None:
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(descriptor, signum)
+            linux.pidfd_send_signal(descriptor, signum)
 
 
 def _signal_pid(pid: int, signum: int) -> None:

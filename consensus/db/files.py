@@ -233,13 +233,16 @@ def open_reader(path: Path) -> sqlite3.Connection:
 def _connect(path: Path, mode: str) -> sqlite3.Connection:
     if sqlite3.sqlite_version_info < _MIN_SQLITE_VERSION:
         raise StateRejected(f"SQLite {sqlite3.sqlite_version} is too old; 3.37 or newer is needed")
-    return sqlite3.connect(
+    connection = sqlite3.connect(
         f"file:{quote(str(path))}?mode={mode}",
         uri=True,
         isolation_level=None,
         cached_statements=CACHED_STATEMENTS,
         check_same_thread=False,
     )
+    # Deleted rows must not stay in the file. This is the default of Debian's SQLite, but not of conda-forge's.
+    connection.execute("PRAGMA secure_delete = ON")
+    return connection
 
 
 def _check_owner(path: Path, owner: str, cluster_id: str) -> None:

@@ -18,6 +18,7 @@ import msgspec
 from consensus.errors import DECODE_ERRORS, InvalidName
 from consensus.model.names import Digest, Reference, RepositoryName, parse_reference
 from consensus.system import clock
+from consensus.system.tls import verifying_context
 from node.access import ANONYMOUS, Action
 from node.cli.auth.store import SavedLogin, edit_logins, is_local_url, read_logins, server_url
 from node.cli.main import config_option, find_config
@@ -111,7 +112,7 @@ class ApiClient:
             # Loading the system's CAs takes tens of milliseconds, so it is done only when they are needed.
             self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             if scheme == "https":
-                self.tls = ssl.create_default_context(cafile=ca, cadata=login.ca if login and login.ca else None)
+                self.tls = verifying_context(cafile=ca, cadata=login.ca if login and login.ca else None)
             transport = httpx.HTTPTransport(verify=self.tls, uds=location if scheme == "unix" else None)
             base_url = "http://localhost" if scheme == "unix" else self.server
             self._http = httpx.Client(base_url=base_url, transport=transport, trust_env=False)

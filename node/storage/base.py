@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from consensus.model.names import Digest, StoreId
+from consensus.system import linux
 from replication.stores import BlobNotFound, BlobReader, StoreFailed, StoreFull, StoreUnavailable
 
 CACHED_READ_MAX_BYTES = 1024 * 1024  # The longest read that is attempted on the event loop.
@@ -262,7 +263,7 @@ class NodeStore(ABC):
         if not self._nowait_supported:
             return b""
         try:
-            count = os.preadv(descriptor, (self._scratch[:length],), offset, os.RWF_NOWAIT)
+            count = linux.read_nowait(descriptor, self._scratch[:length], offset)
         except OSError as error:
             if error.errno not in _NOT_CACHED_ERRNOS:
                 raise StoreFailed(f"reading a blob: {error.strerror}") from error

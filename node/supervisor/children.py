@@ -10,7 +10,7 @@ import signal
 from collections.abc import Callable
 from signal import Signals
 
-from consensus.system import clock
+from consensus.system import clock, linux
 from node.config.schema import SupervisorConfig
 from node.runtime.launch import FAILED, MAX_REPORT_BYTES, READY
 from node.supervisor.forkserver import ForkServer, Program, describe_exit
@@ -30,7 +30,7 @@ class ChildProcess:
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
-        self._descriptor = os.pidfd_open(pid)
+        self._descriptor = linux.pidfd_open(pid)
         self._loop = asyncio.get_running_loop()
         self.exited: asyncio.Future[int] = self._loop.create_future()
         self._loop.add_reader(self._descriptor, self._reap)

@@ -18,7 +18,7 @@ from pathlib import Path
 from consensus.db import files
 from consensus.errors import StateRejected, VersionUnsupported
 from consensus.leases.shared_status import SHARED_STATUS_BYTES
-from consensus.system import clock
+from consensus.system import clock, linux
 from consensus.system.directories import make_directory
 from node.config.addresses import split_address
 from node.config.loader import check_exposure
@@ -151,7 +151,7 @@ def _listening_locally(path: Path) -> Iterator[socket.socket]:
 
 @contextlib.contextmanager
 def _shared_memory(name: str) -> Iterator[int]:
-    descriptor = os.memfd_create(f"meridian-{name}")
+    descriptor = linux.memfd_create(f"meridian-{name}")
     try:
         os.ftruncate(descriptor, SHARED_STATUS_BYTES)
         yield descriptor

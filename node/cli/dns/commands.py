@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-import ssl
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from ipaddress import ip_address, ip_network
 from pathlib import Path, PurePath
@@ -12,6 +11,7 @@ from urllib.parse import urlsplit
 
 import click
 
+from consensus.system.tls import verifying_context
 from node.cli.client import SLOW_TIMEOUT_SECONDS, ApiClient, pass_client
 from node.cli.dns import powerdns
 from node.cli.dns.powerdns import Address, Network
@@ -135,7 +135,7 @@ def check(
 
     regions = _regions(client, subnets)
     scheme, port = _scheme_and_port(regions, options["url"])
-    tls = ssl.create_default_context()
+    tls = verifying_context()
     if client.ca or (client.login and client.login.ca):
         tls.load_verify_locations(client.ca, cadata=(client.login and client.login.ca) or None)
     checker = Checker(name.removesuffix("."), scheme, port, tls, regions, options["nameserver"])

@@ -16,6 +16,7 @@ import uvloop
 
 from consensus.model import globs
 from consensus.model.names import RepositoryName
+from consensus.system.tls import verifying_context
 from node.cli.client import NOT_READY, ApiClient, ApiUnavailable, RequestFailed, open_registry_client
 from node.cli.output import row_of, show_json, show_table
 from node.distribution.bulk import BulkCopy, CopyReport
@@ -101,7 +102,8 @@ def run_export(client: ApiClient, directory: Path, options: CopyOptions) -> None
 
 
 def _http_client(tls: ssl.SSLContext | None) -> aiohttp.ClientSession:
-    connector = aiohttp.TCPConnector(ssl=tls or True)  # Even a registry without TLS may redirect to a host with it.
+    # Even a registry without TLS may redirect to a host with it.
+    connector = aiohttp.TCPConnector(ssl=tls or verifying_context())
     return aiohttp.ClientSession(connector=connector, auto_decompress=False, cookie_jar=aiohttp.DummyCookieJar())
 
 

@@ -11,6 +11,7 @@ from consensus.state.view import ReadTxn
 from node.access import Action
 from node.errors import Conflict, NotFound, RegionDenied, UpgradeUnfinished
 from node.features.advisories import feeds
+from node.features.advisories.feeds import FeedContent
 from node.features.advisories.sources import SOURCE
 from node.inspection.model import MAX_PART_BYTES
 from node.management.operation import operation
@@ -58,7 +59,7 @@ class StoredFeedPart(Schema, frozen=True):
 class PublishFeedsRequest(ApiRequest, frozen=True):
     """The feeds to add."""
 
-    feeds: Annotated[tuple[feeds.FeedContent, ...], Meta(min_length=1, max_length=MAX_IMPORTED_FEEDS)]
+    feeds: Annotated[tuple[FeedContent, ...], Meta(min_length=1, max_length=MAX_IMPORTED_FEEDS)]
 
 
 class FeedRequest(ApiRequest, frozen=True):
@@ -124,7 +125,7 @@ def _status(txn: ReadTxn) -> AdvisoryStatus:
     stored, sources, rows = feeds.read_feeds(txn), {each.name for each in list_resources(txn, SOURCE.name)}, []
     for name in sorted(stored.keys() | sources):
         feed, task, source = stored.get(name), feeds.read_task(name, txn), SOURCE.get(txn, name)
-        content, problem = feed.content if feed else feeds.FeedContent("", (), {}), task.error
+        content, problem = feed.content if feed else FeedContent("", (), {}), task.error
         if feed and not problem and not feeds.is_intact(name, feed, txn):
             repair = "The next sync repairs it." if source else "Import the file again to repair it."
             problem = f"the tag {feeds.REPOSITORY}:{name} was moved or deleted, so the feed may be lost. {repair}"

@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from consensus.errors import DECODE_ERRORS, ConsensusError
 from consensus.proposer import current_actor
+from consensus.system.tls import verifying_context
 from consensus.transport.handshake import dns_name
 from node.errors import InvalidRequest, ManagementError, NotFound, RegistryError, TooLarge
 from node.features.enrollment.tokens import JoinReply, JoinRequest, Token, redeem
@@ -92,7 +93,7 @@ def fetch_ca(token: Token) -> x509.Certificate:
 
 def request_certificate(token: Token, ca: x509.Certificate, request: JoinRequest) -> JoinReply:
     """Send a join request to the first of the token's members that is available, or raise JoinFailed."""
-    tls, reasons = ssl.create_default_context(cadata=ca.public_bytes(Encoding.DER)), list[str]()
+    tls, reasons = verifying_context(cadata=ca.public_bytes(Encoding.DER)), list[str]()
     for name, address in token.contacts.items():
         with _collect_failure(reasons, name, address):
             url, host = f"https://{address}{JOIN_PATH}", dns_name(name, cluster_id_of(ca))

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import ssl
 from collections.abc import Generator
 from pathlib import Path
 
 import httpx
 
+from consensus.system.tls import verifying_context
 from tests.support.deploy.containers import BASE_IMAGE, DOWNLOADS, Podman
 from tests.support.deploy.tools import ROOT
 
@@ -43,7 +43,7 @@ class _AdminLogin(httpx.Auth):
 
 
 def admin_client(address: str, certificate: Path) -> httpx.Client:
-    context = ssl.create_default_context(cafile=certificate)
+    context = verifying_context(cafile=certificate)
     return httpx.Client(base_url=f"https://{address}", auth=_AdminLogin(), verify=context, timeout=30, trust_env=False)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -11,6 +10,7 @@ from pathlib import Path
 import httpx
 
 from chaos.harness.ports import free_ports
+from consensus.system.tls import verifying_context
 from tests.support.certificates import make_certificate
 from tests.support.identity.programs import running_program
 from tests.support.waiting import eventually
@@ -46,7 +46,7 @@ def running_kubernetes(directory: Path) -> Iterator[Kubernetes]:
     server += [f"--service-account-issuer={ISSUER}", "--service-account-key-file=accounts.crt"]
     server += ["--service-account-signing-key-file=accounts.key"]
     ca_certificate = (directory / "tls.crt").read_text()
-    context, headers = ssl.create_default_context(cadata=ca_certificate), {"Authorization": "Bearer admin-token"}
+    context, headers = verifying_context(cadata=ca_certificate), {"Authorization": "Bearer admin-token"}
     with (
         running_program([*etcd, f"--listen-peer-urls=http://127.0.0.1:{peer_port}"], directory, etcd_port),
         running_program(server, directory, port),

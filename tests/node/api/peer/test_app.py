@@ -8,6 +8,7 @@ import ssl
 import httpx
 import pytest
 
+from consensus.system.tls import verifying_context
 from tests.support.gateway.cluster import REPOSITORY, InProcessCluster, first_region, two_regions
 from tests.support.gateway.fake_peer import fake_peer
 from tests.support.gateway.node import error_code
@@ -106,7 +107,7 @@ async def test_certificate_of_non_peer_is_rejected(cluster: InProcessCluster, ca
 async def test_client_without_certificate_or_tls_is_rejected(cluster: InProcessCluster) -> None:
     async with first_region(cluster, "us") as eu:
         port = cluster.endpoints["eu"].port
-        context = ssl.create_default_context(cafile=str(cluster.authority.file))
+        context = verifying_context(cafile=str(cluster.authority.file))
         context.check_hostname = False
         async with httpx.AsyncClient(verify=context, trust_env=False) as client:
             with pytest.raises(httpx.TransportError):

@@ -160,6 +160,7 @@ def test_reported_recovery_times_agree_with_an_independent_probe(machine: Machin
 
 
 @pytest.mark.slow
+@pytest.mark.exclusive  # The probes start six durable pushes per second regardless of the load, which takes a core.
 def test_region_loss_finds_blobs_whose_copies_are_throttled_unless_pushes_are_durable(machine: Machine) -> None:
     rules = machine.directory / "rules.yaml"
     try:

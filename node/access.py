@@ -7,7 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import StrEnum
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+if TYPE_CHECKING:
+    from consensus.model.names import Digest, RepositoryName
 
 ANONYMOUS = "anonymous"
 ALL_REPOSITORIES = "**"
@@ -109,6 +112,32 @@ class Caller:
 
 
 UNRESTRICTED = Caller()
+
+
+class SystemCaller(Caller):
+    """A part of the registry that an administrator has configured, such as a controller. It has every permission."""
+
+    def __init__(self, component: str) -> None:
+        self.name = f"system:{component}"
+
+
+class ReadGrant(NamedTuple):
+    """The proof that a read was authorized. Only `node.registry.checks` creates one.
+
+    Attributes:
+        blob: The blob that may be opened, or None if the grant is for a manifest or a repository.
+        warning: The admission policies that a manifest does not meet and that do not block this read, or "".
+    """
+
+    repository: RepositoryName
+    blob: Digest | None
+    warning: str
+
+    @property
+    def digest(self) -> Digest:
+        """The digest of the blob that may be opened."""
+        assert self.blob, "the grant is not for a blob"
+        return self.blob
 
 
 class Authenticator(Protocol):

@@ -17,6 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from consensus.errors import ConsensusError, CursorExpired, LogUnavailable
+from consensus.model.names import Digest, RepositoryName
 from consensus.model.spec import ResourceSpec
 from consensus.proposer import Proposer, current_actor
 from consensus.state.commands import Actor, Command, CommandResult, SaveCursor
@@ -24,9 +25,13 @@ from consensus.state.events import Event, anchor, controller_cursor, read_events
 from consensus.state.resources import list_resources
 from consensus.system import clock
 from consensus.version import INITIAL_CLUSTER_VERSION
+from node.access import ReadGrant, SystemCaller
 from node.errors import RegistryError
 from node.metadata.outcomes import propose
+from node.registry.checks import ContentChecks
+from node.registry.purposes import Purpose, Requester
 from node.telemetry import metrics
+from node.telemetry.audit import Auditor, no_audit
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -85,6 +90,30 @@ class ControllerContext:
     artifacts: ArtifactWriter | None = None
     controllers: tuple[str, ...] = ()
     name: str = ""
+    audit: Auditor = no_audit
+
+    @property
+    def checks(self) -> ContentChecks:
+        """The checks that a controller makes before it reads or adds content."""
+        return ContentChecks(self.config.node.region, self.read)
+
+    def requester(self, purpose: Purpose) -> Requester:
+        """Return this controller as an argument for `checks`."""
+        return Requester(purpose, SystemCaller(self.name), self.audit)
+
+    async def fetch_blobs(
+        self, purpose: Purpose, repository: RepositoryName, digests: Sequence[Digest]
+    ) -> list[ReadGrant]:
+        """Authorize reading blobs, and fetch them to this member. Open them with `cluster.local.stream_blob`.
+
+        Raises:
+            BlobUnknown, RegionDenied: the repository lacks a blob, or is denied in this region.
+            StoreError: a blob could not be fetched.
+        """
+        requester = self.requester(purpose)
+        grants = [await self.checks.authorize_read(requester, repository, blob=digest) for digest in digests]
+        await self.cluster.local.fetch(digests)
+        return grants
 
     async def propose(self, command: Command) -> CommandResult:
         """Apply a command, with this controller as its actor.

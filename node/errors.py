@@ -224,11 +224,28 @@ class RegionDenied(RegistryError):
     """A residency rule in the replication policy denies the repository's blobs in the region."""
 
     def __init__(self, subject: RepositoryName | Digest, region: str) -> None:
-        super().__init__(f"the replication policy does not allow {subject} in region {region}. Use another region.")
+        if region:
+            super().__init__(f"a residency rule does not allow {subject} in region {region}. Use another region.")
+        else:
+            super().__init__(f"a residency rule applies to {subject}, and the destination has no region. Set one.")
+
+
+class TargetLessRestricted(RegistryError):
+    """A mount or a promotion would let blobs into regions that a residency rule denies to their source."""
+
+    def __init__(self, regions: frozenset[str]) -> None:
+        super().__init__(
+            f"a residency rule keeps the source out of {', '.join(sorted(regions))}, but not the target. "
+            "Add the target to that rule, or choose another target."
+        )
 
 
 class ImageRefused(RegistryError):
-    """An admission policy forbids pulling or promoting the image."""
+    """An admission policy blocks the image. `is_pending` tells a controller that a running job may change that."""
+
+    def __init__(self, message: str, *, is_pending: bool = False) -> None:
+        super().__init__(message)
+        self.is_pending = is_pending
 
 
 class RuleViolated(RegistryError):

@@ -24,6 +24,7 @@ from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.policy import ReplicationPolicy
 from consensus.state.view import BlobMetadata, ReadTxn, StateReader
 from consensus.system import clock, entropy
+from node.access import ReadGrant
 from node.runtime import threads
 from node.schemas.leases import LeaseReport
 from node.schemas.replication import (
@@ -322,21 +323,21 @@ class LocalMember:
         result = await self.read(lambda txn: txn.image_blobs(repository, digest, limit))
         return [blob for blob, _ in result]
 
-    async def read_blob(self, digest: Digest, max_bytes: int) -> bytes:
+    async def read_blob(self, grant: ReadGrant, max_bytes: int) -> bytes:
         """Return the start of a blob in this member's store. This fetches nothing, and does not count as a pull.
 
         Raises:
             StoreError: the blob is not in the store, or the store failed.
         """
-        with closing(await self._blobs.open(digest)) as reader:
+        with closing(await self._blobs.open(grant.digest)) as reader:
             content = b""
             while remaining := min(reader.size_bytes, max_bytes) - len(content):
                 content += await reader.read(len(content), remaining)
             return content
 
-    async def stream_blob(self, digest: Digest) -> AsyncGenerator[bytes]:
+    async def stream_blob(self, grant: ReadGrant) -> AsyncGenerator[bytes]:
         """Yield the content of a blob in this member's store. It has the properties and errors of `read_blob`."""
-        with closing(await self._blobs.open(digest)) as reader:
+        with closing(await self._blobs.open(grant.digest)) as reader:
             offset = 0
             while remaining := reader.size_bytes - offset:
                 yield (chunk := await reader.read(offset, min(remaining, STREAM_CHUNK_BYTES)))

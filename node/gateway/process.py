@@ -60,7 +60,7 @@ from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import ACTIVITY_FILE, SUPERSEDED_SIGNAL, THROTTLE_FILE, ProcessSpec
 from node.storage.base import NodeStore
 from node.storage.factory import apply_store_limits, open_store, open_uploads, url_presigner
-from node.telemetry.audit import AuditLog
+from node.telemetry.audit import open_auditor
 from node.telemetry.logs import configure_logging
 from node.telemetry.requests import RequestObserver
 from node.telemetry.tracing import export_spans
@@ -229,8 +229,8 @@ async def _open_registry(
     )
     management = _management_services(health, views, consistency, proposer, member, registry=registry)
     replicator = services.replicator if services else None
-    registry.upstreams = await start_cache(launch, management, blobs, replicator, stack)
     management, access_control = _control_access(launch, management, consistency, stack, identity)
+    registry.upstreams = await start_cache(launch, management, blobs, replicator, stack)
     probe = HealthProbe(health, consistency, views, access_control.refusal)
     activity_file = Path(launch.runtime, ACTIVITY_FILE)
     management = replace(management, check_health=partial(probe, local=False), activity_file=activity_file)
@@ -242,8 +242,7 @@ def _control_access(
 ) -> tuple[Services, AccessControl]:
     """Add audit and authentication to both APIs, as far as they are configured, and the recording of pulls."""
     config, issue_token = launch.config, None
-    if config.audit.enabled:
-        services = replace(services, audit=stack.enter_context(contextlib.closing(AuditLog(config, launch.name))))
+    services = replace(services, audit=stack.enter_context(open_auditor(config, launch.name)))
     if config.auth.mode != "none":
         from node.gateway.auth_wiring import with_authentication
 

@@ -38,6 +38,7 @@ from node.maintenance.upload_purge import run_upload_purge, run_with_restarts
 from node.metadata.background_reads import BackgroundReader, run_with_reader
 from node.metadata.rpc import MetadataClient
 from node.registry.artifacts import ArtifactWriter
+from node.registry.checks import ContentChecks
 from node.replicator.rpc import ReplicatorClient
 from node.resources.keys import KeyFiles, Keyring
 from node.runtime.identity import IdentityError, NodeIdentity
@@ -46,6 +47,7 @@ from node.runtime.majority_time import MajorityTimeFile
 from node.storage.base import NodeStore
 from node.storage.factory import open_store, open_uploads, wait_until_initialized
 from node.storage.filesystem import FilesystemStore
+from node.telemetry.audit import open_auditor
 from node.telemetry.logs import configure_logging
 from replication.stores import StoreError, UploadStore
 
@@ -109,6 +111,7 @@ def _metadata_jobs(
     clocks = ClockSkewCheck(peers, others)
     is_clock_in_sync = clocks.is_in_sync
     proposer = Proposer(metadata, f"{config.node.name}/maintenance")
+    audit = stack.enter_context(open_auditor(config, launch.name))
 
     async def control(read: BackgroundReader) -> None:
         context = ControllerContext(
@@ -120,7 +123,8 @@ def _metadata_jobs(
             keyring=Keyring(KeyFiles(config), read, proposer, cluster),
             is_clock_in_sync=is_clock_in_sync,
             inventory=inventory_file(config, launch.incarnation) if config.cluster.members else None,
-            artifacts=ArtifactWriter(uploads, blobs.store_id, proposer),
+            artifacts=ArtifactWriter(uploads, blobs.store_id, proposer, ContentChecks(config.node.region, read)),
+            audit=audit,
         )
         await run_controllers(CONTROLLERS, context)
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from node.access import UNRESTRICTED, Authenticator, Caller, NoAuthentication
 from node.auth.state import StateCache
+from node.registry.purposes import Purpose, Requester
 from node.telemetry.audit import Auditor, no_audit
 
 if TYPE_CHECKING:
@@ -79,3 +80,7 @@ class Services:
     caller: Caller = UNRESTRICTED
     address: str = ""
     reauthenticate: Callable[[], Awaitable[Caller]] = _unrestricted
+
+    def requester(self, purpose: Purpose) -> Requester:
+        """Return the sender of the request, for `registry.checks`."""
+        return Requester(purpose, self.caller, self.audit, self.address)

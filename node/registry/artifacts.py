@@ -13,10 +13,17 @@ from consensus.model.manifest import OCI_MANIFEST, parse_manifest
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
 from consensus.proposer import Proposer
 from consensus.state.commands import PutManifest, RecordBlobs
+from node.access import SystemCaller
 from node.metadata.outcomes import propose
+from node.registry.checks import ContentChecks
+from node.registry.purposes import Purpose, Requester
+from node.registry.rules import Addition, ArrivingBlob
+from node.telemetry.audit import no_audit
 from replication.stores import StoreError, UploadStore
 
 EMPTY_TYPE, EMPTY_CONTENT = "application/vnd.oci.empty.v1+json", b"{}"
+
+_REQUESTER = Requester(Purpose.OWN_ARTIFACT, SystemCaller("artifacts"), no_audit)
 
 Descriptor = Mapping[str, Any]
 
@@ -27,14 +34,19 @@ def descriptor(media_type: str, digest: Digest, size_bytes: int) -> Descriptor:
 
 
 class ArtifactWriter:
-    """A writer into this member's store. The caller checks residency. Methods raise the errors of stores and logs."""
+    """A writer into this member's store. Methods raise the errors of `authorize_add`, of stores and of logs."""
 
-    def __init__(self, uploads: UploadStore, store: StoreId, proposer: Proposer) -> None:
-        self._uploads, self._store, self._proposer = uploads, store, proposer
+    def __init__(self, uploads: UploadStore, store: StoreId, proposer: Proposer, checks: ContentChecks) -> None:
+        self._uploads = uploads
+        self._store = store
+        self._proposer = proposer
+        self._checks = checks
 
     async def put_blob(self, repository: RepositoryName, content: bytes) -> Digest:
         """Store a blob and link it to the repository."""
-        digest, upload = _digest_of(content), await self._uploads.begin()
+        digest = _digest_of(content)
+        await self._checks.authorize_add(_REQUESTER, Addition(repository, arriving=ArrivingBlob(digest, len(content))))
+        upload = await self._uploads.begin()
         try:
             await upload.write(content)
             await propose(self._proposer, RecordBlobs(repository, self._store, (await upload.commit(digest),)))

@@ -14,15 +14,15 @@ from consensus.state.lookup_cache import LookupCache
 from consensus.state.view import ManifestView, ReadTxn, StateReader
 from consensus.system import clock
 from node.metadata.consistency import Consistency
+from node.registry.checks import ContentChecks
 from node.registry.manifest_cache import ManifestCache
 from node.storage.filesystem import FilesystemStore
 from node.storage.reader import FileReader
-from replication.placement.rules import denied_regions
 from replication.stores import BlobStore
 
 
 class FastPulls:
-    """Non-blocking manifest and blob lookups for a node in `region`.
+    """Non-blocking manifest and blob lookups, which find only what `checks` lets every reader pull.
 
     `valid_until` returns the Unix time in milliseconds from which a manifest needs an admission check or a
     revalidation, or None if it never does.
@@ -32,7 +32,7 @@ class FastPulls:
 
     def __init__(
         self,
-        region: str,
+        checks: ContentChecks,
         views: StateReader,
         consistency: Consistency,
         manifest_cache: ManifestCache,
@@ -40,7 +40,7 @@ class FastPulls:
         *,
         valid_until: Callable[[ReadTxn, RepositoryName, Reference, Digest], int | None],
     ) -> None:
-        self._region = region
+        self._checks = checks
         self._valid_until = valid_until
         self._manifests = LookupCache(views, self._resolve, lambda found: found[1] is not None)
         self._sizes = LookupCache(views, self._size)
@@ -86,6 +86,6 @@ class FastPulls:
 
     def _size(self, txn: ReadTxn, repository: RepositoryName, digest: Digest) -> int | None:
         view = txn.blob(repository, digest)
-        if view is None or self._region in denied_regions(txn.policy().policy, repository.value):
+        if view is None or self._checks.pullable_until(txn, repository) is not None:
             return None
         return view.size_bytes

@@ -49,9 +49,11 @@ from node.errors import (
 from node.http.errors import ClientLimitExceeded
 from node.metadata.consistency import Consistency
 from node.metadata.outcomes import error_for_result, propose
+from node.registry.checks import ContentChecks
 from node.registry.conditions import UNCONDITIONAL, Condition
 from node.registry.policy import durability_policy
-from node.registry.rules import Addition, check_additions
+from node.registry.purposes import CONTINUATION, Exemption
+from node.registry.rules import Addition
 from replication.placement.rules import durability_of
 
 T = TypeVar("T")
@@ -138,12 +140,14 @@ class ManifestPusher:
         consistency: Consistency,
         proposer: Proposer,
         *,
+        checks: ContentChecks,
         sparse: bool,
         durability: CopyWaiter | None,
     ) -> None:
         self._views = views
         self._consistency = consistency
         self._proposer = proposer
+        self._checks = checks
         self._sparse = sparse
         self._durability = durability
         self._staging = asyncio.Semaphore(_MAX_CONCURRENT_STAGING)
@@ -187,7 +191,8 @@ class ManifestPusher:
             previous_targets = await self._consistency.read(partial(_require_condition, repository, push, digest))
             blobs = {each: parsed.sizes.get(each, 0) for each in lookup.facts.blobs[:_LOOKUP_BATCH]}
             addition = Addition(repository, dict.fromkeys(push.tags, digest), {digest: len(push.content)}, blobs)
-            await self._check_rules(addition)
+            # A push that the state machine would refuse must not wait for copies.
+            await self._checks.authorize_add(CONTINUATION.exempt(Exemption.MOVES_NO_BLOB_DATA), addition)
             started_at = clock.monotonic()
             location_commands = await _cancel_on_disconnect(
                 push, self._ensure_copies(repository, push, lookup.facts, lookup.policy)
@@ -210,14 +215,6 @@ class ManifestPusher:
             put_operation = self._propose(command.expecting(push.condition.expected(None)))
         await (self._propose_with_locations(location_commands, put_operation) if location_commands else put_operation)
         return ManifestPushResult(digest, parsed.facts.subject)
-
-    async def _check_rules(self, addition: Addition) -> None:
-        """Refuse a push before it waits for copies. Only a refusal needs a consistent read."""
-        check = partial(check_additions, [addition])
-        try:
-            self._views.read(check)
-        except RuleViolated:
-            await self._consistency.read(check)
 
     async def _look_up(
         self, repository: RepositoryName, parsed: ParsedManifest, tag: Tag | None, sparse: bool

@@ -14,7 +14,6 @@ from consensus.model.rules import Violation
 from consensus.state.rules import quotas
 from consensus.state.view import ReadTxn, StateReader
 from node.errors import RuleViolated
-from node.metadata.consistency import Consistency
 
 _NEXT_TAGS = (
     "SELECT name FROM tags INDEXED BY tags_by_content WHERE repository = (SELECT id FROM repositories WHERE name = ?)"
@@ -22,20 +21,37 @@ _NEXT_TAGS = (
 )
 
 
+class ArrivingBlob(NamedTuple):
+    """A blob of at least `size_bytes` that is uploaded or mounted. `is_start` means that no data has been sent yet."""
+
+    digest: Digest | None
+    size_bytes: int
+    is_start: bool = False
+
+
 class Addition(NamedTuple):
-    """The tags that a change sets in one repository, and the sizes of the manifests and blobs that it needs there."""
+    """The content that a change adds to one repository, as far as it is known.
+
+    Attributes:
+        tags: The tags that it sets.
+        manifests, blobs: The sizes in bytes of the manifests that it adds, and of the blobs that they reference.
+        arriving: A blob that it adds without a manifest.
+        copies: The source and the digest of each image that it copies from a repository.
+    """
 
     repository: RepositoryName
-    tags: Mapping[Tag, Digest]
-    manifests: Mapping[Digest, int]
-    blobs: Mapping[Digest, int]
+    tags: Mapping[Tag, Digest] = {}
+    manifests: Mapping[Digest, int] = {}
+    blobs: Mapping[Digest, int] = {}
+    arriving: ArrivingBlob | None = None
+    copies: Sequence[tuple[RepositoryName, Digest]] = ()
 
 
 def check_additions(additions: Sequence[Addition], txn: ReadTxn) -> None:
     """Raise RuleViolated if a rule or a quota forbids making all of the additions together."""
     rules, new_tags = txn.rules(), Counter[str]()
     new_content = defaultdict[str, dict[tuple[object, Digest], int]](dict)  # By quota.
-    for repository, tags, manifests, blobs in additions:
+    for repository, tags, manifests, blobs, *_ in additions:
         names = rules.quotas.of(repository.value).keys()
         for tag, digest in tags.items():
             current = txn.resolve(repository, tag)
@@ -70,42 +86,25 @@ async def check_tags_deletable(views: StateReader, repository: RepositoryName, d
         await asyncio.sleep(0)
 
 
-class QuotaCheck:
-    """The checks of blob uploads. Uploads use no quota, so only a blob that no manifest could add is refused.
-
-    The local state can let an upload pass, but a refusal is confirmed with a consistent read.
-    """
-
-    def __init__(self, views: StateReader, consistency: Consistency) -> None:
-        self._views = views
-        self._consistency = consistency
-
-    async def check(
-        self, repository: RepositoryName, digest: Digest | None, size_bytes: int, *, is_start: bool = False
-    ) -> float:
-        """Check a blob of at least `size_bytes`, and return the size up to which it needs no further check.
-
-        Raises:
-            RuleViolated: the blob does not fit in a quota.
-            StateUnconfirmed: the refusal could not be confirmed.
-        """
-        query = partial(_allowed_bytes, repository, digest, size_bytes, is_start=is_start)
-        try:
-            return self._views.read(query)
-        except RuleViolated:
-            return await self._consistency.read(query)
+def allowed_blob_bytes(additions: Sequence[Addition], txn: ReadTxn, *, expects_manifest: bool) -> float:
+    """Return the size that the quotas allow for the arriving blobs, or raise RuleViolated if one is larger."""
+    limits = [
+        _allowed_bytes(txn, addition.arriving, name, quota.max_bytes, expects_manifest=expects_manifest)
+        for addition in additions
+        if addition.arriving
+        for name, quota in txn.rules().quotas.of(addition.repository.value).items()
+        if quota.max_bytes is not None
+    ]
+    return min(limits, default=math.inf)
 
 
-def _allowed_bytes(
-    repository: RepositoryName, digest: Digest | None, size_bytes: int, txn: ReadTxn, *, is_start: bool
-) -> float:
-    allowed_bytes = math.inf
-    for name, quota in txn.rules().quotas.of(repository.value).items():
-        if quota.max_bytes is None or (digest and txn.inspect(partial(quotas.is_counted, name=name, blob=digest))):
-            continue
-        used_bytes = txn.inspect(partial(quotas.usage, name=name)).size_bytes
-        # A blob with an unknown digest may be one that the quota already counts, unless it is larger than all of them.
-        allowed_bytes = min(allowed_bytes, max(quota.max_bytes - used_bytes, 0 if digest or is_start else used_bytes))
-        if size_bytes > allowed_bytes:
-            raise RuleViolated(Violation("bytes", name, usage=used_bytes, needed=size_bytes, limit=quota.max_bytes))
+def _allowed_bytes(txn: ReadTxn, blob: ArrivingBlob, quota: str, max_bytes: int, *, expects_manifest: bool) -> float:
+    if blob.digest and txn.inspect(partial(quotas.is_counted, name=quota, blob=blob.digest)):
+        return math.inf
+    used_bytes = txn.inspect(partial(quotas.usage, name=quota)).size_bytes
+
+    # A blob with an unknown digest may be one that the quota already counts, unless it is larger than all of them.
+    allowed_bytes = max(max_bytes - used_bytes, 0 if blob.digest or blob.is_start else used_bytes)
+    if blob.size_bytes > allowed_bytes:
+        raise RuleViolated(Violation("bytes", quota, usage=used_bytes, needed=blob.size_bytes, limit=max_bytes))
     return allowed_bytes

@@ -2,7 +2,7 @@
 
 Reads run on the event loop against this node's state, each in one sufficiently fresh read transaction
 (`node.metadata.consistency`). Writes go through the log and return once they are durable and visible. Callers must
-authorize the request first (`node.access`).
+authorize the request (`node.registry.checks`).
 """
 
 from __future__ import annotations
@@ -16,21 +16,20 @@ from functools import partial
 from typing import Protocol
 
 from consensus.model.names import Digest, Reference, RepositoryName, StoreId, Tag
-from consensus.model.policy import RESIDENCY_KIND, ReplicationPolicy
+from consensus.model.policy import ReplicationPolicy
 from consensus.proposer import Proposer
 from consensus.state import queries, reachability
 from consensus.state.commands import (
     DeleteBlob,
     DeleteManifest,
     DeleteTag,
-    MountBlob,
-    MountBlobIfUnchanged,
     MoveTags,
     TagMove,
 )
 from consensus.state.gc_queries import grace_seconds, is_marked
 from consensus.state.view import BlobView, ManifestView, ReadTxn, Referrer, StateReader
 from consensus.system import clock
+from node.access import ReadGrant
 from node.cluster.stores import is_leaving, member_stores
 from node.config.schema import Config
 from node.errors import (
@@ -53,17 +52,19 @@ from node.metadata.lease_reads import LeaseReader, ReadMode, read_options
 from node.metadata.outcomes import propose
 from node.registry.admission import AdmissionCheck
 from node.registry.artifacts import ArtifactWriter
+from node.registry.checks import ContentChecks, reader_of
 from node.registry.conditions import ANYTHING, UNCONDITIONAL, Condition
 from node.registry.fast_pull import FastPulls
 from node.registry.manifest_cache import ManifestCache
 from node.registry.manifest_push import CopyWaiter, ManifestPush, ManifestPusher, ManifestPushResult
-from node.registry.policy import ResidencyCheck, check_residency, durability_policy
-from node.registry.rules import QuotaCheck, check_tags_deletable
+from node.registry.mounts import BlobMounts
+from node.registry.policy import durability_policy
+from node.registry.rules import check_tags_deletable
 from node.registry.upload_ids import UploadIds
 from node.registry.uploads import UploadLimits, UploadListener, UploadService
 from node.registry.upstreams import NO_UPSTREAMS
 from replication.fetch.sources import BlobRequest, HoldersUnreachable, SourcesUnreachable
-from replication.placement.scan import build_blob_request, is_allowed, is_denied, mount_sources
+from replication.placement.scan import build_blob_request, is_allowed, is_denied
 from replication.stores import BlobNotFound, BlobReader, BlobStore, StoreFailed, StoreUnavailable, UploadStore
 
 log = logging.getLogger(__name__)
@@ -153,10 +154,13 @@ class Registry:
         self._gc_grace_seconds = config.gc.grace_seconds
         self._name, self._region = config.node.name, config.node.region
         self._manifest_cache = ManifestCache(config.limits.manifest_cache_bytes)
+        self.checks = ContentChecks(self._region, reader_of(views), self._consistency.read, admission)
+        self.mount_blob = BlobMounts(views, self._consistency, proposer, self.checks, self._is_available).mount
         self._pushes = ManifestPusher(
             views,
             self._consistency,
             proposer,
+            checks=self.checks,
             sparse=config.registry.sparse_indexes,
             durability=remote.durability if remote else None,
         )
@@ -164,10 +168,9 @@ class Registry:
         self.admission = admission
         self.upstreams = NO_UPSTREAMS  # The cache is built on this object, so the gateway sets it afterwards.
         self.fast_pulls = FastPulls(
-            self._region, views, self._consistency, self._manifest_cache, blobs, valid_until=self._valid_until
+            self.checks, views, self._consistency, self._manifest_cache, blobs, valid_until=self._valid_until
         )
-        self.residency = ResidencyCheck(self._region, views, self._consistency)
-        self.artifacts = ArtifactWriter(uploads, blobs.store_id, proposer)
+        self.artifacts = ArtifactWriter(uploads, blobs.store_id, proposer, self.checks)
         configured = config.limits
         limits = UploadLimits(configured.uploads, configured.uploads_per_client, configured.blob_bytes)
         self.uploads = UploadService(
@@ -177,8 +180,7 @@ class Registry:
             mount=self.mount_blob,
             upload_ids=upload_ids,
             limits=limits,
-            residency=self.residency,
-            quotas=QuotaCheck(views, self._consistency),
+            checks=self.checks,
             listener_for=self._upload_listener,
             check_accepting=self._check_accepting,
         )
@@ -204,7 +206,7 @@ class Registry:
     async def manifest(
         self, repository: RepositoryName, reference: Reference, *, with_content: bool = True
     ) -> tuple[ManifestView, bytes, bool]:
-        """Resolve a tag or digest. Return the manifest, its content, and whether a pull needs `admission.check`.
+        """Resolve a tag or digest. Return the manifest, its content, and whether a pull may be refused.
 
         Raises:
             ManifestUnknown: the repository has no such tag or manifest.
@@ -213,7 +215,7 @@ class Registry:
         def read(txn: ReadTxn) -> tuple[ManifestView, bytes, bool] | None:
             if (view := txn.resolve(repository, reference)) is None:
                 return None
-            until_ms = self.admission.admitted_until(txn, repository, view.digest)
+            until_ms = self.checks.pullable_until(txn, repository, view.digest)
             return view, self._content(txn, repository, view.digest) if with_content else b"", until_ms == 0
 
         if (found := await self._consistency.read(read)) is None:
@@ -294,9 +296,8 @@ class Registry:
 
         Raises:
             BlobUnknown: the repository has no such blob.
-            RegionDenied: a residency rule denies this region.
         """
-        find = partial(self._find_blob, repository, digest)
+        find = partial(_find_blob, repository, digest)
         if prefetch:
             await self._prefetch_image(repository, digest)
         try:
@@ -336,9 +337,7 @@ class Registry:
                 if not await self._is_available(Digest.from_bytes(packed), size_bytes):
                     raise ManifestUnknown(repository, digest)
 
-    async def open_blob(
-        self, repository: RepositoryName, digest: Digest, size_bytes: int, start: int, stop: int
-    ) -> BlobReader:
+    async def open_blob(self, grant: ReadGrant, size_bytes: int, start: int, stop: int) -> BlobReader:
         """Open the bytes [start, stop) of a blob that was just looked up, for sequential reading.
 
         The caller closes the reader. A blob that is not local is fetched from another node, and the reader is returned
@@ -349,7 +348,8 @@ class Registry:
             BlobNotLocal: the blob is not local and this node is standalone.
             TransferError: the blob could not be fetched.
         """
-        self.record_pull(repository, digest)
+        digest = grant.digest
+        self.record_pull(grant.repository, digest)
         with suppress(BlobNotFound):
             reader = await self._blobs.open(digest)
             if reader.size_bytes == size_bytes:
@@ -396,20 +396,6 @@ class Registry:
                 raise RegionDenied(digest, region)
             await asyncio.sleep(POLL_SECONDS)
         return await self._blobs.open(digest)
-
-    async def mount_blob(self, repository: RepositoryName, digest: Digest, source: RepositoryName | None) -> bool:
-        """Link a blob from `source` (from any repository if None) into this repository.
-
-        Return False if there is no such blob, its data has been lost, or the mount would let it into a region that a
-        residency rule denies to the source. The client then uploads it.
-        """
-        if not await self._link_blob(repository, digest, source):
-            return False
-        view = self._views.read(lambda txn: txn.blob(repository, digest))
-        try:
-            return view is not None and await self._is_available(digest, view.size_bytes)
-        except StoreUnavailable:  # An unreachable store has not lost the blob.
-            return True
 
     async def delete_blob(
         self, repository: RepositoryName, digest: Digest, condition: Condition = UNCONDITIONAL
@@ -459,7 +445,7 @@ class Registry:
     def _valid_until(
         self, txn: ReadTxn, repository: RepositoryName, reference: Reference, digest: Digest
     ) -> int | None:
-        admitted = self.admission.admitted_until(txn, repository, digest)
+        admitted = self.checks.pullable_until(txn, repository, digest)
         fresh = self.upstreams.fresh_until(txn, repository, reference)
         return min((each for each in (admitted, fresh) if each is not None), default=None)
 
@@ -488,7 +474,7 @@ class Registry:
         local_store = self._blobs.store_id
 
         def locate(txn: ReadTxn) -> list[BlobRequest]:
-            view = self._find_blob(repository, digest, txn)
+            view = txn.blob(repository, digest)
             blobs = (
                 [(digest, view.size_bytes), *txn.sibling_layers(repository, digest, _MAX_SIBLING_LAYERS)]
                 if view
@@ -499,26 +485,8 @@ class Registry:
         try:
             await self._blobs.stat(digest)
         except BlobNotFound:
-            with suppress(RegionDenied):  # The local policy may be out of date.
+            if self._views.read(lambda txn: self.checks.pullable_until(txn, repository)) is None:
                 self._remote_blobs.prefetch(self._views.read(locate))
-
-    async def _link_blob(self, repository: RepositoryName, digest: Digest, source: RepositoryName | None) -> bool:
-        """Link the blob into the repository like `mount_blob`, without checking that its data still exists."""
-        plan = partial(_plan_mount, repository, digest, source)
-        is_linked, command = self._views.read(plan)
-        if is_linked or not isinstance(command, MountBlobIfUnchanged):  # Otherwise the state machine decides.
-            is_linked, command = await self._consistency.read(plan)
-            if command is None:
-                return False
-            # Check the GC mark with a separate local read. The mark is only as fresh as the whole state, and a
-            # consistent read of the whole state would wait for all other regions.
-            if is_linked and not self._views.read(lambda txn: is_marked(txn, repository, digest)):
-                return True
-        try:
-            await propose(self._proposer, command)
-        except BlobUnknown:
-            return False
-        return True
 
     async def _is_available(self, digest: Digest, size_bytes: int) -> bool:
         """Return whether the blob is stored locally or on another node that is reachable.
@@ -555,11 +523,12 @@ class Registry:
         )
         return is_marked(txn, repository, digest, clock.cluster_ms() - int(1000 * threshold_seconds))
 
-    def _find_blob(self, repository: RepositoryName, digest: Digest, txn: ReadTxn) -> BlobView | None:
-        view = txn.blob(repository, digest)
-        if view is not None:
-            check_residency(txn, repository, self._region)
-        return view
+
+def _find_blob(repository: RepositoryName, digest: Digest, txn: ReadTxn) -> BlobView | None:
+    view = txn.blob(repository, digest)
+    if view is not None:
+        txn.policy()  # The read also confirms the residency rules, which the caller is about to check.
+    return view
 
 
 def _check_deletable(repository: RepositoryName, digest: Digest, condition: Condition, txn: ReadTxn) -> None:
@@ -573,19 +542,3 @@ def _check_deletable(repository: RepositoryName, digest: Digest, condition: Cond
         raise TooManyReferences(digest, reachability.MAX_REFERENCES)
     if tags:
         raise ManifestInUse(digest, tags)
-
-
-def _plan_mount(
-    repository: RepositoryName, digest: Digest, source: RepositoryName | None, txn: ReadTxn
-) -> tuple[bool, MountBlob | MountBlobIfUnchanged | None]:
-    """Return whether the repository already has the blob, and the command that mounts it if that is allowed."""
-    if txn.blob(repository, digest) is not None:
-        return True, MountBlob(repository, digest, repository)  # This only removes a garbage collection mark.
-    if source and txn.blob(source, digest) is None:
-        return False, None
-    name = next(mount_sources(txn, digest, repository.value, source.value if source else None), None)
-    if name is None:
-        return False, None
-    if txn.cluster_version < MountBlobIfUnchanged.since:
-        return False, MountBlob(repository, digest, RepositoryName(name))
-    return False, MountBlobIfUnchanged(repository, digest, RepositoryName(name), txn.kind_mod_index(RESIDENCY_KIND))

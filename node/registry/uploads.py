@@ -28,8 +28,9 @@ from node.errors import (
     UploadUnknown,
 )
 from node.metadata.outcomes import propose
-from node.registry.policy import ResidencyCheck
-from node.registry.rules import QuotaCheck
+from node.registry.checks import ContentChecks
+from node.registry.purposes import CONTINUATION, Requester
+from node.registry.rules import Addition, ArrivingBlob
 from node.registry.upload_ids import UploadIds, split_offset
 from node.registry.upload_retries import (
     BodyWriter,
@@ -48,7 +49,7 @@ MAX_LOCK_WAITERS = 256  # Per gateway. Further requests for a locked upload fail
 
 _MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.01, 0.25
 
-Mount = Callable[[RepositoryName, Digest, RepositoryName | None], Awaitable[bool]]
+Mount = Callable[[Requester, RepositoryName, Digest, RepositoryName | None], Awaitable[bool]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +83,10 @@ class UploadListener(Protocol):
 
 
 class UploadService:
-    """The upload sessions of one node. Besides the errors listed, methods propagate store and log errors."""
+    """The upload sessions of one node. Besides the errors listed, methods propagate store and log errors.
+
+    Callers authorize each request with `authorize_add`. The service repeats that as the size and digest become known.
+    """
 
     def __init__(  # noqa: PLR0913
         self,
@@ -93,8 +97,7 @@ class UploadService:
         mount: Mount,
         upload_ids: UploadIds,
         limits: UploadLimits,
-        residency: ResidencyCheck,
-        quotas: QuotaCheck,
+        checks: ContentChecks,
         listener_for: Callable[[RepositoryName], UploadListener | None] = lambda repository: None,
         check_accepting: Callable[[], None] = lambda: None,
     ) -> None:
@@ -105,8 +108,7 @@ class UploadService:
         self._mount = mount
         self._upload_ids = upload_ids
         self._limits = limits
-        self._residency = residency
-        self._quotas = quotas
+        self._checks = checks
         self._listener_for = listener_for
         self._check_accepting = check_accepting
         self._lock_waiters = 0
@@ -122,7 +124,7 @@ class UploadService:
             RegionDenied: a residency rule denies this region.
             StateUnconfirmed: this node is partitioned, so the upload could not be completed.
         """
-        await self._quotas.check(repository, digest, 1, is_start=True)
+        await self._authorize(repository, ArrivingBlob(digest, 1, is_start=True))
         upload = await self._begin(repository, algorithm, client)
         await upload.suspend()
         return self._progress(repository, upload)
@@ -193,7 +195,7 @@ class UploadService:
                 await self._commit_as_intended(repository, upload, digest)
         except (UploadUnknown, UploadNotFound) as error:
             self._upload_ids.verify(signed_id, repository)
-            if not await self._mount(repository, digest, repository):
+            if not await self._mount(CONTINUATION, repository, digest, repository):
                 raise UploadUnknown from error
             await _discard(chunks)  # The upload was already completed, but the response was lost.
 
@@ -269,7 +271,7 @@ class UploadService:
             raise TooManyUploads(self._limits.uploads_per_client, "a single client")
         upload = await self._sessions.begin(algorithm, owner)
         try:
-            await self._residency.confirm(repository)
+            await self._checks.authorize_add(CONTINUATION, Addition(repository), linearizable=True)
             self._check_accepting()
         except BaseException:
             await upload.abort()
@@ -321,15 +323,21 @@ class UploadService:
         offsets = [start] if span and start < upload.offset else resend_offsets(upload, start)
         return BodyWriter(upload, offsets, is_placed=span is not None, max_bytes=self._limits.blob_bytes)
 
+    async def _authorize(self, repository: RepositoryName, blob: ArrivingBlob) -> float:
+        """Check a blob, and return the size in bytes up to which it needs no further check."""
+        grant = await self._checks.authorize_add(CONTINUATION, Addition(repository, arriving=blob))
+        return grant.blob_bytes
+
     async def _within_quotas(
         self, repository: RepositoryName, digest: Digest | None, chunks: Chunks, start: int, declared_bytes: int
     ) -> Chunks:
         """Yield the chunks that follow the first `start` bytes of a blob, and raise as soon as it cannot fit."""
-        size_bytes, allowed_bytes = start, await self._quotas.check(repository, digest, start + declared_bytes)
+        size_bytes = start
+        allowed_bytes = await self._authorize(repository, ArrivingBlob(digest, start + declared_bytes))
         async for chunk in chunks:
             size_bytes += len(chunk)
             if size_bytes > allowed_bytes:
-                allowed_bytes = await self._quotas.check(repository, digest, size_bytes)
+                allowed_bytes = await self._authorize(repository, ArrivingBlob(digest, size_bytes))
             yield chunk
 
     async def _receive(
@@ -373,8 +381,7 @@ class UploadService:
         A residency rule may have been added since the upload started. If one is added after this check, residency
         enforcement finds the blob in the log and removes it like any existing blob.
         """
-        await self._quotas.check(repository, digest, upload.offset)
-        self._residency.check(repository)
+        await self._authorize(repository, ArrivingBlob(digest, upload.offset))
         fact = await upload.commit(digest)
         if listener := self._listener_for(repository):
             listener.on_committed(self._upload_ids.sign(upload.upload_id, repository), fact)

@@ -11,8 +11,9 @@ import fcntl
 import os
 import shutil
 from collections import Counter, defaultdict
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, contextmanager, suppress
 from enum import StrEnum
 from pathlib import Path
 from typing import Protocol
@@ -53,6 +54,7 @@ class AuditType(StrEnum):
     BLOB_PULLED = "blob.pulled"
     BLOB_PUSHED = "blob.pushed"
     BLOB_MOUNTED = "blob.mounted"
+    CONTENT_READ = "content.read"
     LOGIN_SUCCEEDED = "login.succeeded"
     LOGIN_FAILED = "login.failed"
     REQUEST_DENIED = "request.denied"
@@ -111,7 +113,7 @@ class AuditRecord(Schema, frozen=True, omit_defaults=True, gc=False):
 
 
 def _category(type_: AuditType, *, is_anonymous: bool) -> str:
-    if type_ in (AuditType.MANIFEST_PULLED, AuditType.BLOB_PULLED):
+    if type_ in (AuditType.MANIFEST_PULLED, AuditType.BLOB_PULLED, AuditType.CONTENT_READ):
         return "anonymous-pulls" if is_anonymous else "pulls"
     if type_ is AuditType.LOGIN_FAILED:
         return "failed-logins"
@@ -201,6 +203,16 @@ class AuditLog:
         self._finished += len(records)
         self._metrics.audit_written.labels(category).inc(written)
         self._metrics.audit_dropped.inc(len(records) - written)
+
+
+@contextmanager
+def open_auditor(config: Config, process_name: str) -> Iterator[Auditor]:
+    """Yield an `AuditLog`, or `no_audit` if the audit files are disabled."""
+    if not config.audit.enabled:
+        yield no_audit
+        return
+    with closing(AuditLog(config, process_name)) as audit:
+        yield audit
 
 
 def audit_files(directory: Path) -> list[Path]:

@@ -177,16 +177,16 @@ def is_allowed(txn: ReadTxn, region: str, digest: Digest) -> bool:
     )
 
 
-def mount_sources(txn: ReadTxn, digest: Digest, target: str, source: str | None) -> Iterator[str]:
+def mount_sources(txn: ReadTxn, digest: Digest, target: str) -> Iterator[str]:
     """Yield the repositories from which the residency rules allow mounting a blob into `target`.
 
-    The candidates are `source` or, if that is None, the repositories that contain the blob. A repository qualifies if
-    `target` is denied in every region in which it is denied itself. Any other mount would let the blob into a region.
+    The candidates are the repositories that contain the blob. A repository qualifies if `target` is denied in every
+    region in which it is denied itself. Any other mount would let the blob into a region.
     """
     policy = txn.policy().policy
     denied = denied_regions(policy, target)
     for limit in (FIRST_REPOSITORIES, MAX_REPOSITORIES):
-        names = [source] if source else txn.repositories_with(digest, limit)
+        names = txn.repositories_with(digest, limit)
         yield from (name for name in names if denied_regions(policy, name) <= denied)
         if len(names) < limit:
             return

@@ -35,6 +35,7 @@ from node.access import (
     Caller,
     NoAuthentication,
     RateLimited,
+    SystemCaller,
     Unauthenticated,
 )
 from node.api.management.guard import require_local
@@ -48,6 +49,7 @@ from node.errors import (
     NotFound,
     OutcomeUnknown,
     Problem,
+    RegionDenied,
     RuleViolated,
     StateUnconfirmed,
     TooLarge,
@@ -59,6 +61,7 @@ from node.http.errors import ClientClosedRequest, MalformedRequest
 from node.management.operation import PREFIX, Operation
 from node.management.services import Services
 from node.metadata.lease_reads import read_options
+from node.registry.checks import REFUSALS, is_recorded
 from node.resources.kinds import schema_of
 from node.resources.validation import explain
 from node.schemas.api import ErrorDetail, ErrorResponse
@@ -80,10 +83,6 @@ _HEADERS = [(b"cache-control", b"no-store"), (b"x-content-type-options", b"nosni
 log = logging.getLogger(__name__)
 
 
-class _SocketOwner(Caller):
-    name = "system:socket"
-
-
 class ManagementApp:
     """The ASGI application for one listener.
 
@@ -102,7 +101,7 @@ class ManagementApp:
         self._services = services
         self._observer = observer
         self._local_only = not trusted and services.logins is None
-        self._authenticator = NoAuthentication(_SocketOwner()) if trusted else services.authenticator
+        self._authenticator = NoAuthentication(SystemCaller("socket")) if trusted else services.authenticator
         self._active = Counter[
             tuple[str, str]
         ]()  # The requests being served, by pool, and by sender or class of senders.
@@ -163,7 +162,7 @@ class ManagementApp:
             response = _error_response(error)
             if isinstance(error, RateLimited) and error.caller:
                 record.caller = error.caller
-            if isinstance(error, AccessDenied | RateLimited):
+            if isinstance(error, (*REFUSALS, RateLimited)) and not is_recorded(error):
                 self._audit(AuditType.REQUEST_DENIED, record, str(error))
             if isinstance(error, Unauthenticated):
                 base_url = self._services.config.http.external_url.rstrip("/") or record.base_url
@@ -297,7 +296,7 @@ def _error_response(error: Exception) -> Response:
     match error:
         case ManagementError():
             status, code, problems = error.status, error.code, error.problems
-        case ImageRefused():
+        case ImageRefused() | RegionDenied():
             status, code = 403, "DENIED"
         case RuleViolated():
             status, code = 409, "DENIED"

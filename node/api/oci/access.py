@@ -11,9 +11,11 @@ from node.access import (
     RateLimited,
     Unauthenticated,
 )
-from node.errors import ImageRefused
+from node.api.oci.context import Context
 from node.http.request import Request
 from node.http.response import Header, Response
+from node.registry.checks import is_recorded
+from node.registry.purposes import Purpose, Requester
 from node.telemetry.audit import Auditor, AuditType
 
 TOKEN_PATH = "/token"  # noqa: S105
@@ -23,13 +25,8 @@ _CHALLENGE_ERRORS: dict[type | None, str] = {
     InvalidCredentials: "invalid_token",
     InsufficientScope: "insufficient_scope",
 }
-_TRANSFERS = {
-    ("manifest", "GET"): AuditType.MANIFEST_PULLED,
-    ("manifest", "HEAD"): AuditType.MANIFEST_PULLED,
-    ("blob", "GET"): AuditType.BLOB_PULLED,
-    ("uploads", "POST"): AuditType.BLOB_PUSHED,
-    ("upload", "PUT"): AuditType.BLOB_PUSHED,
-}
+_UPLOAD_ENDS = {("uploads", "POST"), ("upload", "PUT")}
+_SIGNING_TOOLS = (b"cosign/", b"notation/")
 
 
 async def authorize(authenticator: Authenticator, request: Request, action: Action) -> None:
@@ -47,10 +44,16 @@ async def authorize(authenticator: Authenticator, request: Request, action: Acti
         caller.authorize_registry(action)
 
 
-async def reauthorize(authenticator: Authenticator, request: Request, action: Action) -> None:
-    """Repeat `authorize` after a body has been read, because a client can hold it back until it has been revoked."""
-    caller = await authenticator.authenticate(request.headers.get(b"authorization"), request.address, is_repeat=True)
-    caller.authorize(action, request.repository)
+async def reauthenticate(authenticator: Authenticator, request: Request) -> None:
+    """Update the caller after a body has been read, because a client can hold it back until it has been revoked."""
+    header = request.headers.get(b"authorization")
+    request.caller = await authenticator.authenticate(header, request.address, is_repeat=True)
+
+
+def requester_of(context: Context, request: Request, purpose: Purpose) -> Requester:
+    """Return the sender of a request, for `node.registry.checks`."""
+    is_signing = request.headers.get(b"user-agent", b"").startswith(_SIGNING_TOOLS)
+    return Requester(purpose, request.caller, context.access.audit, request.address, is_signing)
 
 
 def challenge(base_url: str, action: Action | None = None, repository: str = "", error: type | None = None) -> Header:
@@ -65,16 +68,13 @@ def challenge(base_url: str, action: Action | None = None, repository: str = "",
     return b"www-authenticate", value.encode()
 
 
-def audit_refusal(audit: Auditor, request: Request, reference: str, error: Exception) -> None:
+def audit_refusal(audit: Auditor, request: Request, reference: str, error: Exception, status: int) -> None:
     """Record a denial. The challenge with which every client starts is not one, and logins have their own records."""
     if isinstance(error, RateLimited) and error.caller:
         request.caller = error.caller
     is_first_challenge = request.route == "base" and type(error) is Unauthenticated
-    if (
-        isinstance(error, AccessDenied | RateLimited | ImageRefused)
-        and not is_first_challenge
-        and request.route != "token"
-    ):
+    is_denial = status == 403 or isinstance(error, AccessDenied | RateLimited)
+    if is_denial and not is_recorded(error) and not is_first_challenge and request.route != "token":
         names = {"digest" if ":" in reference else "tag": reference} if request.route != "upload" else {}
         detail = f"{request.method} {request.route}: {error}"
         audit(
@@ -82,12 +82,8 @@ def audit_refusal(audit: Auditor, request: Request, reference: str, error: Excep
         )
 
 
-def audit_transfer(audit: Auditor, request: Request, reference: str, response: Response) -> None:
-    """Record a pull or a completed upload. Other changes are recorded as events."""
-    type_ = _TRANSFERS.get((request.route, request.method))
-    digest = next((value for name, value in response.headers if name == b"docker-content-digest"), None)
-    if type_ and digest and response.status < 400:
-        tag = reference if request.route == "manifest" and ":" not in reference else ""
-        detail = "HEAD" if request.method == "HEAD" else ""
-        name, address = request.caller.name, request.address
-        audit(type_, name, address, request.repository, tag=tag, digest=digest.decode(), detail=detail)
+def audit_upload(audit: Auditor, request: Request, response: Response) -> None:
+    """Record a completed upload, which may have been forwarded. Other changes are recorded as events."""
+    if response.status == 201 and (request.route, request.method) in _UPLOAD_ENDS:
+        digest = dict(response.headers).get(b"docker-content-digest", b"").decode()
+        audit(AuditType.BLOB_PUSHED, request.caller.name, request.address, request.repository, digest=digest)

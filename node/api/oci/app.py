@@ -170,12 +170,12 @@ async def _respond(context: Context, match: Matcher, request: Request) -> Respon
     reference, failure = matched.arguments[-1] if matched.arguments else "", None
     try:
         response = await _dispatch(context, matched, request)
-        access.audit_transfer(context.access.audit, request, reference, response)
+        access.audit_upload(context.access.audit, request, response)
     except ClientClosedRequest:
         raise
     except Exception as error:
-        access.audit_refusal(context.access.audit, request, reference, error)
         response, failure = error_response(request, error), type(error)
+        access.audit_refusal(context.access.audit, request, reference, error, response.status)
     # Even a successful version check names the token endpoint, so that a client that has credentials can use them.
     if response.status == 401 or (matched.route is routes.BASE and context.access.issue_token):
         action = endpoint.action if (endpoint := matched.route.endpoints.get(request.method)) else None

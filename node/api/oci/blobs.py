@@ -8,6 +8,8 @@ from urllib.parse import urlsplit
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.view import BlobView
+from node.access import ReadGrant
+from node.api.oci.access import requester_of
 from node.api.oci.blob_streams import BlobBody, OpenReader
 from node.api.oci.context import Context
 from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, require_match
@@ -16,6 +18,8 @@ from node.api.oci.upstreams import may_be_pushing, upstreams_for
 from node.errors import BlobUnknown, UpstreamUnavailable
 from node.http.request import Request
 from node.http.response import IMMUTABLE, Header, Response
+from node.registry.checks import record_read
+from node.registry.purposes import Exemption, Purpose
 from node.registry.upstreams import UnstoredBlob
 from replication.peers.messages import REGION_HEADER
 from replication.stores import BlobNotFound, BlobReader
@@ -25,6 +29,19 @@ async def get_blob(context: Context, request: Request, repository: RepositoryNam
     """Serve a blob or ranges of it (end-2). HEAD returns its size, and a matching If-None-Match returns 304."""
     digest = Digest.parse(text)
     view = await _find_blob(context, request, repository, digest)
+    requester = requester_of(context, request, Purpose.PULL)
+    if isinstance(view, UnstoredBlob):
+        requester = requester.exempt(Exemption.NOT_STORED_YET)
+    grant = await context.registry.checks.authorize_read(requester, repository, blob=digest, dry_run=True)
+    response = await _serve_blob(context, request, grant, view)
+    if request.method == "GET":
+        record_read(requester, repository, blob=digest)
+    return response
+
+
+async def _serve_blob(context: Context, request: Request, grant: ReadGrant, view: BlobView | UnstoredBlob) -> Response:
+    repository = grant.repository
+    digest = grant.digest
     headers = (*blob_headers(digest), blob_location(repository, digest))
     require_match(request, digest)
     if is_fresh(request, digest):
@@ -44,7 +61,7 @@ async def get_blob(context: Context, request: Request, repository: RepositoryNam
                 context.registry.record_pull(repository, digest)
                 return _redirect(digest, url)
     ranges = _requested_ranges(request, digest, view.size_bytes)
-    open_reader = partial(context.registry.open_blob, repository, digest, view.size_bytes)
+    open_reader = partial(context.registry.open_blob, grant, view.size_bytes)
     return await _blob_response(headers, open_reader, ranges, view.size_bytes)
 
 

@@ -45,6 +45,7 @@ An exception class that is not listed uses the rule of its nearest base class.
     ├── ManifestIncomplete      400 MANIFEST_BLOB_UNKNOWN, one error per missing digest
     ├── WriteQuorumNotMet       503 UNAVAILABLE, Retry-After, lists the blobs that each member is missing
     ├── RegionDenied            403 DENIED
+    ├── TargetLessRestricted    403 DENIED
     ├── ImageRefused            403 DENIED, names the policy and the reason
     ├── RuleViolated            403 DENIED, names the rule
     ├── SizeConflict            409 SIZE_INVALID
@@ -190,6 +191,7 @@ RULES: dict[type[BaseException], ErrorRule] = {
     errors.ManifestIncomplete: ErrorRule(400, "MANIFEST_BLOB_UNKNOWN"),
     errors.WriteQuorumNotMet: ErrorRule(503, "UNAVAILABLE", 5),
     errors.RegionDenied: ErrorRule(403, "DENIED"),
+    errors.TargetLessRestricted: ErrorRule(403, "DENIED"),
     errors.ImageRefused: ErrorRule(403, "DENIED"),
     errors.RuleViolated: ErrorRule(403, "DENIED"),
     errors.SizeConflict: ErrorRule(409, "SIZE_INVALID"),

@@ -2,6 +2,7 @@
 
 The response, authorization, metrics and logging are the same as in `node.api.oci.app`. The fast path never waits and
 never sends an error: any request that cannot succeed immediately is left to the application (decision 25).
+Instead of calling `ContentChecks.authorize_read`, it uses the cached results of `ContentChecks.pullable_until`.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from typing import NoReturn
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, Reference, RepositoryName, Tag, parse_media_type, parse_reference
 from node.access import Action
-from node.api.oci.access import reauthorize
+from node.api.oci.access import reauthenticate, requester_of
 from node.api.oci.context import Context
 from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, require_match
 from node.api.oci.upstreams import may_be_pushing, precedes_push, skips_existing_images, upstreams_for
@@ -24,12 +24,14 @@ from node.http.errors import (
 )
 from node.http.request import Request
 from node.http.response import IMMUTABLE, Header, Response
+from node.registry.checks import record_read
 from node.registry.manifest_push import ManifestPush
+from node.registry.purposes import Exemption, Purpose
+from node.registry.rules import Addition
 
 MAX_TAGS = 100
 MANIFEST_TIMEOUT_SECONDS = 60.0  # Deadline for the body, which uses memory shared by all clients while it is received.
 _MAX_TAG_LINES = 20
-_SIGNING_TOOLS = (b"cosign/", b"notation/")
 # A manifest can have any media type. A browser that opens one must not run it as content of the registry's origin.
 _SANDBOX_HEADER: Header = (b"content-security-policy", b"default-src 'none'; sandbox")
 
@@ -52,13 +54,28 @@ async def get_manifest(context: Context, request: Request, repository: Repositor
         view, content, needs_check = await context.registry.manifest(
             repository, reference, with_content=request.method != "HEAD"
         )
-    headers = manifest_headers(view.digest, view.media_type, isinstance(reference, Digest))
     if needs_check:
         await upstreams.attachments(repository, view.digest)
-        headers += await _check_admission(context, request, repository, reference, view.digest)
+
+    # Clients show the reason for a refused manifest, but not for a refused blob, and a response to HEAD has no body.
+    # A denied region therefore resolves the tag, and refuses the GET that follows.
+    requester = requester_of(context, request, Purpose.RESOLVE if request.method == "HEAD" else Purpose.PULL)
+    if unstored:
+        requester = requester.exempt(Exemption.NOT_STORED_YET)
+    tag = reference.value if isinstance(reference, Tag) else ""
+    checks = context.registry.checks
+    try:
+        grant = await checks.authorize_read(requester, repository, manifest=view.digest, tag=tag, dry_run=True)
+    except ImageRefused:
+        if precedes_push(request, reference) and request.caller.allows(Action.PUSH, repository.value):
+            raise ManifestUnknown(repository, reference) from None
+        raise
     if request.method == "HEAD" and skips_existing_images(request.headers):
         await context.registry.require_pullable(repository, view.digest)
     require_match(request, view.digest)
+    record_read(requester, repository, manifest=view.digest, tag=tag)
+
+    headers = manifest_headers(view.digest, view.media_type, not tag) + _warning_headers(grant.warning)
     if is_fresh(request, view.digest):
         return Response(304, headers)
     if request.method == "HEAD":
@@ -66,19 +83,8 @@ async def get_manifest(context: Context, request: Request, repository: Repositor
     return Response(200, headers, content)
 
 
-async def _check_admission(
-    context: Context, request: Request, repository: RepositoryName, reference: Reference, digest: Digest
-) -> tuple[Header, ...]:
-    """Raise ImageRefused, or return the Warning header for a policy that is not met but does not block this pull."""
-    is_signing = request.headers.get(b"user-agent", b"").startswith(_SIGNING_TOOLS)
-    is_exempt = request.caller.is_exempt_from_admission(repository.value, is_signing=is_signing)
-    name = f"{repository}{'@' if isinstance(reference, Digest) else ':'}{reference}"
-    try:
-        warning = await context.registry.admission.check(repository, digest, name, is_exempt=is_exempt)
-    except ImageRefused:
-        if precedes_push(request, reference) and request.caller.allows(Action.PUSH, repository.value):
-            raise ManifestUnknown(repository, reference) from None
-        raise
+def _warning_headers(warning: str) -> tuple[Header, ...]:
+    """Return the Warning header for a policy that is not met but does not block this pull."""
     text = warning.replace("\\", "/").replace('"', "'").encode("ascii", "replace")
     return ((b"warning", b'299 - "%b"' % text),) if warning else ()
 
@@ -99,7 +105,9 @@ async def put_manifest(context: Context, request: Request, repository: Repositor
     media_type = parse_media_type(content_type) if content_type else ""
     content = await _read_body(context, request)
     try:
-        await reauthorize(context.access.authenticator, request, Action.PUSH)
+        await reauthenticate(context.access.authenticator, request)
+        requester = requester_of(context, request, Purpose.PUSH_MANIFEST)
+        await context.registry.checks.authorize_add(requester, Addition(repository))
         push = ManifestPush(
             content=content,
             media_type=media_type,

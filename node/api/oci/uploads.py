@@ -6,19 +6,20 @@ import hashlib
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, RepositoryName
-from node.access import ALL_REPOSITORIES, Action
+from node.api.oci.access import requester_of
 from node.api.oci.blobs import blob_location
 from node.api.oci.context import Context
 from node.api.oci.ranges import parse_content_range
 from node.errors import ContentTooLarge, UploadProgress
 from node.http.request import Request
 from node.http.response import Header, Response
+from node.registry.checks import ContentDestination
+from node.registry.purposes import Purpose
+from node.registry.rules import Addition
 from node.registry.upload_ids import with_offset
-from node.telemetry.audit import AuditType
 from replication.stores import DigestMismatch
 
 ALGORITHMS = ("sha256", "sha512")
@@ -36,6 +37,7 @@ async def post_upload(context: Context, request: Request, repository: Repository
     """
     if mounted := await _mount(context, request, repository):
         return _created(repository, mounted)
+    await _authorize_data(context, request, repository, context.region)
     text = request.parameter("digest")
     digest = Digest.parse(text) if text else None
     if digest and (request.has_body or digest in _EMPTY_DIGESTS):
@@ -63,16 +65,27 @@ def route_to_owner(handle: Handler) -> Handler:
     async def handle_or_forward(
         context: Context, request: Request, repository: RepositoryName, signed_id: str
     ) -> Response:
-        proxy, residency, has_data = context.upload_proxy, context.registry.residency, request.method in _DATA_METHODS
+        proxy = context.upload_proxy
+        has_data = request.method in _DATA_METHODS
         if proxy and (owner := proxy.remote_owner(signed_id)):
             if has_data:
-                await residency.check_forward(repository, await proxy.region_of(owner))
+                await _authorize_data(context, request, repository, await proxy.region_of(owner))
             return await proxy.forward(request, owner)
         if has_data:
-            residency.check(repository)
+            await _authorize_data(context, request, repository, context.region)
         return await handle(context, request, repository, signed_id)
 
     return handle_or_forward
+
+
+async def _authorize_data(context: Context, request: Request, repository: RepositoryName, region: str) -> None:
+    """Authorize data for an upload in `region`. Another region may have been denied since the upload started."""
+    await context.registry.checks.authorize_add(
+        requester_of(context, request, Purpose.PUSH_BLOB),
+        Addition(repository),
+        destination=ContentDestination(region),
+        linearizable=region != context.region,
+    )
 
 
 async def patch_upload(context: Context, request: Request, repository: RepositoryName, signed_id: str) -> Response:
@@ -152,15 +165,9 @@ async def _mount(context: Context, request: Request, repository: RepositoryName)
         digest, source = Digest.parse(text), RepositoryName.parse(name) if name else None
     except InvalidName:
         return None
-    origin = source.value if source else ALL_REPOSITORIES
-    audit = partial(context.access.audit, principal=request.caller.name, address=request.address, digest=str(digest))
-    if not request.caller.allows(Action.PULL, origin):
-        audit(AuditType.REQUEST_DENIED, repository=name, detail=f"mount into {repository}")
-        return None
-    if not await context.registry.mount_blob(repository, digest, source):
-        return None
-    audit(AuditType.BLOB_MOUNTED, repository=name, detail=f"into {repository}")
-    return digest
+    requester = requester_of(context, request, Purpose.MOUNT)
+    is_mounted = await context.registry.mount_blob(requester, repository, digest, source)
+    return digest if is_mounted else None
 
 
 def _first(request: Request, name: str) -> str:

@@ -9,18 +9,21 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import closing, suppress
 from functools import partial
 from itertools import count
 
 from consensus.model.names import RepositoryName
+from node.api.oci.access import requester_of
 from node.api.oci.context import Context
 from node.api.oci.routes import Endpoint, Route
 from node.errors import RegionDenied
 from node.http.errors import MalformedRequest
 from node.http.request import Request
 from node.http.response import Response
+from node.registry.checks import ContentDestination
+from node.registry.purposes import Purpose
 from node.storage.upload_tail import UploadTailReader, UploadTails
 from replication.peers.messages import MIRROR_BLOCK_BYTES, MIRROR_STREAMS, REGION_HEADER, SIZE_HEADER
 
@@ -43,8 +46,10 @@ def upload_tail_route(uploads: UploadTails) -> Route:
         range_match = _RANGE.fullmatch(request.header(b"range") or "")
         if range_match is None:
             raise MalformedRequest("reading an upload requires a Range header of the form bytes=START-[END]")
-        check = partial(context.registry.residency.check, repository, request.header(REGION_HEADER.encode()) or "")
-        check()
+        requester = requester_of(context, request, Purpose.REPLICATION)
+        destination = ContentDestination(request.header(REGION_HEADER.encode()))
+        check = partial(context.registry.checks.authorize_read, requester, repository, destination=destination)
+        await check()
         upload_id, start = context.registry.uploads.verify_id(repository, signed_id), int(range_match[1])
         stream_match = _STREAM.fullmatch(request.parameter("stream") or "0")
         if stream_match is None:
@@ -71,7 +76,7 @@ def _stream_spans(first: int) -> Iterable[tuple[int, int]]:
 
 
 async def _send_spans(
-    reader: UploadTailReader, spans: Iterable[tuple[int, int]], check: Callable[[], None], request: Request
+    reader: UploadTailReader, spans: Iterable[tuple[int, int]], check: Callable[[], Awaitable[object]], request: Request
 ) -> None:
     """Send the half-open byte ranges in `spans`.
 
@@ -85,7 +90,7 @@ async def _send_spans(
 
 
 async def _send_span(
-    reader: UploadTailReader, offset: int, stop: int, check: Callable[[], None], request: Request
+    reader: UploadTailReader, offset: int, stop: int, check: Callable[[], Awaitable[object]], request: Request
 ) -> bool:
     """Send the bytes from `offset` up to `stop` as they arrive, and return whether all of them were sent."""
     while offset < stop:
@@ -96,5 +101,5 @@ async def _send_span(
         elif not await reader.wait_for_more(offset, WAIT_SECONDS):
             return False
         else:
-            check()
+            await check()
     return True

@@ -16,6 +16,8 @@ from node.features.advisories.sources import SOURCE
 from node.inspection.model import MAX_PART_BYTES
 from node.management.operation import operation
 from node.management.services import Services
+from node.registry.purposes import CONTINUATION
+from node.registry.rules import Addition
 from node.schemas.api import ApiRequest, Page, Time
 from node.schemas.replication import Schema
 from node.telemetry.logs import timestamp
@@ -115,7 +117,7 @@ def _require_version(txn: ReadTxn) -> None:
 async def _prepare_write(services: Services) -> None:
     await services.read(_require_version)
     try:
-        await services.registry.residency.confirm(feeds.REPOSITORY)
+        await services.registry.checks.authorize_add(CONTINUATION, Addition(feeds.REPOSITORY))
     except RegionDenied as error:
         raise Conflict(str(error)) from error
 

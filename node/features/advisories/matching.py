@@ -15,10 +15,12 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from consensus.version import RELEASE
 from node.controllers import Controller, ControllerContext
+from node.errors import BlobUnknown, RegionDenied
 from node.features.advisories import feeds, notices
 from node.inspection import model
 from node.inspection.model import SEVERITIES, Advisory, PackageMatches
 from node.inspection.sandbox import SCRATCH_DIRECTORY, InspectionFailed, ProcessLimits
+from node.registry.purposes import Purpose
 from node.telemetry.metrics import metrics
 from replication.stores import StoreError
 
@@ -100,11 +102,11 @@ class _Matcher:
         with tempfile.TemporaryDirectory(dir=self._scratch) as work:
             for name, feed in self._feeds.items():
                 try:
-                    await local.fetch(digests := [*map(Digest.parse, feed.content.parts)])
-                    for digest in digests:
-                        content = b"".join([chunk async for chunk in local.stream_blob(digest)])
-                        await asyncio.to_thread(Path(work, str(digest)).write_bytes, content)
-                except StoreError as error:
+                    digests = [*map(Digest.parse, feed.content.parts)]
+                    for grant in await self._context.fetch_blobs(Purpose.SCAN, feeds.REPOSITORY, digests):
+                        content = b"".join([chunk async for chunk in local.stream_blob(grant)])
+                        await asyncio.to_thread(Path(work, str(grant.digest)).write_bytes, content)
+                except (StoreError, BlobUnknown, RegionDenied) as error:
                     raise InspectionFailed(f"cannot read the feed {name}: {error}") from error
             paths = {name: tuple(f"{work}/{part}" for part in f.content.parts) for name, f in self._feeds.items()}
             superseded = await model.BUILD_INDEX.run(model.IndexRequest(f"{work}/index", paths), self._scratch, LIMITS)

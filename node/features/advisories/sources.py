@@ -21,7 +21,8 @@ from node.features.advisories import feeds
 from node.inspection.model import CONVERT_FEED, ConvertRequest
 from node.inspection.sandbox import SCRATCH_DIRECTORY, InspectionFailed, ProcessLimits
 from node.outbound import Outbound, OutboundError
-from node.registry.policy import check_residency
+from node.registry.purposes import Purpose
+from node.registry.rules import Addition
 from node.resources.kinds import ResourceKind
 from node.telemetry.metrics import metrics, replace_series
 from replication.stores import StoreError
@@ -93,7 +94,7 @@ async def _sync_if_due(
 async def _sync(context: ControllerContext, name: str, url: str, conditions: dict[str, str]) -> dict[str, str]:
     """Replace the feed if its content has changed, and return the headers for the next conditional request."""
     assert context.artifacts
-    await context.read(lambda txn: check_residency(txn, feeds.REPOSITORY, context.config.node.region))
+    await context.checks.authorize_add(context.requester(Purpose.OWN_ARTIFACT), Addition(feeds.REPOSITORY))
     (scratch := context.config.data.absolute() / SCRATCH_DIRECTORY).mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(dir=scratch) as work, tempfile.TemporaryDirectory(dir=scratch) as parts:
         path = Path(work, "download")

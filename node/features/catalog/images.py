@@ -16,7 +16,7 @@ from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state.catalog import ListedTag
 from consensus.state.view import ReadTxn
 from node import errors
-from node.access import Action
+from node.access import Action, ReadGrant
 from node.errors import Conflict, NotFound
 from node.features.catalog import content, queries
 from node.features.catalog.api import require_repository
@@ -26,10 +26,10 @@ from node.features.replication.api import ImageQuery
 from node.management.operation import operation
 from node.management.services import Services
 from node.registry.conditions import UNCONDITIONAL, Condition
+from node.registry.purposes import Exemption, Purpose
 from node.schemas.api import Page, Repository, Time
 from node.schemas.replication import DigestText, Schema
 from node.telemetry.logs import timestamp
-from replication.placement.rules import denied_regions
 from replication.stores import StoreError
 
 MAX_ATTACHMENTS = 20
@@ -137,7 +137,7 @@ async def list_images(services: Services, query: ImagesQuery) -> Page[ImageSumma
     """
 
     def read(txn: ReadTxn) -> list[_Loaded]:
-        repository, loader = require_repository(txn, query.repository), _Loader(txn, query.repository, services)
+        repository, loader = require_repository(txn, query.repository), _Loader(txn, query.repository)
         listing = queries.Listing(query.text.lower(), query.offset, query.limit + 1, query.sort, query.descending)
         if query.view == "tags":
             return [
@@ -148,7 +148,13 @@ async def list_images(services: Services, query: ImagesQuery) -> Page[ImageSumma
         return [loader.load(Digest.from_bytes(each), MAX_LISTED_DOCUMENT_BYTES) for each in digests]
 
     images = await read_in_background(services, read)
-    configs = await _read_configs(services, images, MAX_LISTED_DOCUMENT_BYTES)
+    repository = RepositoryName(query.repository)
+    requester = services.requester(Purpose.DESCRIPTION).exempt(Exemption.MOVES_NO_BLOB_DATA)
+    await services.registry.checks.authorize_read(requester, repository)
+    try:
+        configs = await _read_configs(services, repository, images, MAX_LISTED_DOCUMENT_BYTES)
+    except errors.RegionDenied:
+        return query.page([image.summary for image in images])
     return query.page([_with_platform(each.summary, config) for each, config in zip(images, configs, strict=True)])
 
 
@@ -156,25 +162,28 @@ async def list_images(services: Services, query: ImagesQuery) -> Page[ImageSumma
 async def describe_image(services: Services, query: ImageQuery) -> ImageDetails:
     """Get the platforms, layers, build steps, configuration and attached artifacts of a tag or manifest.
 
-    This does not count as a pull. A configuration that this region lacks is fetched in the background.
+    The read is audited, but does not count as a pull. A configuration that this region lacks is fetched in the
+    background.
     """
     repository, reference = query.parse()
 
     def read(txn: ReadTxn) -> tuple[_Loaded, list[RelatedImage]]:
         if (view := txn.resolve(repository, reference)) is None:
             raise NotFound(f"manifest {reference} not found in repository {repository}")
-        loader = _Loader(txn, repository.value, services)
+        loader = _Loader(txn, repository.value)
         tag = queries.get_tag(txn, loader.repository_id, reference.value) if isinstance(reference, Tag) else None
         image = loader.load(view.digest, MAX_DOCUMENT_BYTES, tag)
         return image, loader.entries(image.manifest, attestations=False)
 
     image, children = await read_in_background(services, read)
-    (config,), manifest = await _read_configs(services, [image], MAX_DOCUMENT_BYTES), image.manifest
-    notes = [image.note] if image.note else []
-    if config is None and image.config:
-        notes.append("The configuration is not in this region yet. It has been requested from another region.")
-    elif config is not None and config.is_too_complex:
-        notes.append("The configuration is too large to show.")
+    requester = services.requester(Purpose.DESCRIPTION).exempt(Exemption.MOVES_NO_BLOB_DATA)
+    tag = reference.value if isinstance(reference, Tag) else ""
+    digest = Digest.parse(image.summary.digest)
+    await services.registry.checks.authorize_read(requester, repository, manifest=digest, tag=tag)
+
+    manifest = image.manifest
+    config, note = await _read_config(services, repository, image)
+    notes = [text for text in (image.note, note) if text]
     summary, config = _with_platform(image.summary, config), config or JsonValue()
     if any(each.is_cut for each in (manifest["layers"], manifest["manifests"], config["history"])):
         notes.append(f"Only the first {content.MAX_ITEMS} layers, build steps or platforms are listed.")
@@ -213,10 +222,9 @@ async def delete_image(services: Services, deletion: ImageDeletion) -> DeletedIm
 class _Loader:
     """The reader of one repository's images within a transaction."""
 
-    def __init__(self, txn: ReadTxn, repository: str, services: Services) -> None:
+    def __init__(self, txn: ReadTxn, repository: str) -> None:
         self._txn, self._name = txn, RepositoryName(repository)
         self.repository_id = require_repository(txn, repository)
-        self._is_denied = services.local.region in denied_regions(txn.policy().policy, repository)
         self._get = partial(queries.get_manifest, txn, self.repository_id)
 
     def load(self, digest: Digest, max_bytes: int, tag: ListedTag | None = None) -> _Loaded:
@@ -239,11 +247,9 @@ class _Loader:
             updated_by=change.actor,
         )
         config = _digest(manifest["config"]) if kind in ("image", "chart", "model") else None
-        blob = self._txn.blob(self._name, config) if config else None  # The manifest alone gives no access to a blob.
+        blob = self._txn.blob(self._name, config) if config else None
         note = "The manifest is too large to show." if source is None or manifest.is_too_complex else ""
-        if blob and self._is_denied:
-            note = "The configuration is not shown, because a residency rule denies this repository in this region."
-        elif blob and blob.size_bytes > max_bytes:
+        if blob and blob.size_bytes > max_bytes:
             note = "The configuration is too large to show."
         return _Loaded(summary, manifest, config if blob and not note else None, note)
 
@@ -280,17 +286,40 @@ class _Loader:
         ]
 
 
-async def _read_configs(services: Services, images: Sequence[_Loaded], max_bytes: int) -> list[JsonValue | None]:
-    """Return the configuration of each image if this member has it, and queue the others for fetching."""
-    digests = [*{each.config for each in images if each.config}]
+async def _read_config(services: Services, repository: RepositoryName, image: _Loaded) -> tuple[JsonValue | None, str]:
+    """Return an image's configuration, and the reason why it is not shown or ""."""
+    try:
+        (config,) = await _read_configs(services, repository, [image], MAX_DOCUMENT_BYTES)
+    except errors.RegionDenied:
+        return None, "The configuration is not shown, because a residency rule denies this repository in this region."
+    if config is None and image.config:
+        return None, "The configuration is not in this region yet. It has been requested from another region."
+    if config is not None and config.is_too_complex:
+        return config, "The configuration is too large to show."
+    return config, ""
+
+
+async def _read_configs(
+    services: Services, repository: RepositoryName, images: Sequence[_Loaded], max_bytes: int
+) -> list[JsonValue | None]:
+    """Return the configuration of each image if this member has it, and queue the others for fetching.
+
+    Raises:
+        RegionDenied: a residency rule denies the repository in this region.
+    """
+    requester = services.requester(Purpose.DESCRIPTION).exempt(Exemption.RECORDED_BY_REQUEST)
+    grants = []
+    for digest in {image.config for image in images if image.config}:
+        with suppress(errors.BlobUnknown):
+            grants.append(await services.registry.checks.authorize_read(requester, repository, blob=digest))
     found: dict[Digest | None, JsonValue] = {}
 
-    async def read(digest: Digest) -> None:
+    async def read(grant: ReadGrant) -> None:
         with suppress(StoreError):
-            found[digest] = JsonValue.parse(await services.local.read_blob(digest, max_bytes), max_bytes)
+            found[grant.digest] = JsonValue.parse(await services.local.read_blob(grant, max_bytes), max_bytes)
 
-    await asyncio.gather(*map(read, digests))
-    if missing := [each for each in digests if each not in found]:
+    await asyncio.gather(*map(read, grants))
+    if missing := [grant.digest for grant in grants if grant.digest not in found]:
         with suppress(StoreError):
             await services.local.request_fetch(missing)
     return [found.get(each.config) for each in images]

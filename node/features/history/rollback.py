@@ -31,6 +31,9 @@ from node.features.catalog.api import require_repository
 from node.features.upstreams.kind import route_of
 from node.management.operation import operation
 from node.management.services import Services
+from node.registry.checks import ROLLBACK_ACTIONS, require_access
+from node.registry.purposes import Purpose
+from node.registry.rules import Addition
 from node.schemas.api import ApiRequest
 from node.schemas.replication import DigestText, Schema
 from node.telemetry.logs import timestamp
@@ -97,8 +100,8 @@ async def roll_back_tags(services: Services, request: RollbackRequest) -> Rollba
 
     The caller needs the permissions pull, push and delete on all repositories that can match.
     """
-    for action in (Action.PULL, Action.PUSH, Action.DELETE):
-        services.caller.authorize(action, request.repositories)
+    requester = services.requester(Purpose.ROLLBACK)
+    require_access(requester, request.repositories, *ROLLBACK_ACTIONS)
     config = services.config.registry
     await services.read(events.latest_cursor)  # From now on, the local state has every acknowledged change.
     planned = await services.local.read(partial(_plan, request, config))
@@ -106,7 +109,9 @@ async def roll_back_tags(services: Services, request: RollbackRequest) -> Rollba
     plan = hashlib.sha256(msgspec.json.encode(changes)).hexdigest()
     if request.plan not in ("", plan):
         raise Conflict(_CHANGED)
-    is_cached = any(map(services.registry.upstreams.is_cached, {move.repository for move, _ in planned}))
+    repositories = {move.repository for move, _ in planned}
+    await services.registry.checks.authorize_add(requester, *map(Addition, repositories))
+    is_cached = any(map(services.registry.upstreams.is_cached, repositories))
     command = MoveTags(tuple(move for move, _ in planned), REASON, config.sparse_indexes or is_cached)
     try:
         encode_command(command)

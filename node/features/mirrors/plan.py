@@ -12,14 +12,9 @@ from consensus.model.rules import attachment_subject
 from consensus.state import events, reachability
 from consensus.state.tags import MIRRORED_DETAIL, MIRRORED_SUFFIX
 from consensus.state.view import ReadTxn
-from consensus.system import clock
 from node.distribution.copy import COSIGN_SUFFIXES
-from node.features.admission.kind import admission_policies
-from node.features.admission.verdict import Criteria, decide
 from node.features.mirrors.kind import Mirror
 from node.features.scanning.manifests import MAX_RELATIVES, ManifestReader
-from node.features.scanning.settings import ScanSettings
-from replication.placement.rules import denied_regions
 
 MAX_EVENTS, MAX_TAG_HISTORY = 500, 100
 
@@ -60,6 +55,16 @@ class MirrorPlan:
     referrers: dict[Digest, list[Digest]] = field(default_factory=dict)
     withheld: ImageSkipped | None = None
     deletable: frozenset[str] = frozenset()
+
+    def withhold(self, attachment: Digest, cause: Exception, *, is_pending: bool = False) -> None:
+        """Leave out an attachment."""
+        self.tags = {tag: digest for tag, digest in self.tags.items() if digest != attachment}
+        for digests in self.referrers.values():
+            if attachment in digests:
+                digests.remove(attachment)
+        reason = f"the image is copied without its attachment {attachment}, because {cause}"
+        is_pending = is_pending or bool(self.withheld and self.withheld.is_pending)
+        self.withheld = ImageSkipped(reason, is_pending=is_pending)
 
 
 def tag_page(spec: Mirror, repository: RepositoryName, after: str, limit: int, txn: ReadTxn) -> list[str]:
@@ -105,9 +110,6 @@ def plan_tag(spec: Mirror, item: MirroredTag, txn: ReadTxn) -> MirrorPlan:
         return MirrorPlan(deletable=frozenset(each.digest for each in history if is_own))
     if not spec.selects_tag(name) or (subject and is_cosign_tag and txn.resolve(repository, subject)):
         return MirrorPlan()  # A cosign tag is copied with its image.
-    if (denied := denied_regions(txn.policy().policy, repository.value)) and spec.region in ("", *denied):
-        advice = f"denies the region {spec.region}" if spec.region else "applies, and the mirror has no region"
-        raise ImageSkipped(f"a residency rule {advice}")
     if (digest := own_digest(item, txn)) is None:
         raise ImageSkipped("the mirror of another registry has set this tag")
     return _plan_image(ManifestReader(txn, repository), item.tag, digest)
@@ -123,8 +125,7 @@ def _plan_image(reader: ManifestReader, tag: Tag, digest: Digest) -> MirrorPlan:
             if name and not name.value.endswith(COSIGN_SUFFIXES):
                 continue
             if skipped := _check(reader, attachment):
-                reason = f"the image is copied without its attachment {attachment}, because {skipped}"
-                plan.withheld = ImageSkipped(reason, is_pending=skipped.is_pending)
+                plan.withhold(attachment, skipped)
                 continue
             if name:
                 plan.tags[name] = attachment
@@ -136,15 +137,10 @@ def _plan_image(reader: ManifestReader, tag: Tag, digest: Digest) -> MirrorPlan:
 
 
 def _check(reader: ManifestReader, digest: Digest) -> ImageSkipped | None:
-    """Return the reason why a manifest is incomplete or cannot be pulled, if there is one."""
+    """Return the reason why a manifest is incomplete, if there is one."""
     txn, repository = reader.txn, reader.repository
     if absent := txn.missing(repository, [*map(Digest.parse, reader.absent_entries(digest))], ()):
         return ImageSkipped(f"the index lists the manifest {absent[0]}, which this registry does not have")
-    if policies := admission_policies(txn).of(repository.value):
-        verdict = decide(Criteria(policies, ScanSettings(txn), clock.wall_ms()), repository, digest, txn)
-        for each in verdict.enforced:
-            is_pending = any(violation.pending for violation in verdict.enforced)
-            return ImageSkipped(f"AdmissionPolicy {each.policy} blocks it: {each.reason}", is_pending=is_pending)
     return None
 
 

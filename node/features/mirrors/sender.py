@@ -22,7 +22,7 @@ from node.controllers import POLL_SECONDS, ControllerContext
 from node.distribution.copy import CopyError, run_all
 from node.distribution.session import RegistrySession, RemoteError
 from node.distribution.spec import MIRROR_HEADER
-from node.errors import MemberUnreachable, RegistryError, TooLarge
+from node.errors import ImageRefused, MemberUnreachable, RegionDenied, RegistryError, TooLarge
 from node.features.mirrors.kind import MIRROR, Mirror
 from node.features.mirrors.plan import ImageSkipped, MirroredTag, changed_tags, tag_page
 from node.features.mirrors.status import MAX_LISTED, MirrorProblem, MirrorStatus
@@ -148,9 +148,9 @@ class MirrorSender:
     async def _copy(self, target: MirrorTarget, item: MirroredTag) -> None:
         try:
             await target.reconcile(item)
-        except (ImageSkipped, TooLarge, InvalidName) as error:
+        except (ImageSkipped, ImageRefused, RegionDenied, TooLarge, InvalidName) as error:
             problem = _next_problem(str(error), self._skipped.get(item))
-            is_pending = isinstance(error, ImageSkipped) and error.is_pending
+            is_pending = isinstance(error, ImageSkipped | ImageRefused) and error.is_pending
             self._record(self._skipped, item, problem if is_pending else problem._replace(retry_at=math.inf))
         except Exception as cause:
             failure = CopyError("target", cause) if isinstance(cause, RemoteError) else cause

@@ -3,32 +3,55 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from weakref import WeakValueDictionary
 
 from consensus.model.manifest import parse_manifest
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
+from node.access import ReadGrant
 from node.controllers import ControllerContext
 from node.distribution.client import RemoteManifest, pull_scope
 from node.distribution.copy import ImageCopier
 from node.distribution.push import RegistryWriter
 from node.distribution.session import RegistrySession, RemoteError
+from node.errors import ImageRefused
+from node.features.admission.stored import StoredVerdicts
 from node.features.mirrors.kind import Mirror
 from node.features.mirrors.plan import ImageSkipped, MirroredTag, MirrorPlan, own_digest, plan_tag
+from node.registry.checks import ContentDestination
+from node.registry.purposes import Purpose
 from replication.stores import StoreError
 
 CONCURRENT_REQUESTS = 4  # For one image.
 
 
-@dataclass(frozen=True)
 class PlannedSource:
     """An `ImageSource` over this member's state and blobs. It shows only the tags and referrers of one plan."""
 
-    context: ControllerContext
-    plan: MirrorPlan
+    def __init__(self, context: ControllerContext, spec: Mirror, plan: MirrorPlan) -> None:
+        self.context = context
+        self.plan = plan
+        checks = dataclasses.replace(context.checks, admission=StoredVerdicts(context.read))
+        destination = ContentDestination(spec.region, name=spec.target)
+        self._authorize = partial(checks.authorize_read, context.requester(Purpose.MIRROR), destination=destination)
+
+    async def authorize_plan(self, item: MirroredTag) -> None:
+        """Check the image before anything is sent, and remove blocked attachments from the plan.
+
+        Raises:
+            ImageRefused, RegionDenied: the image must not be copied.
+        """
+        image = self.plan.tags[item.tag]
+        await self._authorize(item.repository, manifest=image, tag=item.tag.value, dry_run=True)
+        for attachment in {*chain(self.plan.tags.values(), *self.plan.referrers.values())} - {image}:
+            try:
+                await self._authorize(item.repository, manifest=attachment, dry_run=True)
+            except ImageRefused as error:
+                self.plan.withhold(attachment, error, is_pending=error.is_pending)
 
     async def resolve(self, repository: RepositoryName, reference: Reference) -> Digest | None:
         """See `ImageSource.resolve`."""
@@ -41,13 +64,15 @@ class PlannedSource:
         digest = await self.resolve(repository, reference)
         if digest is None or (found := await self.context.read(lambda txn: txn.manifest(repository, digest))) is None:
             return None
+        await self._authorize(repository, manifest=digest)
         return RemoteManifest(digest, found[1], parse_manifest(found[1], found[0].media_type))
 
     async def blob(self, repository: RepositoryName, digest: Digest) -> tuple[int, AsyncGenerator[bytes]]:
         """See `ImageSource.blob`. A blob that is stored elsewhere is fetched first, and kept as a cached copy."""
         if (found := await self.context.read(lambda txn: txn.blob(repository, digest))) is None:
             raise RemoteError(f"has no blob {digest}", 404)
-        return found.size_bytes, self._chunks(digest)
+        grant = await self._authorize(repository, blob=digest)
+        return found.size_bytes, self._chunks(grant)
 
     async def tags(self, repository: RepositoryName) -> list[Tag]:
         """See `ImageSource.tags`."""
@@ -57,10 +82,10 @@ class PlannedSource:
         """See `ImageSource.referrers`."""
         return self.plan.referrers.get(subject, [])
 
-    async def _chunks(self, digest: Digest) -> AsyncGenerator[bytes]:
+    async def _chunks(self, grant: ReadGrant) -> AsyncGenerator[bytes]:
         try:
-            await self.context.cluster.local.fetch([digest])
-            async with aclosing(self.context.cluster.local.stream_blob(digest)) as chunks:
+            await self.context.cluster.local.fetch([grant.digest])
+            async with aclosing(self.context.cluster.local.stream_blob(grant)) as chunks:
                 async for chunk in chunks:
                     yield chunk
         except StoreError as error:
@@ -81,13 +106,16 @@ class MirrorTarget(RegistryWriter):
         Raises:
             CopyError, RemoteError: the target or a member that stores a blob has failed.
             ImageSkipped, TooLarge, InvalidName: the image, or a part of it, cannot be mirrored.
+            ImageRefused, RegionDenied: an admission policy or a residency rule forbids the copy.
             LogUnavailable: this member cannot confirm that its state is current.
         """
         plan = await self._context.read(partial(plan_tag, self._spec, item))
         if plan.deletable:
             await self._delete_tag(item, plan.deletable)
         elif plan.tags:
-            copier = ImageCopier(PlannedSource(self._context, plan), self, concurrency=CONCURRENT_REQUESTS)
+            source = PlannedSource(self._context, self._spec, plan)
+            await source.authorize_plan(item)
+            copier = ImageCopier(source, self, concurrency=CONCURRENT_REQUESTS)
             target = self._spec.target_of(item.repository)
             # A tag is written last, so it proves that its image is complete. Nothing proves that for a referrer.
             resolve = partial(self.resolve, target)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections import defaultdict
 from functools import partial
 from typing import Annotated, NamedTuple
@@ -21,6 +22,8 @@ from node.features.promotion.plan import PromotedImage, PromotionPreview, previe
 from node.http.errors import ClientLimitExceeded, Overloaded
 from node.management.operation import operation
 from node.management.services import Services
+from node.registry.checks import ContentDestination, record_read, require_access
+from node.registry.purposes import Purpose
 from node.schemas.api import ApiRequest
 from node.schemas.replication import Schema
 from node.telemetry.metrics import metrics
@@ -68,31 +71,48 @@ class _Pair(NamedTuple):
 async def promote_images(services: Services, request: PromotionRequest) -> PromotionResult:
     """Copy or retag images, with their children and attachments, as one atomic change that uploads nothing.
 
-    The caller needs the permission pull on each source and push on each target. Each image must meet its target's
-    admission policies.
+    The caller needs the permission pull on each source and push on each target. Each image must meet the admission
+    policies of both, and counts as a pull in the audit records of its source.
     """
     pairs = [_parse(pair, f"images[{number}]") for number, pair in enumerate(request.images)]
+    requester = services.requester(Purpose.PROMOTION)
     for pair in pairs:
-        services.caller.authorize(Action.PULL, pair.source.value)
-        services.caller.authorize(Action.PUSH, pair.target.value)
+        require_access(requester, pair.source.value, Action.PULL)
+        require_access(requester, pair.target.value, Action.PUSH)
     _check_distinct(request, pairs)
     for _ in range(MAX_ATTEMPTS):
         images = await services.read(partial(_resolve, pairs))
         sparse = services.config.registry.sparse_indexes
         preview = await services.local.read(partial(preview_promotion, images, sparse=sparse))
-        warnings = await asyncio.gather(*(_check_admission(services, each) for each in images))
+        promoted = await _authorize(services, preview)
         if request.dry_run or await _commit(services, preview):
-            promoted = (
-                replace(each, warnings=each.warnings + w) for each, w in zip(preview.images, warnings, strict=True)
-            )
-            return PromotionResult(dry_run=request.dry_run, images=tuple(promoted))
+            return PromotionResult(dry_run=request.dry_run, images=promoted)
     raise Conflict("the replication policy keeps changing, so nothing was promoted. Retry later.")
 
 
-async def _check_admission(services: Services, image: Promotion) -> tuple[str, ...]:
-    name = f"promoting {image.source}@{image.digest} to {image.target}"
-    warning = await services.registry.admission.check(image.source, image.digest, name, target=image.target.value)
-    return (warning,) if warning else ()
+async def _authorize(services: Services, preview: PromotionPreview) -> tuple[PromotedImage, ...]:
+    """Authorize reading the sources and adding to the targets. Return the images with the targets' warnings."""
+    requester = services.requester(Purpose.PROMOTION)
+    checks = services.registry.checks
+
+    async def authorize_source(image: Promotion) -> None:
+        target = ContentDestination(repository=image.target)
+        try:
+            await checks.authorize_read(
+                requester, image.source, manifest=image.digest, destination=target, dry_run=True
+            )
+        except errors.TargetLessRestricted as error:
+            raise Conflict(f"cannot promote from {image.source} to {image.target}: {error}") from error
+
+    await asyncio.gather(*map(authorize_source, preview.command.images))
+    in_thread = dataclasses.replace(checks, read=services.local.read, confirm=None)  # There can be thousands of layers.
+    grant = await in_thread.authorize_add(requester, *preview.additions)
+
+    promoted = []
+    for image, described in zip(preview.command.images, preview.images, strict=True):
+        warning = grant.warnings.get((image.target, image.digest))
+        promoted.append(replace(described, warnings=(*described.warnings, warning)) if warning else described)
+    return tuple(promoted)
 
 
 def _parse(pair: ImagePair, field: str) -> _Pair:
@@ -149,6 +169,9 @@ async def _commit(services: Services, preview: PromotionPreview) -> bool:
         ) from error
     except (Overloaded, ClientLimitExceeded) as error:
         raise errors.TooManyRequests(str(error)) from error
+    for image in preview.command.images:  # A proposal can take effect although it fails, so the records come first.
+        target = ContentDestination(repository=image.target)
+        record_read(services.requester(Purpose.PROMOTION), image.source, manifest=image.digest, destination=target)
     result = await services.proposer.propose(preview.command)
     if result.status is ResultStatus.DONE:
         metrics().lifecycle.promoted_images.inc(len(preview.images))

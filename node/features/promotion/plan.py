@@ -1,4 +1,4 @@
-"""The preview of a promotion: what it would change, and whether the rules allow that."""
+"""The preview of a promotion: what it would change."""
 
 from __future__ import annotations
 
@@ -7,14 +7,13 @@ from functools import partial
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.model.policy import CurrentPolicy, ReplicationPolicy
+from consensus.model.policy import ReplicationPolicy
 from consensus.state.commands import PromoteImages, Promotion, ResultReason
 from consensus.state.images.promotion import MAX_PROMOTED_ROWS, PromotionPlan, PromotionRefused, plan_promotions
 from consensus.state.view import ReadTxn
 from node.errors import Conflict, ManagementError, TooLarge
-from node.registry.rules import Addition, check_additions
+from node.registry.rules import Addition
 from node.schemas.replication import Schema
-from replication.placement.rules import denied_regions
 
 _SIZES = "SELECT digest, size_bytes FROM {} WHERE id IN"
 
@@ -55,14 +54,12 @@ class PromotionPreview(NamedTuple):
 
 
 def preview_promotion(images: tuple[Promotion, ...], txn: ReadTxn, *, sparse: bool) -> PromotionPreview:
-    """Plan a promotion and check it.
+    """Plan a promotion. The caller then authorizes it.
 
     Raises:
-        Conflict, TooLarge, RuleViolated: the promotion is impossible.
+        Conflict, TooLarge: the promotion is impossible.
     """
     current = txn.policy()
-    for image in images:
-        _check_residency(current, image)
     command = PromoteImages(images, current.version, sparse)
     try:
         plans = txn.inspect(partial(plan_promotions, command=command))
@@ -75,8 +72,8 @@ def preview_promotion(images: tuple[Promotion, ...], txn: ReadTxn, *, sparse: bo
         copied = [each for i, plan in zip(images, plans, strict=True) if i.target == target for each in plan.manifests]
         manifests = _sizes(txn, "contents", {each.content for each in copied})
         blobs = _sizes(txn, "blobs", {blob for each in copied for blob in each.blobs})
-        additions.append(Addition(target, new_tags, manifests, blobs))
-    check_additions(additions, txn)
+        copies = [(image.source, image.digest) for image in images if image.target == target]
+        additions.append(Addition(target, new_tags, manifests, blobs, copies=copies))
     return PromotionPreview(command, described, additions, current.policy)
 
 
@@ -90,15 +87,6 @@ def refusal_error(reason: ResultReason | None, digest: Digest) -> ManagementErro
     if reason is ResultReason.MANIFEST_IN_USE:
         return Conflict(f"cannot promote {digest}: the target has it under another media type. Delete it there first.")
     return Conflict(f"cannot promote: manifest {digest} is missing from the source. Push the image again.")
-
-
-def _check_residency(current: CurrentPolicy, image: Promotion) -> None:
-    source, target = (denied_regions(current.policy, each.value) for each in (image.source, image.target))
-    if regions := ", ".join(sorted(source - target)):
-        raise Conflict(
-            f"cannot promote from {image.source} to {image.target}: a residency rule keeps the source out of "
-            f"{regions}, but not the target. Add the target to that rule, or choose another target."
-        )
 
 
 def _describe(txn: ReadTxn, image: Promotion, plan: PromotionPlan, new_tags: dict[Tag, Digest]) -> PromotedImage:

@@ -25,6 +25,9 @@ from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import throttle
 from node.metadata.outcomes import propose
+from node.registry.checks import ROLLBACK_ACTIONS
+from node.registry.purposes import Purpose
+from node.registry.rules import Addition
 from node.schemas.api import ApiRequest, Page
 from node.schemas.replication import Schema
 
@@ -136,13 +139,15 @@ async def undo_retention_run(services: Services, request: UndoRequest) -> UndoRe
     """
     await services.read(require_version)
     first_cursor = await services.read(events.latest_cursor) + 1
-    is_wanted = partial(_is_wanted, services, request.repositories, (Action.PULL, Action.PUSH, Action.DELETE))
+    is_wanted = partial(_is_wanted, services, request.repositories, ROLLBACK_ACTIONS)
+    requester = services.requester(Purpose.ROLLBACK)
     cursor, found, total, reason = request.run - 1, 0, 0, f"undo of {runs.reason_of(request.run)}"
     while rows := await services.local.read(partial(_removals, request.run, cursor)):
         cursor, found = rows[-1][0], found + len(rows)
         for name, group in groupby((row for row in rows if is_wanted(row[1])), key=lambda row: row[1]):
             steps = [RemovalStep(Tag(tag) if tag else None, Digest.from_bytes(packed)) for _, _, tag, packed in group]
             total += len(steps)
+            await services.registry.checks.authorize_add(requester, Addition(RepositoryName(name)))
             for start in range(0, len(steps), BATCH_STEPS):
                 started, batch = clock.monotonic(), tuple(steps[start : start + BATCH_STEPS])
                 is_cached = services.registry.upstreams.is_cached(RepositoryName(name))

@@ -17,8 +17,9 @@ from consensus.state.scans import commands
 from consensus.state.scans.commands import FinishJob, Job, JobKind, JobPriority, Notice, NoticeType, RecordLayer
 from consensus.state.view import ReadTxn
 from consensus.system import clock
+from node.access import ReadGrant
 from node.controllers import ControllerContext
-from node.errors import RuleViolated
+from node.errors import BlobUnknown, RegionDenied, RuleViolated
 from node.features.scanning.adapter import scan_externally
 from node.features.scanning.assignment import assign, choose_member, queued_priority
 from node.features.scanning.kinds import EXTERNAL_SCANNER
@@ -30,6 +31,8 @@ from node.inspection.model import SEVERITIES, PackageList, Verification
 from node.inspection.packages.package import within_limits
 from node.inspection.sandbox import SCRATCH_DIRECTORY, InspectionFailed, ProcessLimits
 from node.registry.artifacts import descriptor
+from node.registry.checks import ContentDestination
+from node.registry.purposes import Purpose
 from node.telemetry.metrics import metrics
 from replication.placement.rules import denied_regions
 from replication.stores import StoreError
@@ -56,6 +59,7 @@ class JobRun:
     def __init__(self, context: ControllerContext, job: Job) -> None:
         self._context, self._job, self._local = context, job, context.cluster.local
         self._scratch = context.config.data / SCRATCH_DIRECTORY
+        self._fetch = partial(context.fetch_blobs, Purpose.SCAN, job.repository)
 
     async def run(self, *, is_last_attempt: bool) -> None:
         """Finish the job, or hand it over if a residency rule now denies this region.
@@ -74,11 +78,11 @@ class JobRun:
         work = {JobKind.SCAN: self._scan, JobKind.SIGNATURE: self._verify, JobKind.EXTERNAL: self._ask_scanner}
         try:
             await self._finish(await work[job.kind](manifest) if manifest else None)
-        except (InspectionFailed, InvalidName) as error:
+        except (InspectionFailed, InvalidName, BlobUnknown) as error:
             await self._finish(await self._failure(str(error), is_temporary=False))
         except InvalidCommand:
             await self._finish(await self._failure("the result is too large to store", is_temporary=False))
-        except (StoreError, OSError) as error:
+        except (StoreError, OSError, RegionDenied) as error:
             if not is_last_attempt:
                 raise
             await self._finish(await self._failure(str(error), is_temporary=True))
@@ -128,9 +132,9 @@ class JobRun:
 
     async def _read_sboms(self, manifest: ManifestInfo, limits: ProcessLimits) -> _Outcome:
         layers, packages, notes = manifest.sbom_layers, set[str](), list[str]()
-        await self._local.fetch(digests := [Digest.parse(each.digest) for each in layers[:MAX_SBOMS]])
-        for layer, digest in zip(layers, digests, strict=False):
-            async with aclosing(self._local.stream_blob(digest)) as stream:
+        grants = await self._fetch([Digest.parse(layer.digest) for layer in layers[:MAX_SBOMS]])
+        for layer, grant in zip(layers, grants, strict=False):
+            async with aclosing(self._local.stream_blob(grant)) as stream:
                 inventory = await model.READ_SBOM.run(layer.media_type or "", self._scratch, limits, stream)
             packages.update(inventory.packages)
             notes += inventory.not_covered
@@ -152,11 +156,14 @@ class JobRun:
             raise InspectionFailed(f"the image has {len(image.layers)} layers, and the limit is {MAX_LAYERS}")
         layers = [(Digest.parse(each.digest), each.size) for each in image.layers if not each.is_foreign]
         unscanned = {digest: size_bytes for digest, size_bytes in layers if digest not in results}
-        await self._local.fetch([*unscanned])
+        for digest in results:  # The stored result of a layer reveals as much as reading it again.
+            requester = self._context.requester(Purpose.SCAN)
+            await self._context.checks.authorize_read(requester, self._job.repository, blob=digest)
+        grants = await self._fetch([*unscanned])
         try:
             async with asyncio.timeout(limits.seconds):
-                for digest, size_bytes in unscanned.items():
-                    results[digest] = await self._catalog_layer(digest, size_bytes, limits)
+                for grant in grants:
+                    results[grant.digest] = await self._catalog_layer(grant, unscanned[grant.digest], limits)
                 request = model.ImageRequest(str(image.digest), tuple(results[digest] for digest, _ in layers))
                 inventory = await model.CATALOG_IMAGE.run(request, self._scratch, limits)
         except TimeoutError:
@@ -164,25 +171,25 @@ class JobRun:
         notes = [f"layer {e.digest[:19]} is a foreign layer, which is not read" for e in image.layers if e.is_foreign]
         return replace(inventory, not_covered=(*inventory.not_covered, *notes[:5]))
 
-    async def _catalog_layer(self, digest: Digest, size_bytes: int, limits: ProcessLimits) -> bytes:
+    async def _catalog_layer(self, grant: ReadGrant, size_bytes: int, limits: ProcessLimits) -> bytes:
         request = model.LayerRequest(
             size_bytes, self._settings.policy.max_unpacked_bytes, self._settings.policy.use_syft
         )
         metrics().security.layers.inc()
         try:
-            async with aclosing(self._local.stream_blob(digest)) as stream:
+            async with aclosing(self._local.stream_blob(grant)) as stream:
                 body = await model.CATALOG_LAYER.run(request, self._scratch, limits, stream)
         except InspectionFailed as error:
-            raise InspectionFailed(f"layer {str(digest)[:19]}: {error}") from error
-        await self._context.propose(RecordLayer(digest, body))
+            raise InspectionFailed(f"layer {str(grant.digest)[:19]}: {error}") from error
+        await self._context.propose(RecordLayer(grant.digest, body))
         return body
 
     async def _store_sbom(self, image: ManifestInfo, inventory: PackageList) -> str:
         """Attach the SBOM in place of earlier ones. Return its manifest's digest, or "" if a quota is full."""
         repository, writer = self._job.repository, self._context.artifacts
         assert writer
-        layer = descriptor(CYCLONEDX_TYPE, await writer.put_blob(repository, inventory.sbom), len(inventory.sbom))
         try:
+            layer = descriptor(CYCLONEDX_TYPE, await writer.put_blob(repository, inventory.sbom), len(inventory.sbom))
             digest = await writer.put_artifact(
                 repository,
                 CYCLONEDX_TYPE,
@@ -208,14 +215,14 @@ class JobRun:
         digests = [Digest.parse(each.digest) for each in layers]
         if sum(each.size for each in layers) > MAX_SIGNATURES_BYTES:
             raise InspectionFailed(f"the signatures are larger than {MAX_SIGNATURES_BYTES // 1024**2} MiB")
-        await self._local.fetch(digests)
+        grants = await self._fetch(digests)
         evidence = [
             model.Evidence(
                 each.media_type or "",
                 {name: value or "" for name, value in (each.annotations or {}).items()},
-                await self._local.read_blob(digest, each.size),
+                await self._local.read_blob(grant, each.size),
             )
-            for each, digest in zip(layers, digests, strict=True)
+            for each, grant in zip(layers, grants, strict=True)
         ]
         request = model.VerifyRequest(tuple(evidence), str(manifest.subject or ""), trust.signers)
         found = await model.VERIFY.run(request, self._scratch, VERIFY_LIMITS)
@@ -226,7 +233,15 @@ class JobRun:
     async def _ask_scanner(self, manifest: ManifestInfo) -> _Outcome | None:
         job = self._job
         scanner = (await self._context.resources(EXTERNAL_SCANNER)).get(job.scanner)
-        if scanner is None or not self._settings.may_read(scanner, job.repository.value):
+        if scanner is None:
+            return None
+        requester = self._context.requester(Purpose.EXTERNAL_SCAN)
+        target = ContentDestination(scanner.region or "", name=job.scanner)
+        try:
+            await self._context.checks.authorize_read(
+                requester, job.repository, manifest=job.digest, destination=target
+            )
+        except RegionDenied:
             return None
         config, previous = self._context.config, await self._previous_report()
         report = await scan_externally(config, scanner, job.repository.value, str(job.digest), manifest.media_type)

@@ -14,7 +14,7 @@ from consensus.state.view import ReadTxn, ResourceRows
 from node.features.scanning import kinds
 from node.features.scanning.kinds import ExternalScanner, ScanPolicy, VexSource, VulnerabilityException
 from node.features.scanning.signatures import SIGNER_KINDS, cluster_trust
-from replication.placement.rules import denied_regions
+from node.registry.checks import is_region_allowed
 
 _OWN_KINDS = (kinds.SCAN_POLICY.name, kinds.EXTERNAL_SCANNER.name, kinds.EXCEPTION.name, kinds.VEX_SOURCE.name)
 SETTINGS_KINDS = (*_OWN_KINDS, *SIGNER_KINDS, RESIDENCY_KIND)  # Everything that a report depends on.
@@ -59,5 +59,4 @@ class ScanSettings:
 
     def may_read(self, scanner: ExternalScanner, repository: str) -> bool:
         """Return whether the repository's residency rules allow the scanner's region."""
-        denied = denied_regions(self._replication, repository)
-        return not denied or bool(scanner.region and scanner.region not in denied)
+        return is_region_allowed(self._replication, repository, scanner.region or "")

@@ -18,14 +18,16 @@ from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.state.view import ManifestView, ReadTxn
 from consensus.system import clock
 from node.cluster.client import UnreachableMember
-from node.errors import ManifestUnknown, UpstreamNotFound, UpstreamUnavailable
+from node.errors import BlobUnknown, ManifestUnknown, RegionDenied, UpstreamNotFound, UpstreamUnavailable
 from node.features.admission.kind import admission_policies
 from node.features.upstreams.jobs import UpstreamJobs
 from node.features.upstreams.kind import UpstreamRoute, route_of, upstream_routes
 from node.features.upstreams.messages import TAGS_PER_REPLY, JobReply, JobRequest, JobType, upstream_job
 from node.management.services import Services
 from node.metadata.lease_reads import is_stale_request
+from node.registry.purposes import CONTINUATION
 from node.registry.remote.unverified import UnverifiedReader
+from node.registry.rules import Addition
 from node.registry.upstreams import UnstoredBlob, UpstreamAccess
 from node.replicator.rpc import ReplicatorClient
 from node.runtime.ipc import IpcClient, serve_ipc
@@ -125,7 +127,7 @@ class UpstreamCache(UpstreamAccess):
         """See `UpstreamAccess.blob`."""
         if (route := self._route(repository)) is None:
             return None
-        await self._services.registry.residency.confirm(repository)
+        await self._services.registry.checks.authorize_add(CONTINUATION, Addition(repository), linearizable=True)
         key = _key(route, "blob", repository, digest)
         with suppress(UpstreamNotFound):
             seconds = MANIFEST_SECONDS if must_be_stored else BLOB_SECONDS
@@ -268,9 +270,13 @@ class UpstreamCache(UpstreamAccess):
         async def open_stored(offset: int) -> BlobReader:
             store = self._services.local.store_id
             blob = await self._services.read(lambda txn: build_blob_request(txn, digest, early.size_bytes, store))
+            try:
+                grant = await registry.checks.authorize_read(CONTINUATION, repository, blob=digest)
+            except (BlobUnknown, RegionDenied) as error:
+                raise TransferAborted(str(error), digest) from error
             if replicator:  # The fetcher continues where the copy ends.
                 await replicator.mirror_upload(upload, blob)
-            return await registry.open_blob(repository, digest, early.size_bytes, offset, stop)
+            return await registry.open_blob(grant, early.size_bytes, offset, stop)
 
         return UnverifiedReader(early.size_bytes, stop, wait_until_stored(), open_upload, open_stored)
 

@@ -22,6 +22,7 @@ from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.model.rules import attachment_subject
 from consensus.state.view import ReadTxn
 from consensus.system import clock
+from node.access import SystemCaller
 from node.distribution.client import RegistryClient, RemoteManifest
 from node.distribution.session import RegistrySession, RemoteError
 from node.errors import RegistryError, TagConflict
@@ -33,7 +34,8 @@ from node.management.services import Services
 from node.outbound import Outbound
 from node.registry.conditions import ANYTHING, Condition
 from node.registry.manifest_push import ManifestPush
-from node.registry.rules import Addition, check_additions
+from node.registry.purposes import Purpose, Requester
+from node.registry.rules import Addition
 from node.telemetry.metrics import metrics
 
 MAX_DOWNLOADS = 16  # Blobs per upstream.
@@ -123,7 +125,7 @@ class UpstreamTransfers:
             if download.has_failed:  # Clients may have read some of its bytes, so they must not continue with another.
                 raise RemoteError("did not deliver the blob, which was being fetched for another repository")
             for source in await read(partial(self._sources, digest)) if is_shared else ():
-                if await self.services.registry.mount_blob(repository, digest, source):
+                if await self.services.registry.mount_blob(self.requester(Purpose.MOUNT), repository, digest, source):
                     return
             async with self._slots:
                 try:
@@ -134,6 +136,10 @@ class UpstreamTransfers:
                     raise
                 finally:
                     download.early = None
+
+    def requester(self, purpose: Purpose) -> Requester:
+        """Return the cache as the requester of a check. The client that caused a job needs only the permission pull."""
+        return Requester(purpose, SystemCaller("upstream"), self.services.audit)
 
     def remote_name(self, repository: RepositoryName) -> RepositoryName:
         """Return the upstream's name for a repository."""
@@ -208,7 +214,9 @@ class _ImageFetch:
         blobs = {each: manifest.parsed.sizes[each] for each in manifest.parsed.facts.blobs[:MAX_CHECKED_BLOBS]}
         tags, sizes = {tag: manifest.digest} if tag else {}, {manifest.digest: len(manifest.content)}
         # No client may get a manifest that its push is going to refuse.
-        await self._read(partial(check_additions, [Addition(repository, tags, sizes, blobs)]))
+        await self._transfers.services.registry.checks.authorize_add(
+            self._transfers.requester(Purpose.CACHE_IMAGE), Addition(repository, tags, sizes, blobs), linearizable=True
+        )
         if len(manifest.content) <= MAX_EARLY_BYTES:
             fields = {"digest": str(manifest.digest), "media_type": manifest.media_type}
             publish(EarlyContent(size_bytes=len(manifest.content), manifest=manifest.content, **fields))

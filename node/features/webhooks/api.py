@@ -26,6 +26,7 @@ from node.features.webhooks.payload import build_body
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.outcomes import propose
+from node.registry.purposes import Purpose
 from node.schemas.api import ApiRequest, Page, Time
 from node.schemas.replication import Schema
 from node.telemetry.logs import timestamp
@@ -125,7 +126,8 @@ async def send_webhook_test(services: Services, request: WebhookRequest) -> Webh
     event = events.Event(0, 0, clock.cluster_ms(), TEST_EVENT, *origin, *subject, entropy.token_bytes(32))
     endpoint = WebhookEndpoint(services.config, services.keyring, stored)
     try:
-        attempt = await endpoint.send(event, await build_body(services.read, services.local, event))
+        body = await build_body(services.read, services.local, services.requester(Purpose.WEBHOOK), event)
+        attempt = await endpoint.send(event, body)
     finally:
         await endpoint.close()
     await propose(services.proposer, RecordDeliveries(stored.name, progress.generation, 0, (attempt,)))

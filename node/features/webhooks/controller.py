@@ -23,6 +23,7 @@ from node.errors import RegistryError
 from node.features.webhooks.endpoint import WebhookEndpoint
 from node.features.webhooks.kind import WEBHOOK
 from node.features.webhooks.payload import build_body
+from node.registry.purposes import Purpose
 from node.telemetry import metrics
 
 POLL_SECONDS = 0.2
@@ -103,9 +104,9 @@ class _Sender:
                 self._has_saved.clear()
                 self._must_save.set()
                 await self._has_saved.wait()
-            attempt = await endpoint.send(
-                event, await build_body(self._context.read, self._context.cluster.local, event)
-            )
+            requester = self._context.requester(Purpose.WEBHOOK)
+            body = await build_body(self._context.read, self._context.cluster.local, requester, event)
+            attempt = await endpoint.send(event, body)
             self._attempts.append(attempt)
             result = "failed" if attempt.error else "delivered"
             metrics.metrics().lifecycle.webhook_attempts.labels(self._name, result).inc()

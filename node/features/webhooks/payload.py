@@ -15,9 +15,12 @@ from consensus.state.events import Event, EventType
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.cluster.local import LocalMember
+from node.errors import BlobUnknown, RegionDenied
 from node.features.catalog.content import JsonValue, kind_of, platform_of
 from node.features.catalog.images import MAX_DOCUMENT_BYTES
 from node.metadata.background_reads import BackgroundReader
+from node.registry.checks import ContentChecks
+from node.registry.purposes import Exemption, Requester
 from node.telemetry.logs import timestamp
 from replication.stores import StoreError
 
@@ -58,7 +61,7 @@ def subject_of(event: Event) -> str:
     return f"{event.repository}:{event.tag}" if event.tag else f"{event.repository}@{event.digest}"
 
 
-async def build_body(read: BackgroundReader, local: LocalMember, event: Event) -> bytes:
+async def build_body(read: BackgroundReader, local: LocalMember, requester: Requester, event: Event) -> bytes:
     """Return the body for an event. For a manifest that was just pushed by digest, this waits for its index."""
     data: dict[str, Any] = {"cursor": str(event.cursor), **{name: getattr(event, name) for name in _FIELDS}}
     age_seconds = max(0, clock.cluster_ms() - event.time_ms) / 1000
@@ -66,10 +69,16 @@ async def build_body(read: BackgroundReader, local: LocalMember, event: Event) -
     while (image := await read(partial(_describe, event))) and image.may_get_parent and clock.monotonic() < deadline:  # noqa: ASYNC110
         await asyncio.sleep(PARENT_POLL_SECONDS)
     if image:
+        checks = ContentChecks(local.region, read)
+        repository = RepositoryName(event.repository)
+        of_manifest = requester.exempt(Exemption.MOVES_NO_BLOB_DATA)
+        await checks.authorize_read(of_manifest, repository, manifest=Digest.parse(event.digest), tag=event.tag)
         data["image"] = image.fields
         if image.config and not image.fields["platform"]:
-            with suppress(StoreError, InvalidName):
-                config = await local.read_blob(Digest.parse(image.config), MAX_DOCUMENT_BYTES)
+            with suppress(StoreError, InvalidName, BlobUnknown, RegionDenied):
+                of_config = requester.exempt(Exemption.RECORDED_BY_REQUEST)
+                grant = await checks.authorize_read(of_config, repository, blob=Digest.parse(image.config))
+                config = await local.read_blob(grant, MAX_DOCUMENT_BYTES)
                 image.fields["platform"] = platform_of(_parse(config))
     ((cluster_id,),) = await read(lambda txn: txn.rows("SELECT cluster_id FROM meta"))
     attributes = {

@@ -189,7 +189,8 @@ def test_residency_rule_keeps_blobs_out_of_a_region(cluster: ProcessCluster) -> 
         eventually(lambda: common <= blobs_at(ap) and secret <= blobs_at(us))
         for digest in secret:
             assert pull_status(at_ap, digest, "hr/payroll") == 403
-        assert at_ap.get("/v2/hr/payroll/manifests/v1").status_code == 200
+        assert at_ap.head("/v2/hr/payroll/manifests/v1").status_code == 200
+        assert "a residency rule" in at_ap.get("/v2/hr/payroll/manifests/v1").text
         location = upload_path(at_eu.post("/v2/hr/payroll/blobs/uploads/"))
         assert at_ap.patch(location, content=b"through ap").status_code == 403
         waiting = meridian(

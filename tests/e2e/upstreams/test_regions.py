@@ -114,7 +114,7 @@ def test_layers_stay_out_of_a_denied_region(regions: IsolatedRegions, origin: Or
     layer = digest_of(origin.publish("v1").blobs[1])
     assert regions.clients[US].get(f"/v2/{origin.cached}/blobs/{layer}").status_code == 403
     assert not origin.proxy.requests
-    assert get_manifest(regions.clients[US], origin.cached, "v1").status_code == 200
+    assert get_manifest(regions.clients[US], origin.cached, "v1").status_code == 403
     pull(regions.clients[EU], origin.cached, "v1")
     eventually(lambda: layer in blobs_at(regions.nodes[EU]))  # A client gets verified bytes before they are synced.
     assert [layer in blobs_at(node) for node in regions.nodes] == [True, False, True]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator
+from dataclasses import replace
 
 import httpx
 import msgspec
@@ -121,7 +122,7 @@ async def test_denied_region_rejects_pulls_pushes_and_proxied_uploads(cluster: I
             await us.client.put(at_eu, params={"digest": digest}, content=b"elsewhere"),
         ]
         assert [(answer.status_code, error_code(answer)) for answer in rejected] == [(403, "DENIED")] * len(rejected)
-        message = "the replication policy does not allow team/app in region us. Use another region."
+        message = "a residency rule does not allow team/app in region us. Use another region."
         assert rejected[0].json()["errors"][0]["message"] == message
         assert (await eu.client.get(at_eu)).headers["range"] == "0-0"  # No data was proxied through us.
         assert (await us.client.delete(at_us)).status_code == 204
@@ -207,7 +208,7 @@ async def test_partitioned_node_proxies_uploads_only_within_its_region(
     cluster.regions["us"] = region
     async with two_regions(cluster) as (eu, us):
         location = upload_path(await eu.client.post(f"/v2/{REPOSITORY}/blobs/uploads/"))
-        monkeypatch.setattr(us.registry.residency, "_consistency", Unconfirmed())
+        monkeypatch.setattr(us.registry, "checks", replace(us.registry.checks, confirm=Unconfirmed().read))
         assert (await us.client.patch(location, content=b"more")).status_code == status
 
 

@@ -18,6 +18,7 @@ from consensus.state.view import ReadTxn, StateReader
 from consensus.version import MAX_CLUSTER_VERSION
 from node.errors import BlobUnknown, ManifestUnknown, StateUnconfirmed, TagConflict
 from node.registry.conditions import ANYTHING, Condition
+from node.registry.purposes import CONTINUATION
 from node.registry.service import Registry
 from tests.support.content import typed_digest
 from tests.support.registries import APP, V1, NoFastReads, Unconfirmed, make_registry, manifest_push, standalone_replica
@@ -140,7 +141,9 @@ async def test_blob_pushed_on_another_member_can_be_mounted(tmp_path: Path, sour
             await record_layer(replica)
         lagging = LaggingConsistency(views, lambda: record_layer(replica))
         digest = typed_digest(LAYER)
-        assert await make_registry(replica, views, lagging).mount_blob(RepositoryName("other"), digest, source)
+        assert await make_registry(replica, views, lagging).mount_blob(
+            CONTINUATION, RepositoryName("other"), digest, source
+        )
         assert lagging.reads == (0 if source is None else 1)
 
 
@@ -164,7 +167,7 @@ async def test_mount_of_linked_blob_does_not_wait_for_unrelated_writes(tmp_path:
         recorded = views.applied()
         await record_layer(replica, RepositoryName("other"))
         recorder = ModIndexRecorder(views)
-        assert await make_registry(replica, views, recorder).mount_blob(APP, digest, None)
+        assert await make_registry(replica, views, recorder).mount_blob(CONTINUATION, APP, digest, None)
         assert recorder.max_mod_index == recorded < views.applied()
 
 
@@ -174,7 +177,9 @@ async def test_mount_relinks_blob_deleted_on_another_member(tmp_path: Path) -> N
         digest = await record_layer(replica)
         await record_layer(replica, RepositoryName("other"))
         lagging = LaggingConsistency(views, lambda: Proposer(replica, "elsewhere").propose(DeleteBlob(APP, digest)))
-        assert await make_registry(replica, views, lagging).mount_blob(APP, digest, RepositoryName("other"))
+        assert await make_registry(replica, views, lagging).mount_blob(
+            CONTINUATION, APP, digest, RepositoryName("other")
+        )
         assert views.read(lambda txn: txn.blob(APP, digest))
         assert lagging.reads == 1
 

@@ -11,6 +11,7 @@ from consensus.proposer import Proposer
 from consensus.state.commands import MarkBlobs
 from consensus.state.gc_queries import is_marked
 from node.errors import UploadUnknown
+from node.registry.purposes import CONTINUATION
 from node.registry.service import Registry
 from replication.stores import StoreFailed, StoreUnavailable
 from tests.support.content import single_chunk, typed_digest
@@ -24,7 +25,7 @@ async def test_mount_unmarks_blob_marked_for_collection(tmp_path: Path) -> None:
         registry = make_registry(replica, views)
         await registry.uploads.push(APP, single_chunk(b"content"), digest)
         await Proposer(replica, "collector").propose(MarkBlobs(APP, (digest,), views.applied()))
-        assert await registry.mount_blob(APP, digest, None)
+        assert await registry.mount_blob(CONTINUATION, APP, digest, None)
         assert not views.read(lambda txn: is_marked(txn, APP, digest))
 
 
@@ -48,11 +49,15 @@ async def test_mount_fails_if_blob_data_is_lost_or_unreadable(tmp_path: Path) ->
         await make_registry(replica, views).uploads.push(APP, single_chunk(b"content"), digest)
         without_data = make_registry(replica, views)  # This store has the same ID, but has lost the data.
         for repository in (other, APP):
-            assert not await without_data.mount_blob(repository, digest, APP)
-        assert await make_registry(replica, views, blobs=UnavailableStore(STORE_ID)).mount_blob(other, digest, APP)
-        assert not await make_registry(replica, views, blobs=UnreadableStore(STORE_ID)).mount_blob(other, digest, APP)
+            assert not await without_data.mount_blob(CONTINUATION, repository, digest, APP)
+        assert await make_registry(replica, views, blobs=UnavailableStore(STORE_ID)).mount_blob(
+            CONTINUATION, other, digest, APP
+        )
+        assert not await make_registry(replica, views, blobs=UnreadableStore(STORE_ID)).mount_blob(
+            CONTINUATION, other, digest, APP
+        )
         await without_data.uploads.push(other, single_chunk(b"content"), digest)
-        assert await without_data.mount_blob(APP, digest, other)
+        assert await without_data.mount_blob(CONTINUATION, APP, digest, other)
 
 
 async def test_repeated_upload_commit_unmarks_blob_and_requires_its_data(tmp_path: Path) -> None:

@@ -19,6 +19,7 @@ from consensus.version import MAX_CLUSTER_VERSION
 from node.errors import ManifestIncomplete, RegistryError
 from node.registry.conditions import ANYTHING, Condition
 from node.registry.manifest_push import ManifestPush
+from node.registry.purposes import CONTINUATION
 from node.registry.service import Registry
 from tests.support.content import typed_digest
 from tests.support.registries import APP, V1, NoFastReads, make_registry, manifest_push, standalone_replica
@@ -82,9 +83,9 @@ USE_CASES: dict[str, tuple[int, UseCase]] = {
     "delete missing tag": (1, lambda registry: registry.delete_tag(APP, Tag("v2"), TAG_EXISTS)),
     "delete manifest": (1, lambda registry: registry.delete_manifest(APP, ONE)),
     "blob": (1, lambda registry: registry.blob(APP, LAYER_DIGEST, prefetch=True)),
-    "mount": (0, lambda registry: registry.mount_blob(OTHER, LAYER_DIGEST, APP)),
-    "mount linked blob": (1, lambda registry: registry.mount_blob(APP, LAYER_DIGEST, OTHER)),
-    "mount missing blob": (1, lambda registry: registry.mount_blob(APP, MISSING, OTHER)),
+    "mount": (0, lambda registry: registry.mount_blob(CONTINUATION, OTHER, LAYER_DIGEST, APP)),
+    "mount linked blob": (1, lambda registry: registry.mount_blob(CONTINUATION, APP, LAYER_DIGEST, OTHER)),
+    "mount missing blob": (1, lambda registry: registry.mount_blob(CONTINUATION, APP, MISSING, OTHER)),
     "delete blob": (1, lambda registry: registry.delete_blob(APP, LAYER_DIGEST)),
     "tags": (1, lambda registry: registry.tags(APP, None, 10)),
     "repositories": (1, lambda registry: registry.repositories(None, 10)),

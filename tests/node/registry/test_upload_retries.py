@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, Literal
-from unittest.mock import AsyncMock, Mock, create_autospec
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from hypothesis import example, given, settings
@@ -21,7 +21,7 @@ from consensus.model.names import RepositoryName
 from node.errors import ContentTooLarge, UploadOutOfOrder, UploadProgress
 from node.http.errors import ClientClosedRequest
 from node.registry import upload_retries, uploads
-from node.registry.policy import ResidencyCheck
+from node.registry.checks import AddGrant
 from node.registry.upload_ids import UploadIds, with_offset
 from node.registry.uploads import ChunkRange, UploadLimits, UploadService
 from replication.stores import (
@@ -145,16 +145,12 @@ def memory_client(style: Style, blob_bytes: int = MIB) -> ModelClient:
         MemoryUploads(blobs),
         blobs,
         Mock(),
-        mount=lambda repository, digest, source: asyncio.sleep(0, blobs.contains(digest)),
+        mount=lambda requester, repository, digest, source: asyncio.sleep(0, blobs.contains(digest)),
         upload_ids=UploadIds("1" * 32, b"s" * 32),
         limits=UploadLimits(1, 1, blob_bytes),
-        residency=RESIDENCY,
-        quotas=Mock(check=lambda *_, **__: asyncio.sleep(0, math.inf)),
+        checks=Mock(authorize_add=lambda *_, **__: asyncio.sleep(0, AddGrant(math.inf, {}))),
     )
     return ModelClient(service, blobs, style)
-
-
-RESIDENCY = create_autospec(ResidencyCheck, instance=True)
 
 
 @pytest.fixture

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -15,7 +16,8 @@ from chaos.harness.images import digest_of
 from consensus.model.names import RepositoryName
 from node.features.rules import controller
 from node.features.rules.api import quota_statuses
-from node.registry.rules import QuotaCheck
+from node.registry.purposes import CONTINUATION
+from node.registry.rules import Addition, ArrivingBlob
 from node.telemetry.metrics import metrics
 from tests.support.access import secured_node
 from tests.support.console.client import Browser, Document
@@ -111,10 +113,11 @@ async def test_earlier_chunks_count_but_resent_ones_do_not(api: ManagedNode) -> 
 async def test_only_a_refusal_needs_a_consistent_read(api: ManagedNode) -> None:
     await leave_free(api, 100)
     consistency = Mock(read=AsyncMock(return_value=math.inf))  # The quota has been deleted through another node.
-    check = QuotaCheck(api.node.state_reader, consistency).check
-    await check(RepositoryName("team/app"), None, 100)
+    checks = replace(api.node.registry.checks, confirm=consistency.read)
+    small, large = (Addition(RepositoryName("team/app"), arriving=ArrivingBlob(None, size)) for size in (100, 10**6))
+    await checks.authorize_add(CONTINUATION, small)
     consistency.read.assert_not_called()
-    assert await check(RepositoryName("team/app"), None, 10**6) == math.inf
+    assert (await checks.authorize_add(CONTINUATION, large)).blob_bytes == math.inf
 
 
 async def test_push_is_refused_before_it_waits_for_copies(api: ManagedNode) -> None:

@@ -1,0 +1,299 @@
+"""The authorization of all content that enters or leaves a repository (docs/explanation/content-checks.md).
+
+`ContentChecks.authorize_read` and `ContentChecks.authorize_add` apply access, residency, admission, quotas and audit.
+Opening a blob needs the `ReadGrant` that only the first of them returns.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+from consensus.model.names import Digest, RepositoryName
+from consensus.model.policy import ReplicationPolicy
+from consensus.state.view import ReadTxn, StateReader
+from node.access import ALL_REPOSITORIES, AccessDenied, Action, ReadGrant
+from node.errors import BlobUnknown, ImageRefused, RegionDenied, RuleViolated, StateUnconfirmed, TargetLessRestricted
+from node.metadata.background_reads import BackgroundReader
+from node.registry.admission import AdmissionCheck
+from node.registry.purposes import ContentCheck, Purpose, Requester
+from node.registry.rules import Addition, allowed_blob_bytes, check_additions
+from node.telemetry.audit import AuditType
+from replication.placement.rules import denied_regions
+
+REFUSALS = (AccessDenied, ImageRefused, RegionDenied, TargetLessRestricted, RuleViolated)
+ROLLBACK_ACTIONS = (Action.PULL, Action.PUSH, Action.DELETE)
+
+_RECORDED_NOTE = "The audit files have a record of this denial."
+
+T = TypeVar("T")
+
+
+class ContentDestination(NamedTuple):
+    """The place to which content goes.
+
+    Attributes:
+        region: Its region. None means this member's, and "" an unknown one, which every residency rule denies.
+        repository: The repository of this registry that receives the content, if any.
+        name: The name of a mirror's target, a scanner or a similar system, for audit records.
+    """
+
+    region: str | None = None
+    repository: RepositoryName | None = None
+    name: str = ""
+
+
+HERE = ContentDestination()
+
+
+class AddGrant(NamedTuple):
+    """The result of `authorize_add`.
+
+    Attributes:
+        blob_bytes: The size up to which an arriving blob needs no further check. It can be infinite.
+        warnings: The admission policies in warn mode that a copied image does not meet, by target and digest.
+    """
+
+    blob_bytes: float
+    warnings: dict[tuple[RepositoryName, Digest], str]
+
+
+@dataclass(frozen=True, slots=True)
+class ContentChecks:
+    """The checks of a process in `region`.
+
+    Attributes:
+        read: Reads this member's state. That has all acknowledged rules once the request has made a linearizable
+            read, such as the lookup of the content.
+        confirm: Makes a linearizable read, with which a gateway confirms a refusal.
+        admission: The source of verdicts. It can be None if only blobs are read, or if the purposes are exempt.
+    """
+
+    region: str
+    read: BackgroundReader
+    confirm: BackgroundReader | None = None
+    admission: AdmissionCheck | None = None
+
+    async def authorize_read(
+        self,
+        requester: Requester,
+        repository: RepositoryName,
+        *,
+        manifest: Digest | None = None,
+        blob: Digest | None = None,
+        tag: str = "",
+        destination: ContentDestination = HERE,
+        dry_run: bool = False,
+    ) -> ReadGrant:
+        """Authorize reading a manifest, a blob or, without either, the repository as a whole.
+
+        A refusal is recorded in the audit files. So is the read, unless it is a `dry_run`.
+
+        Raises:
+            AccessDenied: the caller may not pull from the repository.
+            BlobUnknown: the repository does not have the blob, even if one of its manifests names it.
+            RegionDenied, TargetLessRestricted: a residency rule denies this region or the destination.
+            ImageRefused: an admission policy blocks the manifest.
+        """
+        digest = manifest or blob
+
+        def check_state(txn: ReadTxn) -> bool:
+            self._check_residency(txn, requester, repository, destination)
+            if blob and requester.needs(ContentCheck.OWNERSHIP) and txn.blob(repository, blob) is None:
+                raise BlobUnknown(repository, blob)
+            if manifest and requester.needs(ContentCheck.ADMISSION):
+                return self._verdicts.admitted_until(txn, repository, manifest) == 0
+            return False
+
+        warning = ""
+        with _recording_denial(requester, repository.value, destination, tag=tag, digest=str(digest or "")):
+            requester.caller.authorize(Action.PULL, repository.value)
+            needs_verdict = await self._decide(check_state)
+            if manifest and needs_verdict:
+                name = f"{repository}:{tag}" if tag else f"{repository}@{manifest}"
+                is_exempt = requester.caller.is_exempt_from_admission(repository.value, is_signing=requester.is_signing)
+                warning = await self._verdicts.check(repository, manifest, name, is_exempt=is_exempt)
+
+        if not dry_run:
+            record_read(requester, repository, manifest=manifest, blob=blob, tag=tag, destination=destination)
+        return ReadGrant(repository, blob, warning)
+
+    async def authorize_add(
+        self,
+        requester: Requester,
+        *additions: Addition,
+        destination: ContentDestination = HERE,
+        linearizable: bool = False,
+    ) -> AddGrant:
+        """Authorize making all of the additions together. Their blob data goes through this member to `destination`.
+
+        A refusal is recorded in the audit files. The state machine records the change as events, and checks tag rules
+        and quotas again, because regions can race. Set `linearizable` if the request has made no such read yet.
+
+        Raises:
+            AccessDenied: the caller may not push to a repository.
+            RegionDenied: a residency rule denies this region or the destination.
+            RuleViolated: a quota or a tag rule forbids the additions.
+            ImageRefused: a copied image does not meet the admission policies of its new repository.
+            StateUnconfirmed: a linearizable read failed.
+        """
+        actions = ROLLBACK_ACTIONS if requester.purpose is Purpose.ROLLBACK else (Action.PUSH,)
+        for addition in additions:
+            require_access(requester, addition.repository.value, *actions)
+
+        def check_state(txn: ReadTxn) -> float:
+            for addition in additions:
+                self._check_residency(txn, requester, addition.repository, destination)
+            check_additions(additions, txn)
+            return allowed_blob_bytes(additions, txn, expects_manifest=requester.purpose is not Purpose.CACHE_BLOB)
+
+        repository = additions[0].repository.value if len(additions) == 1 else ""
+        with _recording_denial(requester, repository):
+            blob_bytes = await self._decide(check_state, linearizable=linearizable)
+        return AddGrant(blob_bytes, await self._admit_copies(requester, additions))
+
+    def pullable_until(self, txn: ReadTxn, repository: RepositoryName, manifest: Digest | None = None) -> int | None:
+        """Return how long `authorize_read` grants a pull in this state to every caller who has the permission.
+
+        The fast path caches the result. It is a Unix time in milliseconds, None if there is no limit, or 0 if the pull
+        must call `authorize_read`. Without `manifest`, it applies to the repository's blobs.
+        """
+        if not is_region_allowed(txn.policy().policy, repository.value, self.region):
+            return 0
+        return self._verdicts.admitted_until(txn, repository, manifest) if manifest else None
+
+    @property
+    def _verdicts(self) -> AdmissionCheck:
+        assert self.admission, "this purpose needs a source of verdicts"
+        return self.admission
+
+    async def _decide(self, check: Callable[[ReadTxn], T], *, linearizable: bool = False) -> T:
+        """Run a check on the local state, and confirm a refusal, whose rule may just have been removed."""
+        if self.confirm is None:
+            return await self.read(check)
+        if linearizable:
+            return await self.confirm(check)
+        try:
+            return await self.read(check)
+        except (RuleViolated, TargetLessRestricted):
+            return await self.confirm(check)
+        except RegionDenied as refusal:
+            try:
+                return await self.confirm(check)
+            except StateUnconfirmed:  # A partitioned region still tells its clients to use another one.
+                raise refusal from None
+
+    def _check_residency(
+        self, txn: ReadTxn, requester: Requester, repository: RepositoryName, destination: ContentDestination
+    ) -> None:
+        policy = txn.policy().policy
+        if requester.needs(ContentCheck.REGION):
+            for region in (destination.region, self.region):
+                if region is not None and not is_region_allowed(policy, repository.value, region):
+                    raise RegionDenied(repository, region)
+        if target := destination.repository:
+            opened_regions = denied_regions(policy, repository.value) - denied_regions(policy, target.value)
+            if opened_regions:
+                raise TargetLessRestricted(opened_regions)
+
+    async def _admit_copies(
+        self, requester: Requester, additions: Sequence[Addition]
+    ) -> dict[tuple[RepositoryName, Digest], str]:
+        """Check copied images. A pushed image is checked when it is pulled, because its signatures come later."""
+        warnings = {}
+
+        async def admit(target: RepositoryName, source: RepositoryName, digest: Digest) -> None:
+            name = f"promoting {source}@{digest} to {target}"
+            with _recording_denial(requester, target.value, digest=str(digest)):
+                warning = await self._verdicts.check(source, digest, name, target=target.value)
+            if warning:
+                warnings[target, digest] = warning
+
+        await asyncio.gather(*(admit(added.repository, *image) for added in additions for image in added.copies))
+        return warnings
+
+
+def reader_of(state: StateReader) -> BackgroundReader:
+    """Return a value for `ContentChecks.read` that reads on the event loop."""
+
+    async def read(query: Callable[[ReadTxn], T]) -> T:
+        return state.read(query)
+
+    return read
+
+
+def is_region_allowed(policy: ReplicationPolicy, repository: str, region: str) -> bool:
+    """Return whether a repository's blobs may be in a region. The unknown region "" is denied by every rule."""
+    denied = denied_regions(policy, repository)
+    return region not in denied if region else not denied
+
+
+def require_access(requester: Requester, repositories: str, *actions: Action) -> None:
+    """Check only the permissions on a repository or a glob, before a lookup that would reveal what exists.
+
+    Raises:
+        AccessDenied: an action is not allowed. The denial has been recorded.
+    """
+    with _recording_denial(requester, "" if repositories == ALL_REPOSITORIES else repositories):
+        for action in actions:
+            requester.caller.authorize(action, repositories)
+
+
+def record_read(
+    requester: Requester,
+    repository: RepositoryName,
+    *,
+    manifest: Digest | None = None,
+    blob: Digest | None = None,
+    tag: str = "",
+    destination: ContentDestination = HERE,
+) -> None:
+    """Record a read that was authorized as a dry run, because it could still fail for another reason."""
+    if not requester.needs(ContentCheck.AUDIT):
+        return
+    record = partial(
+        requester.audit,
+        principal=requester.caller.name,
+        address=requester.address,
+        repository=repository.value,
+        tag=tag,
+        digest=str(manifest or blob or ""),
+    )
+    match requester.purpose:
+        case Purpose.PULL:
+            record(AuditType.BLOB_PULLED if blob else AuditType.MANIFEST_PULLED, detail="")
+        case Purpose.RESOLVE | Purpose.PROMOTION:
+            record(AuditType.MANIFEST_PULLED, detail=_describe(requester, destination))
+        case Purpose.MOUNT:
+            record(AuditType.BLOB_MOUNTED, detail=f"into {destination.repository}")
+        case _:
+            record(AuditType.CONTENT_READ, detail=_describe(requester, destination))
+
+
+def is_recorded(error: Exception) -> bool:
+    """Return whether this module has recorded a refusal, so that the API must not record it again."""
+    return _RECORDED_NOTE in getattr(error, "__notes__", ())
+
+
+@contextmanager
+def _recording_denial(
+    requester: Requester, repository: str, destination: ContentDestination = HERE, **names: str
+) -> Iterator[None]:
+    try:
+        yield
+    except REFUSALS as error:
+        if requester.needs(ContentCheck.AUDIT):
+            principal = requester.caller.name
+            detail = f"{_describe(requester, destination)}: {error}"
+            requester.audit(AuditType.REQUEST_DENIED, principal, requester.address, repository, **names, detail=detail)
+            error.add_note(_RECORDED_NOTE)
+        raise
+
+
+def _describe(requester: Requester, destination: ContentDestination) -> str:
+    receiver = destination.repository or destination.name
+    return f"{requester.purpose.label} to {receiver}" if receiver else requester.purpose.label

@@ -1,0 +1,99 @@
+"""Mounts, which read a blob from one repository and add it to another without moving its data (end-11)."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
+from consensus.model.names import Digest, RepositoryName
+from consensus.model.policy import RESIDENCY_KIND
+from consensus.proposer import Proposer
+from consensus.state.commands import MountBlob, MountBlobIfUnchanged
+from consensus.state.gc_queries import is_marked
+from consensus.state.view import ReadTxn, StateReader
+from node.access import ALL_REPOSITORIES, Action
+from node.errors import BlobUnknown
+from node.metadata.consistency import Consistency
+from node.metadata.outcomes import propose
+from node.registry.checks import REFUSALS, ContentChecks, ContentDestination, record_read, require_access
+from node.registry.purposes import Requester
+from node.registry.rules import Addition, ArrivingBlob
+from replication.placement.scan import mount_sources
+from replication.stores import StoreUnavailable
+
+
+class _Plan(NamedTuple):
+    """A possible mount. If the target has the blob, it is the `source`, and the command only removes a GC mark."""
+
+    source: RepositoryName
+    size_bytes: int
+    command: MountBlob | MountBlobIfUnchanged
+
+
+@dataclass(frozen=True, slots=True)
+class BlobMounts:
+    """The mounts of one gateway. `is_available` returns whether a store still has a blob of the given size."""
+
+    views: StateReader
+    consistency: Consistency
+    proposer: Proposer
+    checks: ContentChecks
+    is_available: Callable[[Digest, int], Awaitable[bool]]
+
+    async def mount(
+        self, requester: Requester, repository: RepositoryName, digest: Digest, source: RepositoryName | None
+    ) -> bool:
+        """Link a blob from `source` (from any repository if None) into this repository.
+
+        Return False if there is no such blob, its data has been lost, or a check refuses the mount. The client then
+        uploads it.
+        """
+        with suppress(BlobUnknown, *REFUSALS):
+            require_access(requester, source.value if source else ALL_REPOSITORIES, Action.PULL)
+            plan = await self._plan(repository, digest, source)
+            await self._link(requester, repository, digest, plan)
+            try:
+                return await self.is_available(digest, plan.size_bytes)
+            except StoreUnavailable:  # An unreachable store has not lost the blob.
+                return True
+        return False
+
+    async def _plan(self, repository: RepositoryName, digest: Digest, source: RepositoryName | None) -> _Plan:
+        query = partial(_plan_mount, repository, digest, source)
+        plan = self.views.read(query)
+        if plan is None or not isinstance(plan.command, MountBlobIfUnchanged):  # Otherwise the state machine decides.
+            plan = await self.consistency.read(query)
+        if plan is None:
+            raise BlobUnknown(repository, digest)
+        return plan
+
+    async def _link(self, requester: Requester, repository: RepositoryName, digest: Digest, plan: _Plan) -> None:
+        # Check the GC mark with a separate local read. The mark is only as fresh as the whole state, and a consistent
+        # read of the whole state would wait for all other regions.
+        if plan.source == repository and not self.views.read(lambda txn: is_marked(txn, repository, digest)):
+            return
+        destination = ContentDestination(repository=repository)
+        await self.checks.authorize_read(requester, plan.source, blob=digest, destination=destination, dry_run=True)
+        await self.checks.authorize_add(requester, Addition(repository, arriving=ArrivingBlob(digest, plan.size_bytes)))
+        record_read(requester, plan.source, blob=digest, destination=destination)
+        await propose(self.proposer, plan.command)
+
+
+def _plan_mount(
+    repository: RepositoryName, digest: Digest, source: RepositoryName | None, txn: ReadTxn
+) -> _Plan | None:
+    if blob := txn.blob(repository, digest):
+        return _Plan(repository, blob.size_bytes, MountBlob(repository, digest, repository))
+
+    source = source or next(map(RepositoryName, mount_sources(txn, digest, repository.value)), None)
+    blob = txn.blob(source, digest) if source else None
+    if source is None or blob is None:
+        return None
+
+    rules_index = txn.kind_mod_index(RESIDENCY_KIND)
+    if txn.cluster_version < MountBlobIfUnchanged.since:
+        return _Plan(source, blob.size_bytes, MountBlob(repository, digest, source))
+    return _Plan(source, blob.size_bytes, MountBlobIfUnchanged(repository, digest, source, rules_index))

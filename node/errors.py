@@ -257,6 +257,17 @@ class RuleViolated(RegistryError):
         self.violation = violation
 
 
+class TooManyPendingBlobs(RuleViolated):
+    """The blobs that wait for a manifest have reached their limit under a quota."""
+
+    def __str__(self) -> str:
+        return (
+            f"Quota {self.violation.rule} has no room for another blob without a manifest: its repositories have "
+            f"{format_size(self.violation.usage)} of those. Push their manifests, delete them, wait for garbage "
+            "collection, or ask an administrator to raise the quota."
+        )
+
+
 def _describe_tag_rule(violation: Violation, rules: Rules | None) -> str:
     tag, name = f"tag {violation.repository}:{violation.tag}", violation.rule
     if violation.kind == "move":

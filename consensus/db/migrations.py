@@ -103,6 +103,21 @@ _SCANS = (
     " WHERE blob = old.blob AND NOT EXISTS (SELECT 1 FROM links WHERE blob = old.blob); END",
 )
 
+# The links that wait for a manifest: new ones, and unreferenced ones whose mark a client has removed again.
+_PENDING_LINKS = (
+    "CREATE TABLE pending_links (repository INTEGER NOT NULL, blob INTEGER NOT NULL, PRIMARY KEY (repository, blob))"
+    " STRICT, WITHOUT ROWID",
+    "CREATE TRIGGER pending_link_added AFTER INSERT ON links BEGIN"
+    " INSERT OR IGNORE INTO pending_links VALUES (new.repository, new.blob); END",
+    "CREATE TRIGGER pending_link_renewed AFTER DELETE ON gc_marks BEGIN INSERT OR IGNORE INTO pending_links"
+    " SELECT repository, blob FROM links WHERE repository = old.repository AND blob = old.blob"
+    " AND NOT EXISTS (SELECT 1 FROM manifest_blobs WHERE repository = old.repository AND blob = old.blob); END",
+    "CREATE TRIGGER pending_link_referenced AFTER INSERT ON manifest_blobs BEGIN"
+    " DELETE FROM pending_links WHERE repository = new.repository AND blob = new.blob; END",
+    "CREATE TRIGGER pending_link_removed AFTER DELETE ON links BEGIN"
+    " DELETE FROM pending_links WHERE repository = old.repository AND blob = old.blob; END",
+)
+
 # The SQL statements that lead to each cluster version from the one before it.
 MIGRATIONS: dict[int, tuple[str, ...]] = {
     3: (
@@ -135,7 +150,7 @@ MIGRATIONS: dict[int, tuple[str, ...]] = {
     8: _SCANS,
     9: (),  # This version adds the migration to etcd.
     10: (),  # This version adds the kinds Upstream and Mirror.
-    11: (),
+    11: (*_PENDING_LINKS,),
 }
 
 

@@ -13,7 +13,10 @@ from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.rules import Violation
 from consensus.state.rules import quotas
 from consensus.state.view import ReadTxn, StateReader
-from node.errors import RuleViolated
+from node.errors import RuleViolated, TooManyPendingBlobs
+
+PENDING_QUOTA_FACTOR = 2  # The layers that a refused push leaves behind must not block the next push.
+MAX_PENDING_BLOBS = 20_000  # Per quota. This bounds the time of a check.
 
 _NEXT_TAGS = (
     "SELECT name FROM tags INDEXED BY tags_by_content WHERE repository = (SELECT id FROM repositories WHERE name = ?)"
@@ -87,7 +90,11 @@ async def check_tags_deletable(views: StateReader, repository: RepositoryName, d
 
 
 def allowed_blob_bytes(additions: Sequence[Addition], txn: ReadTxn, *, expects_manifest: bool) -> float:
-    """Return the size that the quotas allow for the arriving blobs, or raise RuleViolated if one is larger."""
+    """Return the size that the quotas allow for the arriving blobs, or raise RuleViolated if one is larger.
+
+    A blob uses quota only once a manifest references it. Until then, such blobs together may have PENDING_QUOTA_FACTOR
+    times the quota's size. Without `expects_manifest`, they must fit in the quota's free space.
+    """
     limits = [
         _allowed_bytes(txn, addition.arriving, name, quota.max_bytes, expects_manifest=expects_manifest)
         for addition in additions
@@ -107,4 +114,17 @@ def _allowed_bytes(txn: ReadTxn, blob: ArrivingBlob, quota: str, max_bytes: int,
     allowed_bytes = max(max_bytes - used_bytes, 0 if blob.digest or blob.is_start else used_bytes)
     if blob.size_bytes > allowed_bytes:
         raise RuleViolated(Violation("bytes", quota, usage=used_bytes, needed=blob.size_bytes, limit=max_bytes))
-    return allowed_bytes
+    if blob.digest is None or txn.cluster_version < quotas.PENDING_BLOBS_VERSION:
+        return allowed_bytes  # An upload is checked again with its digest before it is committed.
+
+    pending = txn.inspect(partial(quotas.pending_blobs, name=quota, limit=MAX_PENDING_BLOBS))
+    sizes = dict(pending)
+    if blob.digest.packed in sizes:
+        return allowed_bytes
+    pending_bytes = sum(sizes.values())
+    limit_bytes = PENDING_QUOTA_FACTOR * max_bytes if expects_manifest else allowed_bytes
+    if pending_bytes + blob.size_bytes > limit_bytes or len(pending) == MAX_PENDING_BLOBS:
+        raise TooManyPendingBlobs(
+            Violation("bytes", quota, usage=pending_bytes, needed=blob.size_bytes, limit=limit_bytes)
+        )
+    return min(allowed_bytes, limit_bytes - pending_bytes)

@@ -2,6 +2,7 @@
 
 `quota_items` counts the references to each manifest and blob. Triggers keep it and the totals in `quotas` up to date
 (see `consensus.db.migrations`). Uploaded blobs that no manifest references, and deleted manifests, are not counted.
+Gateways limit those blobs separately, with `pending_blobs`.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from consensus.model import globs
 from consensus.model.names import Digest
 from consensus.model.rules import Quota, Violation
 from consensus.state.context import ApplyContext
+
+PENDING_BLOBS_VERSION = 11
 
 _COUNT = " ON CONFLICT DO UPDATE SET uses = uses + 1"
 _ADD_BLOBS = (
@@ -57,6 +60,21 @@ def is_manifest_counted(connection: sqlite3.Connection, name: str, manifest: Dig
         " WHERE q.name = ? AND c.digest = ?"
     )
     return connection.execute(query, (name, manifest.packed)).fetchone() is not None
+
+
+def pending_blobs(connection: sqlite3.Connection, name: str, limit: int) -> list[tuple[bytes, int]]:
+    """Return the packed digests and sizes of up to `limit` blobs that wait for a manifest in a quota's repositories.
+
+    A blob appears once for each repository. Its size is 0 if the quota already counts it. The cluster version must be
+    at least PENDING_BLOBS_VERSION.
+    """
+    query = (
+        "SELECT b.digest, iif(i.item IS NULL, b.size_bytes, 0) FROM quotas q"
+        " CROSS JOIN quota_repositories r ON r.quota = q.id CROSS JOIN pending_links p ON p.repository = r.repository"
+        " CROSS JOIN blobs b ON b.id = p.blob LEFT JOIN quota_items i ON i.quota = q.id AND i.item = b.id"
+        " WHERE q.name = ? LIMIT ?"
+    )
+    return connection.execute(query, (name, limit)).fetchall()
 
 
 def excess(name: str, quota: Quota, before: Usage, after: Usage) -> Violation | None:

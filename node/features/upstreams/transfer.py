@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import AsyncExitStack, aclosing, suppress
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
@@ -35,7 +35,8 @@ from node.outbound import Outbound
 from node.registry.conditions import ANYTHING, Condition
 from node.registry.manifest_push import ManifestPush
 from node.registry.purposes import Purpose, Requester
-from node.registry.rules import Addition
+from node.registry.rules import Addition, ArrivingBlob
+from node.telemetry.audit import AuditType
 from node.telemetry.metrics import metrics
 
 MAX_DOWNLOADS = 16  # Blobs per upstream.
@@ -44,7 +45,8 @@ MAX_ATTACHMENTS, MAX_MANIFESTS = 100, 1000  # Per subject, and per job.
 MAX_EARLY_BYTES = 128 * 1024  # A larger manifest does not fit in a reply, and is served only once it is stored.
 MAX_TAGS = 100_000
 MIN_BYTES_PER_SECOND = 10_000  # A slower download would keep its slot for too long.
-MAX_MOUNT_SOURCES, MAX_CHECKED_BLOBS = 100, 1000
+MAX_CHECKED_BLOBS = 1000
+MAX_DELIVERED = 20_000  # The number of downloads that other repositories can share.
 COSIGN_SUFFIXES = (".sig", ".att", ".sbom")
 
 Publish = Callable[[EarlyContent], None]
@@ -76,6 +78,8 @@ class UpstreamTransfers:
         self._client: RegistryClient | None = None
         self._slots = asyncio.Semaphore(MAX_DOWNLOADS)
         self._downloads = WeakValueDictionary[Digest, _Download]()
+        self._delivered: dict[Digest, RepositoryName] = {}  # The repository into which each blob was downloaded.
+        self._quota_locks = WeakValueDictionary[str, asyncio.Lock]()
 
     async def client(self) -> RegistryClient:
         """Return the client, which is created on first use."""
@@ -108,15 +112,18 @@ class UpstreamTransfers:
         return sorted({tag.value for tag in tags})
 
     async def blob(self, repository: RepositoryName, digest: Digest, publish: Publish) -> None:
-        """Add a blob to the repository. It is downloaded only if no other repository of this upstream has it.
+        """Add a blob to the repository, and download it unless this upstream has delivered it for another one.
 
-        A digest alone must not give access to a blob, so the upstream has to confirm that this repository has it.
+        A digest alone must not give access to a blob. Only the bytes prove that the upstream has it, so a blob of any
+        other origin is never shared. The upstream must also confirm that this repository has the blob.
         """
-        client, remote, read = await self.client(), self.remote_name(repository), self.services.read
+        client = await self.client()
+        mount = partial(self.services.registry.mount_blob, self.requester(Purpose.MOUNT), repository, digest)
+        if await mount(repository):
+            return
         download = self._downloads.setdefault(digest, _Download())
-        is_shared = download.lock.locked() or self.services.state.read(partial(self._sources, digest))
-        needs_check = is_shared and not await read(lambda txn: txn.blob(repository, digest))
-        if needs_check and not await client.has_blob(remote, digest):
+        is_shared = download.lock.locked() or digest in self._delivered
+        if is_shared and not await client.has_blob(self.remote_name(repository), digest):
             raise RemoteError("does not have this blob", 404)
         download.listeners.append(publish)
         if download.early:
@@ -124,10 +131,10 @@ class UpstreamTransfers:
         async with download.lock:
             if download.has_failed:  # Clients may have read some of its bytes, so they must not continue with another.
                 raise RemoteError("did not deliver the blob, which was being fetched for another repository")
-            for source in await read(partial(self._sources, digest)) if is_shared else ():
-                if await self.services.registry.mount_blob(self.requester(Purpose.MOUNT), repository, digest, source):
-                    return
-            async with self._slots:
+            source = self._delivered.get(digest) if is_shared else None
+            if source and await mount(source):
+                return
+            async with self._quota_turn(repository, digest), self._slots:
                 try:
                     await self._download(client, repository, digest, download)
                 except BaseException:
@@ -147,19 +154,36 @@ class UpstreamTransfers:
             raise RemoteError("no longer provides this repository", 404)
         return name
 
-    def _sources(self, digest: Digest, txn: ReadTxn) -> list[RepositoryName]:
-        names = map(RepositoryName, txn.repositories_with(digest, MAX_MOUNT_SOURCES))
-        return [name for name in names if self.route.remote_name(name)]
+    def _size_in_manifest(self, repository: RepositoryName, digest: Digest) -> int | None:
+        """Return the size of a blob in a manifest that is being fetched, or None if no such manifest needs it."""
+        for (name, _), manifest in self.unstored.items():
+            if name == repository and digest in manifest.parsed.sizes:
+                return manifest.parsed.sizes[digest]
+        return None
+
+    @asynccontextmanager
+    async def _quota_turn(self, repository: RepositoryName, digest: Digest) -> AsyncIterator[None]:
+        """Download blobs without a manifest one at a time per quota, so that each check counts the earlier ones."""
+        async with AsyncExitStack() as stack:
+            if self._size_in_manifest(repository, digest) is None:
+                for quota in sorted(self.services.state.read(ReadTxn.rules).quotas.of(repository.value)):
+                    await stack.enter_async_context(self._quota_locks.setdefault(quota, asyncio.Lock()))
+            yield
 
     async def _download(
         self, client: RegistryClient, repository: RepositoryName, digest: Digest, download: _Download
     ) -> None:
         declared_bytes, chunks = await client.blob(self.remote_name(repository), digest)
-        sizes = (each.parsed.sizes.get(digest) for (name, _), each in self.unstored.items() if name == repository)
-        size_bytes = next(filter(None, sizes), declared_bytes or 0)
+        size_in_manifest = self._size_in_manifest(repository, digest)
+        size_bytes = size_in_manifest or declared_bytes or 0
+        requester = self.requester(Purpose.CACHE_BLOB if size_in_manifest is None else Purpose.CACHE_IMAGE)
         grace_until = clock.monotonic() + 3 * self.route.spec.timeout_seconds
 
-        async def counted() -> AsyncIterator[bytes]:
+        async def authorize(least_bytes: int) -> float:
+            addition = Addition(repository, arriving=ArrivingBlob(digest, least_bytes))
+            return (await self.services.registry.checks.authorize_add(requester, addition)).blob_bytes
+
+        async def counted(allowed_bytes: float) -> AsyncIterator[bytes]:
             received_bytes = 0
             async for chunk in chunks:
                 metrics().upstreams.received_bytes.labels(self.route.name).inc(len(chunk))
@@ -167,6 +191,8 @@ class UpstreamTransfers:
                     raise RemoteError(f"sent more than the {size_bytes} bytes of the blob")
                 if clock.monotonic() > grace_until + received_bytes / MIN_BYTES_PER_SECOND:
                     raise RemoteError(f"sent the blob at less than {MIN_BYTES_PER_SECOND} bytes per second")
+                if received_bytes > allowed_bytes:
+                    allowed_bytes = await authorize(received_bytes)
                 yield chunk
 
         def on_start(signed_id: str) -> None:
@@ -178,9 +204,16 @@ class UpstreamTransfers:
 
         async with aclosing(chunks):
             uploads, client_key = self.services.registry.uploads, f"{ACTOR}/{self.route.name}"
+            body = counted(await authorize(size_bytes))
             await uploads.push(
-                repository, counted(), digest, client_key, size_bytes, on_start=on_start if size_bytes else None
+                repository, body, digest, client_key, size_bytes, on_start=on_start if size_bytes else None
             )
+
+        detail = f"from upstream {self.route.name}"
+        self.services.audit(AuditType.BLOB_PUSHED, ACTOR, "", repository.value, digest=str(digest), detail=detail)
+        self._delivered[digest] = repository
+        if len(self._delivered) > MAX_DELIVERED:
+            del self._delivered[next(iter(self._delivered))]
 
 
 class _ImageFetch:

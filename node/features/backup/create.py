@@ -9,15 +9,18 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
-from consensus.model.names import Digest
+from consensus.model.names import Digest, RepositoryName
 from consensus.system import clock, entropy
+from node.access import ReadGrant
+from node.errors import RegionDenied
 from node.features.backup import state
 from node.features.backup.archive import DAMAGED, OBJECTS, STATES, BackupArchive, BackupManifest, damage_marker
 from node.features.backup.source import BackupSource
@@ -55,13 +58,15 @@ async def create_backup(
         BackupError, OSError, StoreError, sqlite3.Error: the backup was not finished.
     """
     config = source.config
-    regions = {config.node.region, region or config.node.region}  # The blobs pass through the node's region.
+    region = region or config.node.region
     with tempfile.TemporaryDirectory(prefix="meridian-backup-") as directory:
         path, time = Path(directory, "state"), datetime.fromtimestamp(clock.cluster_ms() / 1000, UTC)
         backup_id = f"{time:%Y%m%dT%H%M%S}.{time.microsecond // 1000:03}Z-{entropy.token_bytes(4).hex()}"
         cluster_id, index = await asyncio.to_thread(state.copy_state, config.data / "state", path)
         linked = await asyncio.to_thread(state.blob_sizes, path, "links")
-        denied = await asyncio.to_thread(state.denied_blobs, path, linked, regions)
+        repositories = await asyncio.to_thread(state.repositories_by_blob, path)
+        denied = await state.denied_blobs(repositories, partial(source.authorize, region))
+        grant_for = partial(_grant_for, source, region, repositories)
         key_ids = await asyncio.to_thread(state.secret_key_ids, path)
         keys = {each: key for each in {*key_ids.values()} if archive.cipher and (key := await source.key(each))}
         async with archive.lock("create") as lock:
@@ -69,8 +74,8 @@ async def create_backup(
                 await asyncio.sleep(LOCK_POLL_SECONDS)
             wanted = {digest: size for digest, size in linked.items() if digest not in denied}
             new = await _absent(archive, wanted)
-            failed = await _copy_blobs(source, archive, new, regions, show)
-            denied |= {digest for digest in failed if source.is_denied(digest, regions)}
+            failed = await _copy_blobs(source, archive, new, grant_for, show)
+            denied |= {digest for digest in failed if not await grant_for(digest)}
             stored = {digest: size for digest, size in wanted.items() if digest not in failed}
             unavailable = await asyncio.to_thread(state.images_of, path, failed.keys() - denied)
             excluded = await asyncio.to_thread(state.images_of, path, denied)
@@ -117,15 +122,30 @@ async def _absent(archive: BackupArchive, sizes: Mapping[Digest, int]) -> dict[D
     )
 
 
+async def _grant_for(
+    source: BackupSource, region: str, repositories: Mapping[Digest, list[RepositoryName]], digest: Digest
+) -> ReadGrant | None:
+    """Return a grant from any repository that has the blob, or None if the current rules deny all of them."""
+    for repository in repositories[digest]:
+        with suppress(RegionDenied):
+            return await source.authorize(region, repository, digest)
+    return None
+
+
 async def _copy_blobs(
-    source: BackupSource, archive: BackupArchive, sizes: dict[Digest, int], regions: set[str], show: ShowProgress
+    source: BackupSource,
+    archive: BackupArchive,
+    sizes: dict[Digest, int],
+    grant_for: Callable[[Digest], Awaitable[ReadGrant | None]],
+    show: ShowProgress,
 ) -> dict[Digest, int]:
     """Copy the blobs, and return those that no store supplied or that a new residency rule denies."""
     markers = await archive.destination.files(DAMAGED)
 
     async def copy(digest: Digest, counted: Callable[[Chunks], Chunks]) -> None:
         name, size_bytes = archive.object_name(digest), sizes[digest]
-        for chunks in () if source.is_denied(digest, regions) else source.copies(digest, size_bytes):
+        grant = await grant_for(digest)
+        for chunks in source.copies(grant, size_bytes) if grant else ():
             with suppress(DamagedContent):
                 await archive.write(name, counted(verified(chunks, digest, size_bytes)), size_bytes)
                 if damage_marker(name) in markers:

@@ -23,17 +23,21 @@ from consensus.log.wal import Wal
 from consensus.model.names import Digest
 from consensus.system import atomic_file, entropy
 from consensus.system.directories import make_directory
+from node.access import SystemCaller
 from node.config.schema import Config
 from node.features.backup import state
 from node.features.backup.archive import BackupArchive, BackupManifest
 from node.features.backup.create import all_images
 from node.features.backup.streams import BackupError, Chunks, DamagedContent, ShowProgress, for_each_blob, write_file
 from node.metadata import offline
+from node.registry.purposes import Purpose, Requester
+from node.registry.rules import Addition
 from node.resources.keys import id_of
 from node.runtime.data_swap import swap_entries
 from node.runtime.identity import RESTORE_DIRECTORY, NodeIdentity
 from node.storage.base import NodeStore
 from node.storage.factory import BUCKET_RECORD_FILE, open_store
+from node.telemetry.audit import no_audit
 
 MAX_NAMED_IMAGES = 10
 
@@ -106,7 +110,7 @@ async def restore_backup(
             return images
 
         missing_images(f"backup {manifest.id} is incomplete")
-        for digest in state.denied_blobs(path, sizes, [config.node.region]):
+        for digest in sizes.keys() & await _denied_blobs(path, config.node.region):
             del sizes[digest]
         missing_images(f"a residency rule denies them in this node's region, {config.node.region}")
         store = await open_store(config, identity, stack)
@@ -120,6 +124,13 @@ async def restore_backup(
             pass
     shutil.rmtree(marker)
     return RestoredBackup(manifest, identity.cluster_id, images)
+
+
+async def _denied_blobs(path: Path, region: str) -> set[Digest]:
+    requester = Requester(Purpose.RESTORE, SystemCaller("restore"), no_audit)
+    repositories = state.repositories_by_blob(path)
+    with state.open_checks(path, region) as checks:
+        return await state.denied_blobs(repositories, lambda name: checks.authorize_add(requester, Addition(name)))
 
 
 async def _restore_blobs(

@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from consensus.model.names import Digest, StoreId
+from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.state.view import StateReader
+from node.access import ReadGrant, SystemCaller
 from node.cluster.client import ClusterClient
 from node.cluster.local import LocalMember
 from node.cluster.membership import open_member_view
 from node.config.schema import Config
 from node.features.backup.streams import CHUNK_BYTES, BackupError, Chunks, DamagedContent
 from node.metadata.rpc import MetadataClient
+from node.registry.checks import ContentChecks, ContentDestination, reader_of
+from node.registry.purposes import Exemption, Purpose, Requester
 from node.resources.keys import KeyFiles, KeyReply, KeyRequest, fetch_key, id_of
 from node.runtime.alarm import read_alarm
 from node.runtime.identity import NodeIdentity
@@ -23,8 +27,8 @@ from node.runtime.launch import METADATA_SOCKET
 from node.storage.base import NodeStore
 from node.storage.factory import open_store
 from node.supervisor.resources import runtime_directory
+from node.telemetry.audit import Auditor, no_audit, open_auditor
 from replication.peers.directory import PeerError
-from replication.placement.scan import is_denied
 from replication.stores import StoreError
 
 if TYPE_CHECKING:
@@ -40,6 +44,7 @@ class BackupSource:
     store: NodeStore
     cluster: ClusterClient
     peers: PeerClient | None = None
+    audit: Auditor = no_audit
     _remote: list[StoreId] = field(default_factory=list)
 
     async def find_stores(self) -> None:
@@ -49,18 +54,26 @@ class BackupSource:
             stores = {StoreId(each) for each in found if isinstance(each, str)} - {self.store.store_id}
             self._remote = sorted(stores, key=peers.rtt_seconds)
 
-    def copies(self, digest: Digest, size_bytes: int) -> Iterator[Chunks]:
+    def copies(self, grant: ReadGrant, size_bytes: int) -> Iterator[Chunks]:
         """Yield an unverified stream from each store, which raises DamagedContent if the store cannot supply the blob.
 
         Stores that are not recorded as having the blob come last, because they can only have a cached copy.
         """
-        recorded = self.state.read(lambda txn: txn.blob_locations(digest))
+        recorded = self.state.read(lambda txn: txn.blob_locations(grant.digest))
         for store in (self.store.store_id, *sorted(self._remote, key=lambda store: store not in recorded)):
-            yield self._read(store, digest, size_bytes)
+            yield self._read(store, grant.digest, size_bytes)
 
-    def is_denied(self, digest: Digest, regions: set[str]) -> bool:
-        """Return whether the current rules deny a blob in any of the regions."""
-        return self.state.read(lambda txn: any(is_denied(txn, region, digest) for region in regions))
+    async def authorize(self, region: str, repository: RepositoryName, blob: Digest | None = None) -> ReadGrant:
+        """Authorize copying a repository, or one of its blobs, to `region`. Only the repository gets an audit record.
+
+        Raises:
+            RegionDenied: the current rules deny that region, or this node's, through which the blobs pass.
+        """
+        requester = Requester(Purpose.BACKUP, SystemCaller("backup"), self.audit)
+        if blob:
+            requester = requester.exempt(Exemption.RECORDED_BY_REQUEST)
+        checks = ContentChecks(self.config.node.region, reader_of(self.state))
+        return await checks.authorize_read(requester, repository, blob=blob, destination=ContentDestination(region))
 
     async def key(self, key_id: str) -> bytes | None:
         """Return a secret key from this node or another member, or None if no reachable member has it."""
@@ -111,4 +124,7 @@ async def open_source(config: Config) -> AsyncIterator[BackupSource]:
         directory = config.data / "state"
         local = LocalMember(config.node.name, config.node.region, state=directory, blobs=store, replicator=None)
         state = stack.enter_context(closing(StateReader(directory)))
-        yield BackupSource(config, state, store, ClusterClient(local, others, peers), peers)
+        # Audit files that another user, such as root, creates would not be writable for the node.
+        is_node_user = config.data.stat().st_uid == os.geteuid()
+        audit = stack.enter_context(open_auditor(config, "backup")) if is_node_user else no_audit
+        yield BackupSource(config, state, store, ClusterClient(local, others, peers), peers, audit)

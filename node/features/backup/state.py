@@ -7,11 +7,15 @@ that the backup holds.
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import sqlite3
-from collections.abc import Collection, Iterable, Iterator
-from contextlib import closing, contextmanager
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
+from itertools import chain
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
@@ -19,7 +23,7 @@ from consensus.db import files
 from consensus.db.migrations import migrate
 from consensus.db.reader import open_reader
 from consensus.errors import InvalidName, StateRejected, VersionUnsupported
-from consensus.model.names import Digest
+from consensus.model.names import Digest, RepositoryName
 from consensus.model.rules import RULES_VERSION
 from consensus.state.cluster import stored_membership
 from consensus.state.resources import list_resources
@@ -28,11 +32,12 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from consensus.version import INITIAL_CLUSTER_VERSION
 from node.auth.state import EXTERNAL_USER
+from node.errors import RegionDenied
 from node.features.advisories.feeds import TASK_KIND
 from node.features.audit.checkpoints import CHECKPOINT_KIND, SIGNER_KIND
 from node.features.backup.streams import DamagedContent
+from node.registry.checks import ContentChecks
 from node.resources.keys import KEY_KIND
-from replication.placement.scan import is_allowed
 
 _KEPT_INTERNAL_KINDS = (KEY_KIND, EXTERNAL_USER, CHECKPOINT_KIND, SIGNER_KIND, FEED_KIND, TASK_KIND)
 
@@ -53,6 +58,8 @@ _UNLINK = """
 DELETE FROM {0} WHERE blob NOT IN (SELECT blob FROM blob_locations)
 AND NOT EXISTS (SELECT 1 FROM manifest_blobs m WHERE m.repository = {0}.repository AND m.blob = {0}.blob)
 """
+
+T = TypeVar("T")
 
 
 def copy_state(directory: Path, path: Path) -> tuple[str, int]:
@@ -97,10 +104,40 @@ def blob_sizes(path: Path, table: str) -> dict[Digest, int]:
         return {Digest.from_bytes(packed): size_bytes for packed, size_bytes in rows}
 
 
-def denied_blobs(path: Path, digests: Iterable[Digest], regions: Collection[str]) -> set[Digest]:
-    """Return the blobs that a residency rule denies in any of the regions."""
+def repositories_by_blob(path: Path) -> dict[Digest, list[RepositoryName]]:
+    """Return the repositories that have each blob."""
+    found = defaultdict[Digest, list[RepositoryName]](list)
+    query = "SELECT b.digest FROM links l CROSS JOIN blobs b ON b.id = l.blob WHERE l.repository = ?"
+    with _open(path) as connection:
+        for repository_id, name in connection.execute("SELECT id, name FROM repositories").fetchall():
+            repository = RepositoryName(name)
+            for (packed,) in connection.execute(query, (repository_id,)):
+                found[Digest.from_bytes(packed)].append(repository)
+    return dict(found)
+
+
+async def denied_blobs(
+    repositories: Mapping[Digest, list[RepositoryName]], authorize: Callable[[RepositoryName], Awaitable[object]]
+) -> set[Digest]:
+    """Authorize each repository in a result of `repositories_by_blob`. Return the blobs that no allowed one has."""
+    allowed = set()
+    for repository in {*chain.from_iterable(repositories.values())}:
+        with suppress(RegionDenied):
+            await authorize(repository)
+            allowed.add(repository)
+        await asyncio.sleep(0)
+    return {digest for digest, names in repositories.items() if allowed.isdisjoint(names)}
+
+
+@contextmanager
+def open_checks(path: Path, region: str) -> Iterator[ContentChecks]:
+    """Yield the checks that a node in `region` would make with this state."""
     with _open(path) as connection, ReadTxn(connection, 0, {}) as txn:
-        return {digest for digest in digests if not all(is_allowed(txn, region, digest) for region in regions)}
+
+        async def read(query: Callable[[ReadTxn], T]) -> T:
+            return query(txn)
+
+        yield ContentChecks(region, read)
 
 
 def images_of(path: Path, digests: Iterable[Digest]) -> dict[Digest, list[str]]:

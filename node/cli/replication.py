@@ -215,7 +215,8 @@ def wait(client: ApiClient, *, image: str, regions: str | None, timeout: float, 
     fetching their missing blobs, unless --no-fetch is given.
 
     Exits with code 0 once the selected regions have every blob. On a timeout, lists the missing blobs of each member
-    with the reason, and exits with code 3.
+    with the reason, and exits with code 3. A region that a residency rule denies is skipped. If --regions names it,
+    the command exits with code 1.
 
     \b
     Examples:
@@ -235,6 +236,8 @@ def wait(client: ApiClient, *, image: str, regions: str | None, timeout: float, 
                 f"{member_label(each)}: {image} is complete: {each.present_blobs} blobs, "
                 f"{format_size(each.present_bytes)}"
             )
+        for member in waiter.skipped:
+            click.echo(f"{member_label(member)}: skipped, because a residency rule denies {repository} there")
     if not done:
         print_timeout_report(waiter, image, timeout)
         click.get_current_context().exit(NOT_READY)

@@ -26,7 +26,7 @@ MIN_TIMEOUT_SECONDS = 1.0  # The minimum timeout for one request.
 class ImageWaiter:
     """A poller that waits for an image to be complete at some members.
 
-    `names` lists the regions or members to wait for. None selects all members.
+    `names` lists the regions or members to wait for. None selects all members that residency rules allow.
     """
 
     client: ApiClient
@@ -40,7 +40,15 @@ class ImageWaiter:
     def selected(self) -> list[MemberImageStatus]:
         """The members that `names` selects."""
         members = self.status.members if self.status else ()
-        return [each for each in members if self.names is None or {each.member, each.region} & set(self.names)]
+        if self.names is None:
+            return [member for member in members if not member.denied]
+        return [member for member in members if {member.member, member.region} & set(self.names)]
+
+    @property
+    def skipped(self) -> list[MemberImageStatus]:
+        """The members that are not selected only because a residency rule denies their region."""
+        members = self.status.members if self.status and self.names is None else ()
+        return [member for member in members if member.denied]
 
     @property
     def unknown_names(self) -> list[str]:
@@ -50,7 +58,11 @@ class ImageWaiter:
         return [name for name in self.names or () if name not in known]
 
     def run(self, deadline: float, *, fetch: bool) -> bool:
-        """Poll until the image is complete or the deadline passes, and return whether it is complete."""
+        """Poll until the image is complete or the deadline passes, and return whether it is complete.
+
+        Raises:
+            ClickException: a residency rule denies a region in `names`, or all regions.
+        """
         self._poll(deadline)
         while not self.status:
             self._pause(deadline)
@@ -64,6 +76,7 @@ class ImageWaiter:
             self.status.size_bytes, {each.member: member_label(each) for each in self.selected}
         ) as display:
             while True:
+                self._check_residency()
                 display.update(self.selected)
                 incomplete = [each.member for each in self.selected if each.state != "complete"]
                 if not incomplete and not self.unknown_names and not self.last_error:
@@ -95,6 +108,15 @@ class ImageWaiter:
 
     def _pause(self, deadline: float) -> None:
         time.sleep(max(0.0, min(POLL_SECONDS, deadline - clock.monotonic())))
+
+    def _check_residency(self) -> None:
+        """Fail at once for a region that refuses the image, even if it still has the blobs."""
+        regions = sorted({member.region for member in self.selected or self.skipped if member.denied})
+        if regions:
+            raise click.ClickException(
+                f"a residency rule does not allow {self.repository} in {', '.join(regions)}, so the image cannot be "
+                "pulled there. Wait for other regions with --regions, or change the rule."
+            )
 
     def _check_names(self, status: ImageStatus) -> None:
         """Reject unknown names, unless a member that has not been reached yet could be in such a region."""

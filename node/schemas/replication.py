@@ -239,11 +239,12 @@ class MemberImageStatus(Schema, frozen=True):
     Attributes:
         missing: Up to 20 of the missing blobs.
         denied: Whether a residency rule denies the repository in the member's region, which then does not serve it.
+            The `state` is then "denied", whichever blobs the member still has.
     """
 
     member: str
     region: str
-    state: Literal["complete", "incomplete", "unreachable"]
+    state: Literal["complete", "incomplete", "unreachable", "denied"]
     present_blobs: int
     present_bytes: int
     in_flight_bytes: int
@@ -441,7 +442,7 @@ class RegionPlacement(Schema, frozen=True):
     rules: tuple[str, ...]
     priority: int
     deadline_seconds: int | None
-    state: Literal["complete", "incomplete", "unreachable", "absent"]
+    state: Literal["complete", "incomplete", "unreachable", "denied", "absent"]
     missing_blobs: int
     missing_bytes: int
     pull_stats: tuple[PullStatsReport, ...] = ()

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from node.cluster.client import PresenceReply
 from node.schemas.replication import MAX_LISTED, BlobPresence, MemberBlobStatus, MemberImageStatus, MissingBlob
 from node.telemetry.logs import timestamp
@@ -59,9 +61,9 @@ def member_blob_status(reply: PresenceReply, blob: BlobDetails, replies: Sequenc
 
 
 def member_image_status(
-    reply: PresenceReply, blobs: Sequence[BlobDetails], replies: Sequence[PresenceReply]
+    reply: PresenceReply, blobs: Sequence[BlobDetails], replies: Sequence[PresenceReply], *, is_denied: bool = False
 ) -> MemberImageStatus:
-    """Return the replication progress of an image at one member."""
+    """Return the replication progress of an image at one member, whose region a residency rule may deny."""
     presence = reply.presence
     present = set(presence.present) if presence else set()
     missing_blobs = [blob for blob in blobs if blob.digest not in present]
@@ -71,7 +73,7 @@ def member_image_status(
     for blob in missing_blobs[:MAX_LISTED]:
         reason = member_blob_status(reply, blob, replies).reason
         missing.append(MissingBlob(digest=blob.digest, size_bytes=blob.size_bytes, reason=reason))
-    return MemberImageStatus(
+    status = MemberImageStatus(
         member=reply.member,
         region=reply.region,
         state="unreachable" if presence is None else "incomplete" if missing_blobs else "complete",
@@ -82,6 +84,7 @@ def member_image_status(
         missing=tuple(missing) if presence else (),
         reason=reply.reason if presence is None else "",
     )
+    return replace(status, state="denied", denied=True) if is_denied else status
 
 
 def lost_stores(blob: BlobDetails, replies: Sequence[PresenceReply]) -> tuple[str, ...]:

@@ -116,8 +116,7 @@ class ReplicationStatus:
         for digest, digests in images.items():
             blobs = [_blob_details(each, recorded[each]) for each in digests if each in recorded]
             members = tuple(
-                msgspec.structs.replace(member_image_status(reply, blobs, replies), denied=reply.region in denied)
-                for reply in replies
+                member_image_status(reply, blobs, replies, is_denied=reply.region in denied) for reply in replies
             )
             size_bytes = sum(blob.size_bytes for blob in blobs)
             statuses.append(ImageStatus(str(repository), str(digest), len(blobs), size_bytes, members))

@@ -196,8 +196,10 @@ def test_residency_rule_keeps_blobs_out_of_a_region(cluster: ProcessCluster) -> 
         waiting = meridian(
             "replication", "wait", "hr/payroll:v1", "--regions", "ap", "--timeout", "3", cwd=eu.directory
         )
-        assert waiting.returncode == 3
-        assert "a residency rule denies the blob in this region" in waiting.stderr
+        assert waiting.returncode == 1
+        assert "a residency rule does not allow hr/payroll in ap" in waiting.stderr
+        waiting = meridian("replication", "wait", "hr/payroll:v1", "--timeout", "30", cwd=eu.directory)
+        assert (waiting.returncode, "skipped, because a residency rule" in waiting.stdout) == (0, True), waiting
         explained = policy_command(ap, "explain", "hr/payroll:v1")
         assert explained.returncode == 0, explained
         assert [line.split()[:2] for line in explained.stdout.splitlines()[2:]] == [

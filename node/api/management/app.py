@@ -162,7 +162,8 @@ class ManagementApp:
             response = _error_response(error)
             if isinstance(error, RateLimited) and error.caller:
                 record.caller = error.caller
-            if isinstance(error, (*REFUSALS, RateLimited)) and not is_recorded(error):
+            cause = error.__cause__ if isinstance(error.__cause__, REFUSALS) else error
+            if isinstance(cause, (*REFUSALS, RateLimited)) and not is_recorded(cause):
                 self._audit(AuditType.REQUEST_DENIED, record, str(error))
             if isinstance(error, Unauthenticated):
                 base_url = self._services.config.http.external_url.rstrip("/") or record.base_url

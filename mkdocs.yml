@@ -133,6 +133,7 @@ nav:
       - Storage: explanation/storage.md
       - Management: explanation/management.md
       - Access control: explanation/access-control.md
+      - Checks on content: explanation/content-checks.md
       - Scanning and admission: explanation/scanning.md
       - Encryption at rest: explanation/encryption-at-rest.md
       - Sizing: explanation/sizing.md

@@ -1,0 +1,18 @@
+"""The fixture of the tests of `node.registry.checks`."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.content_paths.site import Site, open_site
+from tests.support.security.node import speed_up
+
+
+@pytest.fixture
+async def site(data_dir: Path, cheap_passwords: None, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+    speed_up(monkeypatch)
+    for module in ("mirrors.controller", "mirrors.sender", "webhooks.controller"):
+        monkeypatch.setattr(f"node.features.{module}.POLL_SECONDS", 0.01)
+    async with open_site(data_dir) as running:
+        yield running

@@ -1,0 +1,129 @@
+"""Regression tests for paths that once skipped a check."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+from aiohttp import test_utils, web
+
+from chaos.harness.images import digest_of
+from tests.support.content_paths.site import Site
+from tests.support.lifecycle.receiver import running_receiver
+from tests.support.lifecycle.webhooks import delivering, webhook
+from tests.support.management import document
+from tests.support.security.images import image_of
+from tests.support.waiting import until
+
+PRIVATE = image_of(b"a private layer", config=b'{"architecture":"private","os":"linux"}')
+BLOBS = [bytes([number]) * 500 for number in range(10)]
+QUOTA = document("Quota", "small", {"repositories": ["team-a/**"], "max_bytes": 1000})
+
+
+async def cache_of(site: Site, *blobs: bytes, declares_sizes: bool = True) -> list[str]:
+    """Cache an upstream that has these blobs and confirms every HEAD request. Return the list of its downloads."""
+    downloads = []
+
+    async def handle(request: web.BaseRequest) -> web.Response:
+        content = next((blob for blob in blobs if request.path.endswith(digest_of(blob))), None)
+        if request.method == "HEAD" or content is None:
+            return web.Response(status=200 if request.method == "HEAD" else 404)
+        downloads.append(request.path)
+        response = web.Response(body=content)
+        if not declares_sizes:
+            response.enable_chunked_encoding()
+        return response
+
+    upstream = await site.stack.enter_async_context(test_utils.RawTestServer(handle))
+    await site.cache(str(upstream.make_url("")))
+    return downloads
+
+
+async def test_upstream_unlocks_only_the_blobs_that_it_delivered(site: Site) -> None:
+    await site.push("team-b/app", PRIVATE)
+    downloads = await cache_of(site, b"public")
+    reader = await site.node.robot("reader", "reader", "team-a/**")
+    stolen = await site.server.send(f"/v2/team-a/app/blobs/{digest_of(PRIVATE.blobs[1])}", reader)
+    assert stolen.status_code == 404
+
+    for name in ("one", "two"):
+        assert (await site.server.send(f"/v2/team-a/{name}/blobs/{digest_of(b'public')}", reader)).content == b"public"
+    assert len(downloads) == 1
+
+
+@pytest.mark.parametrize("declares_sizes", [True, False])
+async def test_readers_of_a_cache_store_no_more_than_its_quota(site: Site, declares_sizes: bool) -> None:
+    await cache_of(site, *BLOBS, declares_sizes=declares_sizes)
+    await site.node.admin.apply(QUOTA)
+    site.robot = await site.node.robot("reader", "reader", "team-a/**")
+    pulls = [site.send("GET", f"/v2/team-a/app{blob[0]}/blobs/{digest_of(blob)}") for blob in BLOBS]
+    refusals = [response for response in await asyncio.gather(*pulls) if response.is_error]
+    assert len(refusals) == 8
+    assert "Quota small has no room" in refusals[0].text
+
+
+@pytest.mark.parametrize("way", ["upload", "mount"])
+async def test_blobs_without_a_manifest_are_limited_to_twice_the_quota(site: Site, way: str) -> None:
+    async def add(blob: bytes) -> int:
+        url = "/v2/team-a/app/blobs/uploads/"
+        if way == "upload":
+            return (await site.send("POST", f"{url}?digest={digest_of(blob)}", blob)).status_code
+        digest = await site.node.admin.node.push_blob("team-b/app", blob)
+        return (await site.send("POST", f"{url}?mount={digest}&from=team-b/app")).status_code
+
+    await site.node.admin.apply(QUOTA)
+    assert [await add(blob) for blob in BLOBS[:6]] == [201] * 4 + [403] * 2
+    assert await add(BLOBS[0]) == 201  # A retry adds nothing.
+    await site.send("DELETE", f"/v2/team-a/app/blobs/{digest_of(BLOBS[0])}")
+    assert await add(BLOBS[5]) == 201
+
+
+async def test_layers_of_deleted_images_do_not_block_pushes(site: Site) -> None:
+    await site.node.admin.apply(QUOTA)
+    for image in (image_of(blob[:400]) for blob in BLOBS[:7]):
+        await site.push("team-a/app", image)
+        await site.send("DELETE", f"/v2/team-a/app/manifests/{image.digest}")
+
+
+async def test_promotion_is_recorded_at_its_source(site: Site) -> None:
+    await site.push("team-b/app", PRIVATE)
+    for dry_run in (True, False):
+        await site.call(
+            "POST", "/promotions", images=[{"source": "team-b/app:v1", "target": "team-a/app"}], dry_run=dry_run
+        )
+    records = [record for record in site.node.audited if record.repository == "team-b/app"]
+    assert [(record.type.value, record.principal) for record in records] == [("manifest.pulled", "robot:client")]
+    assert records[0].fields == {"tag": "", "digest": PRIVATE.digest, "detail": "promotion to team-a/app"}
+
+
+async def test_foreign_configuration_reveals_nothing_of_another_repository(site: Site) -> None:
+    await site.push("team-b/app", PRIVATE)
+    manifest = json.loads(PRIVATE.manifest) | {"layers": []}
+    manifest["config"]["urls"] = ["https://layers.example.com/1"]
+    with running_receiver() as receiver:
+        await site.node.admin.apply(webhook(receiver.url))
+        await site.push("team-a/app", PRIVATE._replace(manifest=json.dumps(manifest).encode(), blobs=()))
+        async with delivering(site.node.admin):
+            await until(lambda: bool(receiver.requests))
+    assert receiver.requests[0].event["data"]["image"]["platform"] == ""
+    assert "private" not in (await site.call("GET", "/images/team-a/app/manifests/v1")).text
+
+
+@pytest.mark.parametrize("path", ["manifests/v1", f"blobs/{digest_of(PRIVATE.blobs[1])}"], ids=["manifest", "blob"])
+async def test_denied_region_explains_and_records_its_refusal(site: Site, path: str) -> None:
+    await site.push("team-b/app", PRIVATE)
+    await site.node.admin.apply(document("ResidencyRule", "abroad", {"repositories": ["team-b/**"], "regions": ["eu"]}))
+    response = await site.send("GET", f"/v2/team-b/app/{path}")
+    assert [record.type.value for record in site.node.audited if record.repository] == ["request.denied"]
+    assert "a residency rule does not allow team-b/app in region eu" in response.json()["errors"][0]["message"]
+
+
+async def test_image_is_not_complete_in_a_denied_region(site: Site) -> None:
+    await site.push("team-b/app", PRIVATE)
+    assert await site.command("replication", "wait", "team-b/app:v1")
+    await site.node.admin.apply(document("ResidencyRule", "abroad", {"repositories": ["team-b/**"], "regions": ["eu"]}))
+    assert not await site.command("replication", "wait", "team-b/app:v1", "--regions", "eu")
+    assert not await site.command("replication", "wait", "team-b/app:v1")  # No region is left.
+    status = await site.node.admin.get("/replication/images/team-b/app/manifests/v1")
+    assert [member["state"] for member in status["members"]] == ["denied"]

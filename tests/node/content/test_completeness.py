@@ -1,0 +1,173 @@
+"""Fails for a new route, operation, controller or use of the store until it has been classified.
+
+If the new code reads or adds manifests or blobs, make it call `node.registry.checks`, and give it a row in
+`tests.support.content_paths.table`. See docs/development/add-a-feature.md.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections import Counter
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from node.features.enabled import CONTROLLERS, OPERATIONS
+from tests.support.content_paths.table import WAYS
+
+NODE = Path(__file__).parents[3] / "node"
+
+# The entry points that neither return nor add a manifest or a blob. They handle names, results, settings or deletions.
+WITHOUT_CONTENT = """
+    abort_migration anomalies apply_resources audit-checkpoints audit-event-export audit-expiry
+    audit-file-export audit_chain audit_requests blob-report blob_presence ca-rotation cancel_removal
+    change_fault check_permission clear_fault create_checkpoint create_personal_token create_robot_key
+    create_tokens delete_blob delete_image delete_manifest delete_personal_token delete_resource
+    delete_robot_key delete_upload delete_user drain-report drain_region explain_replication_policy
+    external-users fault-expiry fault_state fetch_key first-admin gc get_admission get_advisory_status
+    get_base get_blob get_blob_safety get_ca get_catalog get_check get_cluster_replication get_cluster_status
+    get_cluster_version get_drain get_gc_status get_health get_identity get_identity get_image get_inventory
+    get_leases get_migration get_referrers get_removal get_replication get_replication_policy
+    get_repository_rules get_resource get_root get_scan get_status get_tags get_token get_upload hashes
+    history image-replicated import_ca inject_fault inspect leases list_all_resources list_anomalies
+    list_audit_chain list_audit_records list_backup_schedules list_checkpoints list_drill_reports list_events
+    list_faults list_kinds list_manifests list_mirrors list_personal_tokens list_pins list_providers
+    list_quotas list_recent_events list_regions list_repositories list_resources list_retention_runs
+    list_robot_keys list_tag_history list_tags list_upstreams list_users list_webhook_deliveries list_webhooks
+    locate_images log_out member_health member_trust mirror_report move_leader pending_pulls pin_images
+    plan_replication_policy plans post preview_admission preview_admission_draft preview_retention pull_stats
+    pulls purge_digest put_resource quotas readiness recent_activity record_drill remove_feed remove_member
+    remove_pin replace_member replication retention rotate_ca rotate_signing_key run_retention save_profiles
+    scan-planner scan-summaries search_contents search_repositories search_tags set_password signing-key
+    start_authorization start_check start_device_login start_migration state-check store_key undrain_region
+    update_member upgrade version
+"""
+# Members copy blobs to each other by digest. tests/node/multiregion crosses these entry points with residency rules.
+BETWEEN_MEMBERS = """
+    get_local_blob get_upload_tail copies upload_mirrors fetches keep_blobs fetch_image blob-safety drain
+"""
+
+# The code that reaches content, with the number of its uses by module, and the authorization that precedes them.
+CONTENT_USES: dict[str, tuple[int, str]] = {
+    "api/oci/blobs.py": (2, "Purpose.PULL, and Registry.open_local for members"),
+    "api/oci/fast_path.py": (1, "ContentChecks.pullable_until"),
+    "api/oci/manifests.py": (2, "Purpose.PULL, RESOLVE and PUSH_MANIFEST"),
+    "api/oci/uploads.py": (5, "Purpose.PUSH_BLOB and MOUNT"),
+    "cli/cluster/divergence.py": (1, "opens the store for a salvage"),
+    "cluster/local.py": (2, "needs a ReadGrant"),
+    "features/advisories/api.py": (1, "Purpose.OWN_ARTIFACT"),
+    "features/advisories/feeds.py": (1, "Purpose.OWN_ARTIFACT"),
+    "features/advisories/matching.py": (1, "Purpose.SCAN"),
+    "features/advisories/sources.py": (1, "Purpose.OWN_ARTIFACT"),
+    "features/backup/restore.py": (2, "Purpose.RESTORE"),
+    "features/backup/source.py": (3, "Purpose.BACKUP"),
+    "features/backup/state.py": (1, "verifies the files of a backup"),
+    "features/backup/verify.py": (1, "verifies the files of a backup"),
+    "features/blob_safety/copier.py": (1, "records locations, and adds nothing to a repository"),
+    "features/catalog/images.py": (1, "Purpose.DESCRIPTION"),
+    "features/catalog/queries.py": (1, "Purpose.DESCRIPTION"),
+    "features/divergence/salvage.py": (2, "pushes to the OCI API of the cluster"),
+    "features/history/rollback.py": (1, "Purpose.ROLLBACK"),
+    "features/mirrors/transfer.py": (2, "Purpose.MIRROR"),
+    "features/promotion/plan.py": (1, "Purpose.PROMOTION"),
+    "features/retention/api.py": (1, "Purpose.ROLLBACK"),
+    "features/scanning/jobs.py": (5, "Purpose.SCAN and OWN_ARTIFACT"),
+    "features/scanning/manifests.py": (1, "reads manifests for verdicts and reports"),
+    "features/upstreams/cache.py": (3, "continues a pull"),
+    "features/upstreams/transfer.py": (4, "Purpose.CACHE_IMAGE, CACHE_BLOB and MOUNT"),
+    "features/webhooks/payload.py": (2, "Purpose.WEBHOOK"),
+    "gateway/cluster_wiring.py": (1, "opens the stores at start-up"),
+    "gateway/process.py": (2, "opens the stores at start-up"),
+    "maintenance/process.py": (1, "opens the stores at start-up"),
+    "maintenance/residency.py": (1, "records locations, and adds nothing to a repository"),
+    "maintenance/scrub.py": (2, "verifies files within the store"),
+    "registry/artifacts.py": (4, "Purpose.OWN_ARTIFACT"),
+    "registry/checks.py": (1, "creates the ReadGrant"),
+    "registry/durability/gate.py": (1, "records locations, and adds nothing to a repository"),
+    "registry/fast_pull.py": (1, "ContentChecks.pullable_until"),
+    "registry/manifest_push.py": (1, "continues a push"),
+    "registry/mounts.py": (3, "Purpose.MOUNT"),
+    "registry/remote/reader.py": (1, "continues Registry.open_blob"),
+    "registry/service.py": (7, "needs a ReadGrant, or its callers are listed here"),
+    "registry/uploads.py": (1, "continues a push"),
+}
+# These packages implement the stores, or move blobs between members, or are clients of the OCI API.
+BELOW_THE_CHECKS = ("storage/", "replicator/", "distribution/")
+
+_ADDING_COMMANDS = "RecordBlobs|PutManifest|MountBlob\\w*|PromoteImages|MoveTags|RestoreImages"
+_CONTENT_CALL = re.compile(
+    rf"(\w+\.)?({_ADDING_COMMANDS}|ReadGrant|open_store|open_uploads|UploadTails|FilesystemStore(\.at)?|S3Store)"
+    r"|.*(blobs|store)\.(open|path|adopt)|.*uploads\.(begin|push|append|finish)|.*(txn|registry)\.manifest"
+)
+_CONTENT_METHOD = re.compile(
+    "read_blob|stream_blob|open_blob|open_local|open_if_cached|mount_blob|push_manifest|put_blob|put_artifact"
+)
+_MANIFEST_QUERY = re.compile(r"SELECT .*\bbytes\b.* contents\b", re.DOTALL)
+
+
+@cache
+def modules() -> dict[str, ast.Module]:
+    return {str(path.relative_to(NODE)): ast.parse(path.read_text()) for path in sorted(NODE.rglob("*.py"))}
+
+
+def handlers(module: ast.Module) -> Iterator[str]:
+    """Yield the names of the handlers of a module's HTTP routes and calls between members."""
+    for item in ast.walk(module):
+        if isinstance(item, ast.Call) and ast.unparse(item.func).rpartition(".")[2] == "Endpoint":
+            yield re.findall(r"\w+", ast.unparse(item))[-1]
+        elif isinstance(item, ast.AsyncFunctionDef) and "peer_call(" in "".join(map(ast.unparse, item.decorator_list)):
+            yield item.name
+
+
+def entry_points() -> list[str]:
+    names = [name for module in modules().values() for name in set(handlers(module))]
+    return names + [operation.name for operation in OPERATIONS] + [controller.name for controller in CONTROLLERS]
+
+
+def uses_content(item: ast.AST) -> bool:
+    match item:
+        case ast.Call(func=function):
+            return bool(_CONTENT_CALL.fullmatch(ast.unparse(function)))
+        case ast.Attribute(attr=name, value=owner):
+            is_private_store = name in ("_blobs", "_store") and ast.unparse(owner) != "self"
+            return is_private_store or bool(_CONTENT_METHOD.fullmatch(name))
+        case ast.Constant(value=str(text)):
+            return bool(_MANIFEST_QUERY.search(text))
+    return False
+
+
+def content_uses() -> dict[str, int]:
+    checked = {name: module for name, module in modules().items() if not name.startswith(BELOW_THE_CHECKS)}
+    return dict(Counter(name for name, module in checked.items() for item in ast.walk(module) if uses_content(item)))
+
+
+def test_every_entry_point_is_classified() -> None:
+    in_table = {name for way in WAYS for name in way.entry_points.split()}
+    classified = Counter([*in_table, *WITHOUT_CONTENT.split(), *BETWEEN_MEMBERS.split()])
+    found = Counter(entry_points())
+    assert not found - classified, __doc__
+    assert not classified - found, "these entry points no longer exist"
+
+
+def test_every_use_of_content_is_classified() -> None:
+    assert content_uses() == {name: count for name, (count, _) in CONTENT_USES.items()}, __doc__
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "await services.local.read_blob(grant, 100)",
+        "files = services.registry._blobs",
+        "await open_store(config, identity, stack)",
+        "await store.open(digest)",
+        "ReadGrant(repository, digest, '')",
+        "await context.propose(commands.PutManifest(repository))",
+        "txn.manifest(repository, digest)",
+        "txn.query('SELECT c.bytes FROM contents c')",
+    ],
+)
+def test_new_use_of_content_is_noticed(code: str) -> None:
+    assert any(map(uses_content, ast.walk(ast.parse(code))))

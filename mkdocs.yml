@@ -103,6 +103,7 @@ nav:
       - Diagnose slow writes and stale reads: how-to/diagnose-leases.md
       - Repair blobs: how-to/repair-blobs.md
       - Recover a node: how-to/recover-a-node.md
+      - Recover a store: how-to/recover-a-store.md
       - Recover from a lost region: how-to/recover-from-a-lost-region.md
       - Recover from quorum loss: how-to/recover-from-quorum-loss.md
   - Reference:
@@ -198,3 +199,4 @@ nav:
           - decisions/0050-etcd-as-a-second-engine.md
           - decisions/0051-small-blobs-are-fetched-in-stripes.md
           - decisions/0052-upstream-content-enters-as-a-push.md
+          - decisions/0053-deletion-needs-a-record.md

@@ -359,7 +359,7 @@ class OutcomeUnknown(RegistryError):
 
 
 class ClientsRefused(RegistryError):
-    """A drill has injected the fault `refuse-clients` into this region."""
+    """A drill has injected the fault `refuse-clients` into this region, or the node may not use its blob store."""
 
 
 class StateUnconfirmed(RegistryError):

@@ -123,3 +123,18 @@ def unlinked_and_unknown_blobs(txn: ReadTxn, digests: Sequence[Digest]) -> tuple
     for statement, parameters in in_chunks(queries.ARE_LINKED, (), keys):
         linked.update(txn.query(statement, *parameters))
     return [packed[key] for key in keys if linked.get(key) == 0], [packed[key] for key in keys if key not in linked]
+
+
+def recorded_sizes(txn: ReadTxn, digests: Sequence[Digest]) -> dict[Digest, int]:
+    """Return the size in bytes of each of the blobs that the log has ever recorded."""
+    rows = txn.rows_in("SELECT digest, size_bytes FROM blobs WHERE digest IN", [digest.packed for digest in digests])
+    return {Digest.from_bytes(packed): size_bytes for packed, size_bytes in rows}
+
+
+def blobs_purged_with(txn: ReadTxn, digest: Digest, limit: int) -> list[Digest]:
+    """Return the last `limit` blobs that were purged from the repositories from which `digest` was purged."""
+    query = (
+        "SELECT digest FROM events WHERE type = 'blob.purged' AND repository IN (SELECT repository FROM events"
+        " WHERE type IN ('blob.purged', 'manifest.purged') AND digest = ?) ORDER BY cursor DESC LIMIT ?"
+    )
+    return [Digest.from_bytes(packed) for (packed,) in txn.query(query, digest.packed, limit)]

@@ -136,6 +136,17 @@ tests:
         exp_samples:
           - {value: 1, labels: '{alertname="MeridianNoQuorum", severity="critical"}'}
           - {value: 1, labels: '{alertname="MeridianNodeNotReady", severity="warning", instance="eu-1"}'}
+  - name: A node refuses its store.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x20}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x20}
+      - {series: 'meridian_store_refused{job="meridian", instance="eu-1"}', values: 1x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianStoreRefused", severity="critical", instance="eu-1"}'}
   - name: One member has halted, and another disagrees with a voter.
     interval: 1m
     input_series:

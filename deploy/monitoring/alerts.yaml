@@ -27,6 +27,14 @@ groups:
           summary: A node runs but is not caught up.
           description: "{{ $labels.instance }} cannot confirm that it has applied all writes."
           runbook_url: https://docs.example.com/meridian/reference/alerts/#meridiannodenotready
+      - alert: MeridianStoreRefused
+        expr: meridian_store_refused{job="meridian"} == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The blob store of a node belongs to another cluster.
+          description: "{{ $labels.instance }} serves nothing. It may have started with an empty or wrong volume."
+          runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianstorerefused
       - alert: MeridianNoQuorum
         expr: max by (job) (meridian_caught_up{job="meridian"} and meridian_members > 1) == 0
         for: 2m

@@ -23,6 +23,7 @@ from consensus.errors import LogUnavailable, StateRejected
 from consensus.state.view import StateReader
 from consensus.system import clock, disk
 from consensus.version import RELEASE
+from node.cluster.store_owner import StoreGuard
 from node.metadata.rpc import MetadataClient, MetadataStatus
 from node.runtime.alarm import read_alarm
 from node.runtime.launch import ProcessSpec
@@ -67,6 +68,7 @@ class Health:
         self.launch = launch
         self.storage: GatewayStorage | None = None
         self.registry = "not serving yet"
+        self.store_guard: StoreGuard | None = None
         self.replicator: Callable[[], Awaitable[ReplicatorSummary | None]] | None = None
         self.metadata = metadata_status
         self._status_lock = asyncio.Lock()
@@ -92,6 +94,10 @@ class Health:
                     self._cached_status = None
                 self._status_fetched_at = clock.monotonic()
             return self._cached_status
+
+    def store_refusal(self) -> str:
+        """Return the reason why the node may not use its blob store, without details, or ""."""
+        return self.store_guard.refusal() if self.store_guard else ""
 
     def applied(self) -> int | None:
         """Return the highest log index that is visible to reads, or None if the state cannot be read."""
@@ -131,6 +137,8 @@ class Health:
         if alarm := read_alarm(self.launch.config.data):
             results["metadata"], results["cluster"] = "halted", alarm.message
         informational = {"store": self._check_store()}
+        if self.store_guard and (refusal := self.store_guard.explain()):
+            results["store"] = informational["store"] = refusal
         if self.replicator:
             informational["replicator"] = OK if await self.replicator() else "not responding"
         return all(result == OK for check, result in results.items() if check not in excluded), results | informational

@@ -22,10 +22,12 @@ from node.features.cluster import diagnosis
 from node.features.cluster.diagnosis import DiskFacts, Finding
 from node.features.cluster.links import probe_members
 from node.features.cluster.status import get_cluster_status
+from node.features.gc.unknown import UnknownContentQuery, get_unknown_blobs
 from node.features.resources.api import ResourcesQuery, list_resources
 from node.pki import credentials
 from node.pki.tls import TlsConfigError, load_tls_context
 from node.runtime.alarm import read_alarm
+from node.runtime.identity import STORE_REFUSAL_FILE
 from node.schemas.api import ApiRequest
 
 SYNC_SAMPLES = 5
@@ -91,6 +93,7 @@ def _check_data(client: ApiClient) -> Iterator[Finding]:
     yield from diagnosis.check_blobs(client.call(get_blob_safety, ApiRequest()))
     if not client.call(list_resources, ResourcesQuery(kind="BackupSchedule")).items:
         yield Finding("hint", "backup", "no backups are scheduled", "Apply a BackupSchedule: see `meridian backup`.")
+    yield from diagnosis.check_unknown_blobs(client.call(get_unknown_blobs, UnknownContentQuery()))
 
 
 def _check_node(config: Config) -> Iterator[Finding]:
@@ -101,6 +104,8 @@ def _check_node(config: Config) -> Iterator[Finding]:
     except OSError as error:
         fix = "Run this as the user that runs the node. Check the directory's owner, and that the disk is not full."
         yield Finding("error", "disk", f"cannot write to {config.data}: {error.strerror}", fix)
+    with suppress(OSError):
+        yield diagnosis.error_from_message("store", (config.data / STORE_REFUSAL_FILE).read_text("utf-8"))
     if alarm := read_alarm(config.data):
         yield diagnosis.alarm_finding(config.node.name, alarm.message)
     with closing(MemberView(config)) as members:

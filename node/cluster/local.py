@@ -127,6 +127,11 @@ class LocalMember:
         self._replicator = replicator
         self._metadata = metadata
 
+    @property
+    def store(self) -> NodeStore:
+        """The member's blob store, for maintenance."""
+        return self._blobs
+
     async def status(self) -> MemberStatus:
         """Return the replicator's report and the scrub report for the store."""
         status = MemberStatus(

@@ -11,7 +11,8 @@ from functools import partial
 from pathlib import Path
 
 import msgspec
-from starlette.types import ASGIApp
+from starlette.responses import PlainTextResponse
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from node.api.oci.upload_proxy import UploadProxy
 from node.api.peer.app import IdentityResponse, create_peer_app
@@ -31,6 +32,8 @@ from node.features.enabled import PEER_CALLS
 from node.features.enrollment.authority import member_trust
 from node.features.enrollment.join import serve_join
 from node.features.faults.member import CALLS as FAULT_CALLS
+from node.features.gc.erasure import purge_blobs
+from node.features.gc.unknown import scan_store
 from node.features.regions.report import member_health
 from node.features.upstreams.messages import upstream_job
 from node.http.request import Observer
@@ -51,7 +54,7 @@ from node.runtime.identity import NodeIdentity
 from node.runtime.ipc import IpcClient
 from node.runtime.launch import UPSTREAM_SOCKET, ProcessSpec
 from node.storage.base import NodeStore
-from node.storage.downloads import FilesystemDownloads
+from node.storage.downloads import DOWNLOADS_DIRECTORY, FilesystemDownloads
 from node.storage.upload_tail import UploadTails
 from node.telemetry import metrics
 from replication.fetch.passthrough import PassthroughManager
@@ -92,7 +95,7 @@ async def connect(
     """
     config = launch.config
     downloads = await asyncio.to_thread(
-        FilesystemDownloads.open, config.data / "downloads", blobs, incarnation=launch.incarnation
+        FilesystemDownloads.open, config.data / DOWNLOADS_DIRECTORY, blobs, incarnation=launch.incarnation
     )
     members = open_member_view(config, stack)
     peers = create_peer_client(config, members)
@@ -186,6 +189,7 @@ async def serve_peer_api(
             **peer_routes(*(call.bind(management) for call in FAULT_CALLS if management)),
             **peer_routes(member_trust.bind(config)),
             **(peer_routes(member_health.bind(management)) if management else {}),
+            **(peer_routes(purge_blobs.bind(management), scan_store.bind(management)) if management else {}),
             **peer_routes(upstream_job.bind(services.upstream_jobs)),
             **peer_routes(*(call.bind(services.copy_holder) for call in COPY_CALLS)),
             f"{UPLOADS_PATH}/".encode(): upload_tail_route(services.upload_tails),
@@ -194,7 +198,9 @@ async def serve_peer_api(
     )
     verifier = PeerVerifier(config.cluster.id, services.members, services.members.is_revoked)
     server = HttpServer(
-        with_faults(with_salvage(app, clients or app), FaultFile(Path(launch.runtime)).link_delay),
+        with_faults(
+            _with_store_check(with_salvage(app, clients or app), management), FaultFile(Path(launch.runtime)).link_delay
+        ),
         _limits(config),
         tls=server_context(config),
         verify_peer=verifier,
@@ -202,6 +208,19 @@ async def serve_peer_api(
     )
     await server.start(socket.socket(fileno=launch.peer_api_descriptor))
     return server
+
+
+def _with_store_check(app: ASGIApp, management: Services | None) -> ASGIApp:
+    """Refuse other members while the store may be foreign, so that they neither use it nor record it in the log."""
+
+    async def check(scope: Scope, receive: Receive, send: Send) -> None:
+        refusal = management.store_refusal() if management else ""
+        if refusal and scope["path"] != inspect.path:
+            await PlainTextResponse(refusal, 503)(scope, receive, send)
+        else:
+            await app(scope, receive, send)
+
+    return check
 
 
 def _limits(config: Config) -> LimitsConfig:

@@ -34,6 +34,7 @@ from node.api.oci.context import AccessControl, RedirectUrlFactory
 from node.cluster.client import ClusterClient
 from node.cluster.local import LocalMember
 from node.cluster.membership import MemberView
+from node.cluster.store_owner import StoreGuard
 from node.config.schema import Config, LimitsConfig
 from node.console.app import with_console
 from node.features.admission.gate import AdmissionGate
@@ -190,7 +191,7 @@ async def _open_registry(
     """
     config = launch.config
     identity = NodeIdentity.from_config(config)
-    blobs = await open_store(config, identity, stack)
+    blobs = await _open_guarded_store(health, identity, stack, stopping)
     uploads = open_uploads(launch, blobs)
     views = await _open_views(launch, stopping)
     if views is None:
@@ -237,6 +238,18 @@ async def _open_registry(
     return _Opened(registry, management, services, url_presigner(config, blobs), probe, access_control)
 
 
+async def _open_guarded_store(
+    health: Health, identity: NodeIdentity, stack: AsyncExitStack, stopping: asyncio.Event
+) -> NodeStore:
+    """Open the blob store, and keep checking whether it is this cluster's. Requests are refused until it is."""
+    blobs = await open_store(health.launch.config, identity, stack)
+    guard = StoreGuard(health.launch.config, blobs)
+    await guard.inspect()
+    stack.push_async_callback(_cancel, asyncio.create_task(guard.wait(stopping)))
+    health.store_guard = guard
+    return blobs
+
+
 def _control_access(
     launch: ProcessSpec, services: Services, consistency: Consistency, stack: AsyncExitStack, identity: NodeIdentity
 ) -> tuple[Services, AccessControl]:
@@ -251,7 +264,8 @@ def _control_access(
     recorder = stack.enter_context(contextlib.closing(PullRecorder(services.audit, config.data, services.state)))
     control = AccessControl(services.authenticator, issue_token, recorder)
     if config.cluster.members:
-        control = replace(control, refusal=FaultFile(Path(launch.runtime)).refusal)
+        faults = FaultFile(Path(launch.runtime))
+        control = replace(control, refusal=lambda: services.store_refusal() or faults.refusal())
     return services, control
 
 
@@ -279,6 +293,7 @@ def _management_services(
         metadata=health.metadata,
         keyring=keyring,
         node_status=health.report,
+        store_refusal=health.store_refusal,
         stopping=asyncio.Event(),
     )
 
@@ -308,7 +323,7 @@ async def _wait_for_any(*events: asyncio.Event) -> None:
         wait.cancel()
 
 
-async def _cancel(task: asyncio.Task[None]) -> None:
+async def _cancel(task: asyncio.Task[object]) -> None:
     task.cancel()
     await asyncio.wait([task])
 

@@ -2,12 +2,10 @@
 
 `node.features.gc` removes unreferenced blobs from their repositories, and `consensus.state.gc` explains the steps.
 
-Some blobs are protected. A file that was recently stored, or recently confirmed by a push, is kept because it may not
-be in the log yet. A blob that the log has never recorded is kept for a week. So is every blob that was present when the
-log was restored from an older backup, because a newer backup may still be found, or when a halted member
-rejoined, because `meridian cluster salvage` may still need it.
+Only a blob whose removal the log has recorded is deleted. Others are counted (see `node.features.gc.unknown`). A file
+that was recently stored, or recently confirmed by a push, is kept because that push may not be in the log yet.
 
-All of this depends on clocks, so a node whose clock disagrees with the other members deletes nothing.
+Ages depend on clocks, so a node whose clock disagrees with the other members deletes only purged blobs.
 """
 
 from __future__ import annotations
@@ -19,29 +17,35 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from consensus.errors import LogError, LogUnavailable
-from consensus.model.names import Digest, StoreId
+from consensus.errors import CursorExpired, CursorUnknown, LogError, LogUnavailable
+from consensus.model.names import Digest
 from consensus.proposer import Proposer
-from consensus.state.commands import DropBlobLocations
-from consensus.state.events import EventType, latest_cursor, read_events
+from consensus.state.events import EventBatch, EventType, read_events
 from consensus.state.gc_queries import grace_seconds, orphaned_blobs, unlinked_and_unknown_blobs
 from consensus.state.view import ReadTxn
-from consensus.system import clock
-from node.features.gc.controller import DIGESTS_PER_COMMAND, PAGE_SIZE, UNCONFIRMED_CLOCK, round_seconds
+from consensus.system import atomic_file, clock
+from node.cluster.store_owner import StoreGuard
+from node.features.gc.controller import (
+    MAX_ROUND_SECONDS,
+    PAGE_SIZE,
+    UNCONFIRMED_CLOCK,
+    round_seconds,
+)
+from node.features.gc.erasure import BlobEraser
+from node.features.gc.unknown import UnknownContentScan
 from node.maintenance.sweep import sweep
 from node.metadata.background_reads import BackgroundReader, run_with_reader, throttle
 from node.metadata.rpc import MetadataClient
 from node.runtime import threads
-from node.runtime.alarm import ALARM_FILE
-from node.runtime.data_swap import PREVIOUS_DIRECTORY
 from node.runtime.launch import ProcessSpec
+from node.storage import protection
 from node.storage.base import NodeStore
 from node.telemetry import metrics
 from replication.stores import StoreError
 
 RETRY_SECONDS = 60.0  # The longest pause after a log or store error.
 MIN_AGE_SECONDS = 3600.0  # Every newly stored blob is recorded in the log within this time.
-UNKNOWN_BLOB_GRACE_SECONDS = 7 * 86400.0  # A log that lacks a blob may be from an old backup.
+PURGE_CURSOR_FILE = "purge-cursor"  # The cursor of the last event up to which purged blobs have been deleted.
 CATCH_UP_POLL_SECONDS = 0.1
 PURGE_POLL_SECONDS = 1.0
 
@@ -51,9 +55,10 @@ log = logging.getLogger(__name__)
 
 
 async def run_gc(
-    launch: ProcessSpec, blobs: NodeStore, metadata: MetadataClient, is_clock_in_sync: AsyncPredicate
+    launch: ProcessSpec, blobs: NodeStore, metadata: MetadataClient, is_clock_in_sync: AsyncPredicate, guard: StoreGuard
 ) -> None:
-    """Run the garbage collector until cancelled, or return immediately if it is disabled."""
+    """Bind the store to the cluster, and then run the garbage collector until cancelled."""
+    await guard.bind()
     config = launch.config
 
     async def is_caught_up() -> bool:
@@ -61,26 +66,25 @@ async def run_gc(
             return (await metadata.status()).caught_up
         return False
 
-    if config.gc.grace_seconds:
-        # Until the log has been replayed after a power loss, the state would look like a restored older backup.
-        while not await is_caught_up():  # noqa: ASYNC110
-            await asyncio.sleep(CATCH_UP_POLL_SECONDS)
-        proposer = Proposer(metadata, f"{config.node.name}/gc")
-        await GarbageCollector(
-            config.data / "state",
-            blobs,
-            proposer,
-            is_clock_in_sync=is_clock_in_sync,
-            keep_seconds=config.gc.grace_seconds,
-            started_ms=launch.started_ms,
-        ).run()
+    # Until the log has been replayed after a power loss, the state would look like a restored older backup.
+    while not await is_caught_up():  # noqa: ASYNC110
+        await asyncio.sleep(CATCH_UP_POLL_SECONDS)
+    proposer = Proposer(metadata, f"{config.node.name}/gc")
+    await GarbageCollector(
+        config.data / "state",
+        blobs,
+        proposer,
+        is_clock_in_sync=is_clock_in_sync,
+        keep_seconds=config.gc.grace_seconds,
+        started_ms=launch.started_ms,
+    ).run()
 
 
 class GarbageCollector:
     """The garbage collector of one node.
 
-    `keep_seconds` is the grace period. `is_clock_in_sync` returns whether this node's clock can be trusted.
-    `started_ms` is the time at which the node started.
+    `keep_seconds` is the grace period, or 0 to delete only purged blobs. `is_clock_in_sync` returns whether this node's
+    clock can be trusted. `started_ms` is the time at which the node started.
     """
 
     def __init__(
@@ -99,45 +103,73 @@ class GarbageCollector:
         self._is_clock_in_sync = is_clock_in_sync
         self._keep_seconds = keep_seconds
         self._started_ms = started_ms
-        self._protected_before = 0.0  # Blobs stored before this time are kept, whatever the log contains.
+        self._pause_seconds = round_seconds(keep_seconds) or MAX_ROUND_SECONDS
+        self._has_checkpoint = asyncio.Event()
 
     async def run(self) -> None:
         """Run collection rounds until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(run_with_reader(self._state, self._collect, "garbage collection"))
             group.create_task(run_with_reader(self._state, self._delete_purged, "deletion of purged blobs"))
+            group.create_task(run_with_reader(self._state, self._count_unknown, "search for unknown blobs"))
+
+    def _eraser(self, read_state: BackgroundReader) -> BlobEraser:
+        return BlobEraser(self._state.parent, self._blobs, self._proposer, read_state)
+
+    async def _count_unknown(self, read_state: BackgroundReader) -> None:
+        await self._has_checkpoint.wait()
+        reported = 0
+        while True:
+            scan = UnknownContentScan(self._eraser(read_state), self._keep_seconds)
+            await scan.run()
+            count = scan.blobs - scan.recent_blobs + scan.objects
+            if count > reported:
+                log.warning("unknown_blobs_kept", extra={"blobs": count, "size_bytes": scan.size_bytes})
+            reported = count
+            await asyncio.sleep(self._pause_seconds * self._blobs.scan_interval_factor)
 
     async def _delete_purged(self, read_state: BackgroundReader) -> None:
-        """Delete each purged blob without a grace period. The regular rounds delete any blob that this misses."""
-        cursor = await read_state(latest_cursor)
+        """Delete each purged blob without a grace period, including those that were purged while the node was down."""
+        await self._has_checkpoint.wait()
+        cursor_file = self._state / PURGE_CURSOR_FILE
+        cursor = None
+        with suppress(FileNotFoundError, ValueError):
+            cursor = int(cursor_file.read_bytes())
         while True:
-            batch = await read_state(partial(read_events, after=cursor, limit=100, types=EventType.BLOB_PURGED))
-            if batch.events and await self._blobs.is_maintainer():
-                # A file that is newer than the purge belongs to a later push.
-                digests = [*{Digest.parse(event.digest) for event in batch.events}]
-                await self._remove(read_state, digests, min(batch.events[-1].time_ms, clock.wall_ms()) / 1000)
+            batch = await read_state(partial(_purge_events, after=cursor))
+            if batch.events:
+                # A blob that was purged before the log was replaced may have been pushed again in the lost history.
+                replaced_ms = await protection.log_replaced_ms(self._blobs)
+                digests = {Digest.parse(event.digest) for event in batch.events if event.time_ms >= replaced_ms}
+                await self._eraser(read_state).purge([*digests])
+                await asyncio.to_thread(atomic_file.put, cursor_file, str(batch.cursor).encode())
             cursor = batch.cursor
             await asyncio.sleep(0 if batch.more else PURGE_POLL_SECONDS)
 
     async def _collect(self, read_state: BackgroundReader) -> None:
-        pause = round_seconds(self._keep_seconds)
         while True:
             try:
                 # Do this first: new pushes could soon advance a restored log past the checkpoint.
-                await self._update_checkpoint(read_state)
-                await asyncio.sleep(pause)
-                await self._run_round(read_state)
+                applied = await read_state(lambda txn: txn.applied)
+                await protection.update_checkpoint(self._blobs, applied, self._started_ms)
+                self._has_checkpoint.set()
+                await asyncio.sleep(self._pause_seconds)
+                if self._keep_seconds:
+                    await self._run_round(read_state)
             except (LogError, StoreError) as error:
                 log.warning("gc_failed", extra={"reason": str(error)})
-                await asyncio.sleep(min(RETRY_SECONDS, pause))
+                await asyncio.sleep(min(RETRY_SECONDS, self._pause_seconds))
 
     async def _run_round(self, read_state: BackgroundReader) -> None:
+        now = clock.wall_ms() / 1000  # The whole round uses the time that is checked, even if the clock jumps later.
         if not await self._is_clock_in_sync():
             log.warning("gc_failed", extra={"reason": UNCONFIRMED_CLOCK})
             return
         if not await self._blobs.is_maintainer():
             return
-        remove = partial(self._remove, read_state)
+        before = now - min(MIN_AGE_SECONDS, await read_state(self._grace_seconds))
+        protected_ms = await protection.protected_before_ms(self._blobs, self._state.parent)
+        remove = partial(self._remove, read_state, before=before, protected_ms=protected_ms)
         if removed := await sweep(self._orphans(read_state), remove) + await sweep(self._blobs.digests(), remove):
             log.info("gc_completed", extra={"blobs": removed})
 
@@ -158,42 +190,20 @@ class GarbageCollector:
             for digest in found:
                 yield digest
 
-    async def _update_checkpoint(self, read_state: BackgroundReader) -> None:
-        """Save the applied index with the blobs, to detect a log that was restored from an older backup."""
-        applied = await read_state(lambda txn: txn.applied)
-        saved_index = restored_ms = 0
-        with suppress(ValueError):
-            saved_index, restored_ms = map(int, (await self._blobs.read_gc_checkpoint()).split())
-        if applied != saved_index:
-            restored_ms = self._started_ms if applied < saved_index else restored_ms
-            await self._blobs.write_gc_checkpoint(f"{applied} {restored_ms}")
-        restored_ms = max(restored_ms, await asyncio.to_thread(_rejoined_ms, self._state.parent))
-        protection_expired = clock.wall_ms() / 1000 >= restored_ms / 1000 + UNKNOWN_BLOB_GRACE_SECONDS
-        self._protected_before = 0.0 if protection_expired else restored_ms / 1000
+    async def _remove(
+        self, read_state: BackgroundReader, digests: list[Digest], *, before: float, protected_ms: int
+    ) -> int:
+        """Delete those of `digests` that the log has removed from all repositories, and return their number.
 
-    async def _remove(self, read_state: BackgroundReader, digests: list[Digest], before: float = 0.0) -> int:
-        """Delete those of `digests` that belong to no repository, and return their number.
-
-        Only files that are older than the Unix time `before` are deleted. By default, it is up to an hour ago.
+        Only blobs that were stored between the Unix times `protected_ms` and `before` (in seconds) are deleted.
         """
-        started, store = clock.monotonic(), self._blobs.store_id
-        before = before or clock.wall_ms() / 1000 - min(MIN_AGE_SECONDS, await read_state(self._grace_seconds))
-        unreferenced, unknown = await read_state(partial(unlinked_and_unknown_blobs, digests=digests))
+        started = clock.monotonic()
+        unreferenced, _ = await read_state(partial(unlinked_and_unknown_blobs, digests=digests))
         old = await threads.run(self._blobs.readers, partial(self._blobs.older_than, unreferenced, before))
-        old += await threads.run(
-            self._blobs.readers, partial(self._blobs.older_than, unknown, before - UNKNOWN_BLOB_GRACE_SECONDS)
-        )
-        if self._protected_before:
-            protected_cutoff = self._protected_before + self._blobs.age_margin_seconds
-            protected = {
-                *await threads.run(self._blobs.readers, partial(self._blobs.older_than, old, protected_cutoff))
-            }
+        if protected_ms:
+            protected = {*await self._blobs.stored_before(old, protected_ms / 1000)}
             old = [digest for digest in old if digest not in protected]
-        for start in range(0, len(old), DIGESTS_PER_COMMAND):
-            await self._proposer.propose(
-                DropBlobLocations(store, tuple(old[start : start + DIGESTS_PER_COMMAND]), denied=False)
-            )
-        deletable = await read_state(partial(_deletable, store=store, digests=old)) if old else []
+        deletable = await self._eraser(read_state).release(old)
         removing = threads.run(self._blobs.writers, partial(self._blobs.remove_older_than, deletable, before))
         # Time spent waiting for the store also counts as a pause for the log.
         size_bytes, _ = await asyncio.gather(removing, throttle(started))
@@ -205,13 +215,9 @@ class GarbageCollector:
         return grace_seconds(txn, self._keep_seconds)
 
 
-def _rejoined_ms(data_dir: Path) -> int:
-    """Return the time at which the node last set a halted member's history aside, or 0 if it keeps none."""
-    alarms = (data_dir / PREVIOUS_DIRECTORY).glob(f"*/{ALARM_FILE}")
-    return max((alarm.parent.stat().st_mtime_ns // 1_000_000 for alarm in alarms), default=0)
-
-
-def _deletable(txn: ReadTxn, store: StoreId, digests: list[Digest]) -> list[Digest]:
-    """Return the blobs that have no location in this store and still belong to no repository."""
-    located, groups = txn.blobs_in_store(store, digests), unlinked_and_unknown_blobs(txn, digests)
-    return [digest for group in groups for digest in group if digest not in located]
+def _purge_events(txn: ReadTxn, after: int | None) -> EventBatch:
+    """Return the next purges of blobs. If the cursor `after` is not valid any more, start at the oldest event."""
+    try:
+        return read_events(txn, after, PAGE_SIZE, types=EventType.BLOB_PURGED)
+    except (CursorExpired, CursorUnknown):
+        return _purge_events(txn, None)

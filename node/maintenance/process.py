@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import uvloop
 
@@ -22,7 +23,8 @@ from consensus.proposer import Proposer
 from node.cluster.client import ClusterClient
 from node.cluster.inventory_db import inventory_file
 from node.cluster.local import LocalMember
-from node.cluster.membership import open_member_view
+from node.cluster.membership import MemberView, open_member_view
+from node.cluster.store_owner import StoreGuard
 from node.config.schema import Config
 from node.controllers import ControllerContext, run_controllers
 from node.features.divergence.compare import compare_periodically
@@ -50,6 +52,9 @@ from node.storage.filesystem import FilesystemStore
 from node.telemetry.audit import open_auditor
 from node.telemetry.logs import configure_logging
 from replication.stores import StoreError, UploadStore
+
+if TYPE_CHECKING:
+    from replication.peers.client import PeerClient
 
 NICENESS = 5  # Added to the node's niceness. Not higher, because the process holds directory locks that pushes need.
 
@@ -80,36 +85,41 @@ async def serve(launch: ProcessSpec) -> None:
         stack.push_async_callback(metadata.close)
         work: dict[str, Work] = {"upload purge": partial(run_upload_purge, uploads, config)}
         work["certificate expiry"] = partial(report_certificate_expiry, config.listen)
-        work |= _metadata_jobs(launch, blobs, uploads, metadata, stack)
-        for purpose, job in work.items():
-            await stack.enter_async_context(_in_background(run_with_restarts(job, purpose)))
-        stack.callback(_start_store_maintenance(config, blobs))
+        guard = StoreGuard(config, blobs)
+        node_jobs, store_jobs = _metadata_jobs(launch, blobs, uploads, metadata, stack, guard=guard)
+        await _start_jobs(work | node_jobs, stack)
         launch.report_ready()
-        log.info("maintenance_started")
+        if await guard.wait(stopping, guard.report):
+            await _start_jobs(store_jobs, stack)
+            stack.callback(_start_store_maintenance(config, blobs))
+            log.info("maintenance_started")
         await stopping.wait()
     log.info("maintenance_stopped")
 
 
+async def _start_jobs(jobs: dict[str, Work], stack: AsyncExitStack) -> None:
+    for purpose, job in jobs.items():
+        await stack.enter_async_context(_in_background(run_with_restarts(job, purpose)))
+
+
 def _metadata_jobs(
-    launch: ProcessSpec, blobs: NodeStore, uploads: UploadStore, metadata: MetadataClient, stack: AsyncExitStack
-) -> dict[str, Work]:
-    """Return the jobs that read the state and propose commands, keyed by the purpose that is shown in logs."""
+    launch: ProcessSpec,
+    blobs: NodeStore,
+    uploads: UploadStore,
+    metadata: MetadataClient,
+    stack: AsyncExitStack,
+    *,
+    guard: StoreGuard,
+) -> tuple[dict[str, Work], dict[str, Work]]:
+    """Return the jobs that start at once and those that need the store, keyed by the purpose that is shown in logs."""
     config, state = launch.config, launch.config.data / "state"
     others = open_member_view(config, stack)
-    peers, replicator = None, None
-    if config.cluster.members:
-        from node.cluster.peer_client import create_peer_client  # Only cluster members load the peer client.
-
-        # Residency enforcement learns the regions of the other members from the replicator.
-        peers, replicator = create_peer_client(config, others), ReplicatorClient(launch.replicator_socket)
-        stack.push_async_callback(peers.close)
-        stack.push_async_callback(replicator.close)
+    peers, replicator = _open_clients(launch, others, stack)
     local = LocalMember(
         config.node.name, config.node.region, state=state, blobs=blobs, replicator=replicator, others=others
     )
     cluster = ClusterClient(local, others, peers)
     clocks = ClockSkewCheck(peers, others)
-    is_clock_in_sync = clocks.is_in_sync
     proposer = Proposer(metadata, f"{config.node.name}/maintenance")
     audit = stack.enter_context(open_auditor(config, launch.name))
 
@@ -121,7 +131,7 @@ def _metadata_jobs(
             proposer=proposer,
             cluster=cluster,
             keyring=Keyring(KeyFiles(config), read, proposer, cluster),
-            is_clock_in_sync=is_clock_in_sync,
+            is_clock_in_sync=clocks.is_in_sync,
             inventory=inventory_file(config, launch.incarnation) if config.cluster.members else None,
             artifacts=ArtifactWriter(uploads, blobs.store_id, proposer, ContentChecks(config.node.region, read)),
             audit=audit,
@@ -131,21 +141,38 @@ def _metadata_jobs(
     async def renew(read: BackgroundReader) -> None:
         await Renewal(config, read, metadata, proposer, Keyring(KeyFiles(config), read, proposer, cluster)).run()
 
-    jobs: dict[str, Work] = {
+    jobs: dict[str, Work] = {}
+    store_jobs: dict[str, Work] = {
         "controllers": partial(run_with_reader, state, control, "controllers"),
-        "garbage collection": partial(run_gc, launch, blobs, metadata, is_clock_in_sync),
+        "garbage collection": partial(run_gc, launch, blobs, metadata, clocks.is_in_sync, guard),
     }
     if config.cluster.members:
         grace_seconds = config.gc.grace_seconds
         enforcer = ResidencyEnforcer(
             state, blobs, proposer, local=local, members=cluster, min_age_seconds=grace_seconds
         )
-        jobs["residency enforcement"] = enforcer.run
+        store_jobs["residency enforcement"] = enforcer.run
         jobs["certificate renewal"] = partial(run_with_reader, state, renew, "certificate renewal")
         jobs["clock comparison"] = partial(clocks.publish_majority_time, MajorityTimeFile(Path(launch.runtime)))
         purpose = "hash comparison"
         jobs[purpose] = partial(run_with_reader, state, lambda _: compare_periodically(local, cluster), purpose)
-    return jobs
+    return jobs, store_jobs
+
+
+def _open_clients(
+    launch: ProcessSpec, others: MemberView, stack: AsyncExitStack
+) -> tuple[PeerClient | None, ReplicatorClient | None]:
+    """Open the clients of the other members and of the replicator. A standalone node has neither."""
+    if not launch.config.cluster.members:
+        return None, None
+    from node.cluster.peer_client import create_peer_client  # Only cluster members load the peer client.
+
+    peers = create_peer_client(launch.config, others)
+    stack.push_async_callback(peers.close)
+    # Residency enforcement learns the regions of the other members from the replicator.
+    replicator = ReplicatorClient(launch.replicator_socket)
+    stack.push_async_callback(replicator.close)
+    return peers, replicator
 
 
 def _start_store_maintenance(config: Config, blobs: NodeStore) -> Callable[[], None]:

@@ -227,13 +227,19 @@ class Scrub:
         temporary.replace(self._file)
 
     def _expire_quarantine(self) -> None:
-        """Delete files that were quarantined long ago. A file that now verifies becomes a blob again."""
+        """Delete files that were quarantined long ago and have been replaced. A file that verifies is a blob again.
+
+        A damaged file without a replacement is kept, because it may be all that is left of the blob.
+        """
         oldest = clock.wall_ms() / 1000 - QUARANTINE_SECONDS
         for file in (self._blobs.directory / QUARANTINE_DIRECTORY).glob("*"):
             if file.stat().st_ctime >= oldest:
                 continue
             with suppress(InvalidName, OSError):
                 digest = Digest.parse(file.name.replace("-", ":", 1))
+                if self._blobs.contains_now(digest):
+                    file.unlink()
+                    continue
                 with open(_open(file), "rb") as opened:
                     reason = self._find_corruption(opened.fileno(), digest)
                 if self._stopping.is_set():
@@ -241,8 +247,6 @@ class Scrub:
                 if not reason:
                     self._blobs.adopt(file, digest, file.stat().st_size)
                     log.warning("blob_reverified", extra={"digest": str(digest)})
-                    continue
-            file.unlink()
 
 
 def _open(path: Path) -> int:

@@ -51,6 +51,7 @@ class Services:
         members: The members as of this node's state.
         stopping: Set when the gateway starts to drain, at which point streams must end.
         check_health: Returns the reason why this node's `/healthz` fails, or "".
+        store_refusal: Returns the reason why this node may not use its blob store, or "".
         activity_file: The file that the gateways touch while they serve registry clients.
         access: The compiled state of access control. Get it with `read(access.load)`.
         logins: The login service, or None without authentication.
@@ -72,6 +73,7 @@ class Services:
     node_status: Callable[[], Awaitable[NodeStatus]]
     stopping: asyncio.Event
     check_health: Callable[[], Awaitable[str]] = _healthy
+    store_refusal: Callable[[], str] = lambda: ""
     activity_file: Path | None = None
     access: StateCache = field(default_factory=StateCache)
     authenticator: Authenticator = field(default_factory=NoAuthentication)

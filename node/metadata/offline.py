@@ -22,14 +22,14 @@ from consensus.model.members import Member, Membership
 from consensus.raft.identity import Fingerprint, load_identity
 from consensus.raft.storage import RaftStorage, to_entry
 from consensus.state.machine import StateMachine
-from consensus.system import clock, entropy
+from consensus.system import atomic_file, clock, entropy
 from consensus.system.directories import make_directory, remove_file
 from node.config.schema import Config
 from node.metadata.engines import configured_member, initial_etcd_target
 from node.pki.credentials import MEMBER_FILE, TLS_DIRECTORY
 from node.runtime.alarm import ALARM_FILE
 from node.runtime.data_swap import swap_entries
-from node.runtime.identity import NodeIdentity
+from node.runtime.identity import ADOPT_STORE_FILE, STORE_REFUSAL_FILE, NodeIdentity
 
 _HISTORY = ("wal", "state", "snapshots", "last-confirmed", ALARM_FILE)
 
@@ -75,8 +75,11 @@ def rejoin(config: Config) -> None:
     if config.cluster.ca_key:
         with suppress(FileNotFoundError):
             remove_file(config.data / TLS_DIRECTORY / MEMBER_FILE)
-    with swap_entries(config.data, _HISTORY):
-        pass
+    with swap_entries(config.data, _HISTORY) as staging:
+        # The store moves with the node, even if its old log was that of a cluster which was created by mistake.
+        was_in_use = (config.data / "state").exists() and not (config.data / STORE_REFUSAL_FILE).exists()
+        if was_in_use:
+            atomic_file.put(staging / ADOPT_STORE_FILE, b"")
 
 
 def clear_alarm(config: Config) -> None:

@@ -19,7 +19,7 @@ import msgspec
 
 from consensus.errors import DECODE_ERRORS, LogUnavailable
 from consensus.model.names import Digest, StoreId
-from consensus.state.gc_queries import grace_seconds
+from consensus.state.gc_queries import grace_seconds, unlinked_and_unknown_blobs
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.cluster import calls
@@ -29,6 +29,7 @@ from node.metadata.background_reads import BackgroundReader, run_with_reader
 from node.metadata.consistency import CatchUpStatus
 from node.runtime import threads
 from node.schemas.replication import BlobPresence, DigestsRequest
+from node.storage.base import time_for_ages
 from node.storage.filesystem import SHARDS, FilesystemStore
 from node.telemetry import metrics
 from replication.peers.directory import PeerDirectory, PeerError
@@ -152,7 +153,7 @@ class CacheEvictor:
         removed = removed_bytes = 0
         min_age_seconds = await read(partial(grace_seconds, keep_seconds=self._min_age_seconds))
         for start in range(0, len(candidates), BATCH_SIZE):
-            cutoff = clock.wall_ms() / 1000 - min_age_seconds
+            cutoff = time_for_ages() - min_age_seconds
             selected, selected_bytes = list[Digest](), 0
             for candidate in await self._evictable(read, candidates[start : start + BATCH_SIZE]):
                 if removed_bytes + selected_bytes < excess_bytes:
@@ -208,10 +209,12 @@ class CacheEvictor:
         ]
 
     def _cached_only(self, digests: Sequence[Digest], txn: ReadTxn) -> list[Digest]:
-        """Return the blobs that are neither recorded for this store nor required here by the policy."""
+        """Return the known blobs that are neither recorded for this store nor required here by the policy."""
         scan = PolicyScan(txn.policy().policy, self._region, self._blobs.contains)
         recorded = txn.blobs_in_store(self._blobs.store_id, digests)
-        return [digest for digest in digests if digest not in recorded and not scan.requires(txn, digest)]
+        _, unknown = unlinked_and_unknown_blobs(txn, digests)
+        kept = {*recorded, *unknown}
+        return [digest for digest in digests if digest not in kept and not scan.requires(txn, digest)]
 
     def _recorded_locations(self, digests: Sequence[Digest], txn: ReadTxn) -> dict[Digest, list[StoreId]]:
         """Return the recorded locations of those blobs that are only cached here."""

@@ -21,6 +21,7 @@ from consensus.model.names import StoreId
 from consensus.system import clock
 from node.cluster.membership import open_member_view
 from node.cluster.peer_client import create_peer_client
+from node.cluster.store_owner import StoreGuard
 from node.config.schema import Config
 from node.metadata.rpc import MetadataClient
 from node.replicator.eviction import CacheEvictor
@@ -34,7 +35,7 @@ from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import ProcessSpec
 from node.runtime.service import background
 from node.storage.base import NodeStore
-from node.storage.downloads import FilesystemDownloads
+from node.storage.downloads import DOWNLOADS_DIRECTORY, UPLOAD_MIRRORS_DIRECTORY, FilesystemDownloads
 from node.storage.factory import open_store, wait_until_initialized
 from node.storage.filesystem import FilesystemStore
 from node.storage.uploads import FilesystemUploads
@@ -119,10 +120,10 @@ def _open_staging(
     spec: ProcessSpec, blobs: NodeStore, locations: BlobLocations
 ) -> tuple[FilesystemUploads, FilesystemDownloads]:
     """Open the directories for mirrored uploads and for partial downloads. Blocks."""
-    config, mirrors_dir = spec.config, spec.config.data / "upload-mirrors"
+    config, mirrors_dir = spec.config, spec.config.data / UPLOAD_MIRRORS_DIRECTORY
     uploads = FilesystemUploads.open(mirrors_dir, blobs, incarnation=spec.incarnation)
     downloads = FilesystemDownloads.open(
-        config.data / "downloads",
+        config.data / DOWNLOADS_DIRECTORY,
         blobs,
         incarnation=spec.incarnation,
         uploads=mirrors_dir,
@@ -213,6 +214,8 @@ async def serve(spec: ProcessSpec) -> None:
     async with AsyncExitStack() as stack:
         stack.enter_context(export_spans(spec.name, config))
         blobs = await open_store(config, identity, stack)
+        if not await StoreGuard(config, blobs).wait(stopping):
+            return
         await stack.enter_async_context(run_replicator(spec, blobs, stopping.set))
         spec.report_ready()
         log.info("replicator_serving")

@@ -22,6 +22,8 @@ from node.config.schema import Config
 FORMATS = {False: 1, True: 2}  # The file format version, keyed by whether the node is a cluster member.
 SECRET_BYTES = 32
 RESTORE_DIRECTORY = "restoring"  # Exists in the data directory until a backup has been restored completely.
+ADOPT_STORE_FILE = "adopt-store"  # Lets the node take over its blob store from another cluster, once.
+STORE_REFUSAL_FILE = "store-refusal"  # Holds the reason while the node refuses its blob store.
 
 _FILE = "identity"
 _DATA_SUBDIRECTORIES = ("wal", "state", "blobs")

@@ -10,20 +10,40 @@ from __future__ import annotations
 import errno
 import os
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import contextmanager
+from enum import StrEnum
+from functools import partial
 from pathlib import Path
 
 from consensus.model.names import Digest, StoreId
-from consensus.system import linux
+from consensus.system import clock, linux
+from node.runtime.threads import run as run_in_thread
 from replication.stores import BlobNotFound, BlobReader, StoreFailed, StoreFull, StoreUnavailable
 
 CACHED_READ_MAX_BYTES = 1024 * 1024  # The longest read that is attempted on the event loop.
 LISTING_MAX_AGE_SECONDS = 3600.0
 THREADS = 8
+MAX_RECORD_BYTES = 1024 * 1024
+MAX_UNKNOWN_OBJECTS = 100_000  # Per scan.
 _DISK_FULL_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _NOT_CACHED_ERRNOS = {errno.EAGAIN, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS}
+
+
+StillUnused = Callable[[], Awaitable[Collection[Digest]]]
+
+
+class StoreRecord(StrEnum):
+    """The names of the small records that a store keeps beside its blobs, for all nodes that share it."""
+
+    OWNER = "OWNER"  # See `node.cluster.store_owner`.
+    PROTECTED = "PROTECTED"  # See `node.storage.protection`.
+
+
+def time_for_ages() -> float:
+    """Return the Unix time in seconds against which blobs age. A clock that is ahead of the majority's adds no age."""
+    return min(clock.wall_ms(), clock.cluster_ms()) / 1000
 
 
 @contextmanager
@@ -118,6 +138,51 @@ class NodeStore(ABC):
             StoreFailed: the service failed.
         """
         return True
+
+    async def is_empty(self) -> bool:
+        """Return whether the store has no content. Raises StoreFailed."""
+        return await anext(self.digests(), None) is None
+
+    @abstractmethod
+    async def read_record(self, record: StoreRecord) -> bytes:
+        """Return up to MAX_RECORD_BYTES of a record, or no bytes if it does not exist. Raises StoreFailed."""
+
+    @abstractmethod
+    async def write_record(self, record: StoreRecord, content: bytes) -> None:
+        """Replace a record atomically and durably. Raises StoreFull and StoreFailed."""
+
+    @abstractmethod
+    async def erase(
+        self, digests: Collection[Digest], still_unused: StillUnused, sizes: Mapping[Digest, int]
+    ) -> set[Digest]:
+        """Delete the content of blobs now and durably, whatever their age, and return those that had any.
+
+        A concurrent push may rely on one of the blobs. The store gives it a moment to reach the log, and then deletes
+        only the blobs that `still_unused` returns. A bucket is also searched for unlinked copies of the blobs whose
+        size in bytes is in `sizes`.
+
+        Raises:
+            StoreFailed: the disk or service failed.
+        """
+
+    async def retained_copies(self) -> str:
+        """Describe the copies of erased blobs that the storage service may keep, or return "". Raises StoreFailed."""
+        return ""
+
+    async def unknown_objects(self, min_age_seconds: float) -> dict[str, int]:
+        """Return the sizes in bytes of old content that has no digest, by name. Only a bucket can have any.
+
+        The result has at most MAX_UNKNOWN_OBJECTS items. Raises StoreFailed.
+        """
+        return {}
+
+    async def delete_unknown_objects(self, names: Collection[str]) -> int:
+        """Delete those results of `unknown_objects` that are still unknown, and count them. Raises StoreFailed."""
+        return 0
+
+    async def stored_before(self, digests: Collection[Digest], cutoff: float) -> list[Digest]:
+        """Return the blobs that were last stored before a Unix time in seconds, with no margin. Raises StoreFailed."""
+        return await run_in_thread(self.readers, partial(self.older_than, digests, cutoff + self.age_margin_seconds))
 
     @abstractmethod
     async def read_gc_checkpoint(self) -> str:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import re
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from concurrent.futures import Executor, Future, wait
 from contextlib import suppress
 from functools import partial
@@ -23,12 +23,15 @@ from consensus.system import clock, entropy
 from node.runtime import threads
 from node.storage.base import NodeStore, disk_errors
 from node.storage.download_files import LockedDownload
-from node.storage.download_state import DownloadStateHeader, checksum_parts
+from node.storage.download_state import HEADER_BYTES, DownloadStateHeader, checksum_parts
 from node.storage.reader import FileReader
 from node.storage.upload_session import discard
 from replication.fetch.verify import PartDigests
 from replication.pieces import piece_size_for
-from replication.stores import BlobNotFound, InvalidStore, StoreError
+from replication.stores import BlobNotFound, InvalidStore, StoreError, StoreFailed, UploadBusy, UploadNotFound
+
+DOWNLOADS_DIRECTORY = "downloads"
+UPLOAD_MIRRORS_DIRECTORY = "upload-mirrors"
 
 _DOWNLOAD_ID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 
@@ -261,6 +264,31 @@ class FilesystemDownloads:
             with suppress(StoreError):  # The download is locked, already gone, or cannot be removed right now.
                 removed += discard(directory, touched_before=before)
         return removed
+
+
+def discard_partial_copies(data_dir: Path, digests: Collection[Digest]) -> None:
+    """Delete a node's interrupted downloads of these blobs. Blocks.
+
+    The idle mirrors of other members' uploads are deleted too, because their digests are unknown.
+
+    Raises:
+        StoreFailed: one of the blobs is being downloaded, or the disk failed.
+    """
+    for mirror in (data_dir / UPLOAD_MIRRORS_DIRECTORY).glob("*/data"):
+        with suppress(UploadNotFound, UploadBusy):
+            discard(mirror.parent)
+
+    active = []
+    for state in (data_dir / DOWNLOADS_DIRECTORY).glob("*/state"):
+        with disk_errors("deleting a download"), suppress(FileNotFoundError, UploadNotFound), state.open("rb") as file:
+            header = DownloadStateHeader.decode(file.read(HEADER_BYTES))
+            if header and header.digest in digests:
+                try:
+                    discard(state.parent)
+                except UploadBusy:
+                    active.append(header.digest)
+    if active:
+        raise StoreFailed(f"{active[0]} is still being downloaded")
 
 
 def _list_subdirectories(directory: Path) -> list[Path]:

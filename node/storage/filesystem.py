@@ -7,10 +7,11 @@ directory.
 
 from __future__ import annotations
 
+import asyncio
 import fcntl
 import logging
 import os
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import groupby
@@ -20,9 +21,10 @@ from typing import Self, TypeVar
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, StoreId
 from consensus.system import atomic_file, clock, entropy
+from consensus.system.directories import remove_file
 from consensus.system.disk import sync_directory, sync_file
 from node.runtime import threads
-from node.storage.base import NodeStore, disk_errors
+from node.storage.base import MAX_RECORD_BYTES, NodeStore, StillUnused, StoreRecord, disk_errors
 from node.storage.hashing import ALGORITHMS
 from node.storage.reader import FileReader
 from node.storage.syscalls import open_cached
@@ -31,6 +33,8 @@ from replication.stores import BlobNotFound, InvalidStore, StoreFailed
 _SHARDS = tuple((algorithm, f"{number:02x}") for algorithm in ALGORITHMS for number in range(256))
 SHARDS = len(_SHARDS)
 QUARANTINE_DIRECTORY = "quarantine"
+ERASE_DELAY_SECONDS = 1.0  # The time in which a push that has just found its blob here records that in the log.
+_MAX_FUTURE_SECONDS = 300.0  # A file time that is further ahead comes from a wrong clock.
 _LIST_BATCH_SIZE = 1000
 _MAX_LOCK_SECONDS = 0.005  # How long a removal keeps a shard locked. Pushes to that shard wait meanwhile.
 _MAX_UNREADABLE_SHARDS = 8  # If more directories than this cannot be listed, the disk itself is considered faulty.
@@ -127,6 +131,32 @@ class FilesystemStore(NodeStore):
             for digest in found:
                 yield digest
 
+    async def read_record(self, record: StoreRecord) -> bytes:
+        """Return the content of a record's file, or no bytes if it does not exist."""
+        return await threads.run(self.readers, partial(self._read_record, record))
+
+    async def write_record(self, record: StoreRecord, content: bytes) -> None:
+        """Replace a record's file atomically and durably."""
+        with disk_errors(f"writing {self.directory / record}"):
+            await threads.run(self.writers, partial(atomic_file.put, self.directory / record, content))
+
+    async def erase(
+        self, digests: Collection[Digest], still_unused: StillUnused, sizes: Mapping[Digest, int]
+    ) -> set[Digest]:
+        """Delete the files of blobs, including quarantined ones. A file that a push touches meanwhile is kept."""
+        found = await threads.run(self.readers, lambda: {digest: self._change_times(digest) for digest in digests})
+        if not any(found.values()):
+            return set()
+        await asyncio.sleep(ERASE_DELAY_SECONDS)
+
+        erased = set()
+        for digest in await still_unused():
+            if not found[digest]:
+                continue
+            if await threads.run(self.writers, partial(self._erase, digest, found[digest])):
+                erased.add(digest)
+        return erased
+
     async def read_gc_checkpoint(self) -> str:
         """Return the garbage collection checkpoint, or "" if there is none."""
         return await threads.run(self.readers, self._read_gc_checkpoint)
@@ -201,7 +231,7 @@ class FilesystemStore(NodeStore):
             try:
                 if path.stat().st_ino != inode:
                     return False
-                path.rename(quarantine_directory / f"{digest.algorithm}-{digest.hex}")
+                path.rename(self._quarantine_path(digest))
             except FileNotFoundError:
                 return False
             return True
@@ -212,7 +242,7 @@ class FilesystemStore(NodeStore):
         with disk_errors("checking the age of blobs"):
             for digest in digests:
                 with suppress(FileNotFoundError):
-                    if os.stat(self._path_string(digest)).st_ctime < cutoff:
+                    if _stat_with_valid_times(self._path_string(digest)).st_ctime < cutoff:
                         found.append(digest)
         return found
 
@@ -224,7 +254,7 @@ class FilesystemStore(NodeStore):
         found = []
         for digest in digests:
             with suppress(OSError):
-                file = self.path(digest).stat()
+                file = _stat_with_valid_times(self._path_string(digest))
                 found.append((digest, file.st_size, file.st_mtime))
         return found
 
@@ -290,6 +320,34 @@ class FilesystemStore(NodeStore):
     def _statvfs(self) -> os.statvfs_result:
         return self._with_directory(self._root, os.statvfs)
 
+    def _read_record(self, record: StoreRecord) -> bytes:
+        path = self.directory / record
+        with disk_errors(f"reading {path}"), suppress(FileNotFoundError), path.open("rb") as file:
+            return file.read(MAX_RECORD_BYTES)
+        return b""
+
+    def _quarantine_path(self, digest: Digest) -> Path:
+        return self.directory / QUARANTINE_DIRECTORY / f"{digest.algorithm}-{digest.hex}"
+
+    def _change_times(self, digest: Digest) -> dict[Path, int]:
+        """Return the ctime in nanoseconds of each file that holds the blob."""
+        times = {}
+        for path in (self.path(digest), self._quarantine_path(digest)):
+            with disk_errors(f"looking up {digest}"), suppress(FileNotFoundError):
+                times[path] = path.stat().st_ctime_ns
+        return times
+
+    def _erase(self, digest: Digest, change_times: Mapping[Path, int]) -> bool:
+        """Delete the files of a blob unless a push has touched it since `change_times`, and return whether it did."""
+        blob_path = self.path(digest)
+        with disk_errors(f"deleting {digest}"), self._lock_shard(blob_path.parent):
+            current = self._change_times(digest)
+            if blob_path in current and current[blob_path] != change_times.get(blob_path):
+                return False
+            for path in current:
+                remove_file(path)
+        return True
+
     def _read_gc_checkpoint(self) -> str:
         with disk_errors("reading the GC checkpoint"), suppress(FileNotFoundError):
             return self.directory.with_name(_GC_CHECKPOINT_FILE).read_text("ascii", "replace")
@@ -333,6 +391,15 @@ class FilesystemStore(NodeStore):
 
 def _open_directory(path: str) -> int:
     return os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+
+
+def _stat_with_valid_times(file: str) -> os.stat_result:
+    """Stat a file. Times in the future are reset first, or the file would not age until the clock reached them."""
+    file_stat = os.stat(file)
+    if max(file_stat.st_ctime, file_stat.st_mtime) <= clock.wall_ms() / 1000 + _MAX_FUTURE_SECONDS:
+        return file_stat
+    os.utime(file)
+    return os.stat(file)
 
 
 def _remove_if_older(file: str, cutoff: float) -> int:

@@ -1,4 +1,4 @@
-"""The metrics of retention, tag rules, quotas, promotion, webhooks and mirrors, as `metrics().lifecycle`."""
+"""The metrics of retention, stores, tag rules, quotas, promotion, webhooks and mirrors, as `metrics().lifecycle`."""
 
 from __future__ import annotations
 
@@ -11,6 +11,22 @@ class LifecycleMetrics:
         self._add_webhook_metrics()
         self._add_rule_metrics()
         self._add_mirror_metrics()
+        self._add_store_metrics()
+
+    def _add_store_metrics(self) -> None:
+        from prometheus_client import Gauge
+
+        self.store_refused = Gauge(
+            "meridian_store_refused",
+            "1 if the node serves nothing because its blob store belongs to another cluster, otherwise 0.",
+            multiprocess_mode="livemostrecent",
+        )
+        self.unknown_blobs = Gauge(
+            "meridian_gc_unknown_blobs",
+            "Blobs and data objects in the node's store that garbage collection keeps because the log does not know "
+            "them.",
+            multiprocess_mode="livemostrecent",
+        )
 
     def _add_retention_metrics(self) -> None:
         from prometheus_client import Counter, Gauge

@@ -43,6 +43,7 @@ from node.api.management.openapi import EVENT_STREAM, JSON, openapi_document
 from node.api.oci.access import challenge
 from node.api.oci.consistency import check_consistency, consistency_headers, parse_read_options
 from node.errors import (
+    ClientsRefused,
     ImageRefused,
     InvalidRequest,
     ManagementError,
@@ -177,6 +178,8 @@ class ManagementApp:
         record.route = f"api_{operation.name}"
         is_stream = operation.stream is not None and _wants_stream(request)
         await self._authorize(operation, record, request.path_params.get("repository"))
+        if operation.method != "GET" and (refusal := self._services.store_refusal()):
+            raise ClientsRefused(refusal)
         parse = partial(_parse, operation, request, resume=request.headers.get("last-event-id") if is_stream else None)
         if operation.permission is Action.PUBLIC:  # Anyone can hold back a body, so it must not occupy the pool.
             parsed = await parse(MAX_PUBLIC_BODY_BYTES)
@@ -317,6 +320,8 @@ def _error_response(error: Exception) -> Response:
             problems = (Problem(error.detail.lower()),)
         case LogError() | OutcomeUnknown():
             problems = (Problem(f"{error}. A change may or may not have taken effect."),)
+        case ClientsRefused():
+            pass
         case StateUnconfirmed():
             problems = (Problem(f"cannot confirm that this node's state is up to date: {error}"),)
         case StoreError() | StateRejected() | InvalidPolicy() | sqlite3.Error() | OSError():

@@ -69,7 +69,7 @@ class ManifestBuffer:
 class AccessControl:
     """The authentication and the audit of requests. The defaults allow everything, and do not serve /token.
 
-    `refusal` returns the message with which a drill refuses all clients, or "".
+    `refusal` returns the message with which all clients are refused, because of a drill or a foreign store, or "".
     """
 
     authenticator: Authenticator = field(default_factory=NoAuthentication)

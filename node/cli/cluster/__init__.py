@@ -12,7 +12,7 @@ _COMMANDS = {
     "divergence": "check salvage",
     "members": "demote move-leader promote update version",
     "migration": "migrate",
-    "recovery": "clear-alarm recover rejoin",
+    "recovery": "adopt-store clear-alarm recover rejoin",
     "status": "status",
     "setup": "create join replace token",
 }

@@ -1,4 +1,4 @@
-"""The commands that repair the data directory of a stopped member."""
+"""The commands that repair the data directory of a member."""
 
 from __future__ import annotations
 
@@ -87,8 +87,33 @@ def rejoin(path: Path | None, yes: bool) -> None:
     click.echo(f"the log and the state are now in {config.data / 'previous'}; start the node to rejoin the cluster")
     if alarm and alarm.kind in ("diverged", "state_mismatch"):
         source = max((config.data / "previous").glob("*/alarm")).parent
-        click.echo("The cluster may lack writes that this member had. Within a week, list and replay them with:")
+        click.echo("The cluster may lack writes that this member had. List and replay them with:")
         click.echo(f"  meridian cluster salvage{f' --config {path}' if path else ''} --from {source}")
+
+
+@click.command("adopt-store")
+@config_option
+@_yes_option
+def adopt_store(path: Path | None, yes: bool) -> None:
+    """Let this node use a blob store of a cluster that is gone.
+
+    Use this only if the node has refused its store, and the volumes of the store's cluster are lost. That cluster's
+    images do not come back. Their blobs are kept until you run `meridian gc unknown --delete`. The node may be running.
+
+    \b
+    Example:
+      meridian cluster adopt-store --config /etc/meridian/meridian.toml
+    """
+    from consensus.system import atomic_file
+    from node.runtime.identity import ADOPT_STORE_FILE, STORE_REFUSAL_FILE
+
+    config = load(find_config(path), environment())
+    if not (config.data / STORE_REFUSAL_FILE).exists():
+        raise click.ClickException(f"{config.node.name} has not refused its store, so there is nothing to adopt")
+    if not yes:
+        click.confirm("Two clusters on one store delete each other's blobs. Is the other cluster gone?", abort=True)
+    atomic_file.put(config.data / ADOPT_STORE_FILE, b"")
+    click.echo(f"{config.node.name} may now use its store; `meridian gc unknown` shows the old blobs")
 
 
 @click.command("clear-alarm")

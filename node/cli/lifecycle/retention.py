@@ -10,7 +10,7 @@ from typing import Literal
 import click
 
 from node.access import ALL_REPOSITORIES
-from node.cli.client import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, parse_image, pass_client
+from node.cli.client import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, parse_image, pass_client
 from node.cli.output import json_option, row_of, show_json, show_table, warn
 from node.cli.replication import parse_duration
 from node.features.retention import api, pins
@@ -242,6 +242,8 @@ def purge(client: ApiClient, /, digest: str, dry_run: bool, yes: bool, as_json: 
     Use this after a secret has leaked. Every image that contains the digest is deleted too, in all repositories unless
     one is given. A purge cannot be undone, so it asks for confirmation, and needs --yes without a terminal.
 
+    Exits with code 3 if a member has not confirmed that it deleted the bytes. Repeat the command to check again.
+
     \b
     Examples:
       meridian purge sha256:... --dry-run
@@ -260,6 +262,7 @@ def purge(client: ApiClient, /, digest: str, dry_run: bool, yes: bool, as_json: 
         show_json(result)
     else:
         _show_purge(result)
+    click.get_current_context().exit(NOT_READY if result.pending else 0)
 
 
 def _preview(client: ApiClient, glob: str, show: Literal["all", "remove"], limit: int) -> api.RetentionPreview:
@@ -297,7 +300,16 @@ def _show_purge(result: PurgeResult) -> None:
         for each in result.repositories
     ]
     show_table(["repository", "tags", "manifests", "blobs"], rows)
-    click.echo("this would be deleted permanently (dry run)" if result.dry_run else "this was deleted permanently")
+    if result.dry_run:
+        click.echo("this would be deleted permanently (dry run)")
+    elif result.pending:
+        click.echo("this can no longer be pulled, but the deletion of its bytes is pending; repeat the purge to check")
+    else:
+        click.echo("this was deleted permanently from the registry, and every member confirmed it; other copies:")
+    for pending in result.pending:
+        warn(f"{pending.member} may still have the bytes: {pending.reason}")
+    for description in result.other_copies:
+        click.echo(f"- {description}")
     for blob in result.shared_blobs:
         warn(f"blob {blob.digest} stays, because {blob.repository} still has it. If it is affected, purge it too")
 

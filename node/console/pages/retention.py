@@ -93,8 +93,12 @@ async def purge(view: View) -> Response:
     question = f"Permanently delete this from {format_count(len(plan.repositories), 'repository', 'repositories')}?"
     if confirmation := view.confirm(question, "Purge", "/policies", [*effects, "A purge cannot be undone."]):
         return confirmation
-    await view.api.call(purge_digest, PurgeRequest(digest))
-    return _back(view, f"{digest} was purged.")
+    result = await view.api.call(purge_digest, PurgeRequest(digest))
+    outcome = f"{digest} was purged."
+    if result.pending:
+        members = ", ".join(pending.member for pending in result.pending)
+        outcome = f"{digest} cannot be pulled, but {members} may still have the bytes. Repeat the purge to check."
+    return _back(view, f"{outcome} Note that {'; '.join(result.other_copies)}.")
 
 
 def _back(view: View, message: str) -> Response:

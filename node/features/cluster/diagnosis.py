@@ -8,12 +8,14 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from consensus.model.members import Membership
+from node.cluster.store_owner import FOREIGN
 from node.config.addresses import is_loopback
 from node.config.loader import unreachable_listeners
 from node.config.schema import Config
 from node.features.blob_safety.api import BlobSafety
 from node.features.cluster.links import PORT_NAMES, PortProbe
 from node.features.cluster.status import ClusterStatus
+from node.features.gc.unknown import UnknownContentReport
 
 SKEW_WARNING_SECONDS, SKEW_ERROR_SECONDS = 5.0, 300.0  # Garbage collection stops at the latter.
 SLOW_SYNC_SECONDS = 0.05
@@ -99,7 +101,9 @@ def check_links(links: Sequence[PortProbe], halted: Collection[str] = ()) -> Ite
     """Report the failed connections, and the clocks that differ. A halted member has closed its Raft port."""
     failed: dict[PortProbe, list[str]] = {}
     for link in links:
-        if link.problem and not (link.port == "raft" and link.target in halted):
+        if link.problem == FOREIGN:
+            yield _foreign_store_finding(link.target)
+        elif link.problem and not (link.port == "raft" and link.target in halted):
             failed.setdefault(msgspec.structs.replace(link, source=""), []).append(link.source)
     for link, sources in failed.items():
         port = f"the {PORT_NAMES[link.port]} port of {link.target} at {link.address}"
@@ -160,6 +164,26 @@ def check_blobs(blobs: BlobSafety) -> Iterator[Finding]:
     if (blobs.oldest_seconds or 0) > SINGLE_COPY_SECONDS:
         problem = f"{blobs.single_copy_blobs} blobs ({blobs.single_copy_bytes >> 20} MiB) have only one copy"
         yield Finding("warning", "blobs", problem, "See `meridian cluster blobs`. Add a region, or schedule backups.")
+
+
+def check_unknown_blobs(report: UnknownContentReport) -> Iterator[Finding]:
+    """Report the stores that have content which the log does not know, and those that were not scanned completely."""
+    for content in report.members:
+        count = content.blobs - content.recent_blobs + content.objects
+        if content.problem == FOREIGN:
+            yield _foreign_store_finding(content.member)
+        elif count:
+            problem = f"the store of {content.member} has {count} blobs that are unknown to the log, and keeps them"
+            fix = "If images are missing, see docs/how-to/recover-a-store.md. If not: `meridian gc unknown --delete`."
+            yield Finding("warning", "store", problem, fix)
+        elif content.problem and content.store_id:  # Other checks report a member that does not respond.
+            problem = f"the search for unknown blobs on {content.member} is incomplete: {content.problem}"
+            yield Finding("hint", "store", problem, "Run `meridian gc unknown`.")
+
+
+def _foreign_store_finding(member: str) -> Finding:
+    problem = f"{member} serves nothing, because its blob store belongs to another cluster"
+    return Finding("error", "store", problem, "Check its volume and its bucket: see docs/how-to/recover-a-store.md.")
 
 
 def check_member_expiry(member: str, remaining_ms: float) -> Iterator[Finding]:

@@ -15,6 +15,7 @@ from consensus.model.members import Member, Membership
 from consensus.system import clock
 from consensus.transport.faults import CUT, LinkDelay, no_delay
 from consensus.transport.handshake import dns_name
+from node.cluster.store_owner import FOREIGN
 from node.config.addresses import reachable_address, split_address
 from node.config.schema import Config
 from node.pki.credentials import credential_paths
@@ -89,6 +90,8 @@ async def _probe(config: Config, link: PortProbe, link_delay: LinkDelay) -> Port
             response = await _exchange(config, link)
         if ISOLATED.encode() in response:
             problem = ISOLATED
+        elif FOREIGN.encode() in response:
+            problem = FOREIGN
         elif date := _DATE.search(response):
             # The header is truncated to seconds, and was written at some point during the exchange.
             remote = parsedate_to_datetime(date[1].decode()).timestamp()

@@ -1,10 +1,12 @@
 """The operation that permanently deletes a manifest or a blob, and every image that contains it.
 
-Each member's garbage collector deletes the content of a blob as soon as it sees the event `blob.purged`.
+The operation has every member delete the bytes, and reports the members that did not confirm that. The garbage
+collector of such a member deletes them when it sees the event `blob.purged`.
 """
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from graphlib import TopologicalSorter
 from hashlib import sha256
@@ -16,10 +18,14 @@ from msgspec import Meta
 from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state.commands import PurgeImages, RemovalStep
+from consensus.state.gc_queries import blobs_purged_with, unlinked_and_unknown_blobs
+from consensus.state.resources import list_resources
 from consensus.state.view import ReadTxn
 from node.access import ALL_REPOSITORIES, Action
+from node.cluster.client import UnreachableMember
 from node.errors import Conflict, NotFound
 from node.features.catalog.search import read_in_background
+from node.features.gc.erasure import MemberPurge, call_member, purge_blobs
 from node.features.retention.graph import ImageGraph, Item
 from node.features.retention.kinds import require_version
 from node.features.retention.planner import BATCH_STEPS
@@ -27,11 +33,15 @@ from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.outcomes import propose
 from node.schemas.api import ApiRequest
-from node.schemas.replication import DigestText, Schema
+from node.schemas.replication import MAX_DIGESTS, DigestsRequest, DigestText, Schema
 from node.telemetry.metrics import metrics
 
 MAX_ATTEMPTS = 3
 MAX_SHARED_BLOBS = 100
+MAX_REPEATED_BLOBS = 10_000  # The most blobs of earlier purges that a repeated purge checks.
+OUT_OF_REACH = (
+    "a purge does not reach existing backups, mirrors, removed members, unfinished uploads or clients' caches"
+)
 
 _EMPTY_JSON = f"sha256:{sha256(b'{}').hexdigest()}"
 _REFERENCES = "(SELECT * FROM manifest_blobs UNION ALL SELECT * FROM deleted_manifest_blobs)"
@@ -82,12 +92,27 @@ class SharedBlob(Schema, frozen=True):
     repository: str
 
 
+class PendingPurge(Schema, frozen=True):
+    """A member that has not confirmed the deletion of the bytes, and the reason."""
+
+    member: str
+    reason: str
+
+
 class PurgeResult(Schema, frozen=True):
-    """The content that was deleted, or would be if it is a dry run, and up to 100 blobs of it that stay."""
+    """The content that was deleted, or would be if it is a dry run.
+
+    Attributes:
+        shared_blobs: Up to 100 blobs of that content that stay.
+        pending: The members that may still have the bytes. Repeat the purge to check them again.
+        other_copies: Descriptions of the copies that a purge cannot delete, such as backups and object versions.
+    """
 
     dry_run: bool
     repositories: tuple[PurgedContent, ...]
     shared_blobs: tuple[SharedBlob, ...]
+    pending: tuple[PendingPurge, ...] = ()
+    other_copies: tuple[str, ...] = ()
 
 
 class _Purge(NamedTuple):
@@ -106,12 +131,59 @@ async def purge_digest(services: Services, request: PurgeRequest) -> PurgeResult
     """
     await services.read(require_version)
     purges, shared = await read_in_background(services, partial(_plan, request))
-    if not purges:
-        raise NotFound(f"no repository that matches {request.repositories} has {request.digest}")
-    result = PurgeResult(request.dry_run, tuple(each.content for each in purges), shared)
+    contents = tuple(purge.content for purge in purges)
+    digest = Digest.parse(request.digest)
+    other_copies = await services.read(_other_copies)
+    not_found = f"no repository that matches {request.repositories} has {request.digest}"
+    if request.dry_run:
+        if not purges and not await read_in_background(services, partial(_may_have_left_bytes, digest)):
+            raise NotFound(not_found)
+        return PurgeResult(dry_run=True, repositories=contents, shared_blobs=shared, other_copies=other_copies)
+
+    await _remove_from_repositories(services, request, purges)
+    earlier = await read_in_background(services, partial(blobs_purged_with, digest=digest, limit=MAX_REPEATED_BLOBS))
+    blobs = sorted({request.digest, *map(str, earlier), *(blob for content in contents for blob in content.blobs)})
+    replies = await _erase_everywhere(services, blobs)
+    pending = {reply.member: PendingPurge(reply.member, reply.problem) for reply in replies if reply.problem}
+    if not (purges or pending or any(reply.erased_blobs for reply in replies)):
+        raise NotFound(f"{not_found}, and no member has bytes that are left to purge")
+    retained = sorted({reply.retained_copies for reply in replies if reply.retained_copies})
+    return PurgeResult(request.dry_run, contents, shared, tuple(pending.values()), (*retained, *other_copies))
+
+
+def _other_copies(txn: ReadTxn) -> tuple[str, ...]:
+    destinations = [
+        f"the destination of {kind} {resource.name} may have a copy: delete it there"
+        for kind in ("BackupSchedule", "Mirror")
+        for resource in list_resources(txn, kind)
+    ]
+    return (*destinations, OUT_OF_REACH)
+
+
+def _may_have_left_bytes(digest: Digest, txn: ReadTxn) -> bool:
+    """Return whether an earlier deletion or purge of the digest may still have bytes in a store."""
+    unlinked, _ = unlinked_and_unknown_blobs(txn, [digest])
+    return bool(unlinked or blobs_purged_with(txn, digest, limit=1))
+
+
+async def _erase_everywhere(services: Services, blobs: list[str]) -> list[MemberPurge]:
+    """Have all members delete those of the blobs that belong to no repository. A member replies once per batch."""
+    members = [services.local.member, *services.cluster.others]
+    results = []
+    for start in range(0, len(blobs), MAX_DIGESTS):
+        request = DigestsRequest(digests=tuple(blobs[start : start + MAX_DIGESTS]))
+        for reply in await asyncio.gather(*(call_member(services, name, purge_blobs, request) for name in members)):
+            if isinstance(reply, UnreachableMember):
+                results.append(MemberPurge(reply.member, reply.region, problem=reply.reason))
+            else:
+                results.append(reply)
+    return results
+
+
+async def _remove_from_repositories(services: Services, request: PurgeRequest, purges: list[_Purge]) -> None:
     for _ in range(MAX_ATTEMPTS):
-        if request.dry_run or not purges:
-            return result
+        if not purges:
+            return
         immutable = [f"{each.content.repository}:{tag}" for each in purges for tag in each.content.immutable_tags]
         if immutable and not request.force:
             raise Conflict(f"cannot purge {request.digest}: {immutable[0]} is immutable. Use `meridian purge --force`")

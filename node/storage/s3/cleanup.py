@@ -1,11 +1,10 @@
 """Removes garbage from a bucket.
 
 There are three kinds: abandoned multipart uploads, links superseded by a later push of the same blob, and data objects
-without a link.
+whose links a node has deleted.
 
-A data object has no link while its blob is being committed. It also loses its link when the blob is deleted, although a
-client may still be reading it. A data object is therefore removed only if it is old and had no link in the previous
-round either.
+A data object is removed only if it has a deletion marker (see `objects`). A client may still be reading it, and a
+concurrent push may link it again, so it must also be old and have had no link in the previous round either.
 """
 
 from __future__ import annotations
@@ -16,10 +15,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from consensus.system import clock
+from node.storage.s3 import objects
 from node.storage.s3.client import S3Connection, S3ErrorResponse, response_time
 from node.storage.s3.key_set import KeySet
 from node.storage.s3.lease import MaintenanceLease
-from node.storage.s3.links import UUID, all_links, data_key, delete_objects, list_pages, newest_first
+from node.storage.s3.links import Link, all_links, data_key, delete_objects, newest_first
 from replication.stores import StoreError
 
 ROUND_SECONDS = 7200.0
@@ -109,44 +109,54 @@ class BucketCleanup:
 
         The names of the data objects that the remaining links point to are added to `names`.
         """
-        removed, newest, started = 0, None, clock.monotonic()
+        removed = 0
+        blob_links: list[Link] = []
+        started = clock.monotonic()
         async for links in all_links(self._s3):
-            old = []
             for link in links:
-                if newest and newest.digest == link.digest:
-                    newest, older = sorted((newest, link), key=newest_first)
-                    old.append(older)
-                    continue
-                if newest:
-                    names.add(newest.name)
-                newest = link
-            await delete_objects(self._s3, [link.key for link in old])
-            removed += len(old)
+                if blob_links and blob_links[0].digest != link.digest:
+                    removed += await self._keep_newest(blob_links, names)
+                    blob_links = []
+                blob_links.append(link)
             started = await _throttle(started)
-        if newest:
-            names.add(newest.name)
+        if blob_links:
+            removed += await self._keep_newest(blob_links, names)
         names.freeze()
         return removed
 
+    async def _keep_newest(self, links: list[Link], names: KeySet) -> int:
+        """Remove the older links of one blob, unless they may lead to its only intact copy. Return their number."""
+        newest, *older = sorted(links, key=newest_first)
+        names.add(newest.name)
+        if not older or not await objects.has_data(self._s3, newest):
+            for link in older:
+                names.add(link.name)
+            return 0
+        await objects.unlink(self._s3, [link for link in older if link.name != newest.name])
+        await delete_objects(self._s3, [link.key for link in older if link.name == newest.name])
+        return len(older)
+
     async def _remove_unlinked_objects(self, names: KeySet) -> int:
-        """Remove old data objects that are unlinked for the second round in a row, and return their number."""
-        unlinked, removed, started = set[str](), 0, clock.monotonic()
-        async for response in list_pages(self._s3, data_key("")):
-            now, to_delete = response_time(response), []
-            for entry in response.get("Contents", ()):
-                name = entry["Key"].removeprefix(self._s3.settings.prefix + data_key(""))
-                is_young = now - entry["LastModified"].timestamp() < self._min_age_seconds
-                if is_young or not UUID.fullmatch(name) or name in names:
-                    continue
-                if name in self._unlinked:
-                    to_delete.append(data_key(name))
-                elif len(unlinked) < MAX_TRACKED:
-                    unlinked.add(name)
-            await delete_objects(self._s3, to_delete)
-            removed += len(to_delete)
-            started = await _throttle(started)
-        self._unlinked = unlinked
-        return removed
+        """Remove marked data objects that are unlinked for the second round in a row, and return their number."""
+        unlinked: set[str] = set()
+        obsolete_markers: list[str] = []
+        async for marker in objects.list_objects(self._s3, objects.marker_key("")):
+            if marker.name not in names:
+                unlinked.add(marker.name)
+            elif marker.age_seconds > self._min_age_seconds:  # A push has linked the object again.
+                obsolete_markers.append(objects.marker_key(marker.name))
+            if len(unlinked) + len(obsolete_markers) >= MAX_TRACKED:
+                break
+        await delete_objects(self._s3, obsolete_markers)
+
+        due = unlinked & self._unlinked
+        if due:
+            async for listed in objects.list_objects(self._s3, data_key("")):
+                if listed.age_seconds < self._min_age_seconds:
+                    due.discard(listed.name)
+        await objects.delete_data(self._s3, due)
+        self._unlinked = unlinked - due
+        return len(due)
 
 
 async def run_cleanup_loop(cleanup: BucketCleanup, lease: MaintenanceLease) -> None:

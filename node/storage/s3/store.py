@@ -7,14 +7,15 @@ the service causes delay but no data loss.
 
 There are no locks. A blob is removed by deleting its links, and only if they are older than AGE_MARGIN_SECONDS. A push
 relies on an existing blob only if its link is younger than that, and otherwise creates a new link. The data object is
-deleted much later (see `cleanup`), so a reader that has the blob open can read it to the end.
+deleted much later (see `cleanup`), so a reader that has the blob open can read it to the end. Only `erase` deletes a
+data object at once.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Coroutine, Iterable
+from collections.abc import AsyncIterator, Collection, Coroutine, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, TypeVar
@@ -22,7 +23,16 @@ from typing import Any, TypeVar
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock, entropy
 from node.runtime import threads
-from node.storage.base import LISTING_MAX_AGE_SECONDS, NodeStore, disk_errors
+from node.storage.base import (
+    LISTING_MAX_AGE_SECONDS,
+    MAX_RECORD_BYTES,
+    MAX_UNKNOWN_OBJECTS,
+    NodeStore,
+    StillUnused,
+    StoreRecord,
+    disk_errors,
+)
+from node.storage.s3 import objects
 from node.storage.s3.client import S3Connection, S3ErrorResponse
 from node.storage.s3.key_set import KeySet
 from node.storage.s3.lease import MaintenanceLease
@@ -33,7 +43,7 @@ from node.storage.syscalls import check_write_back
 from replication.stores import BlobNotFound, BlobReader
 
 AGE_MARGIN_SECONDS = 3600.0
-LINK_CACHE_SECONDS = 5.0  # How long a link stays cached. The data object outlives its link by far longer.
+LINK_CACHE_SECONDS = 5.0  # How long a link stays cached. The data object outlives its link by at least this long.
 LINK_CACHE_SIZE = 4096
 MAX_CONCURRENT_LOOKUPS = 16
 PRESIGNED_URL_SECONDS = 1200
@@ -143,6 +153,78 @@ class S3Store(NodeStore):
         """Return whether this node holds the bucket's maintenance lease."""
         return await self._run(self.lease.is_held())
 
+    async def is_empty(self) -> bool:
+        """Return whether the bucket has no data object."""
+        prefix = self.s3.settings.prefix + data_key("")
+        response = await self._run(self.s3.call("list_objects_v2", Prefix=prefix, MaxKeys=1))
+        return not response.get("Contents") and not response.get("IsTruncated")
+
+    async def read_record(self, record: StoreRecord) -> bytes:
+        """Return the content of a record's object, or no bytes if it does not exist."""
+        key = self.s3.settings.prefix + record
+        response = await self._run(self.s3.call("list_objects_v2", Prefix=key, MaxKeys=1))
+        for entry in response.get("Contents", ()):
+            if entry["Key"] == key and entry["Size"]:
+                return await self._run(self.s3.read(key, 0, min(entry["Size"], MAX_RECORD_BYTES)))
+        return b""
+
+    async def write_record(self, record: StoreRecord, content: bytes) -> None:
+        """Replace a record's object."""
+        await self._run(self.s3.call("put_object", Key=self.s3.settings.prefix + record, Body=content))
+
+    async def erase(
+        self, digests: Collection[Digest], still_unused: StillUnused, sizes: Mapping[Digest, int]
+    ) -> set[Digest]:
+        """Delete the links and the data objects of blobs.
+
+        The links go first, so that later pushes store a new copy. They are restored if an earlier push needs them.
+        """
+        links = [link for blob_links in await self._run(self._links_of_each(digests)) for link in blob_links]
+        copies = {link.name: link.digest for link in links}
+        if sizes:
+            copies |= await self._run(objects.unlinked_copies(self.s3, sizes))
+        if not copies:
+            return set()
+
+        candidates = {*await still_unused()}  # The search may have taken long.
+        links = [link for link in links if link.digest in candidates]
+        unused: set[Digest] = set()
+        try:
+            await self._run(delete_objects(self.s3, [link.key for link in links]))
+            await asyncio.sleep(LINK_CACHE_SECONDS)
+            unused = candidates.intersection(await still_unused())
+        finally:
+            await self._run(self._restore_links([link for link in links if link.digest not in unused]))
+            self._record_changed(*digests)
+        await self._run(objects.delete_data(self.s3, [name for name, digest in copies.items() if digest in unused]))
+        return unused.intersection(copies.values())
+
+    async def retained_copies(self) -> str:
+        """Describe the object versions that the bucket may keep, or return "" if it has never had versioning."""
+        bucket = self.s3.settings.bucket
+        try:
+            response = await self._run(self.s3.call("get_bucket_versioning"))
+        except S3ErrorResponse as error:
+            return f"the bucket {bucket} keeps the bytes if it has versioning, which could not be checked ({error})"
+        if not response.get("Status"):
+            return ""
+        prefix = self.s3.settings.prefix + data_key("")
+        return f"the bucket {bucket} has versioning, and keeps the bytes: delete the noncurrent versions under {prefix}"
+
+    async def unknown_objects(self, min_age_seconds: float) -> dict[str, int]:
+        """Return the sizes of the old data objects that have neither a link nor a deletion marker, by name."""
+        return await self._run(objects.unknown_objects(self.s3, min_age_seconds, MAX_UNKNOWN_OBJECTS))
+
+    async def delete_unknown_objects(self, names: Collection[str]) -> int:
+        """Delete the data objects that a second scan still finds to be unknown.
+
+        S3 dates a multipart object from the start of its upload, so one that is about to be linked can look old.
+        """
+        await asyncio.sleep(2 * LINK_CACHE_SECONDS)
+        unknown = [name for name in await self.unknown_objects(float("-inf")) if name in names]
+        await self._run(objects.delete_data(self.s3, unknown))
+        return len(unknown)
+
     async def read_gc_checkpoint(self) -> str:
         """Return this node's garbage collection checkpoint, or "" if there is none."""
         try:
@@ -222,7 +304,7 @@ class S3Store(NodeStore):
         links_by_blob = self.s3.wait(self._links_of_each(digests))
         old = [links for links in links_by_blob if links and links[0].age_seconds > age_seconds]
         try:
-            self.s3.wait(delete_objects(self.s3, [link.key for links in old for link in links]))
+            self.s3.wait(objects.unlink(self.s3, [link for links in old for link in links]))
         finally:
             self._record_changed(*(links[0].digest for links in old))
         return sum(links[0].size_bytes for links in old)
@@ -275,7 +357,12 @@ class S3Store(NodeStore):
         return await asyncio.gather(*map(look_up, digests))
 
     async def _delete(self, digest: Digest) -> None:
-        await delete_objects(self.s3, [link.key for link in await links_of(self.s3, digest)])
+        await objects.unlink(self.s3, await links_of(self.s3, digest))
+
+    async def _restore_links(self, links: Iterable[Link]) -> None:
+        """Create deleted links again, except those whose data object another process has erased."""
+        keys = [link.key for link in links if await objects.has_data(self.s3, link)]
+        await objects.create_empty_objects(self.s3, keys)
 
     async def _confirm(self, digest: Digest, size_bytes: int) -> bool:
         """Confirm a blob. Objects cannot be touched, so a blob that may soon be removed gets a new link."""
@@ -284,15 +371,10 @@ class S3Store(NodeStore):
             return False
         if links[0].age_seconds < self.age_margin_seconds:
             return True
-        prefix, name = self.s3.settings.prefix, links[0].name
-        try:
-            await self.s3.call("head_object", Key=prefix + data_key(name))
-        except S3ErrorResponse as error:
-            if error.status != 404:
-                raise
+        if not await objects.has_data(self.s3, links[0]):
             return False  # The data object was deleted manually.
-        key = f"{link_key(digest, name, size_bytes)}-{entropy.token_bytes(4).hex()}"
-        await self.s3.call("put_object", Key=prefix + key, Body=b"")
+        key = f"{link_key(digest, links[0].name, size_bytes)}-{entropy.token_bytes(4).hex()}"
+        await objects.create_empty_objects(self.s3, [key])
         return True
 
     async def _send(self, directory: Path, size_bytes: int) -> str:

@@ -214,6 +214,8 @@ def check_retention_operations(call: ValidatingClient, layer: str) -> None:
     (pin,) = call("POST /pins", 200, {"images": [{"repository": "team/app", "reference": "v1"}]})["items"]
     assert call("GET /pins", 200)["items"] == [pin]
     call("DELETE /pins/{name}", 200, name=pin["name"])
+    assert call("GET /gc/unknown", 200)["members"]
+    assert call("DELETE /gc/unknown", 200)["members"]
     assert call("POST /purges", 200, {"digest": layer, "dry_run": True})["repositories"]
     call(f"DELETE {RESOURCE}", 200, kind="RetentionPolicy", name="old")
     for tag in ("old", "older"):

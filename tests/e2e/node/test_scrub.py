@@ -168,6 +168,10 @@ async def test_quarantined_blobs_are_rechecked_before_deletion(
     await asyncio.to_thread(run_pass, store, tmp_path / "late")
     assert await stored_digests(store) == set(digests[:-1])
     assert await pull(store, intact) == noise(SIZES[-2])
+    assert [file.name for file in (store.directory / "quarantine").iterdir()] == [f"sha256-{corrupt.hex}"]
+
+    await push(files.stores(), noise(SIZES[-1]))  # The damaged file is no longer all that is left of the blob.
+    await asyncio.to_thread(run_pass, store, tmp_path / "replaced")
     assert not any((store.directory / "quarantine").iterdir())
 
 

@@ -18,6 +18,7 @@ from node.config.schema import Config, GcConfig, StorageConfig
 from node.replicator.eviction import CacheEvictor
 from node.schemas.replication import BlobPresence, DigestsRequest
 from node.storage.filesystem import FilesystemStore
+from node.telemetry.metrics import metrics
 from replication.peers.directory import PeerDirectory, PeerIdentity
 from replication.peers.messages import PeerRequest, PeerResponse
 from tests.support.gateway.policy import replace_policy
@@ -126,3 +127,28 @@ async def test_damaged_entries_do_not_stop_eviction(
             await until(lambda: not node.store.contains(digest))
     (warning,) = [record for record in caplog.records if record.message == "cache_listing_failed"]
     assert str(other) in vars(warning)["reason"]
+
+
+async def test_unknown_blob_is_not_a_cached_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.replicator.eviction.SCAN_SLEEP_FACTOR", 0.0)
+    async with store_with_log(tmp_path) as node:
+        await push(node.stores(), b"unknown")
+        cached = await push(node.stores(), b"content")
+        await node.log.propose(RecordBlobs(APP, REMOTE_STORE, (BlobDescriptor(cached, len(b"content")),)))
+        async with running_evictor(node, tmp_path / "state", grace_seconds=600) as peer:
+            await until(lambda: peer.request_count > 0)
+    (sample,) = next(iter(metrics().policy.cache_bytes.collect())).samples
+    assert sample.value == len(b"content")
+
+
+async def test_fast_clock_does_not_age_a_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.replicator.eviction.SCAN_SLEEP_FACTOR", 0.0)
+    now_ms = clock.wall_ms()
+    async with store_with_log(tmp_path) as node:
+        digest = await push(node.stores(), b"content")
+        await node.log.propose(RecordBlobs(APP, REMOTE_STORE, (BlobDescriptor(digest, len(b"content")),)))
+        monkeypatch.setattr(clock, "wall_ms", lambda: now_ms + 86_400_000)
+        monkeypatch.setattr(clock, "cluster_ms", lambda: now_ms)
+        async with running_evictor(node, tmp_path / "state", grace_seconds=0.1) as peer:
+            await until(lambda: peer.request_count > 1 or not node.store.contains(digest))
+        assert node.store.contains(digest)

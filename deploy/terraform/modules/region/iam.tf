@@ -18,7 +18,7 @@ resource "aws_iam_role_policy" "node" {
       {
         Sid      = "ListBlobs"
         Effect   = "Allow"
-        Action   = ["s3:ListBucket", "s3:ListBucketMultipartUploads"]
+        Action   = ["s3:ListBucket", "s3:ListBucketMultipartUploads", "s3:GetBucketVersioning"]
         Resource = aws_s3_bucket.this.arn
       },
       {

@@ -10,9 +10,12 @@ import pytest
 
 from chaos.harness.images import digest_of
 from consensus.errors import LogUnavailable
-from consensus.state.commands import Command, CommandResult
+from consensus.model.names import Digest
+from consensus.proposer import Proposer
+from consensus.state.commands import Command, CommandResult, RecordBlobs
 from consensus.system import clock
 from node.features.retention import pins, purge
+from node.storage.downloads import FilesystemDownloads
 from tests.support.access import secured_node
 from tests.support.lifecycle.retention import Repo, signature_tag
 from tests.support.management import document, problems
@@ -123,3 +126,43 @@ async def test_immutable_tags_are_purged_only_by_force(repo: Repo) -> None:
     assert len(await repo.tags()) == 2
     await repo.api.post("/purges", digest=digest, force=True)
     assert await repo.tags() == {}
+
+
+async def test_purge_deletes_every_file_before_it_reports_success(repo: Repo) -> None:
+    await repo.image("v1", seed="secret")
+    store = repo.api.node.blobs
+    data_dir = store.directory.parent
+    digest = Digest.parse(SECRET)
+    assert store.quarantine(digest, store.path(digest).stat().st_ino)
+    await repo.api.node.push_blob("team/app", b"layer secret")
+    downloads = FilesystemDownloads.open(data_dir / "downloads", store, incarnation="first start")
+    download = await downloads.open_download(digest, len(b"layer secret"))
+    await download.write(0, b"layer secre")
+
+    result = await repo.api.post("/purges", digest=SECRET)
+    assert [*store.directory.rglob(f"*{digest.hex}")] == []
+    assert "still being downloaded" in result["pending"][0]["reason"]
+
+    await download.suspend()
+    await repo.api.client.post("/purges", json={"digest": SECRET})
+    assert [*data_dir.glob("downloads/*/data")] == []
+
+
+async def test_purge_deletes_a_blob_that_waits_for_garbage_collection(repo: Repo) -> None:
+    await repo.api.node.push_blob("team/app", b"layer secret")
+    assert (await repo.api.node.client.delete(f"/v2/team/app/blobs/{SECRET}")).status_code == 202
+    await repo.api.post("/purges", digest=SECRET)
+    assert not repo.api.node.blobs.contains(Digest.parse(SECRET))
+
+
+async def test_push_is_not_acknowledged_if_a_purge_erases_its_blob(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
+    propose = Proposer.propose
+
+    async def purge_first(proposer: Proposer, command: Command) -> CommandResult:
+        if isinstance(command, RecordBlobs):
+            await repo.api.post("/purges", digest=SECRET)
+        return await propose(proposer, command)
+
+    monkeypatch.setattr(Proposer, "propose", purge_first)
+    response = await repo.api.node.client.post(f"/v2/team/app/blobs/uploads/?digest={SECRET}", content=b"layer secret")
+    assert response.status_code == 503

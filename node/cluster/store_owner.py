@@ -1,0 +1,200 @@
+"""The binding of a blob store to the cluster whose log describes its blobs.
+
+The configured `cluster.id` cannot show that a store is this cluster's, because nodes that start with empty volumes
+create a new cluster under the same configuration. The store's record `OWNER` therefore holds the ids that the cluster
+has generated. Every process checks the store before it uses it, and the maintenance process writes the record.
+
+A standalone node needs no such record. It generates its ids itself, and opening the store compares them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sqlite3
+from collections.abc import Callable
+from contextlib import closing, suppress
+
+import msgspec
+
+from consensus.db import files
+from consensus.errors import DECODE_ERRORS, StateRejected
+from consensus.model.names import StoreId
+from consensus.state.cluster import get_membership
+from consensus.state.gc_queries import recorded_blobs
+from consensus.state.view import ReadTxn, StateReader
+from consensus.system import clock
+from consensus.system.directories import remove_file
+from node.cluster.stores import member_stores
+from node.config.schema import Config
+from node.runtime.identity import ADOPT_STORE_FILE, STORE_REFUSAL_FILE
+from node.storage.base import NodeStore, StoreRecord
+from node.storage.protection import protect_blobs
+from node.telemetry import metrics
+from replication.stores import StoreError
+
+POLL_SECONDS = 0.2
+INSPECT_SECONDS = 3.0  # The pause between reads of the store, which may cost money.
+UNCONFIRMED = "this node has not confirmed yet that its blob store belongs to this cluster"
+FOREIGN = "the blob store of this node belongs to another cluster: run `meridian doctor` on the node"
+
+log = logging.getLogger(__name__)
+
+
+class StoreOwner(msgspec.Struct, frozen=True):
+    """The generated ids of a cluster, and of its current and former members."""
+
+    cluster_id: str
+    member_ids: frozenset[str] = frozenset()
+
+    def shares_history_with(self, other: StoreOwner) -> bool:
+        """Return whether both have had the same member. A recovery changes the cluster's id, but keeps those ids."""
+        return not self.member_ids.isdisjoint(other.member_ids)
+
+
+class _LogFacts(msgspec.Struct, frozen=True):
+    cluster: StoreOwner | None = None  # None until the node has joined.
+    knows_store: bool = False
+
+
+class StoreGuard:
+    """Decides whether one process may use the node's store. An accepted store stays accepted until the process ends.
+
+    Nothing is written to a refused store, so its own cluster finds it unchanged.
+    """
+
+    def __init__(self, config: Config, blobs: NodeStore) -> None:
+        self._config = config
+        self._blobs = blobs
+        self._is_accepted = not config.cluster.members
+        self._owner: StoreOwner | None = None
+        self._is_inspected = False
+        self._inspect_at = float("-inf")
+        self._reported = ""
+
+    def refusal(self) -> str:
+        """Return UNCONFIRMED, FOREIGN, or "" if the store may be used. These texts are safe to show to any client."""
+        if self._is_accepted:
+            return ""
+        facts = self._read_log()
+        self._is_accepted = self._is_own(facts) or (self._config.data / ADOPT_STORE_FILE).exists()
+        if self._is_accepted:
+            return ""
+        return FOREIGN if facts.cluster and self._is_inspected else UNCONFIRMED
+
+    def explain(self) -> str:
+        """Return the refusal with its details and its remedy, for an operator, or "" if the store may be used."""
+        refusal = self.refusal()
+        if refusal != FOREIGN:
+            return refusal
+        s3 = self._config.s3
+        location = f"the bucket {s3.bucket}/{s3.prefix}" if s3.bucket else f"the store {self._blobs.directory}"
+        owner = f" ({self._owner.cluster_id})" if self._owner else ""
+        return (
+            f"{location} belongs to another cluster{owner}, so this node does not use it. If the nodes started with "
+            "empty or wrong volumes, stop them and mount the original volumes. If those are lost, use `meridian backup "
+            "restore`. Give a new cluster an empty store, such as another s3.prefix, or run `meridian cluster "
+            "adopt-store` on this node. See docs/how-to/recover-a-store.md."
+        )
+
+    async def inspect(self) -> None:
+        """Read the owner of a store that is not accepted yet, and accept the store if it has never been used."""
+        if clock.monotonic() < self._inspect_at or not self.refusal():
+            return
+        self._inspect_at = clock.monotonic() + INSPECT_SECONDS
+        try:
+            self._owner = await self._read_owner()
+            if self._owner is None and await self._blobs.is_empty():
+                self._is_accepted = True
+            self._is_inspected = True
+        except StoreError as error:
+            log.warning("store_check_failed", extra={"reason": str(error)})
+
+    async def wait(self, stopping: asyncio.Event, on_check: Callable[[], None] = lambda: None) -> bool:
+        """Wait until the store is accepted. Return False if `stopping` is set first."""
+        while not stopping.is_set():
+            await self.inspect()
+            is_accepted = not self.refusal()
+            on_check()
+            if is_accepted:
+                return True
+            await asyncio.sleep(POLL_SECONDS)
+        return False
+
+    def report(self) -> None:
+        """Publish a refusal, or its end, in the log, in a gauge and in the file that `meridian doctor` reads."""
+        refusal = self.refusal()
+        metrics.metrics().lifecycle.store_refused.set(refusal == FOREIGN)
+        file = self._config.data / STORE_REFUSAL_FILE
+        with suppress(OSError):
+            if not refusal:
+                file.unlink(missing_ok=True)
+            elif refusal == FOREIGN and not self._reported:
+                self._reported = self.explain()
+                log.critical("store_refused", extra={"reason": self._reported})
+                file.write_text(self._reported, "utf-8")
+
+    async def bind(self) -> None:
+        """Record this cluster as the owner of the accepted store. Waits for the membership, and for the store."""
+        while self._config.cluster.members:
+            facts = self._read_log()
+            if facts.cluster is None:
+                await asyncio.sleep(POLL_SECONDS)
+                continue
+            try:
+                await self._write_owner(facts.cluster)
+            except StoreError as error:
+                log.warning("store_check_failed", extra={"reason": str(error)})
+                await asyncio.sleep(INSPECT_SECONDS)
+                continue
+            if (self._config.data / ADOPT_STORE_FILE).exists():
+                remove_file(self._config.data / ADOPT_STORE_FILE)
+            return
+
+    async def _write_owner(self, cluster: StoreOwner) -> None:
+        previous = await self._read_owner()
+        if previous == cluster:
+            return
+        is_adopted = (self._config.data / ADOPT_STORE_FILE).exists()
+        had_another_log = not previous.shares_history_with(cluster) if previous else is_adopted
+        if had_another_log:
+            await protect_blobs(self._blobs, clock.wall_ms())
+        await self._blobs.write_record(StoreRecord.OWNER, msgspec.json.encode(cluster, order="sorted"))
+        log.info("store_bound", extra={"cluster_id": cluster.cluster_id})
+
+    def _is_own(self, facts: _LogFacts) -> bool:
+        if facts.knows_store:  # Only an accepted store enters the log. This also covers the stores of release 0.10.
+            return True
+        if facts.cluster is None:
+            return False
+        # `cluster create` and a restore give a cluster the configured id, which opening the store has compared.
+        if facts.cluster.cluster_id == self._config.cluster.id:
+            return True
+        if self._owner is None:
+            return False
+        return self._owner.cluster_id == facts.cluster.cluster_id or self._owner.shares_history_with(facts.cluster)
+
+    async def _read_owner(self) -> StoreOwner | None:
+        content = await self._blobs.read_record(StoreRecord.OWNER)
+        try:
+            return msgspec.json.decode(content, type=StoreOwner) if content else None
+        except DECODE_ERRORS:
+            return StoreOwner("its record OWNER is damaged")
+
+    def _read_log(self) -> _LogFacts:
+        directory = self._config.data / "state"
+        with suppress(StateRejected, sqlite3.Error, OSError):
+            if files.current(directory):
+                with closing(StateReader(directory)) as reader:
+                    return reader.read(lambda txn: _log_facts(txn, self._blobs.store_id))
+        return _LogFacts()
+
+
+def _log_facts(txn: ReadTxn, store: StoreId) -> _LogFacts:
+    membership = get_membership(txn)
+    if membership is None:  # A state that has blobs but no membership is from a release that recorded no stores.
+        return _LogFacts(knows_store=bool(recorded_blobs(txn, store, after=0, limit=1)))
+    members = [*membership.members, *(removed.member for removed in membership.removed)]
+    cluster = StoreOwner(membership.cluster_id, frozenset(member.id for member in members))
+    is_member_store = any(record.store == store for record in member_stores(txn))
+    return _LogFacts(cluster, knows_store=is_member_store or txn.has_store(store))

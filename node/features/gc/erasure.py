@@ -1,0 +1,115 @@
+"""The immediate deletion of blobs from the members' stores, which only an operator's command causes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from consensus.errors import LogError
+from consensus.model.names import Digest, StoreId
+from consensus.proposer import Proposer
+from consensus.state.commands import DropBlobLocations
+from consensus.state.gc_queries import recorded_sizes, unlinked_and_unknown_blobs
+from consensus.state.view import ReadTxn
+from node.cluster import calls
+from node.cluster.calls import PeerCall, Q, R, peer_call
+from node.cluster.client import UnreachableMember
+from node.features.gc.controller import DIGESTS_PER_COMMAND
+from node.management.services import Services
+from node.metadata.background_reads import BackgroundReader
+from node.runtime import threads
+from node.schemas.replication import DigestsRequest, Schema
+from node.storage.base import NodeStore
+from node.storage.downloads import discard_partial_copies
+from replication.stores import StoreError, StoreFailed
+
+ERASE_SECONDS = 900.0  # The time that a member gets, in which it may have to list a large bucket.
+
+
+@dataclass(frozen=True, slots=True)
+class BlobEraser:
+    """Deletes blobs that belong to no repository from one node. The methods raise LogError and StoreError."""
+
+    data_dir: Path
+    blobs: NodeStore
+    proposer: Proposer
+    read: BackgroundReader
+
+    @classmethod
+    def of(cls, services: Services) -> BlobEraser:
+        """Return the eraser of a gateway's node."""
+        return cls(services.local.state_dir.parent, services.local.store, services.proposer, services.local.read)
+
+    async def release(self, digests: Sequence[Digest]) -> list[Digest]:
+        """Drop this store's location of the blobs that belong to no repository, and return those blobs.
+
+        The command goes through the log, so the result reflects every push that was acknowledged before this call.
+        """
+        store = self.blobs.store_id
+        for start in range(0, len(digests), DIGESTS_PER_COMMAND):
+            batch = tuple(digests[start : start + DIGESTS_PER_COMMAND])
+            await self.proposer.propose(DropBlobLocations(store, batch, denied=False))
+        return await self.read(partial(_released, store=store, digests=digests))
+
+    async def purge(self, digests: Sequence[Digest]) -> int:
+        """Delete every copy of the blobs that belong to no repository, and return the number of blobs that had one."""
+        released = await self.release(digests)
+        if not released:
+            return 0
+        sizes = await self.read(partial(recorded_sizes, digests=released))
+        erased = await self.blobs.erase(released, partial(self.release, released), sizes)
+        await asyncio.to_thread(discard_partial_copies, self.data_dir, released)
+
+        present = await threads.run(self.blobs.readers, lambda: [*filter(self.blobs.contains_now, released)])
+        remaining = await self.release(present)
+        if remaining:
+            raise StoreFailed(f"{remaining[0]} was stored again during the purge")
+        return len(erased)
+
+
+class MemberPurge(Schema, frozen=True):
+    """The result of a purge on one member.
+
+    Attributes:
+        erased_blobs: The number of blobs of which it deleted a copy.
+        problem: The reason why it may still have some of the blobs, or "".
+        retained_copies: A description of the copies that its storage service may keep, or "".
+    """
+
+    member: str
+    region: str
+    erased_blobs: int = 0
+    problem: str = ""
+    retained_copies: str = ""
+
+
+@peer_call("blobs/purges", processing_seconds=lambda _: ERASE_SECONDS)
+async def purge_blobs(services: Services, request: DigestsRequest) -> MemberPurge:
+    """Delete the member's copies of those of the blobs that belong to no repository."""
+    local = services.local
+    try:
+        erased = await BlobEraser.of(services).purge([Digest.parse(text) for text in request.digests])
+        return MemberPurge(local.member, local.region, erased, retained_copies=await local.store.retained_copies())
+    except (LogError, StoreError) as error:
+        return MemberPurge(local.member, local.region, problem=str(error))
+
+
+async def call_member(
+    services: Services, member: str, call: PeerCall[Services, Q, R], request: Q
+) -> R | UnreachableMember:
+    """Make a slow call on any member. A quick call comes first, so that a frozen member fails within seconds."""
+    if member == services.local.member:
+        return await call.handler(services, request)
+    probe = await services.cluster.call(member, calls.blob_presence, DigestsRequest(digests=(), include_report=False))
+    if isinstance(probe, UnreachableMember):
+        return probe
+    return await services.cluster.call(member, call, request)
+
+
+def _released(txn: ReadTxn, store: StoreId, digests: Sequence[Digest]) -> list[Digest]:
+    located = txn.blobs_in_store(store, digests)
+    unlinked, unknown = unlinked_and_unknown_blobs(txn, digests)
+    return [digest for digest in (*unlinked, *unknown) if digest not in located]

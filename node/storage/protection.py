@@ -1,0 +1,64 @@
+"""The protection of blobs that another history of the log may still need.
+
+A log that went back in time, or that took over another cluster's store, cannot tell whether the blobs that were stored
+until then are needed. Garbage collection keeps them, and they count as unknown, until an operator deletes them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from pathlib import Path
+
+from node.runtime.alarm import ALARM_FILE
+from node.runtime.data_swap import PREVIOUS_DIRECTORY
+from node.storage.base import NodeStore, StoreRecord
+
+
+async def protect_blobs(blobs: NodeStore, before_ms: int) -> None:
+    """Protect the blobs that were stored before a Unix time, on all nodes that share the store. Raises StoreError."""
+    await blobs.write_record(StoreRecord.PROTECTED, str(before_ms).encode())
+
+
+async def end_protection(blobs: NodeStore) -> None:
+    """Let garbage collection delete the protected blobs when they become unreferenced. Raises StoreError."""
+    saved_index, _ = await _read_checkpoint(blobs)
+    await blobs.write_gc_checkpoint(f"{saved_index} 0")
+    await protect_blobs(blobs, 0)
+
+
+async def update_checkpoint(blobs: NodeStore, applied: int, started_ms: int) -> None:
+    """Save the applied index with the blobs, and protect them if the index has gone back. Raises StoreError."""
+    saved_index, restored_ms = await _read_checkpoint(blobs)
+    if applied < saved_index:
+        restored_ms = started_ms
+        await protect_blobs(blobs, restored_ms)
+    if applied != saved_index:
+        await blobs.write_gc_checkpoint(f"{applied} {restored_ms}")
+
+
+async def log_replaced_ms(blobs: NodeStore) -> int:
+    """Return the Unix time at which the store got an older or another log, or 0. Raises StoreError."""
+    _, restored_ms = await _read_checkpoint(blobs)  # Release 0.10 records the time only here.
+    record = await blobs.read_record(StoreRecord.PROTECTED)
+    return max(restored_ms, int(record) if record.isdigit() else 0)
+
+
+async def protected_before_ms(blobs: NodeStore, data_dir: Path) -> int:
+    """Return the Unix time before which a blob must have been stored to be protected, or 0. Raises StoreError.
+
+    This includes the blobs that `meridian cluster salvage` may need, while the node keeps a halted member's history.
+    """
+    return max(await log_replaced_ms(blobs), await asyncio.to_thread(_rejoined_ms, data_dir))
+
+
+async def _read_checkpoint(blobs: NodeStore) -> tuple[int, int]:
+    with suppress(ValueError):
+        saved_index, restored_ms = map(int, (await blobs.read_gc_checkpoint()).split())
+        return saved_index, restored_ms
+    return 0, 0
+
+
+def _rejoined_ms(data_dir: Path) -> int:
+    alarms = (data_dir / PREVIOUS_DIRECTORY).glob(f"*/{ALARM_FILE}")
+    return max((alarm.parent.stat().st_mtime_ns // 1_000_000 for alarm in alarms), default=0)

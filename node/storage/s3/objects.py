@@ -1,0 +1,144 @@
+"""Data objects that have no link. Every function runs in the connection's thread, and raises StoreFailed.
+
+A missing link does not show that a blob was deleted, because the link may have been lost. A node that deletes a link
+therefore first creates the empty deletion marker `deleted/<uuid>`. An object with neither a link nor a marker is
+unknown, and is kept.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping
+from typing import NamedTuple
+
+from consensus.model.names import Digest
+from node.storage.s3.client import S3Connection, S3ErrorResponse, response_time
+from node.storage.s3.key_set import KeySet
+from node.storage.s3.links import UUID, Link, all_links, data_key, delete_objects, list_pages
+
+MAX_CONCURRENT_WRITES = 16
+READ_BYTES = 8 * 1024 * 1024
+
+
+class ListedObject(NamedTuple):
+    """A data object or its deletion marker. `name` is the UUID, and `age_seconds` uses the service's clock."""
+
+    name: str
+    size_bytes: int
+    age_seconds: float
+
+
+def marker_key(name: str) -> str:
+    """Return the key of the deletion marker of the data object `name`, without the configured prefix."""
+    return f"deleted/{name}"
+
+
+async def list_objects(s3: S3Connection, prefix: str) -> AsyncIterator[ListedObject]:
+    """Yield the objects whose key is `prefix` followed by a UUID."""
+    async for response in list_pages(s3, prefix):
+        now = response_time(response)
+        for entry in response.get("Contents", ()):
+            name = entry["Key"].removeprefix(s3.settings.prefix + prefix)
+            if UUID.fullmatch(name):
+                yield ListedObject(name, entry["Size"], now - entry["LastModified"].timestamp())
+
+
+async def create_empty_objects(s3: S3Connection, keys: Iterable[str]) -> None:
+    """Create links or markers. The keys do not include the configured prefix."""
+    slots = asyncio.Semaphore(MAX_CONCURRENT_WRITES)
+
+    async def create(key: str) -> None:
+        async with slots:
+            await s3.call("put_object", Key=s3.settings.prefix + key, Body=b"")
+
+    await asyncio.gather(*map(create, keys))
+
+
+async def unlink(s3: S3Connection, links: Collection[Link]) -> None:
+    """Mark the data objects of these links for deletion, and delete the links."""
+    await create_empty_objects(s3, {marker_key(link.name) for link in links})
+    await delete_objects(s3, [link.key for link in links])
+
+
+async def delete_data(s3: S3Connection, names: Collection[str]) -> None:
+    """Delete data objects, and then their markers."""
+    await delete_objects(s3, map(data_key, names))
+    await delete_objects(s3, map(marker_key, names))
+
+
+async def has_data(s3: S3Connection, link: Link) -> bool:
+    """Return whether the data object of a link exists, and has the size that the link states."""
+    try:
+        response = await s3.call("head_object", Key=s3.settings.prefix + data_key(link.name))
+    except S3ErrorResponse as error:
+        if error.status != 404:
+            raise
+        return False
+    return bool(response["ContentLength"] == link.size_bytes)
+
+
+async def unknown_objects(s3: S3Connection, min_age_seconds: float, limit: int) -> dict[str, int]:
+    """Return the sizes in bytes of up to `limit` old data objects that have no link and no marker, by name."""
+    started_at = response_time(await s3.call("list_objects_v2", Prefix=s3.settings.prefix, MaxKeys=1))
+    known = await _linked_names(s3)
+    async for marker in list_objects(s3, marker_key("")):
+        known.add(marker.name)
+    known.freeze()
+
+    sizes: dict[str, int] = {}
+    async for response in list_pages(s3, data_key("")):
+        for entry in response.get("Contents", ()):
+            name = entry["Key"].removeprefix(s3.settings.prefix + data_key(""))
+            # The age counts from before the listing of the links, which lacks those that were created meanwhile.
+            is_old = started_at - entry["LastModified"].timestamp() >= min_age_seconds
+            if is_old and UUID.fullmatch(name) and name not in known and len(sizes) < limit:
+                sizes[name] = entry["Size"]
+    return sizes
+
+
+async def unlinked_copies(s3: S3Connection, sizes: Mapping[Digest, int]) -> dict[str, Digest]:
+    """Return the data objects without a link whose content is one of these blobs, by name.
+
+    Concurrent pushes, interrupted pushes and earlier deletions leave such copies. This lists the bucket, and reads
+    the unlinked objects that have the size of one of the blobs.
+    """
+    wanted_sizes = {*sizes.values()}
+    candidates = [listed async for listed in list_objects(s3, data_key("")) if listed.size_bytes in wanted_sizes]
+    if not candidates:
+        return {}
+    linked = await _linked_names(s3)
+    linked.freeze()
+
+    copies = {}
+    for candidate in candidates:
+        if candidate.name in linked:
+            continue
+        for algorithm in {digest.algorithm for digest in sizes}:
+            digest = await _hash(s3, candidate, algorithm)
+            if digest is not None and digest in sizes:
+                copies[candidate.name] = digest
+    return copies
+
+
+async def _linked_names(s3: S3Connection) -> KeySet:
+    names = KeySet()
+    async for links in all_links(s3):
+        for link in links:
+            names.add(link.name)
+    return names
+
+
+async def _hash(s3: S3Connection, listed: ListedObject, algorithm: str) -> Digest | None:
+    """Return the digest of a data object, or None if it has been deleted."""
+    hasher = hashlib.new(algorithm)
+    key = s3.settings.prefix + data_key(listed.name)
+    try:
+        for start in range(0, listed.size_bytes, READ_BYTES):
+            chunk = await s3.read(key, start, min(start + READ_BYTES, listed.size_bytes))
+            await asyncio.to_thread(hasher.update, chunk)
+    except S3ErrorResponse as error:
+        if error.status != 404:
+            raise
+        return None
+    return Digest.parse(f"{algorithm}:{hasher.hexdigest()}")

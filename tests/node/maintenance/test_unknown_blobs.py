@@ -1,0 +1,64 @@
+"""Garbage collection keeps the blobs that the log does not know, however old they are."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from consensus.model.names import Digest
+from consensus.state.commands import DeleteBlob
+from consensus.system import clock
+from tests.support.registries import APP
+from tests.support.storage.garbage import store_with_log
+from tests.support.storage.suite import push
+from tests.support.waiting import until
+
+YEAR_MS = 365 * 86_400_000
+
+
+async def test_old_blob_that_was_never_recorded_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with store_with_log(tmp_path) as node:
+        unknown = await push(node.stores(), b"from another log")
+        (deleted,) = await node.push(b"deleted")
+        await node.log.propose(DeleteBlob(APP, deleted))
+        later_ms = clock.wall_ms() + YEAR_MS
+        monkeypatch.setattr(clock, "wall_ms", lambda: later_ms)
+        async with node.collecting(0.05) as rounds:
+            await until(lambda: rounds() > 2 and not node.store.contains(deleted))
+        assert node.store.contains(unknown)
+
+
+async def test_protection_after_a_restore_does_not_expire(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with store_with_log(tmp_path) as node:
+        (digest,) = await node.push(b"pushed again in the lost part of the log")
+        await node.log.propose(DeleteBlob(APP, digest))
+        restored_ms = clock.wall_ms() + 1000
+        await node.store.write_gc_checkpoint(f"1 {restored_ms}")
+        monkeypatch.setattr(clock, "wall_ms", lambda: restored_ms + YEAR_MS)
+        async with node.collecting(0.05) as rounds:
+            await until(lambda: rounds() > 2)
+        assert node.store.contains(digest)
+
+
+async def test_file_time_from_a_fast_clock_is_reset(tmp_path: Path) -> None:
+    async with store_with_log(tmp_path) as node:
+        (digest,) = await node.push(b"content")
+        (file,) = tmp_path.glob(f"blobs/*/*/{digest.hex}")  # noqa: ASYNC240
+        future = (clock.wall_ms() + YEAR_MS) / 1000
+        os.utime(file, (future, future))
+        node.store.older_than([digest], 0.0)
+        assert file.stat().st_mtime < clock.wall_ms() / 1000 + 1
+
+
+async def test_erasure_keeps_a_file_that_a_push_has_just_confirmed(tmp_path: Path) -> None:
+    async with store_with_log(tmp_path) as node:
+        confirmed, unused = await node.push(b"confirmed", b"unused")
+
+        async def push_that_is_not_recorded_yet() -> list[Digest]:
+            assert node.store.confirm(confirmed, len(b"confirmed"))
+            return [confirmed, unused]
+
+        assert await node.store.erase([confirmed, unused], push_that_is_not_recorded_yet, {}) == {unused}
+        assert [digest async for digest in node.store.digests()] == [confirmed]

@@ -1,0 +1,87 @@
+"""Data objects are deleted only after a recorded deletion, or on command."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from bench.harness.s3_server import SeaweedServer
+from consensus.model.names import Digest
+from consensus.system import entropy
+from node.storage.s3 import store as store_module
+from node.storage.s3.cleanup import BucketCleanup
+from node.storage.s3.links import delete_objects, link_key
+from tests.support.storage.buckets import BucketStores
+from tests.support.storage.suite import pull, push
+
+pytestmark = pytest.mark.e2e
+
+
+@pytest.fixture
+def bucket(s3_server: SeaweedServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[BucketStores]:
+    monkeypatch.setattr(store_module, "LINK_CACHE_SECONDS", 0.0)
+    with BucketStores(s3_server, tmp_path / "node") as stores:
+        yield stores
+
+
+def clean_up(bucket: BucketStores) -> None:
+    cleanup = BucketCleanup(bucket.s3, min_age_seconds=-60)
+    for _ in range(3):
+        bucket.s3.wait(cleanup.run_round())
+
+
+def put(bucket: BucketStores, key: str, content: bytes = b"") -> None:
+    bucket.s3.wait(bucket.s3.call("put_object", Key=bucket.config.prefix + key, Body=content))
+
+
+async def test_object_with_an_unreadable_link_is_kept_until_the_command(bucket: BucketStores) -> None:
+    await push(bucket.stores(), b"only copy")
+    (link,) = bucket.objects("blobs/")
+    put(bucket, f"{link}.renamed")
+    bucket.s3.wait(delete_objects(bucket.s3, [link]))
+    linked = await push(bucket.stores(), b"linked")
+    clean_up(bucket)
+    assert len(bucket.objects("bytes/")) == 2
+
+    store = bucket.store()
+    assert await store.unknown_objects(600) == {}
+    unknown = await store.unknown_objects(-60)
+    assert [*unknown.values()] == [len(b"only copy")]
+    assert await store.delete_unknown_objects(unknown) == 1
+    assert len(bucket.objects("bytes/")) == 1
+    assert await pull(store, linked) == b"linked"
+
+
+async def test_link_without_data_does_not_supersede_the_intact_copy(bucket: BucketStores) -> None:
+    digest = await push(bucket.stores(), b"content")
+    put(bucket, link_key(digest, "00000000-0000-0000-0000-000000000000", len(b"content")))
+    objects = bucket.objects()
+    clean_up(bucket)
+    assert bucket.objects() == objects
+
+
+async def test_erasure_finds_unlinked_copies_and_spares_a_blob_that_is_pushed_again(bucket: BucketStores) -> None:
+    needed = await push(bucket.stores(), b"needed")
+    put(bucket, f"bytes/{entropy.new_uuid()}", b"others")
+    expected = bucket.objects()
+    secret = await push(bucket.stores(), b"secret")
+    put(bucket, f"bytes/{entropy.new_uuid()}", b"secret")
+
+    async def still_unused() -> list[Digest]:
+        return [secret, needed] if bucket.objects("blobs/") else [secret]
+
+    assert await bucket.store().erase([secret, needed], still_unused, {secret: 6, needed: 6}) == {secret}
+    assert bucket.objects() == expected
+
+
+async def test_versioning_is_reported(s3_server: SeaweedServer, tmp_path: Path) -> None:
+    bucket = BucketStores(s3_server, tmp_path / "node")
+    bucket.config = msgspec.structs.replace(bucket.config, bucket=f"versions-{entropy.token_bytes(4).hex()}")
+    with bucket:
+        bucket.s3.wait(bucket.s3.call("create_bucket"))
+        assert await bucket.store().retained_copies() == ""
+        bucket.s3.wait(bucket.s3.call("put_bucket_versioning", VersioningConfiguration={"Status": "Enabled"}))
+        assert "delete the noncurrent versions" in await bucket.store().retained_copies()

@@ -102,6 +102,24 @@ _SCANS = (
     "CREATE TRIGGER layer_removed AFTER DELETE ON links BEGIN DELETE FROM layer_results"
     " WHERE blob = old.blob AND NOT EXISTS (SELECT 1 FROM links WHERE blob = old.blob); END",
 )
+# The log index at which the tag `t` was set, in a state before version 11, or 0 if that event has been trimmed. It is
+# not the mod index if retention was undone, which gave the tag its former time less a millisecond.
+SET_INDEX_FROM_EVENTS = (
+    "(SELECT coalesce(max(e.entry), 0) FROM events e"
+    " WHERE e.repository = (SELECT name FROM repositories WHERE id = t.repository) AND e.tag = t.name AND e.tag <> ''"
+    " AND e.type = 'tag.set' AND e.detail NOT GLOB 'undo of *' AND e.time_ms - t.time_ms BETWEEN 0 AND 10)"
+)
+# See `consensus.model.tag_order`. `set_index` is null if it equals the mod index.
+_TAG_ORDER = (
+    "ALTER TABLE tags ADD COLUMN set_index INTEGER",
+    "ALTER TABLE tags ADD COLUMN source_ms INTEGER",
+    "ALTER TABLE removed_tags ADD COLUMN set_index INTEGER",
+    "ALTER TABLE removed_tags ADD COLUMN source_ms INTEGER",
+    f"UPDATE tags AS t SET set_index = {SET_INDEX_FROM_EVENTS} WHERE mod_index <> {SET_INDEX_FROM_EVENTS}",  # noqa: S608
+    f"UPDATE removed_tags AS t SET set_index = {SET_INDEX_FROM_EVENTS}",  # noqa: S608
+    "ALTER TABLE manifests ADD COLUMN pulled_index INTEGER NOT NULL DEFAULT 0",  # The last entry that recorded a pull.
+    "UPDATE manifests SET pulled_index = (SELECT max(entry) + 1 FROM events) WHERE pulled_ms > 0",
+)
 
 # The links that wait for a manifest: new ones, and unreferenced ones whose mark a client has removed again.
 _PENDING_LINKS = (
@@ -150,7 +168,7 @@ MIGRATIONS: dict[int, tuple[str, ...]] = {
     8: _SCANS,
     9: (),  # This version adds the migration to etcd.
     10: (),  # This version adds the kinds Upstream and Mirror.
-    11: (*_PENDING_LINKS,),
+    11: (*_PENDING_LINKS, *_TAG_ORDER),
 }
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from consensus.db.migrations import SET_INDEX_FROM_EVENTS
+from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state.view import ReadTxn
 
 MAX_LISTED_TAGS = 20
@@ -13,7 +15,7 @@ _REPOSITORIES = (
     " AND manifests > 0 ORDER BY name LIMIT ?"
 )
 _TAGS = (
-    "SELECT t.name, c.digest, m.media_type, m.image_bytes, t.time_ms, t.actor FROM tags t"
+    "SELECT t.name, c.digest, m.media_type, m.image_bytes, t.time_ms, t.actor, {set_index}, {source_ms} FROM tags t"
     " CROSS JOIN manifests m ON m.content = t.content AND m.repository = t.repository"
     " CROSS JOIN contents c ON c.id = t.content WHERE t.repository = ? AND t.name > ? ORDER BY t.name LIMIT ?"
 )
@@ -38,7 +40,7 @@ class ListedRepository(NamedTuple):
 
 
 class ListedTag(NamedTuple):
-    """A tag, the manifest that it points to, and the time and actor of its last change."""
+    """A tag, the manifest that it points to, and the time and actor of its last change. See also `TagAge`."""
 
     name: str
     digest: bytes
@@ -46,6 +48,8 @@ class ListedTag(NamedTuple):
     image_bytes: int
     time_ms: int
     actor: str
+    set_index: int
+    source_ms: int | None
 
 
 class ListedManifest(NamedTuple):
@@ -62,6 +66,13 @@ class ListedManifest(NamedTuple):
     tags: str | None
 
 
+def with_tag_order(txn: ReadTxn, query: str) -> str:
+    """Replace {set_index} and {source_ms} in a query of `tags t` with expressions that suit the cluster version."""
+    if txn.cluster_version < TAG_ORDER_VERSION:
+        return query.format(set_index=SET_INDEX_FROM_EVENTS, source_ms="NULL")
+    return query.format(set_index="coalesce(t.set_index, t.mod_index)", source_ms="t.source_ms")
+
+
 def repositories(txn: ReadTxn, after: str, limit: int) -> list[ListedRepository]:
     """Return up to `limit` repositories that have manifests and whose names follow `after` in ASCII order."""
     return [ListedRepository(*row) for row in txn.query(_REPOSITORIES, after, limit)]
@@ -75,7 +86,7 @@ def repositories_with_prefix(txn: ReadTxn, prefix: str) -> list[tuple[str, int]]
 
 def tags(txn: ReadTxn, repository: int, after: str, limit: int) -> list[ListedTag]:
     """Return up to `limit` tags of a repository whose names follow `after` in ASCII order."""
-    return [ListedTag(*row) for row in txn.query(_TAGS, repository, after, limit)]
+    return [ListedTag(*row) for row in txn.query(with_tag_order(txn, _TAGS), repository, after, limit)]
 
 
 def manifests(txn: ReadTxn, repository: int, after: int, limit: int) -> list[ListedManifest]:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from enum import Enum, StrEnum
-from typing import Annotated, ClassVar, Generic, TypeVar
+from typing import Annotated, ClassVar, Generic, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -487,15 +487,27 @@ class CheckState(Command, frozen=True):
     since: ClassVar[int] = 4
 
 
+class SourceTime(_Item, frozen=True):
+    """The time that the tags of a push had in the registry from which they are copied (`consensus.model.tag_order`).
+
+    `applies_to` selects the tags that get it: those that the push creates, those that it creates or moves, or all.
+    """
+
+    time_ms: TimeMs
+    applies_to: Literal["created", "changed", "all"]
+
+
 class Actor(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The user or component on whose behalf a command is proposed, with the client's IP address if there is one.
 
     `is_mirror` means that the client is the mirror of another registry. It needs cluster version 10.
+    `source_time` is set if the client copies tags from another registry. It needs cluster version 11.
     """
 
     name: Annotated[str, Meta(pattern=r"^[^\x00-\x1f]{1,255}\Z")]
     address: OptionalLabel = ""
     is_mirror: bool = False
+    source_time: SourceTime | None = None
 
 
 SYSTEM = Actor("system")

@@ -15,6 +15,7 @@ from consensus.model.history import HISTORY_POLICY_KIND
 from consensus.model.manifest import ManifestFacts
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.rules import RULES_VERSION
+from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state import events, manifests, reachability, resources, tags
 from consensus.state.commands import (
     CommandResult,
@@ -37,6 +38,10 @@ MAX_TREE_MANIFESTS_V2 = 10_000  # The same limit before cluster version 3.
 EXPIRE_TAGS_BATCH_SIZE = 2000
 
 _TAKE_REMOVED_TAG = "DELETE FROM removed_tags WHERE repository = ? AND name = ? AND digest = ? RETURNING time_ms"
+_RESTORE_TAG_ORDER = (
+    "UPDATE tags SET set_index = r.set_index, source_ms = r.source_ms FROM removed_tags r"
+    " WHERE r.repository = ?1 AND r.name = ?2 AND r.digest = ?3 AND tags.repository = ?1 AND tags.name = ?2"
+)
 _EXPIRE_REMOVED_TAGS = (
     "DELETE FROM removed_tags WHERE (repository, name) IN (SELECT repository, name FROM removed_tags"
     " WHERE removed_ms <= ? ORDER BY removed_ms, repository, name LIMIT ?)"
@@ -171,9 +176,11 @@ def _restore_steps(ctx: ApplyContext, steps: list[tuple[int, RemovalStep]], reas
 def _restore_tag(
     ctx: ApplyContext, repository: tuple[int, RepositoryName], tag: tags.TagRow, target: Digest | None, reason: str
 ) -> None:
-    """Write a tag. If retention has removed it, it gets its former time back, or it would displace the newest tags."""
+    """Write a tag. If retention has removed it, it gets its age and order back, or it would displace newer tags."""
     tags.write_tag(ctx, repository, tag, target, reason)
     if target and not tag.digest and ctx.cluster_version >= RULES_VERSION:
+        if ctx.cluster_version >= TAG_ORDER_VERSION:
+            ctx.write(_RESTORE_TAG_ORDER, repository[0], tag.name, target.packed)
         for (time_ms,) in ctx.rows(_TAKE_REMOVED_TAG, repository[0], tag.name, target.packed):
             # Among tags with the same time, the one that was written last would otherwise count as the newest.
             query = "UPDATE tags SET time_ms = max(? - 1, 0) WHERE repository = ? AND name = ?"

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.rules import RULES_VERSION, TagChange, Violation, attachment_subject
+from consensus.model.tag_order import TAG_ORDER_VERSION, UNDATED
 from consensus.state import events, tombstones
 from consensus.state.commands import CommandResult, DeleteTag, ResultReason
 from consensus.state.context import ApplyContext, find_repository, select_in
@@ -21,6 +22,8 @@ _SET = (
     "INSERT OR REPLACE INTO tags (repository, name, mod_index, time_ms, actor, content)"
     " VALUES (?, ?, ?, ?, ?, (SELECT id FROM contents WHERE digest = ?))"
 )
+_SET_SOURCE_TIME = "UPDATE tags SET source_ms = ?, mod_index = ? WHERE repository = ? AND name = ?"
+_MAX_SOURCE_SKEW_MS = 60_000  # A source time that is further in the future is unusable.
 # The third value is the change in the number of tags.
 _TOUCH_REPOSITORY = (
     "UPDATE repositories SET updated_ms = ?1, tags = tags + ?3, tags_mod_index = iif(?3, ?2, tags_mod_index)"
@@ -83,6 +86,10 @@ def write_tag(
         TagRuleBroken: one of `ctx.tag_rules` forbids the change.
     """
     if tag.digest == target:
+        if target and _write_source_time(ctx, repository[0], tag, target):
+            detail = f"set the time of the tag {tag.name}"
+            events.record(ctx, EventType.MANIFEST_PUSHED, repository[1], digest=target, detail=detail)
+            return ctx.index
         return tag.mod_index
     (repository_id, name), time_ms = repository, events.event_time(ctx)
     change: TagChange = "delete" if target is None else "move" if tag.digest else "create"
@@ -95,6 +102,7 @@ def write_tag(
     if target:
         actor = ctx.actor.name + (MIRRORED_SUFFIX if ctx.actor.is_mirror else "")
         ctx.write(_SET, repository_id, tag.name, ctx.index, time_ms, actor, target.packed)
+        _write_source_time(ctx, repository_id, tag, target)
     else:
         ctx.write("DELETE FROM tags WHERE repository = ? AND name = ?", repository_id, tag.name)
         tombstones.add(ctx, repository_id, tombstones.TAG, tag.name)
@@ -103,6 +111,18 @@ def write_tag(
     detail = MIRRORED_DETAIL if ctx.actor.is_mirror else detail
     events.record(ctx, event_type, name, tag=tag.name, digest=target or tag.digest, previous=tag.digest, detail=detail)
     return ctx.index
+
+
+def _write_source_time(ctx: ApplyContext, repository: int, tag: TagRow, target: Digest) -> bool:
+    """Record the actor's source time if it applies to this change of the tag, and return whether it does."""
+    source = ctx.actor.source_time
+    if source is None or ctx.cluster_version < TAG_ORDER_VERSION:
+        return False
+    applies = {"created": tag.digest is None, "changed": tag.digest != target, "all": True}[source.applies_to]
+    if applies:
+        is_future = source.time_ms > events.event_time(ctx) + _MAX_SOURCE_SKEW_MS
+        ctx.write(_SET_SOURCE_TIME, UNDATED if is_future else source.time_ms, ctx.index, repository, tag.name)
+    return applies
 
 
 def delete_tag(ctx: ApplyContext, command: DeleteTag) -> CommandResult:

@@ -12,7 +12,9 @@ import msgspec
 from consensus.errors import InvalidName
 from consensus.model import globs
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
-from node.distribution.copy import CopyError, ImageCopier, TagCopy, run_all
+from consensus.model.rules import attachment_subject
+from node.distribution.copy import CopyError, ImageCopier, ImageCopy, TagCopy, run_all
+from node.distribution.dating import TagDating
 from node.distribution.layout import LayoutReader
 from node.distribution.session import RemoteError
 
@@ -41,7 +43,14 @@ class TagDifference(msgspec.Struct, frozen=True, order=True):
 
 
 class CopyReport(msgspec.Struct, frozen=True):
-    """The result of a run. `tags` counts the tags by action, and `not_attempted` is the work left after an outage."""
+    """The result of a run.
+
+    Attributes:
+        tags: The number of tags for each action.
+        not_attempted: The work that was left after an outage.
+        undated_tags: The tags without a usable time, as REPOSITORY:TAG. A dry run finds only those of earlier runs.
+        empty_repositories: The repositories of the catalog for which the source has no tags, or no list of tags.
+    """
 
     dry_run: bool
     repositories: int
@@ -55,15 +64,20 @@ class CopyReport(msgspec.Struct, frozen=True):
     not_attempted: int
     differences: list[TagDifference]
     failures: list[CopyFailure]
+    undated_tags: list[str]
+    empty_repositories: list[str]
 
 
 class BulkCopy:
     """One run over many repositories, with `workers` images in progress at a time.
 
     `tags` are globs, and none means all tags. `progress` has the finished and total items of each phase so far.
+    With `reset_times`, the tags that the target already has get their source times too.
     """
 
-    def __init__(self, copier: ImageCopier, *, prefix: str, tags: tuple[str, ...], workers: int) -> None:
+    def __init__(
+        self, copier: ImageCopier, *, prefix: str, tags: tuple[str, ...], workers: int, reset_times: bool = False
+    ) -> None:
         self.copier, self.progress = copier, dict[Phase, tuple[int, int]]()
         self._prefix, self._tag_globs, self._workers = prefix, tags, workers
         self._images: list[_Item] = []
@@ -72,6 +86,8 @@ class BulkCopy:
         self._verified: dict[_Item, Digest] = {}
         self._failures: list[CopyFailure] = []
         self._outages = 0
+        self._empty: list[str] = []
+        self._dating = TagDating(copier, reset=reset_times)
 
     async def run(self, repositories: Collection[RepositoryName], required: Collection[RepositoryName]) -> CopyReport:
         """Copy and verify the repositories. Those in `required` must have tags. A failure does not stop the others."""
@@ -83,7 +99,8 @@ class BulkCopy:
             tags = {item: each.digest for item, each in self._tags.items() if each.action != "kept"}
             untagged = self._manifests - {(item[0], digest) for item, digest in tags.items()}
             expected = tags | {item: item[1] for item in untagged}
-            await self._run_phase("verifying", expected, partial(self._verify, expected))
+            targets = {(repository, None) for repository, _ in tags}
+            await self._run_phase("verifying", [*expected, *targets], partial(self._verify, expected))
         return self._report(len({repository for repository, _ in self._images}))
 
     async def _run_phase(
@@ -109,31 +126,51 @@ class BulkCopy:
         references += source.untagged(repository) if isinstance(source, LayoutReader) else []
         if not references and repository in required:
             raise CopyError("source", RemoteError("has no such repository, or no tags in it", 404))
+        if not references:
+            self._empty.append(repository.value)
         if self._tag_globs:
             references = [
                 tag for tag in references if isinstance(tag, Tag) and globs.matches(self._tag_globs, tag.value)
             ]
-        self._images += [(repository, each) for each in references]
+        if references:
+            await self._dating.load(repository, self._target_of(repository))
+        self._images += [(repository, reference) for reference in references]
+
+    def _target_of(self, repository: RepositoryName) -> RepositoryName:
+        try:
+            return RepositoryName.parse(f"{self._prefix}/{repository}".strip("/"))
+        except InvalidName as error:
+            raise CopyError("target", RemoteError(f"would get an {error}")) from None
 
     async def _copy(self, item: _Item) -> None:
         repository, reference = item
         assert reference
-        try:
-            target = RepositoryName.parse(f"{self._prefix}/{repository}".strip("/"))
-        except InvalidName as error:
-            raise CopyError("target", RemoteError(f"would get an {error}")) from None
+        target = self._target_of(repository)
         if (target, reference) not in self._tags:
-            image = await self.copier.copy(
-                repository, reference, target, [reference] if isinstance(reference, Tag) else []
-            )
+            image = await self._copy_image(repository, reference, target)
             self._manifests.update((target, digest) for digest in image.manifests)
             for tag, result in image.tags.items():  # Images that share a digest also share their cosign tags.
                 if result.action != "unchanged" or (target, tag) not in self._tags:
                     self._tags[target, tag] = result
 
+    async def _copy_image(self, source: RepositoryName, reference: Reference, target: RepositoryName) -> ImageCopy:
+        if isinstance(reference, Digest):
+            return await self.copier.copy(source, reference, target)
+
+        subject = attachment_subject(reference.value)
+        resolve = partial(self.copier.source.resolve, source, reference)
+        if subject and subject != await self.copier.call("source", resolve):  # An attachment stays with its subject.
+            return await self.copier.copy(source, reference, target, [reference])
+
+        image = await self.copier.copy(source, reference, target, [reference], self._dating.choose_time)
+        await self._dating.finish(image, reference)
+        return image
+
     async def _verify(self, expected: dict[_Item, Digest], item: _Item) -> None:
         repository, reference = item
-        assert reference
+        if reference is None:
+            await self._dating.read_target(repository)
+            return
         found = await self.copier.call("target", partial(self.copier.target.resolve, repository, reference))
         if found != expected[item]:
             raise CopyError("target", RemoteError(f"has {found or 'nothing'} instead of {expected[item]}"))
@@ -158,6 +195,8 @@ class BulkCopy:
                 if each.action in ("moved", "kept")
             ),
             failures=sorted(self._failures),
+            undated_tags=sorted(_format(item) for item in self._dating.undated_tags() if item in self._tags),
+            empty_repositories=sorted(self._empty),
         )
 
 

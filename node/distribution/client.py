@@ -6,19 +6,18 @@ Nothing that the registry sends is trusted: manifests are checked against their 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
-import msgspec
-
-from consensus.errors import DECODE_ERRORS, InvalidManifest, InvalidName
+from consensus.errors import InvalidManifest, InvalidName
 from consensus.model import manifest as manifests
 from consensus.model.manifest import MAX_MANIFEST_BYTES, ParsedManifest, parse_manifest
 from consensus.model.names import Digest, Reference, RepositoryName, Tag, parse_media_type
+from node.distribution.listing import MAX_LIST_ITEMS, ListReader
 from node.distribution.session import RegistrySession, RemoteError
+from node.distribution.tag_times import RecordedTag, read_recorded_tags
 
-MAX_LIST_BYTES, MAX_LIST_ITEMS, MAX_LIST_PAGES = 16 * 1024 * 1024, 1_000_000, 20_000
 MAX_RESUMPTIONS = 5  # Of one blob's download.
 
 _ACCEPT = {
@@ -27,7 +26,7 @@ _ACCEPT = {
     )
 }
 
-T = TypeVar("T")
+Name = TypeVar("Name", Tag, RepositoryName)
 
 
 class RemoteManifest(NamedTuple):
@@ -43,26 +42,29 @@ class RemoteManifest(NamedTuple):
         return self.parsed.facts.media_type
 
 
-class _Referrer(msgspec.Struct):
-    digest: str
-
-
-class _ListPage(msgspec.Struct):
-    tags: list[str] | None = None
-    repositories: list[str] | None = None
-    manifests: list[_Referrer] | None = None
-
-
 def pull_scope(repository: RepositoryName) -> str:
     """Return the token scope for reading a repository."""
     return f"repository:{repository}:pull"
 
 
 class RegistryClient:
-    """The read operations of one registry. All methods raise RemoteError."""
+    """The read operations of one registry. All methods raise RemoteError, also for a list that may be incomplete.
 
-    def __init__(self, session: RegistrySession) -> None:
+    `trust_lists` is `is_trusted` of `ListReader`. `on_invalid_name` receives each REPOSITORY or REPOSITORY:TAG that is
+    left out of a list because the specification does not allow its name.
+    """
+
+    def __init__(
+        self,
+        session: RegistrySession,
+        *,
+        trust_lists: bool = False,
+        on_invalid_name: Callable[[str], None] | None = None,
+    ) -> None:
         self.session = session
+        self._is_meridian: bool | None = None
+        self._trust_lists = trust_lists
+        self._on_invalid_name = on_invalid_name
 
     async def ping(self) -> None:
         """Check that the registry responds, and that it accepts the credentials."""
@@ -122,23 +124,36 @@ class RegistryClient:
 
     async def tags(self, repository: RepositoryName, max_items: int = MAX_LIST_ITEMS) -> list[Tag]:
         """Return all valid tags of a repository. A missing repository has status 404."""
-        pages = self._pages(f"/v2/{repository}/tags/list?n=1000", pull_scope(repository), max_items)
-        return [tag async for page in pages for name in page.tags or () if (tag := _parse(Tag, name))]
+        path = f"/v2/{repository}/tags/list"
+        listing = ListReader(
+            self.session, path, pull_scope(repository), "tags", max_items=max_items, is_trusted=self._trust_lists
+        )
+        return self._valid_names(Tag, await listing.read(), f"{repository}:")
+
+    async def recorded_tags(self, repository: RepositoryName) -> list[RecordedTag]:
+        """Return the tags with their times if the registry is Meridian. Other registries have none."""
+        if self._is_meridian is None:
+            with suppress(RemoteError):  # Another product may respond to this path in any way.
+                async with self.session.request("GET", "/healthz?scope=local", pull_scope(repository)) as response:
+                    self._is_meridian = "Meridian-Region" in response.headers
+        if not self._is_meridian:
+            return []
+        return await read_recorded_tags(self.session, repository)
 
     async def repositories(self) -> list[RepositoryName]:
         """Return all valid names in the catalog. Many registries have none, or show it only to administrators."""
-        pages = self._pages("/v2/_catalog?n=1000", "registry:catalog:*")
-        return [
-            each async for page in pages for name in page.repositories or () if (each := _parse(RepositoryName, name))
-        ]
+        listing = ListReader(
+            self.session, "/v2/_catalog", "registry:catalog:*", "repositories", is_trusted=self._trust_lists
+        )
+        return self._valid_names(RepositoryName, await listing.read())
 
     async def referrers(self, repository: RepositoryName, subject: Digest) -> list[Digest] | None:
         """Return the manifests that refer to `subject`, or None if the registry has no referrers API."""
-        pages = self._pages(f"/v2/{repository}/referrers/{subject}", pull_scope(repository))
+        listing = ListReader(self.session, f"/v2/{repository}/referrers/{subject}", pull_scope(repository), "manifests")
         try:
-            return [
-                each async for page in pages for item in page.manifests or () if (each := _parse(Digest, item.digest))
-            ]
+            return [Digest.parse(text) for text in await listing.read()]
+        except InvalidName as error:
+            raise RemoteError(f"lists a referrer with an {error}"[:400]) from None
         except RemoteError as error:
             if error.status in (400, 404, 405, 406):
                 return None
@@ -172,27 +187,12 @@ class RegistryClient:
                 if not remaining or (offset == start and not is_broken):
                     raise
 
-    async def _pages(self, target: str, scope: str, max_items: int = MAX_LIST_ITEMS) -> AsyncIterator[_ListPage]:
-        """Yield the pages of a list, following the Link headers (RFC 8288)."""
-        items = 0
-        for _ in range(MAX_LIST_PAGES):
-            async with self.session.request("GET", target, scope) as response:
-                await self.session.require(response, 200)
-                body, following = await self.session.read(response, MAX_LIST_BYTES), response.links.get("next")
+    def _valid_names(self, kind: type[Name], texts: list[str], prefix: str = "") -> list[Name]:
+        names = []
+        for text in texts:
             try:
-                page = msgspec.json.decode(body, type=_ListPage)
-            except DECODE_ERRORS:
-                raise RemoteError("sent a list that is not valid JSON") from None
-            yield page
-            if following is None or str(following["url"]) == target:
-                return
-            target, items = str(following["url"]), items + len(page.tags or page.repositories or page.manifests or ())
-            if items > max_items:
-                break
-        raise RemoteError(f"sent a list with more than {max_items} items or {MAX_LIST_PAGES} pages")
-
-
-def _parse(kind: type[T], text: str) -> T | None:
-    with suppress(InvalidName):
-        return kind.parse(text)  # type: ignore[attr-defined, no-any-return]
-    return None
+                names.append(kind.parse(text))
+            except InvalidName:
+                if self._on_invalid_name:
+                    self._on_invalid_name(prefix + text)
+        return names

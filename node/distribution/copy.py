@@ -73,9 +73,18 @@ class ImageTarget(Protocol):
         """Store a blob, unless `chunks` raises an error. They are not read if the blob can be mounted."""
 
     async def put_manifest(
-        self, repository: RepositoryName, manifest: RemoteManifest, tag: Tag | None = None, *, replace: bool = True
+        self,
+        repository: RepositoryName,
+        manifest: RemoteManifest,
+        tag: Tag | None = None,
+        *,
+        replace: bool = True,
+        time_ms: int | None = None,
     ) -> None:
-        """Store a manifest, and set the tag. Without `replace`, an existing tag is an error with status 412."""
+        """Store a manifest, and set the tag. Without `replace`, an existing tag is an error with status 412.
+
+        `time_ms` is the source time of the tag (see `node.distribution.tag_times`).
+        """
 
     async def link_referrer(self, repository: RepositoryName, manifest: RemoteManifest) -> None:
         """List a stored manifest among the referrers of its subject, in case `put_manifest` was interrupted."""
@@ -110,6 +119,9 @@ class ImageCopy:
     _manifest_bytes: int = 0
 
 
+TimeChooser = Callable[[ImageCopy, Tag], Awaitable[int]]
+
+
 @dataclass
 class CopyTotals:
     """The blobs that a copier has written so far. `bytes` grows during a transfer."""
@@ -142,7 +154,6 @@ class ImageCopier:
         self._attempts, self._slots = attempts, asyncio.Semaphore(concurrency)
         self._locks = WeakValueDictionary[object, asyncio.Lock]()
         self._tags: dict[RepositoryName, frozenset[Tag]] = {}
-        self._without_referrers_api: set[RepositoryName] = set()
         self._blobs: set[tuple[RepositoryName, Digest]] = set()
         self._mount_from: dict[Digest, RepositoryName] = {}
 
@@ -152,10 +163,12 @@ class ImageCopier:
         reference: Reference,
         target_repository: RepositoryName,
         tags: Sequence[Tag] = (),
+        choose_time: TimeChooser | None = None,
     ) -> ImageCopy:
         """Copy a manifest with its descendants, blobs, referrers and cosign tags, and then point `tags` at it.
 
         The references of a manifest that the target already has are checked too. Foreign layers are not copied.
+        `choose_time` returns the source time of one of `tags`. Without it, the tags count as new in the target.
 
         Raises:
             CopyError: the copy is incomplete. The status is 404 if the source lacks the image or a part of it.
@@ -164,7 +177,7 @@ class ImageCopier:
         digest = reference if isinstance(reference, Digest) else await self._resolve(image, reference)
         if digest is None:
             raise CopyError("source", RemoteError(f"has no tag {reference}", 404))
-        await self._copy_image(image, digest, tags, 0)
+        await self._copy_image(image, digest, tags, 0, choose_time)
         return image
 
     async def source_tags(self, repository: RepositoryName) -> frozenset[Tag]:
@@ -194,7 +207,9 @@ class ImageCopier:
                 backoff = BACKOFF_SECONDS * 2**attempt * (1 + entropy.fraction()) / 4
                 await asyncio.sleep(min(max(backoff, error.retry_seconds), MAX_BACKOFF_SECONDS))
 
-    async def _copy_image(self, image: ImageCopy, digest: Digest, tags: Sequence[Tag], depth: int) -> None:
+    async def _copy_image(
+        self, image: ImageCopy, digest: Digest, tags: Sequence[Tag], depth: int, choose_time: TimeChooser | None = None
+    ) -> None:
         planned = await run_all(self._plan_tag(image, tag, digest) for tag in tags)
         image.tags.update(zip(tags, planned, strict=True))
         if tags and all(each.action == "kept" for each in planned):
@@ -207,8 +222,9 @@ class ImageCopier:
             attachments += found
         await run_all(self._copy_attachment(image, *each, depth + 1) for each in attachments if subjects)
         for tag in () if self.dry_run else changed:
+            time_ms = await choose_time(image, tag) if choose_time else None
             put = partial(self.target.put_manifest, image.target, image.manifests[digest], tag)
-            await self.call("target", partial(put, replace=not self.keep_tags))
+            await self.call("target", partial(put, replace=not self.keep_tags, time_ms=time_ms))
 
     async def _plan_tag(self, image: ImageCopy, tag: Tag, digest: Digest) -> TagCopy:
         # An admission policy refuses reads of a manifest with 403. If access is denied, the push fails as well.
@@ -219,11 +235,10 @@ class ImageCopier:
 
     async def _attachments(self, image: ImageCopy, subject: Digest) -> list[tuple[Digest, Tag | None]]:
         """Return the referrers of a manifest, and the manifests and names of its cosign tags."""
-        tags, fallback, referrers = await self.source_tags(image.source), referrers_tag(subject), None
-        if image.source not in self._without_referrers_api:
-            referrers = await self.call("source", partial(self.source.referrers, image.source, subject))
-        if referrers is None:
-            self._without_referrers_api.add(image.source)
+        tags = await self.source_tags(image.source)
+        fallback = referrers_tag(subject)
+        # A 404 for one subject says nothing about the others, so the source is asked about each of them.
+        referrers = await self.call("source", partial(self.source.referrers, image.source, subject))
         if fallback in tags and (index := await self._read(image, fallback)):
             referrers = [*(referrers or ()), *index.parsed.facts.manifests]
         cosign_tags = [tag for suffix in COSIGN_SUFFIXES if (tag := Tag(f"{fallback}{suffix}")) in tags]

@@ -22,16 +22,19 @@ import msgspec
 from consensus.errors import DECODE_ERRORS, InvalidManifest, InvalidName
 from consensus.model.manifest import MAX_MANIFEST_BYTES, OCI_INDEX, parse_manifest
 from consensus.model.names import Digest, Reference, RepositoryName, Tag, parse_media_type
+from consensus.model.tag_order import UNDATED, TagAge
 from consensus.system import atomic_file, disk
 from consensus.system.directories import make_directory
 from node.distribution.client import RemoteManifest
 from node.distribution.session import RemoteError
+from node.distribution.tag_times import RecordedTag, format_time, parse_time
 
 MAX_INDEX_BYTES, CHUNK_BYTES = 256 * 1024 * 1024, 1024 * 1024
 UNNAMED = RepositoryName("")  # The repository of the entries that name none.
 
 _NAME, _FULL_NAME = "org.opencontainers.image.ref.name", "io.containerd.image.name"
 _REPOSITORY = "io.meridian.repository"
+_TAG_TIME = "io.meridian.tag.time"
 _HOST = re.compile(r"^([^/]*[.:][^/]*|localhost)/")
 
 
@@ -68,6 +71,16 @@ class LayoutReader:
     async def tags(self, repository: RepositoryName) -> list[Tag]:
         """See `ImageSource.tags`."""
         return [each for each in self._references[repository] if isinstance(each, Tag)]
+
+    async def recorded_tags(self, repository: RepositoryName) -> list[RecordedTag]:
+        """Return the tags that were exported with their times."""
+        recorded = []
+        for reference, digest in self._references[repository].items():
+            annotations = self._entries[repository, reference].get("annotations") or {}
+            if isinstance(reference, Tag) and _TAG_TIME in annotations:
+                source_ms = parse_time(annotations[_TAG_TIME]) or UNDATED
+                recorded.append(RecordedTag(TagAge(reference.value, digest.packed, 0, 0, source_ms)))
+        return recorded
 
     def untagged(self, repository: RepositoryName) -> list[Digest]:
         """Return the entries without a tag that are not part of another image."""
@@ -193,7 +206,13 @@ class LayoutWriter(LayoutReader):
                 temporary.unlink(missing_ok=True)
 
     async def put_manifest(
-        self, repository: RepositoryName, manifest: RemoteManifest, tag: Tag | None = None, *, replace: bool = True
+        self,
+        repository: RepositoryName,
+        manifest: RemoteManifest,
+        tag: Tag | None = None,
+        *,
+        replace: bool = True,
+        time_ms: int | None = None,
     ) -> None:
         """See `ImageTarget.put_manifest`. No other process can set tags, so `replace` needs no check."""
 
@@ -204,7 +223,10 @@ class LayoutWriter(LayoutReader):
         await self.put_blob(repository, manifest.digest, len(manifest.content), content())
         await self.link_referrer(repository, manifest)
         if tag:
-            self._list(repository, manifest, {_NAME: f"{repository}:{tag}"})
+            annotations = {_NAME: f"{repository}:{tag}"}
+            if time_ms is not None:
+                annotations[_TAG_TIME] = format_time(time_ms)
+            self._list(repository, manifest, annotations)
 
     async def link_referrer(self, repository: RepositoryName, manifest: RemoteManifest) -> None:
         """See `ImageTarget.link_referrer`."""

@@ -14,6 +14,7 @@ from consensus.model.manifest import OCI_INDEX
 from consensus.model.names import Digest, RepositoryName, Tag
 from node.distribution.client import RegistryClient, RemoteManifest, pull_scope
 from node.distribution.session import RegistrySession, RemoteError
+from node.distribution.tag_times import TAG_TIME_HEADER, format_time
 
 MAX_BUFFERED_BYTES = 1024 * 1024  # A larger blob is streamed.
 
@@ -36,6 +37,8 @@ class RegistryWriter(RegistryClient):
 
     A blob is uploaded with POST and PUT. Set `single_post` if the registry accepts a whole blob in the POST.
     """
+
+    requires_tag_times = True  # Whether it is an error if the registry ignores the source time of a tag.
 
     def __init__(self, session: RegistrySession, *, single_post: bool = False) -> None:
         super().__init__(session)
@@ -75,15 +78,42 @@ class RegistryWriter(RegistryClient):
             raise
 
     async def put_manifest(
-        self, repository: RepositoryName, manifest: RemoteManifest, tag: Tag | None = None, *, replace: bool = True
+        self,
+        repository: RepositoryName,
+        manifest: RemoteManifest,
+        tag: Tag | None = None,
+        *,
+        replace: bool = True,
+        time_ms: int | None = None,
     ) -> None:
         """See `ImageTarget.put_manifest`. Most registries other than Meridian ignore `replace`."""
+        await self._put_manifest(repository, manifest, tag, {} if replace else {"If-None-Match": "*"}, time_ms)
+
+    async def set_tag_time(self, repository: RepositoryName, manifest: RemoteManifest, tag: Tag, time_ms: int) -> None:
+        """Replace the source time of a tag that points to `manifest` in Meridian. This needs the permission delete."""
+        await self._put_manifest(repository, manifest, tag, {"If-Match": f'"{manifest.digest}"'}, time_ms)
+
+    async def _put_manifest(
+        self,
+        repository: RepositoryName,
+        manifest: RemoteManifest,
+        tag: Tag | None,
+        conditions: Mapping[str, str],
+        time_ms: int | None,
+    ) -> None:
         reference = str(tag or manifest.digest)
         if tag and manifest.digest.algorithm != "sha256":  # A push by tag would give the manifest another digest.
             reference = f"{manifest.digest}?tag={tag}"
         path = f"/v2/{repository}/manifests/{reference}"
-        headers = {"Content-Type": manifest.media_type} | ({} if replace else {"If-None-Match": "*"})
-        received = await self._write("PUT", path, _push_scope(repository), headers, manifest.content)
+        headers = {"Content-Type": manifest.media_type, **conditions}
+        if time_ms is not None:
+            headers[TAG_TIME_HEADER] = format_time(time_ms)
+        needs_time = time_ms is not None and self.requires_tag_times
+        scope = _push_scope(repository) + (",delete" if needs_time else "")
+
+        received = await self._write("PUT", path, scope, headers, manifest.content)
+        if needs_time and TAG_TIME_HEADER not in received:
+            raise RemoteError("set the tag without its time. Upgrade all members, and import again with --reset-times")
         if received.get("Docker-Content-Digest", str(manifest.digest)) != str(manifest.digest):
             raise RemoteError(f"stored the manifest {manifest.digest} under another digest")
         if "OCI-Subject" not in received:

@@ -48,6 +48,10 @@ class RemoteError(Exception):
         self.is_transient = is_transient or status in (408, 429, 500, 502, 503, 504)
 
 
+class ResponseTooLarge(RemoteError):
+    """A response exceeds the size that the caller accepts."""
+
+
 class _Authorization(NamedTuple):
     header: str
     expires_at: float
@@ -112,7 +116,7 @@ class RegistrySession:
             async for chunk in response.content.iter_any():
                 content += chunk
                 if len(content) > max_bytes:
-                    raise RemoteError(f"sent a response of more than {max_bytes} bytes")
+                    raise ResponseTooLarge(f"sent a response of more than {max_bytes} bytes")
         return bytes(content)
 
     async def require(self, response: aiohttp.ClientResponse, *statuses: int) -> None:

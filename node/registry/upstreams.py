@@ -59,7 +59,7 @@ class UpstreamAccess:
         return None
 
     async def tags(self, repository: RepositoryName, after: str | None, limit: int, *, is_optional: bool) -> list[str]:
-        """Return up to `limit` of the upstream's tags that follow `after`. If `is_optional`, a failure returns none."""
+        """Return up to `limit` of the upstream's tags that follow `after`. If `is_optional`, the wait is short."""
         return []
 
     async def ping(self, upstream: str) -> str:

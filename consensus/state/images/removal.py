@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.rules import PIN_KIND, RETENTION_KIND, attachment_subject, pin_expiries
+from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state import events, gc, manifests, reachability, resources, tags, tombstones
 from consensus.state.commands import CommandResult, PurgeImages, RecordPulls, RemoveImages
 from consensus.state.context import ApplyContext, find_content, find_repository
@@ -35,12 +36,21 @@ _UNUSED_LINK = (
     " AND NOT EXISTS (SELECT 1 FROM deleted_manifest_blobs d WHERE d.repository = ?1 AND d.blob = b.id)"
 )
 _REMEMBER_TAG = (
+    "INSERT OR REPLACE INTO removed_tags SELECT repository, name, ?, time_ms, ?, coalesce(set_index, mod_index),"
+    " source_ms FROM tags WHERE repository = ? AND name = ?"
+)
+_REMEMBER_TAG_V10 = (
     "INSERT OR REPLACE INTO removed_tags SELECT repository, name, ?, time_ms, ? FROM tags"
     " WHERE repository = ? AND name = ?"
 )
 _DELETED_BLOBS = (
     "SELECT b.digest FROM deleted_manifest_blobs d INDEXED BY deleted_manifest_blobs_by_content"
     " CROSS JOIN blobs b ON b.id = d.blob WHERE d.content = ? AND d.repository = ? ORDER BY d.blob"
+)
+_PULL_RECORDED_AFTER = "SELECT 1 FROM manifests WHERE content = ? AND repository = ? AND pulled_index > ?"
+_RECORD_PULL_INDEX = (
+    "UPDATE manifests SET pulled_index = ? WHERE repository = (SELECT id FROM repositories WHERE name = ?)"
+    " AND content = (SELECT id FROM contents WHERE digest = ?)"
 )
 _RECORD_PULL = (
     "SET pulled_ms = max(pulled_ms, ?) WHERE repository = (SELECT id FROM repositories WHERE name = ?)"
@@ -80,6 +90,13 @@ class _Remover:
         expiries = self._ctx.compiled((PIN_KIND,), pin_expiries)
         return expiries.get((self._name.value, digest.packed), 0) > self._ctx.proposed_ms
 
+    def is_used_since_plan(self, manifest: _Manifest, command: RemoveImages) -> bool:
+        """Return whether a manifest was changed or pulled after the removal was planned."""
+        is_pulled = manifest.pulled_ms > command.planned_ms
+        if is_pulled and self._ctx.cluster_version >= TAG_ORDER_VERSION:  # A fast clock may have dated an earlier pull.
+            is_pulled = bool(self._ctx.row(_PULL_RECORDED_AFTER, manifest.content, self._id, command.planned_index))
+        return is_pulled or manifest.changed_index > command.planned_index
+
     def is_referenced(self, digest: Digest, manifest: _Manifest) -> bool:
         """Return whether a tag or an index references the manifest."""
         has_tag = reachability.tags_of(self._ctx.connection, self._id, manifest.content, 1)
@@ -116,7 +133,7 @@ def remove_images(ctx: ApplyContext, command: RemoveImages) -> CommandResult:
         if remover.is_exhausted():
             break
         manifest = remover.find(step.digest.packed)
-        if not manifest or manifest.changed_index > command.planned_index or manifest.pulled_ms > command.planned_ms:
+        if not manifest or remover.is_used_since_plan(manifest, command):
             continue
         if step.tag is None:
             remover.remove_if_unused(step.digest, manifest)
@@ -124,7 +141,8 @@ def remove_images(ctx: ApplyContext, command: RemoveImages) -> CommandResult:
             subject = attachment_subject(tag.name)
             has_subject = subject and subject != step.digest and remover.find(subject.packed)
             if not (has_subject or remover.is_protected(step.tag) or remover.is_pinned(step.digest)):
-                ctx.write(_REMEMBER_TAG, step.digest.packed, ctx.proposed_ms, repository, tag.name)
+                remember = _REMEMBER_TAG if ctx.cluster_version >= TAG_ORDER_VERSION else _REMEMBER_TAG_V10
+                ctx.write(remember, step.digest.packed, ctx.proposed_ms, repository, tag.name)
                 remover.remove_tag(tag)
     return ctx.done(ctx.index)
 
@@ -177,4 +195,6 @@ def record_pulls(ctx: ApplyContext, command: RecordPulls) -> CommandResult:
     rows = [(pull.time_ms, pull.repository.value, pull.digest.packed) for pull in command.pulls]
     ctx.write_many(f"UPDATE manifests {_RECORD_PULL}", rows)
     ctx.write_many(f"UPDATE deleted_manifests {_RECORD_PULL}", rows)
+    if ctx.cluster_version >= TAG_ORDER_VERSION:
+        ctx.write_many(_RECORD_PULL_INDEX, [(ctx.index, name, digest) for _, name, digest in rows])
     return ctx.done(0)

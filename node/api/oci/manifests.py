@@ -7,14 +7,20 @@ from collections.abc import Sequence
 from functools import lru_cache, partial
 from typing import NoReturn
 
+from msgspec.structs import replace
+
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, Reference, RepositoryName, Tag, parse_media_type, parse_reference
+from consensus.model.tag_order import TAG_ORDER_VERSION
+from consensus.proposer import current_actor
+from consensus.state.commands import SourceTime
 from node.access import Action
 from node.api.oci.access import reauthenticate, requester_of
 from node.api.oci.context import Context
 from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, require_match
 from node.api.oci.upstreams import may_be_pushing, precedes_push, skips_existing_images, upstreams_for
-from node.errors import ContentTooLarge, ImageRefused, ManifestUnknown, UpstreamUnavailable
+from node.distribution.tag_times import TAG_TIME_HEADER, parse_time
+from node.errors import ContentTooLarge, ImageRefused, ManifestUnknown, UpgradeUnfinished, UpstreamUnavailable
 from node.http.errors import (
     BodyTimeout,
     ClientClosedRequest,
@@ -32,6 +38,7 @@ from node.registry.rules import Addition
 MAX_TAGS = 100
 MANIFEST_TIMEOUT_SECONDS = 60.0  # Deadline for the body, which uses memory shared by all clients while it is received.
 _MAX_TAG_LINES = 20
+_TAG_TIME_HEADER = TAG_TIME_HEADER.lower().encode()
 # A manifest can have any media type. A browser that opens one must not run it as content of the registry's origin.
 _SANDBOX_HEADER: Header = (b"content-security-policy", b"default-src 'none'; sandbox")
 
@@ -108,6 +115,8 @@ async def put_manifest(context: Context, request: Request, repository: Repositor
         await reauthenticate(context.access.authenticator, request)
         requester = requester_of(context, request, Purpose.PUSH_MANIFEST)
         await context.registry.checks.authorize_add(requester, Addition(repository))
+        source_time = _source_time(context, request, repository)
+        current_actor.set(replace(current_actor.get(), source_time=source_time))
         push = ManifestPush(
             content=content,
             media_type=media_type,
@@ -125,9 +134,34 @@ async def put_manifest(context: Context, request: Request, repository: Repositor
         (b"docker-content-digest", str(pushed.digest).encode()),
         (b"etag", entity_tag(pushed.digest)),
     ]
+    if source_time:
+        headers.append((_TAG_TIME_HEADER, source_time.applies_to.encode()))
     if pushed.subject:
         headers.append((b"oci-subject", str(pushed.subject).encode()))
     return Response(201, [*headers, *_tag_headers(query_tags)])
+
+
+def _source_time(context: Context, request: Request, repository: RepositoryName) -> SourceTime | None:
+    """Return the time that the pushed tags had in another registry, if the client has sent one.
+
+    An earlier time can make retention remove a tag, so it applies to an existing tag only if the caller may delete.
+    """
+    text = request.header(_TAG_TIME_HEADER)
+    if not text:
+        return None
+    time_ms = parse_time(text)
+    if time_ms is None:
+        raise MalformedRequest(f'invalid {TAG_TIME_HEADER} header: expected an RFC 3339 time or "unknown"')
+    if context.registry.cluster_version() < TAG_ORDER_VERSION:
+        if current_actor.get().is_mirror:  # A mirror must keep working while its target is upgraded.
+            return None
+        raise UpgradeUnfinished("importing a tag with its time", TAG_ORDER_VERSION)
+
+    if request.header(b"if-match"):
+        request.caller.authorize(Action.DELETE, repository.value)
+        return SourceTime(time_ms, "all")
+    may_delete = request.caller.allows(Action.DELETE, repository.value)
+    return SourceTime(time_ms, "changed" if may_delete else "created")
 
 
 async def delete_manifest(context: Context, request: Request, repository: RepositoryName, text: str) -> Response:

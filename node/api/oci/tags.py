@@ -19,7 +19,8 @@ from node.api.oci.consistency import forbid_later_stale_reads
 from node.api.oci.context import Context
 from node.api.oci.pagination import PIECE_BYTES, PageRequest, next_link, parse_page
 from node.api.oci.upstreams import upstreams_for
-from node.errors import RepositoryUnknown
+from node.distribution.listing import INCOMPLETE_HEADER
+from node.errors import RepositoryUnknown, UpstreamUnavailable
 from node.http.request import Request
 from node.http.response import JSON, Response, json_response
 
@@ -27,19 +28,36 @@ Listing = Callable[[str | None, int], Awaitable[list[str]]]  # Returns up to a n
 
 
 async def get_tags(context: Context, request: Request, repository: RepositoryName, _: str) -> Response:
-    """List tags in ASCII order (end-8), including those of the repository's upstream."""
+    """List tags in ASCII order (end-8), including those of the repository's upstream.
+
+    If the upstream is unavailable, the response has the stored tags, and is marked as incomplete.
+    """
     upstreams = upstreams_for(context, request)
+    response: Response | None = None
+    is_incomplete = False
 
     async def merged(after: str | None, limit: int) -> list[str]:
+        nonlocal is_incomplete
         try:
             stored = await context.registry.tags(repository, after, limit)
         except RepositoryUnknown:
             return await upstreams.tags(repository, after, limit, is_optional=False)
-        return sorted({*stored, *await upstreams.tags(repository, after, limit, is_optional=True)})[:limit]
+        try:
+            remote = [] if is_incomplete else await upstreams.tags(repository, after, limit, is_optional=True)
+        except UpstreamUnavailable:
+            if response:  # The headers of a long list have been sent, so the response can only be broken off.
+                raise
+            is_incomplete = True
+            return stored
+        return sorted({*stored, *remote})[:limit]
 
     listing = merged if upstreams.is_cached(repository) else partial(context.registry.tags, repository)
     path = f"/v2/{repository}/tags/list"
-    return await _list(context, request, listing, path=path, key="tags", name=repository.value)
+    response = await _list(context, request, listing, path=path, key="tags", name=repository.value)
+    if is_incomplete:
+        warning = (b"warning", b'299 - "the upstream did not list its tags, so only the stored tags are listed"')
+        response.headers = (*response.headers, warning, (INCOMPLETE_HEADER.lower().encode(), b"upstream"))
+    return response
 
 
 async def get_catalog(context: Context, request: Request) -> Response:

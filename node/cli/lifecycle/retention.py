@@ -270,6 +270,11 @@ def _preview(client: ApiClient, glob: str, show: Literal["all", "remove"], limit
     with _working("Evaluating the policies"):
         result = client.call(api.preview_retention, api.RetentionQuery(glob, show, limit))
     _warn_of(result.unknown_regions)
+    if result.undated_tags:
+        warn(
+            f"keeping {format_count(result.undated_tags, 'imported tag')} without a usable time. To let a policy "
+            "remove such tags, set `undated_tags: oldest` in it"
+        )
     for each in result.repositories:
         if each.unusual:
             warn(f"a run needs confirmation: in {each.repository}, {each.unusual}")

@@ -18,8 +18,8 @@ from consensus.model import globs
 from consensus.model.names import RepositoryName
 from consensus.system.tls import verifying_context
 from node.cli.client import NOT_READY, ApiClient, ApiUnavailable, RequestFailed, open_registry_client
-from node.cli.output import row_of, show_json, show_table
-from node.distribution.bulk import BulkCopy, CopyReport
+from node.cli.output import row_of, show_json, show_table, warn
+from node.distribution.bulk import BulkCopy, CopyFailure, CopyReport
 from node.distribution.client import RegistryClient
 from node.distribution.copy import CopyError, ImageCopier, ImageTarget
 from node.distribution.layout import UNNAMED, LayoutReader, LayoutWriter, check_export_directory, writing_layout
@@ -33,6 +33,7 @@ ATTEMPTS = 6  # With the copier's backoff, these span 8 to 16 s unless the regis
 TIMEOUT_SECONDS = 120  # A durable push waits for other regions.
 BAR_SECONDS, LINE_SECONDS = 0.2, 10.0
 MAX_ROWS = 50
+MAX_NAMES = 5
 
 
 class CopyOptions(NamedTuple):
@@ -45,6 +46,8 @@ class CopyOptions(NamedTuple):
     as_json: bool
     prefix: str = ""
     keep_existing_tags: bool = False
+    reset_times: bool = False
+    trust_lists: bool = False
 
 
 class _TryAgain(click.ClickException):
@@ -73,6 +76,7 @@ def run_import(client: ApiClient, source: RemoteRegistry | Path, options: CopyOp
     """Copy from a registry or a layout to Meridian. Raises ClickException if anything failed."""
 
     async def run() -> CopyReport:
+        invalid_names: set[str] = set()
         async with AsyncExitStack() as stack:
             reader: LayoutReader | RegistryClient
             with _naming(str(source) if isinstance(source, Path) else source.url):
@@ -81,8 +85,14 @@ def run_import(client: ApiClient, source: RemoteRegistry | Path, options: CopyOp
                 else:
                     tls = client_context(source.ca_certificate) if source.ca_certificate else None
                     http = await stack.enter_async_context(_http_client(tls))
-                    await _check_login(reader := RegistryClient(RegistrySession(http, source)))
-            return await _copy(reader, await stack.enter_async_context(_meridian(client)), options)
+                    session = RegistrySession(http, source)
+                    reader = RegistryClient(session, trust_lists=options.trust_lists, on_invalid_name=invalid_names.add)
+                    await _check_login(reader)
+            report = await _copy(reader, await stack.enter_async_context(_meridian(client)), options)
+        for name in sorted(invalid_names):
+            if _is_selected(name, options):
+                report.failures.append(CopyFailure(ascii(name[:400]), "listing", "the source lists an invalid name", 0))
+        return report
 
     _finish(run(), options)
 
@@ -99,6 +109,13 @@ def run_export(client: ApiClient, directory: Path, options: CopyOptions) -> None
                     return await _copy(meridian, layout, options)
 
     _finish(run(), options)
+
+
+def _is_selected(name: str, options: CopyOptions) -> bool:
+    """Return whether the options select a REPOSITORY, or the tag of a REPOSITORY:TAG."""
+    repository, _, tag = name.partition(":")
+    patterns = options.tags if tag else options.repositories
+    return not patterns or globs.matches(patterns, tag or repository)
 
 
 def _http_client(tls: ssl.SSLContext | None) -> aiohttp.ClientSession:
@@ -155,7 +172,7 @@ async def _copy(source: LayoutReader | RegistryClient, target: ImageTarget, opti
     selected = named | {each for each in listed if not patterns or globs.matches(patterns, each.value)}
     if UNNAMED in selected and not options.prefix:
         raise click.UsageError("the layout has images without a repository name; give them one with --prefix")
-    bulk = BulkCopy(copier, prefix=options.prefix, tags=options.tags, workers=workers)
+    bulk = BulkCopy(copier, prefix=options.prefix, tags=options.tags, workers=workers, reset_times=options.reset_times)
     async with asyncio.TaskGroup() as group:
         display = group.create_task(_show_bars(bulk) if sys.stderr.isatty() else _show_lines(bulk))
         report = await bulk.run(sorted(selected), named)
@@ -203,6 +220,11 @@ def _finish(run: Coroutine[Any, Any, CopyReport], options: CopyOptions) -> None:
         raise click.ClickException("no image matches --repository and --tag")
 
 
+def _some(names: list[str]) -> str:
+    rest = f" and {len(names) - MAX_NAMES} more, which --json lists" if len(names) > MAX_NAMES else ""
+    return ", ".join(names[:MAX_NAMES]) + rest
+
+
 def _show_report(report: CopyReport) -> None:
     differences = [row_of(each, previous=each.previous[:19], digest=each.digest[:19]) for each in report.differences]
     for columns, rows in (
@@ -213,11 +235,23 @@ def _show_report(report: CopyReport) -> None:
             show_table(columns, rows[:MAX_ROWS])
             click.echo(f"and {len(rows) - MAX_ROWS} more, which --json lists\n" if rows[MAX_ROWS:] else "")
     tags, manifests = format_count(report.verified_tags, "tag"), format_count(report.verified_manifests, "manifest")
-    verified = f"{tags} and {manifests} have the source's digests"
+    if report.failures:
+        outcome = f"incomplete:   only {tags} and {manifests} are known to have the source's digests"
+    elif report.dry_run:
+        outcome = "verified:     nothing, because this dry run changed nothing"
+    else:
+        outcome = f"verified:     {tags} and {manifests} have the source's digests"
     size = format_size(report.copied_bytes)
     click.echo(
         f"repositories: {report.repositories}\n"
         f"tags:         {', '.join(f'{count} {action}' for action, count in report.tags.items())}\n"
         f"blobs:        {report.copied_blobs} copied ({size}), {report.mounted_blobs} mounted\n"
-        f"verified:     {'nothing, because this dry run changed nothing' if report.dry_run else verified}"
+        f"{outcome}"
     )
+    if report.empty_repositories:
+        warn(f"the source lists no tags for these repositories: {_some(report.empty_repositories)}")
+    if report.undated_tags:
+        warn(
+            f"the source has no usable time for {format_count(len(report.undated_tags), 'tag')}: "
+            f"{_some(report.undated_tags)}. Retention keeps such tags until their policy sets undated_tags"
+        )

@@ -6,6 +6,7 @@ import asyncio
 from functools import partial
 
 from consensus.model.names import Digest, RepositoryName
+from consensus.model.tag_order import UNDATED
 from consensus.state import catalog
 from consensus.state.view import ReadTxn
 from node.access import Action
@@ -63,7 +64,10 @@ class TagSummary(Schema, frozen=True):
 
     Attributes:
         size_bytes: The size of the manifest, its blobs and its child manifests with their blobs.
-        updated: The time at which the tag was last set.
+        updated: The time at which the tag was last set. For an imported tag, it is the time that its source gave.
+        set_index: The log index at which the tag was last set, which orders the tags that were not imported.
+        imported: Whether an import or a mirror has copied the tag from another registry.
+        undated: Whether that registry gave no time. `updated` is then the time of the copy.
     """
 
     name: str
@@ -72,6 +76,9 @@ class TagSummary(Schema, frozen=True):
     size_bytes: int
     updated: Time
     updated_by: str
+    set_index: int = 0
+    imported: bool = False
+    undated: bool = False
 
 
 class ManifestSummary(Schema, frozen=True):
@@ -160,8 +167,11 @@ def tag_summary(row: catalog.ListedTag) -> TagSummary:
         digest=str(Digest.from_bytes(row.digest)),
         media_type=row.media_type,
         size_bytes=row.image_bytes,
-        updated=timestamp(row.time_ms),
+        updated=timestamp(row.source_ms or row.time_ms),
         updated_by=row.actor,
+        set_index=row.set_index,
+        imported=row.source_ms is not None,
+        undated=row.source_ms == UNDATED,
     )
 
 

@@ -9,15 +9,17 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from consensus.state.catalog import MAX_LISTED_TAGS, ListedManifest, ListedRepository, ListedTag
+from consensus.state.catalog import MAX_LISTED_TAGS, ListedManifest, ListedRepository, ListedTag, with_tag_order
 from consensus.state.view import ReadTxn
 
 _REPOSITORY = "SELECT name, tags, manifests, size_bytes, created_ms, updated_ms FROM repositories WHERE id = ?"
 _SELECT_TAGS = (
-    "SELECT t.name, c.digest, m.media_type, m.image_bytes, t.time_ms, t.actor FROM tags t"
+    "SELECT t.name, c.digest, m.media_type, m.image_bytes, t.time_ms, t.actor, {set_index}, {source_ms} FROM tags t"
     " CROSS JOIN manifests m ON m.content = t.content AND m.repository = t.repository"
     " CROSS JOIN contents c ON c.id = t.content WHERE t.repository = ?1"
 )
+# The order of `consensus.model.tag_order`: no tag that was set here precedes one that is earlier in the log.
+_TAG_RANK = "coalesce({source_ms}, max(iif({source_ms} IS NULL, t.time_ms, 0)) OVER (ORDER BY {set_index}, t.time_ms))"
 _SELECT_MANIFESTS = (
     "SELECT m.content, c.digest, m.media_type, m.artifact_type, m.subject, m.image_bytes, m.time_ms, m.actor,"
     " (SELECT group_concat(name, ' ') FROM (SELECT name FROM tags t INDEXED BY tags_by_content"
@@ -50,7 +52,13 @@ class Listing(NamedTuple):
 
 def get_tag(txn: ReadTxn, repository: int, name: str) -> ListedTag | None:
     """Return a tag, or None if it does not exist."""
-    return next((ListedTag(*row) for row in txn.query(f"{_SELECT_TAGS} AND t.name = ?2", repository, name)), None)
+    return next(
+        (
+            ListedTag(*row)
+            for row in txn.query(f"{with_tag_order(txn, _SELECT_TAGS)} AND t.name = ?2", repository, name)
+        ),
+        None,
+    )
 
 
 def get_manifest(txn: ReadTxn, repository: int, digest: bytes) -> ListedManifest | None:
@@ -95,7 +103,9 @@ def count_matching_tags(txn: ReadTxn, repository_text: str, text: str) -> list[t
 def find_tags(txn: ReadTxn, repository: int, listing: Listing) -> list[ListedTag]:
     """Return a page of the matching tags. This can scan all tags of the repository."""
     size = "(SELECT image_bytes FROM manifests m WHERE m.content = t.content AND m.repository = ?1)"
-    order = _order({"updated": "t.time_ms", "size": size}.get(listing.sort), "t.name", listing.descending)
+    direction = "DESC" if listing.descending else "ASC"
+    updated = with_tag_order(txn, f"{_TAG_RANK} {direction}, {{set_index}}")
+    order = _order({"updated": updated, "size": size}.get(listing.sort), "t.name", listing.descending)
     query = f"SELECT t.name FROM tags t WHERE t.repository = ?1 AND {_TAG_MATCHES} {order} LIMIT ?3 OFFSET ?4"  # noqa: S608
     names = txn.query(query, repository, listing.text, listing.limit, listing.offset)
     return [tag for (name,) in names if (tag := get_tag(txn, repository, name))]

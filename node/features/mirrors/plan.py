@@ -10,6 +10,7 @@ from typing import NamedTuple
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.rules import attachment_subject
 from consensus.state import events, reachability
+from consensus.state.catalog import with_tag_order
 from consensus.state.tags import MIRRORED_DETAIL, MIRRORED_SUFFIX
 from consensus.state.view import ReadTxn
 from node.distribution.copy import COSIGN_SUFFIXES
@@ -18,6 +19,7 @@ from node.features.scanning.manifests import MAX_RELATIVES, ManifestReader
 
 MAX_EVENTS, MAX_TAG_HISTORY = 500, 100
 
+_TAG_TIME = "SELECT coalesce({source_ms}, t.time_ms) FROM tags t WHERE repository = ? AND name = ?"
 _TAG_ACTOR = "SELECT actor FROM tags WHERE repository = ? AND name = ?"
 _TAG_PAGE = (
     "SELECT name FROM tags WHERE repository = ?1 AND name > ?2 UNION SELECT tag FROM events WHERE ?3"
@@ -83,6 +85,12 @@ def changed_tags(spec: Mirror, cursor: int, txn: ReadTxn) -> tuple[list[Mirrored
             names += _tags_that_reach(txn, repository, filter(None, map(attachment_subject, names)))
             changed += (MirroredTag(repository, Tag(name)) for name in names)
     return changed, batch
+
+
+def tag_time(item: MirroredTag, txn: ReadTxn) -> int | None:
+    """Return the source time for a copy of a tag, in Unix milliseconds, or None if the tag does not exist."""
+    rows = txn.query(with_tag_order(txn, _TAG_TIME), txn.repository_id(item.repository), item.tag.value)
+    return rows[0][0] if rows else None
 
 
 def own_digest(item: MirroredTag, txn: ReadTxn) -> Digest | None:

@@ -21,7 +21,7 @@ from node.distribution.session import RegistrySession, RemoteError
 from node.errors import ImageRefused
 from node.features.admission.stored import StoredVerdicts
 from node.features.mirrors.kind import Mirror
-from node.features.mirrors.plan import ImageSkipped, MirroredTag, MirrorPlan, own_digest, plan_tag
+from node.features.mirrors.plan import ImageSkipped, MirroredTag, MirrorPlan, own_digest, plan_tag, tag_time
 from node.registry.checks import ContentDestination
 from node.registry.purposes import Purpose
 from replication.stores import StoreError
@@ -95,6 +95,8 @@ class PlannedSource:
 class MirrorTarget(RegistryWriter):
     """The target of one mirror. It changes a tag only to the value that the tag has here at that moment."""
 
+    requires_tag_times = False
+
     def __init__(self, context: ControllerContext, spec: Mirror, session: RegistrySession) -> None:
         super().__init__(session)
         self._context, self._spec = context, spec
@@ -126,7 +128,13 @@ class MirrorTarget(RegistryWriter):
             raise plan.withheld
 
     async def put_manifest(
-        self, repository: RepositoryName, manifest: RemoteManifest, tag: Tag | None = None, *, replace: bool = True
+        self,
+        repository: RepositoryName,
+        manifest: RemoteManifest,
+        tag: Tag | None = None,
+        *,
+        replace: bool = True,
+        time_ms: int | None = None,
     ) -> None:
         """See `ImageTarget.put_manifest`. A tag that has changed meanwhile is left to the event of that change."""
         if tag is None:
@@ -136,7 +144,8 @@ class MirrorTarget(RegistryWriter):
         async with self._tag_locks.setdefault(item, asyncio.Lock()):  # Several images can share a cosign tag.
             await self._context.metadata.sync()
             if await self._context.read(partial(own_digest, item)) == manifest.digest:
-                await super().put_manifest(repository, manifest, tag, replace=replace)
+                time_ms = await self._context.read(partial(tag_time, item))
+                await super().put_manifest(repository, manifest, tag, replace=replace, time_ms=time_ms)
 
     async def _delete_tag(self, item: MirroredTag, digests: frozenset[str]) -> None:
         """Delete a tag by name, because deleting its manifest would also delete the target's other tags of it."""

@@ -56,6 +56,7 @@ class RetentionPreview(Schema, frozen=True):
         repositories: The totals of each repository from which something would be removed.
         unknown_regions: The regions that have not reported their pulls. Last-pull rules remove nothing until they do.
         items: The decisions by repository, with its removals first. `total_items` includes those beyond the limit.
+        undated_tags: The number of tags that stay because they were imported without a usable time.
     """
 
     plan: str
@@ -63,6 +64,7 @@ class RetentionPreview(Schema, frozen=True):
     unknown_regions: tuple[str, ...]
     items: tuple[RetentionRow, ...]
     total_items: int
+    undated_tags: int = 0
 
 
 class RetentionRequest(ApiRequest, frozen=True):
@@ -106,6 +108,7 @@ async def preview_retention(services: Services, query: RetentionQuery) -> Retent
         unknown_regions=tuple(request.unknown_regions),
         items=cast("Any", plan.rows),  # The encoder copies this JSON into the response.
         total_items=plan.total_rows,
+        undated_tags=plan.undated_tags,
     )
 
 
@@ -170,7 +173,9 @@ async def _plan(
     await services.read(require_version)
     is_wanted = partial(_is_wanted, services, glob, (Action.PULL, Action.DELETE))
     selection = await read_in_background(services, partial(runs.select, is_wanted))
-    reported = await collect_pulls(services.cluster) if selection.uses_time else ClusterPulls({}, [], clock.wall_ms())
+    reported = (
+        await collect_pulls(services.cluster) if selection.uses_time else ClusterPulls({}, [], clock.cluster_ms())
+    )
     index, now_ms = await services.read(lambda txn: txn.applied), reported.now_ms
     if position:  # A forged token must not make anything look older than it is.
         index, now_ms = min(index, position[0]), min(now_ms, position[1])

@@ -12,14 +12,17 @@ from dataclasses import dataclass
 from consensus.model import globs
 from consensus.model.names import Digest
 from consensus.model.rules import Version, parse_version
+from consensus.model.tag_order import Rank, TagAge, natural_key, rank_tags
 from node.features.retention.graph import ImageGraph, Item, StoredTag
 from node.features.retention.kinds import RetentionPolicy
+from node.features.retention.timeline import Timeline
 from node.units import format_duration
 
 PUSH_GRACE_MS = 3_600_000  # The time that a client may take to push the rest of an image.
 MIN_UNUSUAL_COUNT = 10  # Fewer removals than this are unusual only if they leave the repository without tags.
 CANARY_TYPE = "application/vnd.meridian.drill.canary.v1+json"  # Only drills pull these images.
 
+_OLDEST = Rank(0, 0)
 _CHANGED = "changed since the preview"
 
 
@@ -30,6 +33,7 @@ class Circumstances:
     Attributes:
         policies: The policies of the repository. Those that are not `active` can only keep things.
         index, now_ms: The log index and the time of the decisions. Whatever has changed since that index is kept.
+        timeline: Corrects the stored times that come from a wrong clock.
         tracked_since_ms: The time before which any manifest may have been pulled or untagged.
         pulls: The last-pull times that are not in the log yet.
         unknown_regions: The regions whose recent pulls are unknown.
@@ -43,6 +47,7 @@ class Circumstances:
     active: Container[str]
     index: int
     now_ms: int
+    timeline: Timeline
     tracked_since_ms: int
     pulls: Mapping[bytes, int]
     unknown_regions: Sequence[str]
@@ -58,6 +63,7 @@ class Decisions:
     Attributes:
         removed: The items to remove, each with its reason, in an order in which nothing remaining references them.
         unusual: The reason why the removals need confirmation, or "".
+        undated: The tags that a policy keeps because they were imported without a usable time.
     """
 
     def __init__(self, graph: ImageGraph, circumstances: Circumstances) -> None:
@@ -68,6 +74,7 @@ class Decisions:
         # An image that loses its last tag is left to the policies for untagged images while they would keep it.
         expiring = (each for each in circumstances.policies.values() if each.remove_untagged_after_seconds)
         self._untagged_pull_seconds = max((each.keep_pulled_within_seconds or 0 for each in expiring), default=0)
+        self.undated: set[str] = set()
         self._decide_tags()
         for item in (*graph.tags, *graph.manifests):
             if item not in graph.referenced_by and (isinstance(item, bytes) or item in graph.subjects):
@@ -86,20 +93,25 @@ class Decisions:
     def pulled_ms(self, digest: bytes) -> int:
         """Return the time of the last pull of a manifest that counts, or 0."""
         manifest = self._graph.manifests[digest]
-        return 0 if manifest.artifact_type == CANARY_TYPE else max(manifest.pulled_ms, self._given.pulls.get(digest, 0))
+        if manifest.artifact_type == CANARY_TYPE:
+            return 0
+        recorded_index = max(manifest.pulled_index, manifest.changed_index)
+        recorded_ms = self._given.timeline.reported_ms(manifest.pulled_ms, recorded_index)
+        return max(recorded_ms, self._given.pulls.get(digest, 0))
 
     def _decide_tags(self) -> None:
         given, graph = self._given, self._graph
         tags = [tag for tag in graph.tags.values() if tag.name not in graph.subjects]
-        tags.sort(key=lambda tag: (tag.time_ms, tag.changed_index, tag.name), reverse=True)
         self._kept |= {tag.name: _CHANGED for tag in tags if tag.changed_index > given.index}
-        candidates = [tag for tag in tags if tag.name not in self._kept]
+        candidates = [self._age_of(tag) for tag in tags if tag.name not in self._kept]
+        ranks = rank_tags(candidates, graph.parents)
+        candidates.sort(key=lambda tag: (ranks.get(tag.name, _OLDEST), natural_key(tag.name)), reverse=True)
         for name, policy in given.policies.items():
             for each in graph.tags if policy.keep_tags else ():
                 if globs.matches(policy.keep_tags, each):
                     self._kept.setdefault(each, f"policy {name}: matches keep_tags")
             if policy.selects_tags:
-                self._apply(name, policy, [tag for tag in candidates if globs.matches(policy.tags, tag.name)])
+                self._apply(name, policy, [tag for tag in candidates if globs.matches(policy.tags, tag.name)], ranks)
         for tag in candidates:
             if tag.name not in self._reasons:
                 self._kept.setdefault(tag.name, "no policy selects this tag")
@@ -109,18 +121,30 @@ class Decisions:
                 self._kept.setdefault(tag.name, reason)
         self._reasons = {name: reason for name, reason in self._reasons.items() if name not in self._kept}
 
-    def _apply(self, name: str, policy: RetentionPolicy, tags: list[StoredTag]) -> None:
+    def _age_of(self, tag: StoredTag) -> TagAge:
+        time_ms = self._given.timeline.changed_ms(tag.time_ms, tag.set_index)
+        return TagAge(tag.name, tag.digest, tag.set_index, time_ms, tag.source_ms)
+
+    def _apply(self, name: str, policy: RetentionPolicy, tags: list[TagAge], ranks: Mapping[str, Rank]) -> None:
         """Record the verdict of one policy on the tags that it selects, which are sorted with the newest first."""
         versions = {
             tag.name: version for tag in tags if policy.has_version_rule and (version := parse_version(tag.name))
         }
         is_kept_version = _version_rule(policy, [*versions.values()])
-        young_seconds = max(policy.keep_younger_than_seconds or 0, policy.keep_pulled_within_seconds or 0)
         removal = f"policy {name}: {_describe_removal(policy)}"
-        for position, tag in enumerate(tags, 1):
-            if position <= (policy.keep_last or 0):
-                self._kept.setdefault(tag.name, f"policy {name}: number {position} of the {policy.keep_last} newest")
-            elif young_seconds and self._is_within(tag.time_ms, young_seconds):
+        newest = _newest(tags, ranks, policy.keep_last or 0)
+        for tag in tags:
+            is_dated = tag.name in ranks
+            set_ms = tag.source_ms if is_dated and tag.source_ms else tag.time_ms
+            if not is_dated and policy.undated_tags == "keep":
+                self.undated.add(tag.name)
+                self._kept.setdefault(tag.name, f"policy {name}: imported without a usable time (see undated_tags)")
+            elif tag.name in newest:
+                self._kept.setdefault(tag.name, f"policy {name}: {newest[tag.name]}")
+            elif policy.keep_younger_than_seconds and self._is_within(set_ms, policy.keep_younger_than_seconds):
+                self._kept.setdefault(tag.name, f"policy {name}: set {self._ago(set_ms)}")
+            elif policy.keep_pulled_within_seconds and self._is_within(tag.time_ms, policy.keep_pulled_within_seconds):
+                # This counts from the import, because the pulls from the source are unknown.
                 self._kept.setdefault(tag.name, f"policy {name}: set {self._ago(tag.time_ms)}")
             elif tag.name in versions and is_kept_version(versions[tag.name]):
                 self._kept.setdefault(tag.name, f"policy {name}: one of the highest versions")
@@ -137,7 +161,11 @@ class Decisions:
         given, subject = self._given, self._graph.subjects.get(item)
         stored = self._graph.tags[item] if isinstance(item, str) else self._graph.manifests[item]
         manifest = self._graph.manifests[stored.digest]
+        changed_index = max(stored.changed_index, manifest.changed_index)
         used_ms = max(stored.time_ms, manifest.untagged_ms, manifest.repushed_ms)
+        if manifest.untagged_ms and manifest.untagged_ms < manifest.time_ms:  # A slow clock has dated the untagging.
+            used_ms = max(used_ms, given.timeline.changed_ms(manifest.untagged_ms, changed_index))
+        used_ms = given.timeline.changed_ms(used_ms, changed_index)
         deleted_ms = given.deleted_ms(subject) if subject else None
         limits = {name: each.remove_untagged_after_seconds or 0 for name, each in given.policies.items()}
         name = max(limits, key=limits.__getitem__)
@@ -165,7 +193,8 @@ class Decisions:
         inherited = max(self._untagged_pull_seconds, *(self._pull_seconds[each] for each in sources))
         seconds = 0 if item in graph.subjects else inherited
         keep = self._protection(manifest.digest, seconds)
-        if manifest.repushed_ms > self._given.now_ms - PUSH_GRACE_MS and item not in graph.subjects:
+        repushed_ms = self._given.timeline.reported_ms(manifest.repushed_ms, manifest.changed_index)
+        if repushed_ms > self._given.now_ms - PUSH_GRACE_MS and item not in graph.subjects:
             stored = (graph.tags[each] if isinstance(each, str) else graph.manifests[each] for each in sources)
             if all(each.time_ms < manifest.repushed_ms for each in stored):
                 keep = keep or "recently pushed again by digest, so an index may follow"
@@ -218,6 +247,17 @@ class Decisions:
 
     def _ago(self, time_ms: int) -> str:
         return f"{format_duration(max(self._given.now_ms - time_ms, 0) / 1000)} ago"
+
+
+def _newest(tags: Sequence[TagAge], ranks: Mapping[str, Rank], count: int) -> dict[str, str]:
+    """Return the reason to keep each of the first `count` tags, and the tags of other images that are equally new."""
+    reasons = {tag.name: f"number {position} of the {count} newest" for position, tag in enumerate(tags[:count], 1)}
+    if 0 < count < len(tags):
+        last = tags[count - 1]
+        for tag in tags[count:]:
+            if tag.name in ranks and ranks[tag.name] == ranks[last.name] and tag.digest != last.digest:
+                reasons[tag.name] = f"set together with {last.name}, which is one of the {count} newest"
+    return reasons
 
 
 def _version_rule(policy: RetentionPolicy, versions: Sequence[Version]) -> Callable[[Version], bool]:

@@ -13,18 +13,20 @@ from typing import NamedTuple
 import msgpack
 
 from consensus.model.rules import attachment_subject
+from consensus.model.tag_order import TAG_ORDER_VERSION
+from consensus.state.catalog import with_tag_order
 from consensus.state.view import ReadTxn
 
 Item = str | bytes  # The name of a tag, or the packed digest of a manifest.
 
 _TAGS = (
-    "SELECT t.name, c.digest, t.time_ms, t.mod_index FROM tags t CROSS JOIN contents c ON c.id = t.content"
-    " WHERE t.repository = ? ORDER BY t.name"
+    "SELECT t.name, c.digest, t.time_ms, t.mod_index, {set_index}, {source_ms} FROM tags t"
+    " CROSS JOIN contents c ON c.id = t.content WHERE t.repository = ? ORDER BY t.name"
 )
 _MANIFESTS = (
     "SELECT c.digest, c.id, m.subject, m.artifact_type, m.time_ms, max(m.mod_index, m.used_index), m.pulled_ms,"
-    " m.untagged_ms, m.repushed_ms FROM manifests m CROSS JOIN contents c ON c.id = m.content WHERE m.repository = ?"
-    " ORDER BY m.content"
+    " m.untagged_ms, m.repushed_ms, {pulled_index} FROM manifests m CROSS JOIN contents c ON c.id = m.content"
+    " WHERE m.repository = ? ORDER BY m.content"
 )
 _CHILDREN = (
     "SELECT c.digest, k.child FROM manifest_children k CROSS JOIN contents c ON c.id = k.content"
@@ -45,16 +47,18 @@ _DELETED_ATTACHMENTS = (
 
 
 class StoredTag(NamedTuple):
-    """A tag, with the time and the log index at which it was last set."""
+    """A tag, with the log index of its last change. `TagAge` describes the other fields."""
 
     name: str
     digest: bytes
     time_ms: int
     changed_index: int
+    set_index: int
+    source_ms: int | None
 
 
 class StoredManifest(NamedTuple):
-    """A manifest. `consensus.db.migrations` describes the last four fields."""
+    """A manifest. `consensus.db.migrations` describes the last five fields."""
 
     digest: bytes
     content: int
@@ -65,6 +69,7 @@ class StoredManifest(NamedTuple):
     pulled_ms: int = 0
     untagged_ms: int = 0
     repushed_ms: int = 0
+    pulled_index: int = 0
 
 
 class ImageGraph:
@@ -77,8 +82,10 @@ class ImageGraph:
     """
 
     def __init__(self, txn: ReadTxn, repository: int, *, with_deleted: bool = False) -> None:
-        self.tags = {row[0]: StoredTag(*row) for row in txn.query(_TAGS, repository)}
-        self.manifests = {row[0]: StoredManifest(*row) for row in txn.query(_MANIFESTS, repository)}
+        self.tags = {row[0]: StoredTag(*row) for row in txn.query(with_tag_order(txn, _TAGS), repository)}
+        pulled_index = "m.pulled_index" if txn.cluster_version >= TAG_ORDER_VERSION else txn.applied + 1
+        manifest_rows = txn.query(_MANIFESTS.format(pulled_index=pulled_index), repository)
+        self.manifests = {row[0]: StoredManifest(*row) for row in manifest_rows}
         children, attached = txn.query(_CHILDREN, repository), []
         if with_deleted:
             for *row, packed_children in txn.query(_DELETED, repository):

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import Meta
 
 from consensus.model import globs
 from consensus.model.history import DAY_SECONDS, MAX_SECONDS
 from consensus.model.rules import PIN_KIND, RETENTION_KIND, RULES_VERSION, Pin, RuleIndex, ScopedSpec, TagGlobs
+from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state.view import ReadTxn, ResourceRows
 from node.errors import Conflict
-from node.resources.kinds import ResourceKind
+from node.resources.kinds import ResourceKind, since
 
 _Count = Annotated[int, Meta(ge=1, le=1_000_000)] | None
 _Seconds = Annotated[int, Meta(ge=1, le=MAX_SECONDS)] | None
@@ -39,6 +40,14 @@ class RetentionPolicy(ScopedSpec, frozen=True):
     keep_majors: Annotated[_Count, Meta(description="Keep only this many of the highest major versions.")] = None
     keep_minors: Annotated[_Count, Meta(description="Keep only this many minor versions of each major version.")] = None
     keep_patches: Annotated[_Count, Meta(description="Keep only this many patches of each minor version.")] = None
+    undated_tags: Annotated[
+        Literal["keep", "oldest"],
+        since(TAG_ORDER_VERSION),
+        Meta(
+            description="Whether the tags that were imported without a usable time all stay, or count as the oldest. "
+            "They are then ordered by name, and their age counts from the import."
+        ),
+    ] = "keep"
     remove_untagged_after_seconds: Annotated[
         _Seconds, Meta(description="Remove the images that have had no tag for this long. By default they stay.")
     ] = None

@@ -89,7 +89,7 @@ async def pin_images(services: Services, request: PinRequest) -> PinResult:
     forbidden does not keep the others from being pinned. The request fails only if that is true of all images.
     """
     caller, pins = services.caller, dict[str, Pin]()
-    expires = datetime.fromtimestamp((clock.wall_ms() + 999) // 1000 + request.seconds, UTC)
+    expires = datetime.fromtimestamp((clock.cluster_ms() + 999) // 1000 + request.seconds, UTC)
     resolved = await services.read(partial(_resolve, caller, request.images))
     for image, digest in zip(request.images, resolved, strict=True):
         if isinstance(digest, Digest):

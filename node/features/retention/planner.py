@@ -22,6 +22,7 @@ from consensus.state.view import ReadTxn, StateReader
 from node.features.retention.decisions import Circumstances, Decisions
 from node.features.retention.graph import ImageGraph, Item
 from node.features.retention.kinds import retention_policies
+from node.features.retention.timeline import Timeline
 from node.schemas.api import Time
 from node.schemas.replication import Schema
 from node.telemetry.logs import timestamp
@@ -94,6 +95,7 @@ class RetentionPlan(msgspec.Struct, kw_only=True):
         rows: A JSON array of `RetentionRow`. `total_rows` includes those beyond the limit.
         batches: Repositories, each with a JSON array of steps. A step is a tag or null, and a digest.
         checksum: A hash of all steps.
+        undated_tags: The number of tags that stay because they have no usable time.
     """
 
     policy_version: int
@@ -102,15 +104,17 @@ class RetentionPlan(msgspec.Struct, kw_only=True):
     total_rows: int = 0
     batches: list[tuple[str, msgspec.Raw]] = []
     checksum: str = ""
+    undated_tags: int = 0
 
 
 def make_plan(request: PlanInputs, txn: ReadTxn) -> RetentionPlan:
     """Decide about the requested repositories. The time taken is proportional to their content."""
     plan, rows = RetentionPlan(policy_version=txn.kind_mod_index(RETENTION_KIND)), list[RetentionRow]()
     checksum = hashlib.sha256()
+    timeline = Timeline(txn, request.now_ms)
     for name in request.repositories:
         found = txn.rows("SELECT id FROM repositories WHERE name = ?", name)
-        given = _circumstances(request, txn, name, found[0][0]) if found else None
+        given = _circumstances(request, txn, timeline, name, found[0][0]) if found else None
         if given is None:
             continue
         graph = ImageGraph(txn, found[0][0])
@@ -118,6 +122,7 @@ def make_plan(request: PlanInputs, txn: ReadTxn) -> RetentionPlan:
         items = [*decisions.removed, *(_kept_items(graph, decisions) if request.show == "all" else ())]
         rows += [_row(name, graph, decisions, item) for item in items[: request.limit - len(rows)]]
         plan.total_rows += len(items)
+        plan.undated_tags += len(decisions.undated)
         for batch in _batches(graph, decisions):
             plan.batches.append((name, msgspec.Raw(batch)))
             checksum.update(name.encode() + batch)
@@ -130,7 +135,9 @@ def make_plan(request: PlanInputs, txn: ReadTxn) -> RetentionPlan:
     return plan
 
 
-def _circumstances(request: PlanInputs, txn: ReadTxn, name: str, repository: int) -> Circumstances | None:
+def _circumstances(
+    request: PlanInputs, txn: ReadTxn, timeline: Timeline, name: str, repository: int
+) -> Circumstances | None:
     """Return the circumstances of a repository, or None if no active policy applies to it."""
     policies, rules = retention_policies(txn).of(name), txn.rules()
     active = policies.keys() if request.active is None else policies.keys() & request.active
@@ -142,7 +149,8 @@ def _circumstances(request: PlanInputs, txn: ReadTxn, name: str, repository: int
         active=active,
         index=request.index,
         now_ms=request.now_ms,
-        tracked_since_ms=txn.rows("SELECT tracked_since_ms FROM meta")[0][0],
+        timeline=timeline,
+        tracked_since_ms=timeline.tracked_since_ms,
         pulls={Digest.parse(text).packed: time_ms for text, time_ms in request.pulls.get(name, {}).items()},
         unknown_regions=request.unknown_regions,
         is_pinned=lambda digest: expiries.get((name, digest), 0) > request.now_ms,

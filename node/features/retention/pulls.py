@@ -47,8 +47,8 @@ _SCHEMA = (
 )
 _WRITE = "INSERT INTO pulls VALUES (?1, ?2, ?3, ?3) ON CONFLICT DO UPDATE SET time_ms = max(time_ms, excluded.time_ms)"
 _READ = (
-    "SELECT repository, digest, time_ms FROM pulls WHERE (repository, digest) > (?, ?) AND first_ms <= ?"
-    " ORDER BY repository, digest LIMIT ?"
+    "SELECT repository, digest, time_ms FROM pulls WHERE (repository, digest) > (?, ?)"
+    " AND (first_ms <= ? OR time_ms > ?) ORDER BY repository, digest LIMIT ?"
 )
 _FORGET = "DELETE FROM pulls WHERE repository = ? AND digest = ? AND time_ms = ?"
 _POSTPONE = "UPDATE pulls SET first_ms = time_ms WHERE repository = ? AND digest = ? AND time_ms > ?"
@@ -88,7 +88,7 @@ class PullRecorder:
         """Record a request."""
         self._audit(type_, principal, address, repository, tag=tag, digest=digest, detail=detail)
         if type_ is AuditType.MANIFEST_PULLED:
-            self._buffer[repository, digest, principal] = clock.wall_ms()
+            self._buffer[repository, digest, principal] = clock.cluster_ms()
             self._debounce.trigger()
 
     def close(self) -> None:
@@ -158,17 +158,17 @@ class ClusterPulls(NamedTuple):
 @peer_call("pulls")
 async def pending_pulls(local: LocalMember, query: PullQuery) -> PendingPulls:
     """Return a page of the pulls that the member has served until now and has not moved to the log."""
-    now_ms, pulls = clock.wall_ms(), None
+    now_ms, pulls = clock.cluster_ms(), None
     await asyncio.sleep(0 if query.after[0] else 2 * FLUSH_SECONDS)
     with suppress(sqlite3.Error):
-        pulls = await _use(local.state_dir.parent, partial(_read, (*query.after, MAX_TIME_MS, PAGE_SIZE)))
+        pulls = await _use(local.state_dir.parent, partial(_read, (*query.after, MAX_TIME_MS, MAX_TIME_MS, PAGE_SIZE)))
     return PendingPulls(local.member, local.region, now_ms, pulls)
 
 
 async def collect_pulls(cluster: ClusterClient) -> ClusterPulls:
     """Ask all members for their pulls. Read the state afterwards, because members keep moving pulls to the log."""
     pulls, unknown = defaultdict[str, dict[str, int]](dict), set[str]()
-    times = [clock.wall_ms()]
+    times = [clock.cluster_ms()]
     for first in await cluster.call_all(pending_pulls, PullQuery()):
         reply = first
         times += [first.now_ms] if isinstance(first, PendingPulls) else []
@@ -188,8 +188,9 @@ async def log_pulls(context: ControllerContext) -> None:
     data_dir = context.config.data
     while True:
         await asyncio.sleep(CHECK_SECONDS)
-        after, cutoff_ms = ("", ""), clock.wall_ms() - LOG_INTERVAL_MS
-        while pulls := await _use(data_dir, partial(_read, (*after, cutoff_ms, BATCH_SIZE))):
+        after, cutoff_ms = ("", ""), clock.cluster_ms() - LOG_INTERVAL_MS
+        future_ms = clock.cluster_ms() + clock.MAX_CLOCK_SKEW_MS  # A pull that a fast clock has dated does not wait.
+        while pulls := await _use(data_dir, partial(_read, (*after, cutoff_ms, future_ms, BATCH_SIZE))):
             last_pulls = (LastPull(RepositoryName(name), Digest.parse(text), time_ms) for name, text, time_ms in pulls)
             await context.propose(RecordPulls(tuple(last_pulls)))
             await _use(data_dir, partial(_forget, pulls))

@@ -131,7 +131,7 @@ async def execute(
     applied = [each for each in plan.repositories if each.repository not in held]
     run = RetentionRun(
         id=None,
-        started=timestamp(clock.wall_ms()),
+        started=timestamp(clock.cluster_ms()),
         actor=current_actor.get().name,
         policies=_policies_of(plan.repositories, request),
         held=(*held.values(),)[:MAX_HELD],

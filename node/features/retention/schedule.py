@@ -38,6 +38,7 @@ def policy_states(txn: ReadTxn) -> dict[str, PolicyState]:
     """Return the state of each policy. Only scheduled runs postpone the next one, and any run can end a hold."""
     specs, states = retention_policies(txn).all, {}
     recorded = [(each, _time_ms(each.started)) for each in (runs.recorded_runs(txn) if specs else ())]
+    recorded = [(run, time_ms) for run, time_ms in recorded if not clock.is_future(time_ms, clock.cluster_ms())]
     for stored in list_resources(txn, RETENTION_KIND):
         later = [
             (run, time_ms) for run, time_ms in recorded if time_ms >= stored.time_ms and stored.name in run.policies
@@ -52,10 +53,13 @@ async def run_policies(context: ControllerContext) -> None:
     """Run the policies that are due, until cancelled. A new leader may repeat a run that had nothing to remove."""
     gauge, cleaned_at = metrics.metrics().lifecycle.retention_held, clock.monotonic()
     ran: dict[str, tuple[int, bool]] = {}  # The time of each policy's last run here, and whether it removed nothing.
+    noticed: dict[int, int] = {}
     try:
         while True:
             await asyncio.sleep(POLL_SECONDS)
-            states, now_ms = await context.read(policy_states), clock.wall_ms()
+            states, now_ms = await context.read(policy_states), clock.cluster_ms()
+            states = _without_future_times(states, noticed, now_ms)
+            ran = {name: last for name, last in ran.items() if not clock.is_future(last[0], now_ms)}
             ran = {name: last for name, last in ran.items() if name in states and last[0] >= states[name].last_ms}
             held = {name: each.is_held and not ran.get(name, (0, False))[1] for name, each in states.items()}
             metrics.replace_series(gauge, held)
@@ -69,10 +73,22 @@ async def run_policies(context: ControllerContext) -> None:
                 ran |= {name: (now_ms, name not in affected) for name in due}
             if clock.monotonic() - cleaned_at > PIN_CLEANUP_SECONDS:
                 cleaned_at = clock.monotonic()
-                if command := await context.read(partial(expired_pins, now_ms)):
+                command = await context.read(partial(expired_pins, now_ms))
+                if command and await context.is_clock_in_sync():
                     await context.proposer.propose(command)
     finally:
         metrics.replace_series(gauge, {})  # The next leader reports the policies.
+
+
+def _without_future_times(
+    states: dict[str, PolicyState], noticed: dict[int, int], now_ms: int
+) -> dict[str, PolicyState]:
+    """Replace each time from a fast clock with the time at which it was first noticed, which `noticed` remembers."""
+    corrected = dict(states)
+    for name, state in states.items():
+        if clock.is_future(state.last_ms, now_ms):
+            corrected[name] = state._replace(last_ms=noticed.setdefault(state.last_ms, now_ms))
+    return corrected
 
 
 async def _run(context: ControllerContext, due: frozenset[str], held: set[str]) -> set[str]:

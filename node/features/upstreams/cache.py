@@ -139,16 +139,13 @@ class UpstreamCache(UpstreamAccess):
     async def tags(self, repository: RepositoryName, after: str | None, limit: int, *, is_optional: bool) -> list[str]:
         """See `UpstreamAccess.tags`."""
         route, tags = self._route(repository), list[str]()
-        with suppress(*([UpstreamUnavailable] if is_optional else [])):
-            while route and len(tags) < limit:
-                request = replace(
-                    _key(route, "tags", repository, "")[2], after=tags[-1] if tags else (after or "")[:200]
-                )
-                seconds = 2 * REVALIDATE_SECONDS if is_optional else MANIFEST_SECONDS
-                reply = await self._fetch(route, (route.name, route.stored, request), seconds, accepts_early=False)
-                tags += reply.tags
-                if len(reply.tags) < TAGS_PER_REPLY:
-                    break
+        while route and len(tags) < limit:
+            request = replace(_key(route, "tags", repository, "")[2], after=tags[-1] if tags else (after or "")[:200])
+            seconds = 2 * REVALIDATE_SECONDS if is_optional else MANIFEST_SECONDS
+            reply = await self._fetch(route, (route.name, route.stored, request), seconds, accepts_early=False)
+            tags += reply.tags
+            if len(reply.tags) < TAGS_PER_REPLY:
+                break
         return tags[:limit]
 
     async def ping(self, upstream: str) -> str:

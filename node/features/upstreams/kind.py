@@ -15,12 +15,12 @@ from consensus.model.globs import END, RepositoryGlob
 from consensus.model.names import RepositoryName, Tag
 from consensus.state.cluster import get_membership
 from consensus.state.view import ReadTxn, ResourceRows
-from node.distribution.spec import REMOTE_VERSION, SECRET_SCOPE, Host, NamePrefix, RemoteRegistry
+from node.distribution.spec import REMOTE_VERSION, SECRET_SCOPE, UPSTREAM_ACTOR, Host, NamePrefix, RemoteRegistry
 from node.resources.kinds import ResourceKind, Review
 from replication.placement.rules import denied_regions
 
 UPSTREAM_KIND = "Upstream"
-ACTOR = "system:upstream"
+ACTOR = UPSTREAM_ACTOR
 
 _INTERNAL_PREFIX = "meridian/"
 _TAG_ACTOR = "SELECT actor FROM tags WHERE repository = (SELECT id FROM repositories WHERE name = ?) AND name = ?"

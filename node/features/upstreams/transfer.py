@@ -320,6 +320,8 @@ class _ImageFetch:
                 referrers = await self._client.referrers(self._remote, subject)
         except (RemoteError, TimeoutError) as error:
             failures.append(error if isinstance(error, RemoteError) else RemoteError("sent an endless list"))
+        if referrers and len(referrers) > MAX_ATTACHMENTS:
+            failures.append(RemoteError(f"lists {len(referrers)} referrers, of which {MAX_ATTACHMENTS} are stored"))
         suffixes = (*COSIGN_SUFFIXES, "") if referrers is None else COSIGN_SUFFIXES  # "" lists the referrers.
         tags = [Tag(name + suffix) for suffix in suffixes if subject.algorithm == "sha256"]
         new = [each for each in (*tags, *(referrers or ())[:MAX_ATTACHMENTS]) if each not in self._visited]

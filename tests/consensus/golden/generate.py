@@ -60,11 +60,14 @@ class LogWriter:
     def now_ms(self) -> int:
         return START_MS + 1000 * len(self.log)
 
-    def propose(self, command: c.Command, status: c.ResultStatus = c.ResultStatus.DONE) -> int:
+    def propose(
+        self, command: c.Command, status: c.ResultStatus = c.ResultStatus.DONE, source_time: c.SourceTime | None = None
+    ) -> int:
         """Append a command that must have this status, and return its index. The last three results stay stored."""
         self._sequence += 1
         session = (self._proposer, self._sequence, max(0, self._sequence - 3))
-        result = self.append(c.Envelope(*session, self.now_ms, command, c.Actor("zoë", "192.0.2.1"), "eu"))
+        actor = c.Actor("zoë", "192.0.2.1", source_time=source_time)
+        result = self.append(c.Envelope(*session, self.now_ms, command, actor, "eu"))
         assert result.status is status, (command, result)
         return result.index
 
@@ -122,12 +125,21 @@ def write_commands(log: LogWriter) -> None:
     _write_garbage_collection(log)
     _write_rules(log)
     _write_removals(log)
+    _write_imports(log)
     _write_webhooks(log)
     _write_scans(log)
     _write_resources(log)
     log.propose(c.SaveCursor("golden", 5))
     log.propose(c.TrimEvents(upto=2, policy_version=0))
     log.append(c.Envelope(10**6, 1, 0, log.now_ms, c.AddLeaseHolder("unknown-session")))
+
+
+def _write_imports(log: LogWriter) -> None:
+    content = build_index([], annotations={"imported": "1"})
+    manifest = replace(put(content, Tag("imported"), media_type=OCI_INDEX), repository=CI)
+    log.propose(manifest, source_time=c.SourceTime(c.MAX_TIME_MS, "created"))
+    log.propose(manifest, source_time=c.SourceTime(START_MS - 2, "all"))
+    log.propose(manifest, source_time=c.SourceTime(START_MS - 1, "changed"))
 
 
 def _write_webhooks(log: LogWriter) -> None:

@@ -105,7 +105,9 @@ def test_failing_upstream_leaves_cached_images_pullable(  # noqa: PLR0917
     origin.publish("cached")
     origin.proxy.fault = fault
     assert pull(client, origin.cached, "cached") == cached.digest
-    assert client.get(f"/v2/{origin.cached}/tags/list").json()["tags"] == ["cached"]
+    listed = client.get(f"/v2/{origin.cached}/tags/list")
+    assert listed.json()["tags"] == ["cached"]
+    assert "meridian-incomplete" in listed.headers
     response = get_manifest(client, origin.cached, "uncached")
     assert (response.status_code, reason in message_of(response)) == (status, True), response.text
     assert f"upstream {origin.name}" in message_of(response)

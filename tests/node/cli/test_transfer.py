@@ -66,7 +66,8 @@ async def test_filters_prefix_and_dry_run(terminal: Terminal, command: str, prox
     assert not (await terminal.json("repo list"))["repositories"]
     assert not proxy.count("GET", "/blobs/")
     done = await terminal.json(command)
-    assert done == planned | {"dry_run": False, "verified_tags": 2, "verified_manifests": 4}
+    undated = ["old/team/app:v1", "old/team/web:v1"]
+    assert done == planned | {"dry_run": False, "verified_tags": 2, "verified_manifests": 4, "undated_tags": undated}
     assert (done["tags"]["created"], done["copied_blobs"], done["mounted_blobs"]) == (2, 5, 1)
     assert (await terminal.json("repo list"))["repositories"] == ["old/team/app", "old/team/web"]
     assert [*await tags(terminal, "old/team/app")] == ["v1"]
@@ -99,6 +100,7 @@ async def test_failures_do_not_stop_other_images(terminal: Terminal, command: st
     proxy.fault, proxy.only = "corrupt", str(typed_digest(b"other:dev"))
     output = await terminal.run(f"{command} --repository other --repository absent", code=1)
     assert f"other:dev  copying  the source has wrong content for the blob {proxy.only}" in output
+    assert "verified" not in output
     assert "absent     listing  the source has no such repository" in output
     assert [*await tags(terminal, "other")] == ["v1"]
     proxy.fault = "429"

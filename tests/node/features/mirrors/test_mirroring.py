@@ -32,6 +32,7 @@ from tests.support.content import MIB, noise, typed_digest
 from tests.support.distribution.proxy import Fault, FaultyProxy, faulty_proxy
 from tests.support.distribution.servers import PASSWORD, USERNAME, distribution_with_tokens
 from tests.support.gateway.audit import controller_context
+from tests.support.gateway.node import serving
 from tests.support.management import Json, ManagedNode, document, managed_node
 from tests.support.security.images import Pushable, image_of, index_of, referrer, tag_attachment
 from tests.support.security.node import ScanningNode, speed_up
@@ -147,6 +148,20 @@ async def test_existing_and_new_images_are_copied_if_they_match(site: Site, monk
         assert not [path for _, path, _ in site.proxy.requests if "/other/" in path]
         await site.mirror()
         await site.arrives(TWO, "v3", "other")
+
+
+async def test_another_meridian_gets_the_times_of_the_tags(
+    site: Site, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    await site.push(ONE, "v9")
+    await site.push(TWO, "v10")
+    async with managed_node(tmp_path_factory.mktemp("meridian")) as target, serving(target.node) as port:
+        await site.mirror(url=f"http://127.0.0.1:{port}")
+        async with site.running():
+            await site.status(state="ok")
+        copies = await target.items(f"/repositories/{site.prefix}/team/app/tags")
+    originals = await site.api.items("/repositories/team/app/tags")
+    assert [tag["updated"] for tag in copies] == [tag["updated"] for tag in originals]
 
 
 async def test_comparison_of_an_unchanged_tag_needs_one_head_request(site: Site) -> None:

@@ -1,0 +1,115 @@
+"""Lists from registries whose pagination is wrong or missing."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+
+import pytest
+from yarl import URL
+
+from consensus.model.names import RepositoryName
+from node.distribution.copy import CopyError, ImageCopier
+from node.distribution.session import RemoteError
+from tests.support.content import typed_digest
+from tests.support.distribution.memory import registry_writer
+from tests.support.distribution.servers import QuietHandler, serving
+
+APP = RepositoryName("app")
+SUBJECT = typed_digest(b"subject")
+PATHS = {"tags": "/v2/app/tags/list", "repositories": "/v2/_catalog", "manifests": f"/v2/app/referrers/{SUBJECT}"}
+GOOD_LINK = "{path}?offset={end}"
+WRONG_LINKS = [
+    "/missing",
+    "/artifactory{path}?offset={end}",
+    "{path}",
+    "/v2/other/tags/list",
+    "http://[",
+    "{path}?offset=0",
+]
+
+
+@dataclass
+class Registry:
+    """A registry with `count` items and pages of up to `limit`. `failure` is its response for all later pages."""
+
+    count: int = 205
+    limit: int = 100
+    link: str = ""
+    parameters: tuple[str, ...] = ("n", "last")
+    failure: tuple[int, bytes] | None = None
+    header: str = "Other"
+
+    def respond(self, handler: QuietHandler, field: str) -> None:
+        url = URL(handler.path)
+        query = {name: value for name, value in url.query.items() if name in (*self.parameters, "offset")}
+        start = int(query["last"]) + 1 if "last" in query else int(query.get("offset", 0))
+        end = min(self.count, start + min(self.limit, int(query.get("n", self.limit))))
+        if url.path != PATHS[field]:
+            handler.respond(404)
+        elif start and self.failure:
+            handler.respond(*self.failure)
+        else:
+            names = [f"{number:064d}" for number in range(start, end)]
+            items = [{"digest": f"sha256:{name}"} for name in names] if field == "manifests" else names
+            headers = {self.header: "1"}
+            if self.link and end < self.count:
+                headers["Link"] = f'<{self.link.format(path=url.path, end=end)}>; rel="next"'
+            handler.respond(200, json.dumps({field: items}).encode(), **headers)
+
+
+async def count_items(registry: Registry, field: str) -> int:
+    class Handler(QuietHandler):
+        def do_GET(self) -> None:
+            registry.respond(self, field)
+
+    with serving(Handler) as address:
+        async with registry_writer(address) as client:
+            if field == "tags":
+                return len(await ImageCopier(client, client).source_tags(APP))
+            if field == "repositories":
+                return len(await client.repositories())
+            return len(await client.referrers(APP, SUBJECT) or ())
+
+
+@pytest.mark.parametrize("field", ["tags", "repositories"])
+@pytest.mark.parametrize(
+    "registry",
+    [
+        *(Registry(link=link) for link in ("", GOOD_LINK, *WRONG_LINKS)),
+        *(Registry(count=count, limit=limit) for count in (0, 1, 6) for limit in (1, 2, 3)),
+        Registry(count=200, link=GOOD_LINK, parameters=("n",)),
+        Registry(count=120, limit=1000, parameters=()),
+    ],
+)
+async def test_a_list_is_completed(registry: Registry, field: str) -> None:
+    assert await count_items(registry, field) == registry.count
+
+
+@pytest.mark.parametrize("field", PATHS)
+async def test_a_link_to_another_host_is_followed_on_the_registry_itself(field: str) -> None:
+    assert await count_items(Registry(link=f"http://127.0.0.1:1{GOOD_LINK}", parameters=()), field) == 205
+
+
+@pytest.mark.parametrize("field", PATHS)
+@pytest.mark.parametrize(
+    "registry",
+    [
+        *(Registry(link=link, parameters=()) for link in WRONG_LINKS),
+        *(Registry(link=GOOD_LINK, failure=(status, b"{}")) for status in (200, 400, 404, 500)),
+        Registry(link=GOOD_LINK, failure=(200, b"<html>")),
+        Registry(header="Meridian-Incomplete"),
+        Registry(header="Meridian-Stale"),
+    ],
+)
+async def test_a_list_that_cannot_be_completed_is_an_error(registry: Registry, field: str) -> None:
+    with pytest.raises((CopyError, RemoteError)):
+        await count_items(registry, field)
+
+
+@pytest.mark.parametrize(
+    "registry", [Registry(parameters=()), Registry(limit=50, parameters=("n",)), Registry(limit=7, failure=(404, b""))]
+)
+async def test_a_silent_limit_without_a_way_to_continue_is_an_error(registry: Registry) -> None:
+    with pytest.raises(CopyError, match="may be incomplete"):
+        await count_items(registry, "tags")

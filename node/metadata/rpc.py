@@ -155,9 +155,10 @@ class _Dispatcher:
         return await self._backend.register(name)
 
     async def _propose(
-        self, proposer: int, sequence: int, acknowledged: int, command: bytes, actor: tuple[str, str, bool]
+        self, proposer: int, sequence: int, acknowledged: int, command: bytes, actor_fields: dict[str, object]
     ) -> bytes:
-        result = await self._backend.propose(proposer, sequence, acknowledged, decode_command(command), Actor(*actor))
+        actor = msgspec.convert(actor_fields, Actor)
+        result = await self._backend.propose(proposer, sequence, acknowledged, decode_command(command), actor)
         return encode_result(result)
 
     async def _sync(self) -> int:
@@ -231,7 +232,7 @@ class MetadataClient:
     ) -> CommandResult:
         """Commit and apply `command` at most once per proposer and sequence number, and return its outcome."""
         response = await self._call(
-            "Propose", proposer, sequence, acknowledged, encode_command(command), msgspec.structs.astuple(actor)
+            "Propose", proposer, sequence, acknowledged, encode_command(command), msgspec.to_builtins(actor)
         )
         try:
             return decode_result(response)

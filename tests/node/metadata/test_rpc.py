@@ -27,6 +27,7 @@ from consensus.state.commands import (
     RegisterProposer,
     ResultReason,
     ResultStatus,
+    SourceTime,
 )
 from consensus.state.machine import StateMachine
 from node.metadata import rpc
@@ -102,7 +103,7 @@ async def test_each_call_returns_the_result_of_the_backend(tmp_path: Path) -> No
     metadata = FakeBackend(respond_immediately)
     async with serve_metadata(metadata, tmp_path / "s"), connected_client(tmp_path / "s") as client:
         assert await client.register("abc") == 3
-        actor = Actor("alice", "192.0.2.1")
+        actor = Actor("alice", "192.0.2.1", source_time=SourceTime(1, "created"))
         assert await client.propose(1, 2, 1, COMMAND, actor) == RESULT
         assert metadata.calls == [(1, 2, 1, COMMAND, actor)]
         assert await client.sync() == 42

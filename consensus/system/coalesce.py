@@ -13,6 +13,15 @@ from typing import Generic, TypeVar
 _T = TypeVar("_T")
 
 
+async def result_of(task: asyncio.Future[_T]) -> _T:
+    """Wait for a task that keeps running if the caller is cancelled. The task's owner must handle its exception.
+
+    Since Python 3.14, `asyncio.shield` logs an error if the task fails after a caller was cancelled.
+    """
+    await asyncio.wait([task])
+    return task.result()
+
+
 class Coalescer(Generic[_T]):
     """A wrapper that lets concurrent callers share calls to `run`.
 
@@ -35,7 +44,7 @@ class Coalescer(Generic[_T]):
             self._next_call = asyncio.create_task(self._run_next_call(), name="coalesced-call")
             self._tasks.add(self._next_call)
             self._next_call.add_done_callback(self._on_call_done)
-        return await asyncio.shield(self._next_call)
+        return await result_of(self._next_call)
 
     async def close(self) -> None:
         """Cancel all running and queued calls, and with them the callers that are waiting."""

@@ -25,6 +25,7 @@ from typing import Any
 
 from consensus.model.names import StoreId
 from consensus.system import clock
+from consensus.system.coalesce import result_of
 from replication.fetch import ledbat, stripes
 from replication.fetch.progress import Progress, Subscription
 from replication.fetch.ratelimit import BandwidthLimiter
@@ -341,7 +342,7 @@ class Transfer(Progress):
                     self._wakeup.set()
                 self.received_bytes += len(chunk)
                 self.used_sources.add(request.source)
-                await asyncio.shield(
+                await result_of(
                     self._spawn(self._write_chunk(download, scheduler, request, offset=offset, chunk=chunk))
                 )
                 if request.invalidated:

@@ -20,6 +20,7 @@ from consensus.proposer import Proposer
 from consensus.state.scans.commands import JobPriority
 from consensus.state.view import ReadTxn
 from consensus.system import clock
+from consensus.system.coalesce import result_of
 from node.cluster.local import LocalMember
 from node.errors import ImageRefused
 from node.features.admission.kind import AdmissionPolicy, admission_policies
@@ -103,7 +104,7 @@ class AdmissionGate:
         if (task := self._computing.get((key, version))) is None:
             task = self._computing[key, version] = asyncio.create_task(self._compute(key, version, criteria))
             task.add_done_callback(partial(self._forget, (key, version)))
-        verdict = await asyncio.shield(task)
+        verdict = await result_of(task)
         await self._read(read)  # The thread may have seen later changes. This waits until every region has them.
         return verdict
 

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from consensus.model.names import Digest
 from consensus.state.commands import BlobDescriptor
+from consensus.system.coalesce import result_of
 from node.runtime import threads
 from node.storage.s3.multipart import MAX_CONCURRENT_PARTS
 from node.storage.s3.store import S3Store
@@ -160,7 +161,7 @@ class S3Uploads:
 async def _shielded(work: Coroutine[Any, Any, T]) -> T:
     task = asyncio.get_running_loop().create_task(work)
     task.add_done_callback(_retrieve_exception)
-    return await asyncio.shield(task)
+    return await result_of(task)
 
 
 def _retrieve_exception(done: asyncio.Task[Any]) -> None:

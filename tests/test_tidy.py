@@ -7,6 +7,7 @@ Each check is a function that takes one source file and yields findings of the f
 from __future__ import annotations
 
 import ast
+import gc
 import json
 import re
 import subprocess
@@ -115,6 +116,11 @@ BOUNDARIES = (
         ("node/config/loader.py", "node/cli/*.py", "node/inspection/sandbox.py"),
     ),
     Boundary(frozenset({"os.fsync", "os.fdatasync", "os.sync"}), ("consensus/system/disk.py",)),
+    Boundary(frozenset({"ssl.create_default_context"}), ("consensus/system/tls.py", "node/pki/tls.py")),
+)
+# Portable builds of Python lack these, because they are compiled against old headers.
+OPTIONAL_CALL = re.compile(
+    r"(os|signal|fcntl)\.(memfd_create|pidfd_\w+|copy_file_range|getrandom|P_PIDFD|(MFD|RWF|F_SEAL|F_OFD)_\w+)"
 )
 BANNED = frozenset({"pickle", "marshal", "shelve", "eval", "exec", "os.system", "os.popen", "subprocess.getoutput"})
 
@@ -130,6 +136,10 @@ class Source:
     def tree(self) -> ast.Module:
         return ast.parse(self.text, self.name)
 
+    @cached_property
+    def nodes(self) -> list[ast.AST]:
+        return list(ast.walk(self.tree))
+
     @property
     def package(self) -> str:
         return PurePosixPath(self.name).parts[0]
@@ -141,7 +151,7 @@ class Source:
     def imports(self) -> list[tuple[ast.stmt, str, str]]:
         """Every import as (statement, dotted name of the imported object, local name)."""
         found: list[tuple[ast.stmt, str, str]] = []
-        for node in ast.walk(self.tree):
+        for node in self.nodes:
             if isinstance(node, ast.Import):
                 found += [(node, alias.name, alias.asname or alias.name.partition(".")[0]) for alias in node.names]
             elif isinstance(node, ast.ImportFrom):
@@ -154,7 +164,7 @@ class Source:
         """Every name and attribute that the file uses, as a dotted name with import aliases resolved."""
         origins = {local: full if local != full.partition(".")[0] else local for _, full, local in self.imports}
         reads = [(node, full) for node, full, _ in self.imports]
-        chains = [node for node in ast.walk(self.tree) if isinstance(node, ast.Attribute | ast.Name)]
+        chains = [node for node in self.nodes if isinstance(node, ast.Attribute | ast.Name)]
         return [*reads, *((node, _dotted(node, origins)) for node in chains)]
 
 
@@ -180,6 +190,15 @@ def _text_files() -> list[Source]:
 
 def _python_files() -> list[Source]:
     return [source for source in _text_files() if source.name.endswith(".py")]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def short_lived_syntax_trees() -> Iterator[None]:
+    """Keep millions of nodes from slowing down the garbage collector, here and in all later tests of this process."""
+    gc.disable()
+    yield
+    _text_files.cache_clear()
+    gc.enable()
 
 
 def check_layers(source: Source) -> Iterator[str]:
@@ -227,9 +246,30 @@ def check_banned_calls(source: Source) -> Iterator[str]:
     for node, use in source.uses:
         if use in BANNED or use.partition(".")[0] in BANNED:
             yield source.finding(node, f"{use} is banned")
-    for node in ast.walk(source.tree):
+    for node in source.nodes:
         if isinstance(node, ast.keyword) and node.arg == "shell" and getattr(node.value, "value", True) is not False:
             yield source.finding(node.value, "shell=True is banned")
+
+
+def check_portability(source: Source) -> Iterator[str]:
+    """The code works on every supported version and build of Python."""
+    for node, use in source.uses:
+        if OPTIONAL_CALL.fullmatch(use):
+            yield source.finding(node, f"some builds of Python lack {use}; use consensus.system.linux")
+    if "from __future__ import annotations" in source.text:
+        return
+
+    # Python 3.14 evaluates annotations late, when the attributes of the class hide the names of the module.
+    for definition in source.nodes:
+        if not isinstance(definition, ast.ClassDef):
+            continue
+        fields = [node for node in definition.body if isinstance(node, ast.AnnAssign)]
+        attributes = {ast.unparse(field.target) for field in fields}
+        attributes |= {node.name for node in definition.body if isinstance(node, ast.FunctionDef)}
+        for field in fields:
+            names = {node.id for node in ast.walk(field.annotation) if isinstance(node, ast.Name)}
+            for hidden in sorted(names & attributes):
+                yield source.finding(field, f"the attribute {hidden} hides a name in this annotation")
 
 
 def check_size(source: Source) -> Iterator[str]:
@@ -237,7 +277,7 @@ def check_size(source: Source) -> Iterator[str]:
     lines = source.text.count("\n")
     if lines > MAX_FILE_LINES:
         yield f"{source.name}:1: {lines} lines, at most {MAX_FILE_LINES}"
-    for node in ast.walk(source.tree):
+    for node in source.nodes:
         if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             continue
         length = (node.end_lineno or node.lineno) - node.lineno + 1
@@ -260,7 +300,7 @@ def check_log_events(source: Source) -> Iterator[str]:
     """A log message is a fixed event name. Variable data goes in the fields."""
     if source.package not in PRODUCT:
         return
-    for node in ast.walk(source.tree):
+    for node in source.nodes:
         match node:
             case ast.Call(ast.Attribute(ast.Name("log"), level), [name, *_]) if level in LOG_LEVELS:
                 text = name.value if isinstance(name, ast.Constant) else ""
@@ -300,6 +340,7 @@ PYTHON_CHECKS = (
     check_sub_layers,
     check_boundaries,
     check_banned_calls,
+    check_portability,
     check_size,
     check_module_name,
     check_log_events,
@@ -367,6 +408,11 @@ BAD_EXAMPLES = {
     "chaos/a.py:1: eval is banned": (check_banned_calls, "eval('1')\n"),
     "bench/a.py:1: pickle.loads is banned": (check_banned_calls, "from pickle import loads\n"),
     "tests/a.py:1: shell=True is banned": (check_banned_calls, "run('ls', shell=True)\n"),
+    "node/a.py:1: some builds of Python lack os.pidfd_open; use consensus.system.linux": (
+        check_portability,
+        "os.pidfd_open(1)\n",
+    ),
+    "node/a.py:2: the attribute a hides a name in this annotation": (check_portability, "class A:\n a: a.B\n"),
     "node/a.py:1: 601 lines, at most 600": (check_size, "\n" * 601),
     "node/a.py:2: f has 61 lines, at most 60": (check_size, "\ndef f():\n" + " x\n" * 60),
     "node/a.py:1: f has 6 positional parameters, at most 5": (check_size, "def f(a, b, c, d, e, f): pass\n"),

@@ -1,5 +1,6 @@
 """Tests that commands and results round-trip through the codec, and that it rejects all other input."""
 
+import sys
 import time
 import tracemalloc
 from collections.abc import Callable, Iterator
@@ -338,11 +339,16 @@ def cost_of_rejection(payload: bytes) -> tuple[int, float]:
 
 @pytest.mark.parametrize("name", MALICIOUS)
 def test_malicious_msgpack_is_rejected_cheaply_in_any_position(name: str) -> None:
+    max_bytes = 2 * MAX_BULK_COMMAND_BYTES
+    if name.startswith("deeply nested") and sys.version_info >= (3, 13):
+        # C code may recurse far deeper here, so a name field has the proportional cost that the next test describes.
+        max_bytes = 100 * len(MALICIOUS[name])
+
     for command in ("record_blobs", "put_manifest", "move_tags", "write_resources"):
         for value in with_one_hole(ENVELOPE | {"command": {"type": command, **FIELDS[command][0]}}):
             payload = msgpack.packb(value).replace(msgpack.packb(HOLE), MALICIOUS[name])
             peak_bytes, seconds = cost_of_rejection(payload)
-            assert peak_bytes < 2 * MAX_BULK_COMMAND_BYTES, value
+            assert peak_bytes < max_bytes, value
             assert seconds < 1, value
 
 

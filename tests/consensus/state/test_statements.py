@@ -78,7 +78,9 @@ def empty(tmp_path_factory: pytest.TempPathFactory) -> Iterator[sqlite3.Connecti
 
 def query_plan(connection: sqlite3.Connection, statement: str) -> list[str]:
     complete = f"{statement} (?, ?, ?)" if statement.endswith("IN") else statement
-    return [line for *_, line in connection.execute(f"EXPLAIN QUERY PLAN {complete}", [0] * parameters(complete))]
+    rows = connection.execute(f"EXPLAIN QUERY PLAN {complete}", [0] * parameters(complete))
+    # Newer versions of SQLite turn an EXISTS into a join, and label the same search differently.
+    return [line.replace(" EXISTS USING ", " USING ") for *_, line in rows]
 
 
 def test_sql_statements_are_found() -> None:

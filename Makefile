@@ -12,7 +12,7 @@ LOCK := uv pip compile --quiet --no-config --universal --generate-hashes --no-an
 # Tests spend part of their time waiting for I/O, so there are more workers than cores.
 JOBS ?= $(shell n=$$(nproc); echo $$(( n < 6 ? n + 2 : 8 )))
 SERIAL_PYTEST = $(BIN)/python -m pytest $(if $(TEST_STATE),--record="$(TEST_STATE)")
-PYTEST = $(SERIAL_PYTEST) -n $(JOBS) --dist loadfile $(ARGS)
+PYTEST = $(SERIAL_PYTEST) -n $(JOBS) --dist loadfile --no-loadscope-reorder $(ARGS)
 ROUNDS ?= 100
 SEEDS ?= 10000
 RUNS ?= 150
@@ -91,12 +91,12 @@ test-all: $(DEV) ## Run every tier, or resume an earlier run, and print one summ
 test-e2e: $(DEV) ## Run the tests with real processes, clients, S3 and the OCI conformance suite.
 	$(PYTEST) --tier=e2e
 
-test-slow: $(DEV) ## Run the longest e2e tests, such as upgrades and membership changes, which CI does not run.
+test-slow: $(DEV) ## Run the rarer and longer e2e tests, and the tests of the benchmarks, which CI does not run.
 	$(PYTEST) --tier=slow
 
 test-etcd: $(DEV) ## Test the etcd engine and the migration to it with a real etcd (MERIDIAN_TEST_ETCD).
 	@.ci/install-clients etcd
-	$(PYTEST) --tier=etcd tests/etcd
+	$(PYTEST) tests/etcd
 
 test-on-etcd: $(DEV) ## Run the e2e and slow tests of clusters with the log in etcd.
 	@.ci/install-clients

@@ -12,10 +12,12 @@ Environment variables:
 
 from __future__ import annotations
 
+import gc
 import os
 import platform
 import secrets
 import signal
+from collections import Counter
 from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -50,7 +52,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 STRICT = os.environ.get("MERIDIAN_REQUIRE_CLIENTS") == "1"
 TIERS = ("fast", "e2e", "slow", "chaos", "identity", "deploy", "security", "etcd")
-TIER_OF_DIRECTORY = {"clients": "e2e"} | {name: name for name in TIERS if name not in {"fast", "slow"}}
+TIER_OF_DIRECTORY = {"clients": "e2e", "bench": "slow"} | {name: name for name in TIERS if name not in {"fast", "slow"}}
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -73,19 +75,47 @@ def _tier(item: pytest.Item) -> str:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Keep only the tests of the tier that `--tier` names."""
+    """Keep only the tests of the tier that `--tier` names, and order them for parallel workers."""
     if tier := config.getoption("--tier"):
         config.hook.pytest_deselected(items=[item for item in items if not _belongs_to_tier(item, tier)])
         items[:] = [item for item in items if _belongs_to_tier(item, tier)]
+    if hasattr(config, "workerinput"):
+        _move_long_files_first(items)
+
+
+def _move_long_files_first(items: list[pytest.Item]) -> None:
+    """Keep a run from ending with one busy worker. A raised timeout, and then the number of tests, predict the time."""
+    counts = Counter(item.path for item in items)
+    timeouts = dict.fromkeys(counts, 0.0)
+    for item in items:
+        marker = item.get_closest_marker("timeout")
+        if marker and marker.args:
+            timeouts[item.path] = max(timeouts[item.path], marker.args[0])
+    items.sort(key=lambda item: (-timeouts[item.path], -counts[item.path], item.path))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Hide the modules and the tests from the garbage collector, which needs 0.3 s for each pass over them."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 def _belongs_to_tier(item: pytest.Item, tier: str) -> bool:
     """Return whether the test runs in `tier`. With a fresh seed, property tests also run in the chaos tier."""
+    if tier == "ci":
+        is_smoke_test = _tier(item) == "chaos" and item.get_closest_marker("smoke") is not None
+        return _tier(item) in ("fast", "e2e") or is_smoke_test
     return _tier(item) == tier or (tier == "chaos" and bool(SEED) and item.get_closest_marker("hypothesis") is not None)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--tier", choices=TIERS, help="run only the tests of this tier")
+    parser.addoption("--tier", choices=(*TIERS, "ci"), help="run only the tests of this tier, or those of CI")
     parser.addoption("--record", type=Path, metavar="DIR", help="record the results in this state of `make test-all`")
     parser.addoption("--resume", type=Path, metavar="FILE", help="list the tests in FILE, and omit recorded passes")
 

@@ -32,7 +32,7 @@ TIERS = {
     "fast": Tier("test"),
     "e2e": Tier("test-e2e", tools=("all",)),
     "slow": Tier("test-slow", tools=("all", "zot")),
-    "etcd": Tier("test-etcd", tools=("all",)),
+    "etcd": Tier("test-etcd", tools=("all",), options=("--tier=etcd",)),
     "security": Tier("test-security"),
     "identity": Tier("test-identity", tools=("all",)),
     "deploy": Tier("test-deploy", options=("--tier=deploy",)),

@@ -258,6 +258,7 @@ async def test_different_etcd_is_refused_until_the_right_one_returns(tmp_path: P
 
 
 @pytest.mark.parametrize("is_trimmed", [False, True])
+@pytest.mark.e2e
 async def test_restored_etcd_is_refused_by_all_members(tmp_path: Path, create: CreateMembers, is_trimmed: bool) -> None:
     with running_etcd(tmp_path, 1) as etcd:
         members, data = await create(etcd, "ab"), etcd.members[0].directory / "data"

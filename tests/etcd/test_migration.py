@@ -191,10 +191,15 @@ def reach_step(step: str, cluster: ProcessCluster, etcd: EtcdCluster) -> None:
 
 
 STEPS = ("requested", "prepared", "released", "cut over", "one member missed the cut-over", "written to etcd")
+KILL_IN_CI = ("cut over", "everything")
+KILLS = [
+    pytest.param(step, victims, marks=[pytest.mark.e2e] if (step, victims) == KILL_IN_CI else [])
+    for step in STEPS
+    for victims in ("leader", "everything")
+]
 
 
-@pytest.mark.parametrize("victims", ["leader", "everything"])
-@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize(("step", "victims"), KILLS)
 def test_kill_at_each_step_loses_no_acknowledged_write(
     cluster: ProcessCluster, etcd: EtcdCluster, step: str, victims: str
 ) -> None:

@@ -54,7 +54,6 @@ def _schedules(node: NodeProcess) -> dict[str, dict[str, object]]:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.slow
 def test_back_up_under_load_destroy_every_node_and_restore(tmp_path: Path) -> None:
     destination, passphrase, schedule = tmp_path / "backups", tmp_path / "passphrase", tmp_path / "schedule.yaml"
     passphrase.write_text("secret\n")

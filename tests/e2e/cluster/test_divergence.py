@@ -230,7 +230,6 @@ def test_copied_directory_cannot_lose_a_tag(cluster: ProcessCluster) -> None:
     assert pull(ap, "manifests/lost") == manifest
 
 
-@pytest.mark.slow
 @pytest.mark.raft_only
 def test_rolled_back_member_that_the_leader_remembers_halts(cluster: ProcessCluster) -> None:
     eu, us, ap = cluster.nodes.values()
@@ -251,8 +250,7 @@ def edit_state(node: NodeProcess, statement: str) -> None:
         assert connection.execute(statement).rowcount
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("leader", ["eu", "us"])
+@pytest.mark.parametrize("leader", ["eu", pytest.param("us", marks=pytest.mark.slow)])
 def test_check_under_load_finds_a_changed_row(cluster: ProcessCluster, leader: str) -> None:
     eu, us, ap = cluster.nodes.values()
     asyncio.run(cluster.move_leader(leader))

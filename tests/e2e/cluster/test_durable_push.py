@@ -65,7 +65,6 @@ def try_pull(client: httpx.Client, path: str) -> bytes | None:
 
 
 @pytest.mark.timeout(310 + 30 * ROUNDS)
-@pytest.mark.slow
 def test_acknowledged_push_survives_loss_of_its_region(cluster: ProcessCluster) -> None:
     set_policy(cluster["us"], durability=[DURABLE])
     for number in range(ROUNDS):

@@ -192,7 +192,6 @@ def assert_chained(events: list[Event]) -> None:
         assert (event["cursor"], event["hash"]) == (str(cursor), previous.hex())
 
 
-@pytest.mark.slow
 def test_regions_and_a_reconnecting_consumer_see_the_same_events_despite_leader_kills(regions: IsolatedRegions) -> None:
     workload = Workload(regions)
     with ThreadPoolExecutor(5) as pool:

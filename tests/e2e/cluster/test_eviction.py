@@ -40,7 +40,6 @@ def pull(node: NodeProcess, *digests: str) -> None:
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.slow
 def test_eviction_keeps_required_pushed_and_last_reachable_copies(cluster: ProcessCluster) -> None:
     eu, us, ap = (cluster[name] for name in ("eu", "us", "ap"))
     set_policy(eu, rules=[REQUIRED_RULE])

@@ -177,7 +177,6 @@ def test_replication_resumes_after_replicator_and_node_kills(cluster: ProcessClu
     eventually(lambda: replication_status(us)["backlog"]["blobs"] == 0)
 
 
-@pytest.mark.slow
 def test_residency_rule_keeps_blobs_out_of_a_region(cluster: ProcessCluster) -> None:
     eu, us, ap = (cluster[name] for name in ("eu", "us", "ap"))
     everywhere = PLACEMENT_RULE | {"repositories": ["**"], "regions": ["ap", "eu", "us"]}

@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 
 from chaos.harness.cluster import ProcessCluster
@@ -26,6 +28,24 @@ from tests.support.waiting import eventually
 def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
     with running_cluster(tmp_path, "eu", "us", gateways=1) as running:
         yield running
+
+
+def test_corrupt_bytes_from_another_member_reach_no_client(cluster: ProcessCluster) -> None:
+    eu, us = cluster.nodes.values()
+    eu.wait_for("scrub_ended")  # The first pass would otherwise quarantine the blob before it is sent.
+    content = os.urandom(2 * MIB)
+    digest = push_blob_to(eu, content)
+    flip_bit(blob_file(eu, digest), MIB)
+
+    received = bytearray()
+    path = f"/v2/team/app/blobs/{digest}"
+    with us.client() as client, suppress(httpx.HTTPError), client.stream("GET", path) as response:
+        for chunk in response.raise_for_status().iter_raw():
+            received += chunk
+
+    us.wait_for("peer_digest_mismatch")
+    assert content[:MIB].startswith(received)
+    assert digest not in blobs_at(us)
 
 
 @pytest.mark.timeout(300)

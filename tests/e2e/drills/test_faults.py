@@ -173,8 +173,7 @@ def test_isolated_leader_is_partitioned_until_another_region_clears_the_fault(cl
         assert retry_on_503(lambda: client.get("/v2/team/app/manifests/new")).content == new
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("isolated", ["us", "ap"], ids=["sender", "receiver"])
+@pytest.mark.parametrize("isolated", [pytest.param("us", marks=pytest.mark.slow), "ap"], ids=["sender", "receiver"])
 def test_isolation_interrupts_a_transfer_and_expires(cluster: ProcessCluster, isolated: str) -> None:
     eu, ap = cluster["eu"], cluster["ap"]
     cluster.throttle(MIB)

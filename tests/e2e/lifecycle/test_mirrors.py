@@ -13,6 +13,7 @@ import pytest
 
 from bench.harness import servers
 from chaos.harness.cluster import ProcessCluster
+from chaos.harness.images import IMAGE_MANIFEST
 from chaos.harness.node import NodeProcess
 from tests.clients.workspace import Workspace
 from tests.support.cli import succeeds
@@ -49,6 +50,12 @@ def zot(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         yield address
 
 
+@pytest.fixture
+def distribution(tmp_path: Path) -> Iterator[str]:
+    with running_registry(servers.DOCKER_REGISTRY, tmp_path) as address:
+        yield address
+
+
 def push_image(node: NodeProcess, name: str, content: bytes = b"") -> Pushable:
     with node.client() as client:
         repository, tag = name.split(":")
@@ -58,7 +65,7 @@ def push_image(node: NodeProcess, name: str, content: bytes = b"") -> Pushable:
 
 def digest_at(address: str, name: str) -> str | None:
     url = f"http://{address}/v2/{name.replace(':', '/manifests/')}"
-    return httpx.head(url, headers={"accept": "*/*"}).headers.get("docker-content-digest")  # type: ignore[no-any-return]
+    return httpx.head(url, headers={"accept": IMAGE_MANIFEST}).headers.get("docker-content-digest")  # type: ignore[no-any-return]
 
 
 def status(node: NodeProcess, name: str) -> dict[str, Any]:
@@ -153,15 +160,16 @@ def test_leader_kills_and_an_outage_lose_no_image_and_no_deletion(cluster: Proce
     assert seen == sorted(seen, key=moves.index)
 
 
-@pytest.mark.slow
-def test_layers_do_not_pass_through_a_leader_in_a_denied_region(cluster: ProcessCluster, zot: str) -> None:
+def test_layers_do_not_pass_through_a_leader_in_a_denied_region(cluster: ProcessCluster, distribution: str) -> None:
     leader = asyncio.run(cluster.leader())
     pushed, sending = (name for name in MEMBERS if name != leader)
     apply_resource(cluster[leader], "ResidencyRule", "home", repositories=["home/*"], regions=[leader])
-    apply_resource(cluster[leader], "Mirror", "home", url=f"http://{zot}", repositories=["home/*"], region=sending)
+    apply_resource(
+        cluster[leader], "Mirror", "home", url=f"http://{distribution}", repositories=["home/*"], region=sending
+    )
     before = blobs_at(cluster[leader])
     image = push_image(cluster[pushed], "home/app:v1")
-    eventually(lambda: digest_at(zot, "home/app:v1") == image.digest)
+    eventually(lambda: digest_at(distribution, "home/app:v1") == image.digest)
     assert status(cluster[leader], "home")["member"] == sending
     assert json.loads(image.manifest)["layers"][0]["digest"] not in blobs_at(cluster[leader]) - before
 

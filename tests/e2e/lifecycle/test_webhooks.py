@@ -94,7 +94,6 @@ def test_image_is_reported_once_per_region_after_its_blobs_arrive(cluster: Proce
     assert all(stored[region] >= set(layers) for region in REGIONS)
 
 
-@pytest.mark.slow
 def test_receiver_gets_every_event_in_order_across_leader_kills_and_its_own_downtime(cluster: ProcessCluster) -> None:
     def kill_leader_while_pushing(round_name: str) -> None:
         leader = asyncio.run(cluster.leader())

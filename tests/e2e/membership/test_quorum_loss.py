@@ -32,7 +32,6 @@ def answer(node: NodeProcess, arguments: list[str], text: str) -> subprocess.Com
     )
 
 
-@pytest.mark.slow
 def test_survivor_becomes_a_new_cluster_that_locks_the_old_members_out_and_grows(tmp_path: Path) -> None:
     with (
         running_cluster(tmp_path, "eu-1", "us-1", "ap-1", gateways=1, relayed=()) as cluster,

@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import httpx
-import pytest
 
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, descriptor_of, digest_of, references
 from chaos.harness.node import NodeProcess
@@ -53,7 +52,6 @@ def roll_back(client: httpx.Client, tag: str) -> httpx.Response:
     return client.post("/api/v1/rollbacks", json={"repositories": "team/app", "tags": tag})
 
 
-@pytest.mark.slow
 def test_deleted_images_can_be_restored_only_within_the_rollback_window(tmp_path: Path) -> None:
     with running_node(tmp_path, settings={"gc.grace_seconds": GRACE_SECONDS}) as node, node.client() as client:
         set_rollback_window(node, 600)

@@ -32,8 +32,6 @@ from tests.support.security.remote import (
 )
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module", autouse=True)
 def advisories(regions: IsolatedRegions) -> None:
@@ -55,7 +53,12 @@ def layer_readers(node: NodeProcess) -> list[int]:
 
 
 @pytest.mark.parametrize(
-    ("version", "is_leader", "has_copy"), [("1", False, True), ("2", True, True), ("3", False, False)]
+    ("version", "is_leader", "has_copy"),
+    [
+        pytest.param("1", False, True, marks=pytest.mark.slow),
+        ("2", True, True),
+        pytest.param("3", False, False, marks=pytest.mark.slow),
+    ],
 )
 def test_killed_member_loses_no_scan(regions: IsolatedRegions, version: str, is_leader: bool, has_copy: bool) -> None:
     victim = (regions.leader() + (not is_leader)) % 3
@@ -80,6 +83,7 @@ def test_killed_member_loses_no_scan(regions: IsolatedRegions, version: str, is_
 
 
 @pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGTERM])
+@pytest.mark.slow
 def test_killed_reader_does_not_fail_the_scan(regions: IsolatedRegions, signum: signal.Signals) -> None:
     """When a machine shuts down, the process that reads a layer can be the first to end."""
     node, version = regions.nodes[AP], f"1.{signum}"
@@ -89,6 +93,7 @@ def test_killed_reader_does_not_fail_the_scan(regions: IsolatedRegions, signum: 
     assert (report["status"], len(report["findings"])) == ("completed", 1), report
 
 
+@pytest.mark.slow
 def test_shared_layer_is_read_once(regions: IsolatedRegions) -> None:
     before = sum(map(scanned_layers, regions.nodes))
     for region, client in enumerate(regions.clients):

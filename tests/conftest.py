@@ -17,7 +17,6 @@ import os
 import platform
 import secrets
 import signal
-from collections import Counter
 from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -26,6 +25,7 @@ import hypothesis
 import pytest
 
 from tests.runner.recording import register_plugins
+from tests.runner.scheduling import GroupScheduling, move_long_groups_first
 from tests.support.exclusive import machine_lock
 
 if TYPE_CHECKING:
@@ -80,18 +80,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         config.hook.pytest_deselected(items=[item for item in items if not _belongs_to_tier(item, tier)])
         items[:] = [item for item in items if _belongs_to_tier(item, tier)]
     if hasattr(config, "workerinput"):
-        _move_long_files_first(items)
+        move_long_groups_first(items)
 
 
-def _move_long_files_first(items: list[pytest.Item]) -> None:
-    """Keep a run from ending with one busy worker. A raised timeout, and then the number of tests, predict the time."""
-    counts = Counter(item.path for item in items)
-    timeouts = dict.fromkeys(counts, 0.0)
-    for item in items:
-        marker = item.get_closest_marker("timeout")
-        if marker and marker.args:
-            timeouts[item.path] = max(timeouts[item.path], marker.args[0])
-    items.sort(key=lambda item: (-timeouts[item.path], -counts[item.path], item.path))
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> GroupScheduling | None:
+    return GroupScheduling(config, log) if config.option.dist == "loadfile" else None
 
 
 @pytest.hookimpl(wrapper=True)

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -26,6 +27,7 @@ from tests.clients.inspection import RegistryInspector
 from tests.clients.layouts import Layout
 from tests.clients.security import TLS_HOST, Certificate, Security
 from tests.clients.workspace import Workspace
+from tests.runner.scheduling import group_of
 from tests.support.certificates import make_certificate
 from tests.support.regions import IsolatedRegions, isolated_regions
 
@@ -45,7 +47,7 @@ def single_node(single_server: RunningServer) -> str:
     return single_server.address
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def certificate(tmp_path_factory: pytest.TempPathFactory) -> Certificate | None:
     """The certificate of the regions. A file overrides this with None for regions without TLS or authentication."""
     directory = tmp_path_factory.mktemp("certificate")
@@ -53,22 +55,55 @@ def certificate(tmp_path_factory: pytest.TempPathFactory) -> Certificate | None:
     return Certificate(directory / "tls.crt", directory / "tls.key")
 
 
+class ClientCluster:
+    """Three regions and their accounts. They start on first use, and can outlive the file that started them."""
+
+    def __init__(self) -> None:
+        self.regions: IsolatedRegions | None = None
+        self.security: Security | None = None
+        self._stack = ExitStack()
+
+    def start(self, directory: Path, certificate: Certificate | None) -> IsolatedRegions:
+        settings = certificate.node_settings if certificate else {}
+        self.regions = self._stack.enter_context(isolated_regions(directory, settings))
+        return self.regions
+
+    def stop(self) -> None:
+        self.regions = None
+        self.security = None
+        self._stack.close()
+
+
+CLUSTER = ClientCluster()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None]:
+    """Stop the regions after the last test of a group."""
+    try:
+        yield
+    finally:
+        if nextitem is None or group_of(nextitem.nodeid) != group_of(item.nodeid):
+            CLUSTER.stop()
+
+
 @pytest.fixture(scope="module")
-def regions(tmp_path_factory: pytest.TempPathFactory, certificate: Certificate | None) -> Iterator[IsolatedRegions]:
-    """Three regions. The tests of a file share them, so a test must not stop or reconfigure them."""
-    with isolated_regions(
-        tmp_path_factory.mktemp("regions"), certificate.node_settings if certificate else {}
-    ) as regions:
-        yield regions
+def regions(
+    pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory, certificate: Certificate | None
+) -> IsolatedRegions:
+    """Three regions that the tests of a file, or of SHARED_CLUSTER_PATHS, share. Do not stop or reconfigure them."""
+    pytestconfig.add_cleanup(CLUSTER.stop)  # An interrupted run does not reach the last test.
+    return CLUSTER.regions or CLUSTER.start(tmp_path_factory.mktemp("regions"), certificate)
 
 
 @pytest.fixture(scope="module")
 def regions_security(regions: IsolatedRegions, certificate: Certificate | None) -> Security | None:
     """The certificate and the accounts of the three regions."""
-    if certificate is None:
-        return None
-    node = regions.nodes[0]
-    return Security(certificate, create_robot(node, "ci", "maintainer"), create_user(node, "alice", "maintainer"))
+    if certificate and not CLUSTER.security:
+        robot = create_robot(regions.nodes[0], "ci", "maintainer")
+        user = create_user(regions.nodes[0], "alice", "maintainer")
+        CLUSTER.security = Security(certificate, robot, user)
+    return CLUSTER.security
 
 
 @pytest.fixture(scope="module")
@@ -79,7 +114,7 @@ def proxy(regions: IsolatedRegions, certificate: Certificate | None) -> Iterator
     assert len(stats.requests) == 3 or not stats.requests  # There are no requests if every test was skipped.
 
 
-# The registries are stopped after each file, because idle ones would take CPU time from all later tests. This fixture
+# The registries are stopped after their use, because idle ones would take CPU time from all later tests. This fixture
 # has function scope, because pytest keeps only one instance of a parametrized fixture at a time.
 @pytest.fixture(params=[pytest.param(each, marks=pytest.mark.slow if each == "node" else ()) for each in REGISTRIES])
 def registry(request: pytest.FixtureRequest) -> Iterator[str]:

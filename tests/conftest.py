@@ -24,9 +24,9 @@ from typing import TYPE_CHECKING
 import hypothesis
 import pytest
 
+from tests.runner.exclusive import machine_lock
 from tests.runner.recording import register_plugins
 from tests.runner.scheduling import GroupScheduling, move_long_groups_first
-from tests.support.exclusive import machine_lock
 
 if TYPE_CHECKING:
     from bench.harness.s3_server import SeaweedServer

@@ -200,3 +200,4 @@ nav:
           - decisions/0051-small-blobs-are-fetched-in-stripes.md
           - decisions/0052-upstream-content-enters-as-a-push.md
           - decisions/0053-deletion-needs-a-record.md
+          - decisions/0056-attachments-are-exempt-by-content.md

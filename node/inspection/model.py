@@ -222,6 +222,11 @@ class Claim(_Value, frozen=True):
     builder: str = ""
     statements: tuple[VexStatement, ...] = ()
 
+    @property
+    def is_message_signature(self) -> bool:
+        """Whether the signer signed the bytes of the subject, and not a payload that names the subject as an image."""
+        return self.type == "signature" and self.format == "sigstore-bundle" and not self.predicate_type
+
 
 class Verification(_Value, frozen=True):
     """The valid claims of an attachment, and a reason for each layer that yielded none."""
@@ -230,11 +235,20 @@ class Verification(_Value, frozen=True):
     rejected: tuple[str, ...] = ()
 
 
+class AttachmentBlobs(_Value, frozen=True):
+    """The sizes of an attachment's config and layers, and the digests of the layers."""
+
+    config_bytes: int
+    layer_bytes: tuple[int, ...]
+    layer_digests: tuple[str, ...]
+
+
+CHECK_DOCUMENTS = IsolatedCall("signatures.documents:check_documents", AttachmentBlobs, str)
 VERIFY = IsolatedCall("signatures.verify:verify_attachment", VerifyRequest, Verification)
 
 _ALL: tuple[IsolatedCall[Any, Any], ...] = (
     *(CATALOG_LAYER, CATALOG_IMAGE, READ_SBOM),
     *(CONVERT_FEED, BUILD_INDEX, MATCH_PACKAGES),
-    VERIFY,
+    *(CHECK_DOCUMENTS, VERIFY),
 )
 CALLS = {each.target: each for each in _ALL}

@@ -117,7 +117,7 @@ class AdmissionGate:
             verdict = await self._local.read(partial(decide, criteria, key.repository, key.digest), _executor())
         if verdict.missing:  # The verdict expires soon, so that the request is repeated if it is lost.
             verdict = verdict._replace(expires_ms=min(verdict.expires_ms, clock.wall_ms() + int(1000 * WAIT_SECONDS)))
-            plan = partial(plan_jobs, jobs=verdict.missing, priority=JobPriority.REQUEST)
+            plan = partial(plan_jobs, jobs=verdict.missing, priority=JobPriority.REQUEST, own_name=self._local.member)
             with suppress(LogError, TimeoutError):
                 async with asyncio.timeout(0 if is_stale_request() else PROPOSE_SECONDS):
                     await assign(self._proposer, await self._local.read(plan, _executor()), JobPriority.REQUEST)

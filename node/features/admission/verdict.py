@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cache, cached_property
 from typing import Any, Literal, NamedTuple
@@ -19,8 +20,8 @@ from node.features.admission.expression import SIGNATURE_FIELDS, ExpressionFaile
 from node.features.admission.kind import AdmissionPolicy, ProvenanceRule, VulnerabilityRule
 from node.features.scanning.exceptions import parse_package
 from node.features.scanning.kinds import Signers
-from node.features.scanning.manifests import ManifestReader
-from node.features.scanning.report import ReportBuilder, ScanFinding, ScanReport
+from node.features.scanning.manifests import ManifestInfo, ManifestReader
+from node.features.scanning.report import ATTACHED_SBOM, ReportBuilder, ScanFinding, ScanReport
 from node.features.scanning.settings import ScanSettings
 from node.features.scanning.signatures import ImageClaims, read_claims
 from node.inspection.model import SEVERITIES, Claim
@@ -67,15 +68,16 @@ class Criteria(NamedTuple):
 
 def decide(criteria: Criteria, repository: RepositoryName, digest: Digest, txn: ReadTxn) -> Verdict:
     """Check a manifest of a repository against the policies, whether or not they select that repository."""
-    facts, violations = _Facts(ManifestReader(txn, repository), digest, criteria), []
+    decision = _Decision(ManifestReader(txn, repository), digest, criteria)
+    violations = []
     for name, policy in criteria.policies.items():
         try:
-            broken = [*facts.check(policy)]
+            broken = [*decision.check(policy)]
         except TooLarge as error:
-            broken = [("error", str(error), False)]
+            broken = [_BrokenRule("error", str(error))]
         note = f" ({policy.message})" if policy.message else ""
         violations += [PolicyViolation(name, policy.mode, rule, why + note, waits) for rule, why, waits in broken]
-    return Verdict(tuple(violations), tuple(facts.missing), facts.expires_ms)
+    return Verdict(tuple(violations), tuple(decision.dependencies.missing), decision.dependencies.expires_ms)
 
 
 def needs_scan(policy: AdmissionPolicy) -> bool:
@@ -83,44 +85,122 @@ def needs_scan(policy: AdmissionPolicy) -> bool:
     return bool(policy.vulnerabilities or re.search(r"\bscan\b", policy.expression))
 
 
+class _BrokenRule(NamedTuple):
+    rule: _Rule
+    reason: str
+    pending: bool = False
+
+
+@dataclass
+class _Dependencies:
+    """The jobs whose results a decision lacks, and the time until which its facts hold."""
+
+    missing: dict[Job, None] = field(default_factory=dict)
+    expires_ms: int = NEVER_MS
+
+
+class _Decision:
+    """The decision on a manifest, which includes that on each manifest that a copy of it would take along."""
+
+    def __init__(self, reader: ManifestReader, digest: Digest, criteria: Criteria) -> None:
+        self._reader = reader
+        self._digest = digest
+        self._criteria = criteria
+        self.dependencies = _Dependencies()
+        self._facts_of = cache(self._new_facts)
+
+    def check(self, policy: AdmissionPolicy) -> Iterator[_BrokenRule]:
+        """Yield the rules that the manifest breaks, or else those that one of its entries breaks."""
+        reader = self._reader
+        parts = reader.with_referenced(self._digest)
+        if not parts:
+            yield _BrokenRule("error", "it has just been deleted")
+            return
+        if self._criteria.target not in ("", reader.repository.value):
+            reader.limit_to(self._digest)
+
+        if policy.blocked_digests:
+            relatives = {*map(str, reader.with_relatives(self._digest)), *reader.absent_entries(self._digest)}
+            blocked = relatives.intersection(policy.blocked_digests)
+            if blocked:
+                yield _BrokenRule("blocked_digests", f"the digest {min(blocked)} is blocked")
+
+        manifest, *entries = parts
+        if reader.is_referrers_list(self._digest):
+            yield from self._check_unless_documents(manifest, entries, policy) or self._check_entries(entries, policy)
+        else:
+            yield from self._check_part(manifest, policy) or self._check_entries(entries, policy)
+
+    def _check_entries(self, entries: list[ManifestInfo], policy: AdmissionPolicy) -> list[_BrokenRule]:
+        """Return the broken rules of one entry, and prefer an entry that no pending job can admit."""
+        pending: list[_BrokenRule] = []
+        for entry in entries:
+            prefix = f"its manifest {str(entry.digest)[:19]} is refused, because "
+            broken = [rule._replace(reason=prefix + rule.reason) for rule in self._check_part(entry, policy)]
+            if not all(rule.pending for rule in broken):
+                return broken
+            pending = pending or broken
+        return pending
+
+    def _check_part(self, part: ManifestInfo, policy: AdmissionPolicy) -> list[_BrokenRule]:
+        if part.kind == "attachment":
+            return self._check_unless_documents(part, [part], policy)
+        return [*self._facts_of(part.digest).check(policy)]
+
+    def _check_unless_documents(
+        self, manifest: ManifestInfo, attachments: list[ManifestInfo], policy: AdmissionPolicy
+    ) -> list[_BrokenRule]:
+        """Exempt a manifest if its attachments are known to be only documents, which clients must be able to read."""
+        problems = [self._reader.content_problem(attachment) for attachment in attachments]
+        if all(problem == "" for problem in problems):
+            return []
+
+        broken = [*self._facts_of(manifest.digest).check(policy)]
+        if not broken:
+            return []
+        problem = next(filter(None, problems), "")
+        if problem:
+            return [*broken, _BrokenRule("error", f"it is not exempt as an attachment: {problem}", broken[0].pending)]
+
+        for attachment, outcome in zip(attachments, problems, strict=True):
+            if outcome is None:
+                self.dependencies.missing[self._reader.verification_job(attachment)] = None
+        return [_BrokenRule(broken[0].rule, "its layers are still being checked", pending=True)]
+
+    def _new_facts(self, digest: Digest) -> _Facts:
+        return _Facts(self._reader, digest, self._criteria, self.dependencies)
+
+
 class _Facts:
     """The facts about one manifest. Each fact is read when the first rule needs it."""
 
-    def __init__(self, reader: ManifestReader, digest: Digest, criteria: Criteria) -> None:
-        self._reader, self._digest, self._criteria = reader, digest, criteria
-        self.missing, self.expires_ms = dict[Job, None](), NEVER_MS
+    def __init__(self, reader: ManifestReader, digest: Digest, criteria: Criteria, dependencies: _Dependencies) -> None:
+        self._reader = reader
+        self._digest = digest
+        self._criteria = criteria
+        self._dependencies = dependencies
         self._claims_of = cache(self._read_claims)
 
-    def check(self, policy: AdmissionPolicy) -> Iterator[tuple[_Rule, str, bool]]:
-        """Yield each broken rule, its reason and whether it is pending."""
-        reader, digest = self._reader, self._digest
-        if not (parts := reader.with_descendants(digest)):
-            yield "error", "it has just been deleted", False
-            return
-        if self._criteria.target not in ("", reader.repository.value):
-            reader.limit_to(digest)
-        if policy.blocked_digests:
-            relatives = {*map(str, reader.with_relatives(digest)), *self._absent}
-            for each in sorted(relatives.intersection(policy.blocked_digests))[:1]:
-                yield "blocked_digests", f"the digest {each} is blocked", False
-        if {each.kind for each in parts} - {"index"} == {"attachment"} and not self._absent:
-            return  # Clients must be able to read signatures and SBOMs, which cannot be run.
+    def check(self, policy: AdmissionPolicy) -> Iterator[_BrokenRule]:
+        """Yield each broken rule, apart from `blocked_digests`."""
         if policy.require_signature and (reason := self._check_signature(policy.require_signature)):
-            yield "require_signature", reason, bool(self._claims.pending)
+            yield _BrokenRule("require_signature", reason, bool(self._claims.pending))
+
         if (rule := policy.require_provenance) and (reason := self._check_provenance(rule, self._claims)):
-            platforms = [self._claims_of(each.digest) for each in reader.leaves(digest)]
-            if not platforms or self._absent or any(self._check_provenance(rule, each) for each in platforms):
-                yield "require_provenance", reason, any(each.pending for each in (self._claims, *platforms))
+            platforms = [self._claims_of(leaf.digest) for leaf in self._reader.leaves(self._digest)]
+            has_all_platforms = bool(platforms) and not self._reader.absent_entries(self._digest)
+            if not has_all_platforms or any(self._check_provenance(rule, claims) for claims in platforms):
+                is_pending = any(claims.pending for claims in (self._claims, *platforms))
+                yield _BrokenRule("require_provenance", reason, is_pending)
+
         if policy.vulnerabilities:
             for reason in self._check_vulnerabilities(policy.vulnerabilities):
-                yield "vulnerabilities", reason, self._is_scan_pending
+                yield _BrokenRule("vulnerabilities", reason, self._is_scan_pending)
+
         if policy.expression and (reason := self._check_expression(policy)):
             waits_for_signatures = "signatures" in policy.expression and bool(self._claims.pending)
-            yield "expression", reason, waits_for_signatures or (needs_scan(policy) and self._is_scan_pending)
-
-    @cached_property
-    def _absent(self) -> list[str]:
-        return self._reader.absent_entries(self._digest)
+            waits_for_scan = needs_scan(policy) and self._is_scan_pending
+            yield _BrokenRule("expression", reason, waits_for_signatures or waits_for_scan)
 
     @cached_property
     def _claims(self) -> ImageClaims:
@@ -130,7 +210,7 @@ class _Facts:
     def _builder(self) -> ReportBuilder:
         criteria = self._criteria
         builder = ReportBuilder(self._reader, self._digest, criteria.settings, criteria.now_ms, criteria.target)
-        self.missing |= builder.missing
+        self._dependencies.missing |= builder.missing
         self._expire_at(builder.expires_ms)
         return builder
 
@@ -144,13 +224,13 @@ class _Facts:
 
     def _read_claims(self, digest: Digest) -> ImageClaims:
         found = read_claims(self._reader, digest, self._criteria.settings.trust.fingerprint, self._criteria.now_ms)
-        self.missing |= dict.fromkeys(found.pending)
+        self._dependencies.missing |= dict.fromkeys(found.pending)
         for claim in found.claims:
             self._expire_at(claim.expires_ms)
         return found
 
     def _expire_at(self, time_ms: int | None) -> None:
-        self.expires_ms = min(self.expires_ms, time_ms or NEVER_MS)
+        self._dependencies.expires_ms = min(self._dependencies.expires_ms, time_ms or NEVER_MS)
 
     def _check_signature(self, signers: Signers) -> str:
         found = self._claims
@@ -199,25 +279,35 @@ class _Facts:
         return True
 
     def _check_expression(self, policy: AdmissionPolicy) -> str:
-        variables = {"image": self._image_variable(policy)}
+        manifest = self._reader.get(self._digest)
+        assert manifest
+        problem = self._reader.content_problem(manifest)
+        if problem != "":  # Its type and annotations may not be those that a client sees.
+            return f"the policy's expression cannot be evaluated: {problem or 'its layers have not been checked'}"
+
+        variables = {"image": self._image_variable(manifest, policy)}
         if "signatures" in policy.expression:
             groups = filter(None, (policy.require_signature, policy.require_provenance))
             claims = dict.fromkeys(each for group in groups for each in self._claims.by(group))
             variables["signatures"] = [{name: getattr(each, name) for name in SIGNATURE_FIELDS} for each in claims]
-        if re.search(r"\bscan\b", policy.expression):
-            if (status := self._report.status) != "completed":
-                return (
-                    "it has not been scanned yet" if status == "pending" else f"its scan failed: {self._report.reason}"
-                )
-            variables["scan"] = self._scan_variable()
-        try:
-            return "" if evaluate(policy.expression, variables) else "the policy's expression is false"
-        except ExpressionFailed as error:
-            return f"the policy's expression cannot be evaluated: {error}"
+        if not re.search(r"\bscan\b", policy.expression):
+            return _why_false(policy.expression, variables)
 
-    def _image_variable(self, policy: AdmissionPolicy) -> Any:
-        manifest, now_ms = self._reader.get(self._digest), self._criteria.now_ms
-        assert manifest
+        report = self._report
+        if report.status != "completed":
+            return "it has not been scanned yet" if report.status == "pending" else f"its scan failed: {report.reason}"
+        variables["scan"] = self._scan_variable(self._builder.packages, report.findings)
+        reason = _why_false(policy.expression, variables)
+        if reason or self._builder.packages == self._builder.scanned_packages:
+            return reason
+
+        # Any writer can attach an SBOM, so the expression must also be true without it.
+        findings = [finding for finding in report.findings if finding.scanners != (ATTACHED_SBOM,)]
+        variables["scan"] = self._scan_variable(self._builder.scanned_packages, findings)
+        return _why_false(policy.expression, variables)
+
+    def _image_variable(self, manifest: ManifestInfo, policy: AdmissionPolicy) -> Any:
+        now_ms = self._criteria.now_ms
         if "age_seconds" in policy.expression:
             self._expire_at(now_ms + AGE_STEP_MS)
         return {
@@ -230,17 +320,22 @@ class _Facts:
             "age_seconds": max(0, now_ms - manifest.pushed_ms) // 1000,
         }
 
-    def _scan_variable(self) -> Any:
+    def _scan_variable(self, package_urls: set[str], found: Iterable[ScanFinding]) -> Any:
         report = self._report
-        findings = [
-            msgspec.structs.asdict(e) | {"score": e.score or 0.0, "epss": e.epss or 0.0} for e in report.findings
-        ]
+        findings = [msgspec.structs.asdict(e) | {"score": e.score or 0.0, "epss": e.epss or 0.0} for e in found]
         return {
             "os": report.os,
-            "packages": [each._asdict() for each in sorted({*map(parse_package, self._builder.packages)})],
+            "packages": [each._asdict() for each in sorted({*map(parse_package, package_urls)})],
             "findings": [each | {key: [*each[key]] for key in ("aliases", "scanners")} for each in findings],
             "not_covered": [*report.not_covered],
         }
+
+
+def _why_false(expression: str, variables: Mapping[str, object]) -> str:
+    try:
+        return "" if evaluate(expression, variables) else "the policy's expression is false"
+    except ExpressionFailed as error:
+        return f"the policy's expression cannot be evaluated: {error}"
 
 
 def _mismatch(rule: ProvenanceRule, claim: Claim) -> str:

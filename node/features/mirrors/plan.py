@@ -128,7 +128,7 @@ def _plan_image(reader: ManifestReader, tag: Tag, digest: Digest) -> MirrorPlan:
         raise skipped
     plan, roots = MirrorPlan({tag: digest}), [digest]
     find = partial(reachability.attachments, repository=reader.txn.repository_id(reader.repository))
-    for subject in (each.digest for root in roots for each in reader.with_descendants(root)):
+    for subject in (each.digest for root in roots for each in reader.with_referenced(root)):
         for name, attachment in reader.txn.inspect(partial(find, subject=subject, limit=MAX_RELATIVES)):
             if name and not name.value.endswith(COSIGN_SUFFIXES):
                 continue

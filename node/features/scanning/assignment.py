@@ -8,7 +8,7 @@ from hashlib import sha256
 
 from consensus.proposer import Proposer
 from consensus.state.cluster import get_membership
-from consensus.state.scans.commands import AssignJobs, Job, JobPriority
+from consensus.state.scans.commands import AssignJobs, Job, JobKind, JobPriority
 from consensus.state.scans.handlers import job_key
 from consensus.state.view import ReadTxn
 from node.cluster.stores import member_stores
@@ -16,6 +16,7 @@ from replication.placement.rules import denied_regions
 
 BATCH_SIZE = 200  # Jobs per command.
 NO_MEMBER = ""  # A standalone node runs these jobs. In a cluster, they wait until the leader finds a member.
+CONTENT_CHECK_VERSION = 11  # From this cluster version on, every member checks the content of attachments.
 
 Assignments = list[tuple[Job, str]]
 
@@ -44,11 +45,15 @@ def choose_member(txn: ReadTxn, job: Job, unreachable: Container[str] = ()) -> s
 
 
 def plan_jobs(
-    txn: ReadTxn, jobs: Sequence[Job], priority: JobPriority, unreachable: Container[str] = ()
+    txn: ReadTxn, jobs: Sequence[Job], priority: JobPriority, own_name: str, unreachable: Container[str] = ()
 ) -> Assignments:
-    """Return a member for each job, except for those that are already queued with at least this priority."""
+    """Return a member for each job, except for those that are already queued with at least this priority.
+
+    During an upgrade, verifications go to this member, `own_name`, because others may not check the content yet.
+    """
+    is_upgrading = txn.cluster_version < CONTENT_CHECK_VERSION and bool(get_membership(txn))
     return [
-        (job, choose_member(txn, job, unreachable))
+        (job, own_name if is_upgrading and job.kind is JobKind.SIGNATURE else choose_member(txn, job, unreachable))
         for job in jobs
         if (queued := queued_priority(job, txn)) is None or queued > priority
     ]

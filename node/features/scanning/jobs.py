@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from functools import partial
 from typing import NamedTuple
@@ -23,7 +24,12 @@ from node.errors import BlobUnknown, RegionDenied, RuleViolated
 from node.features.scanning.adapter import scan_externally
 from node.features.scanning.assignment import assign, choose_member, queued_priority
 from node.features.scanning.kinds import EXTERNAL_SCANNER
-from node.features.scanning.manifests import OWN_SBOM_ANNOTATION, SIGNATURE_TYPE, ManifestInfo, ManifestReader
+from node.features.scanning.manifests import (
+    OWN_SBOM_ANNOTATION,
+    SIGNATURE_TYPE,
+    ManifestInfo,
+    ManifestReader,
+)
 from node.features.scanning.results import ExternalReport, ScanResult, SignatureResult
 from node.features.scanning.settings import ScanSettings
 from node.inspection import model
@@ -41,6 +47,7 @@ CYCLONEDX_TYPE = "application/vnd.cyclonedx+json"
 MAX_LAYERS = 256
 MAX_SBOMS = 16  # In one attachment.
 MAX_SIGNATURES_BYTES = 32 * 1024 * 1024  # In one attachment.
+MAX_DOCUMENTS_BYTES = 128 * 1024 * 1024  # In one attachment.
 VERIFY_LIMITS = ProcessLimits(seconds=60, memory_bytes=1024**3)
 
 _LAYER = "SELECT body FROM blobs CROSS JOIN layer_results ON blob = id WHERE digest = ?"
@@ -107,8 +114,11 @@ class JobRun:
 
     async def _failure(self, reason: str, *, is_temporary: bool) -> _Outcome:
         if self._job.kind is JobKind.SIGNATURE:
+            # Earlier claims are still true. Without a fingerprint, the job is queued again.
+            earlier = await self._context.read(self._earlier_verification)
+            verification = Verification(earlier.verification.claims, (reason,))
             signers = "" if is_temporary else self._settings.trust.fingerprint
-            return _Outcome(SignatureResult(signers, Verification(rejected=(reason,))), "signature.rejected", reason)
+            return _Outcome(replace(earlier, signers=signers, verification=verification), "signature.rejected", reason)
         if self._job.kind is JobKind.SCAN:
             version = -1 if is_temporary else self._settings.policy_version
             return _Outcome(ScanResult(error=reason, policy_version=version), "scan.failed", reason)
@@ -210,7 +220,61 @@ class JobRun:
         found = txn.referrers(repository, image, CYCLONEDX_TYPE, None, 100)
         return [each.digest for each in found if each.digest != current and OWN_SBOM_ANNOTATION in each.annotations]
 
-    async def _verify(self, manifest: ManifestInfo) -> _Outcome:
+    async def _verify(self, manifest: ManifestInfo) -> _Outcome | None:
+        """Check an attachment's content and verify its signatures, as far as its earlier result lacks either."""
+        if manifest.kind != "attachment":  # It was pushed again with another type, but repositories share the result.
+            return None
+
+        result = await self._context.read(self._earlier_verification)
+        if result.content_problem != "":
+            result = replace(result, content_problem=await self._check_content(manifest))
+
+        fingerprint = self._settings.trust.fingerprint
+        is_verified = result.signers == fingerprint and bool(result.verification.claims)
+        if is_verified or not fingerprint or not manifest.has_signatures:
+            return _Outcome(result, None, "")
+
+        try:
+            found = await self._verify_signatures(manifest)
+        except InspectionFailed as error:
+            found = Verification(rejected=(str(error),))
+        claims = [f"{claim.type} of {claim.subjects[0]} by {claim.identity}" for claim in found.claims]
+        event: NoticeType = "signature.verified" if claims else "signature.rejected"
+        result = replace(result, signers=fingerprint, verification=found)
+        return _Outcome(result, event, "; ".join(claims or found.rejected))
+
+    def _earlier_verification(self, txn: ReadTxn) -> SignatureResult:
+        reader = ManifestReader(txn, self._job.repository)
+        manifest = reader.get(self._job.digest)
+        stored = reader.result(manifest, JobKind.SIGNATURE, SignatureResult) if manifest else None
+        return stored[0] if stored else SignatureResult("", Verification())
+
+    async def _check_content(self, attachment: ManifestInfo) -> str:
+        """Return why an attachment has content other than documents, or ""."""
+        assert attachment.config
+        blobs = [attachment.config, *attachment.layers]
+        if sum(blob.size for blob in blobs) > MAX_DOCUMENTS_BYTES:
+            return f"its layers are larger than {MAX_DOCUMENTS_BYTES // 1024**2} MiB, which is the limit for documents"
+
+        request = model.AttachmentBlobs(
+            config_bytes=attachment.config.size,
+            layer_bytes=tuple(layer.size for layer in attachment.layers),
+            layer_digests=tuple(layer.digest for layer in attachment.layers),
+        )
+        grants = await self._fetch([Digest.parse(blob.digest) for blob in blobs])
+        try:
+            async with aclosing(self._concatenate(grants)) as stream:
+                return await model.CHECK_DOCUMENTS.run(request, self._scratch, VERIFY_LIMITS, stream)
+        except InspectionFailed as error:
+            return f"its layers cannot be read: {error}"
+
+    async def _concatenate(self, grants: list[ReadGrant]) -> AsyncGenerator[bytes]:
+        for grant in grants:
+            async with aclosing(self._local.stream_blob(grant)) as stream:
+                async for chunk in stream:
+                    yield chunk
+
+    async def _verify_signatures(self, manifest: ManifestInfo) -> Verification:
         layers, trust = [each for each in manifest.layers if each.has_type(SIGNATURE_TYPE)], self._settings.trust
         digests = [Digest.parse(each.digest) for each in layers]
         if sum(each.size for each in layers) > MAX_SIGNATURES_BYTES:
@@ -225,15 +289,12 @@ class JobRun:
             for each, grant in zip(layers, grants, strict=True)
         ]
         request = model.VerifyRequest(tuple(evidence), str(manifest.subject or ""), trust.signers)
-        found = await model.VERIFY.run(request, self._scratch, VERIFY_LIMITS)
-        claims = [f"{each.type} of {each.subjects[0]} by {each.identity}" for each in found.claims if each.subjects]
-        event: NoticeType = "signature.verified" if claims else "signature.rejected"
-        return _Outcome(SignatureResult(trust.fingerprint, found), event, "; ".join(claims or found.rejected))
+        return await model.VERIFY.run(request, self._scratch, VERIFY_LIMITS)
 
     async def _ask_scanner(self, manifest: ManifestInfo) -> _Outcome | None:
         job = self._job
         scanner = (await self._context.resources(EXTERNAL_SCANNER)).get(job.scanner)
-        if scanner is None:
+        if scanner is None or manifest.kind != "image":
             return None
         requester = self._context.requester(Purpose.EXTERNAL_SCAN)
         target = ContentDestination(scanner.region or "", name=job.scanner)

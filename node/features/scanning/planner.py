@@ -78,9 +78,7 @@ class _Planner:
     async def sweep_repeatedly(self) -> None:
         read, version, due = self._context.read, -1, 0.0
         while True:
-            current, is_active = await read(
-                lambda txn: (txn.kind_mod_index(*_SWEEP_KINDS), ScanSettings(txn).is_active)
-            )
+            current, is_active = await read(lambda txn: (_sweep_version(txn), ScanSettings(txn).is_active))
             if is_active and (current != version or clock.monotonic() > due):
                 version, due = current, clock.monotonic() + SWEEP_SECONDS
                 await self._sweep()
@@ -137,7 +135,7 @@ class _Planner:
                         obsolete.append((repository, digest))  # While an image is copied, its SBOM may come first.
                 else:
                     jobs += _needed_jobs(reader, manifest, settings, is_push=priority is JobPriority.PUSH)
-        return _Work(plan_jobs(txn, jobs, priority, self._unreachable), obsolete)
+        return _Work(plan_jobs(txn, jobs, priority, self._context.config.node.name, self._unreachable), obsolete)
 
     def _plan_moves(self, member: str, txn: ReadTxn) -> Assignments:
         membership = get_membership(txn)
@@ -151,12 +149,25 @@ def _page(before: tuple[int, int], txn: ReadTxn) -> list[tuple[int, int, str, by
     return txn.query(_MANIFESTS, *before, BATCH_SIZE)
 
 
+def _needs_verification(reader: ManifestReader, attachment: ManifestInfo, settings: ScanSettings) -> bool:
+    may_be_in_report = settings.is_active and not attachment.is_own_sbom
+    if (settings.has_admission_policies or may_be_in_report) and reader.content_problem(attachment) is None:
+        return True
+    if not (attachment.has_signatures and settings.trust.fingerprint):
+        return False
+    stored = reader.result(attachment, JobKind.SIGNATURE, SignatureResult)
+    return stored is None or stored[0].signers != settings.trust.fingerprint
+
+
+def _sweep_version(txn: ReadTxn) -> int:
+    """Return a number that grows whenever existing manifests may need new jobs."""
+    return txn.kind_mod_index(*_SWEEP_KINDS) + txn.cluster_version
+
+
 def _needed_jobs(reader: ManifestReader, manifest: ManifestInfo, settings: ScanSettings, *, is_push: bool) -> list[Job]:
     repository, needed = reader.repository, list[tuple[JobKind, str]]()
-    if manifest.has_signatures and settings.trust.fingerprint:
-        verified = reader.result(manifest, JobKind.SIGNATURE, SignatureResult)
-        if not verified or verified[0].signers != settings.trust.fingerprint:
-            needed.append((JobKind.SIGNATURE, ""))
+    if manifest.kind == "attachment" and _needs_verification(reader, manifest, settings):
+        needed.append((JobKind.SIGNATURE, ""))
     if (manifest.kind == "image" or manifest.sbom_layers) and settings.scans_on_push(repository.value):
         scan, _ = reader.result(manifest, JobKind.SCAN, ScanResult) or (None, 0)
         wants_sbom = is_push and manifest.kind == "image" and settings.policy.store_sbom

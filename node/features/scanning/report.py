@@ -22,6 +22,7 @@ from node.schemas.replication import Schema
 from node.telemetry.logs import timestamp
 
 BUILT_IN = "meridian"
+ATTACHED_SBOM = "sbom"
 MAX_REPORT_ROWS = 300_000  # Packages and findings, over all platforms.
 MAX_NOT_COVERED = 50
 
@@ -103,7 +104,7 @@ class ReportBuilder:
 
     Attributes:
         missing: The jobs whose results the report lacks. `jobs` has all on which it depends.
-        packages: The package URLs.
+        packages: The package URLs. `scanned_packages` omits those that only an attached SBOM lists.
         awaits_statements: Whether attestations that may suppress findings have yet to be verified.
         expires_ms: The time at which the first of the exceptions that it uses ends, or None.
     """
@@ -114,6 +115,7 @@ class ReportBuilder:
         self._reader, self._digest, self._settings, self._now_ms = reader, digest, settings, now_ms
         self._scope = target or reader.repository.value
         self.jobs, self.missing, self.packages = dict[Job, None](), dict[Job, None](), set[str]()
+        self.scanned_packages = set[str]()
         self.expires_ms: int | None = None
         self.awaits_statements = False
         self._findings: dict[tuple[str, str, str], ScanFinding] = {}
@@ -124,6 +126,8 @@ class ReportBuilder:
         leaves = reader.leaves(digest)
         for leaf in leaves:
             self._add_leaf(leaf)
+        for part in reader.with_descendants(digest):
+            self._check_content(part)
         if absent := reader.absent_entries(digest):
             self._not_covered["the index lists content that is not a manifest here"] = {e[:19] for e in absent}
         if not (leaves or absent) or any(each.kind == "artifact" for each in leaves):
@@ -155,6 +159,18 @@ class ReportBuilder:
             sboms=tuple(each.sbom for each, _ in self._results if has_sbom(self._reader, each)),
         )
 
+    def _check_content(self, part: ManifestInfo) -> None:
+        """A manifest is left out of the scan because of its media types, so the scan fails if those are false."""
+        problem = self._reader.content_problem(part)
+        if part.kind == "attachment" and problem != "":
+            self.jobs[self._reader.verification_job(part)] = None
+
+        if problem is None:
+            self.missing[self._reader.verification_job(part)] = None
+            self._is_pending = True
+        elif problem:
+            self._errors.append(f"manifest {str(part.digest)[:19]} does not match its media types: {problem}")
+
     def _add_leaf(self, leaf: ManifestInfo) -> None:
         reader = self._reader
         suppressions = Suppressions(reader, leaf.digest, self._settings, self._now_ms, self._scope)
@@ -164,7 +180,7 @@ class ReportBuilder:
                 if stored[0].error:  # An attached SBOM can only add findings.
                     self._warnings.append(f"the attached SBOM {sbom.digest} cannot be read: {stored[0].error}")
                 self._warnings += (f"attached SBOM {sbom.digest}: {each}" for each in stored[0].not_covered)
-                found += self._package_findings(sbom, leaf, "sbom")
+                found += self._package_findings(sbom, leaf, ATTACHED_SBOM)
         named = [((normalize_name(each.package), each.version), each) for each in found]
         known_as = {(*package, alias): each.id for package, each in named for alias in each.aliases}
         for package, each in named:
@@ -176,7 +192,11 @@ class ReportBuilder:
         self.expires_ms = min(filter(None, (self.expires_ms, suppressions.expires_ms)), default=None)
 
     def _image_findings(self, image: ManifestInfo) -> Iterator[ScanFinding]:
-        if stored := self._result(image, JobKind.SCAN, ScanResult):
+        stored = self._result(image, JobKind.SCAN, ScanResult)
+        if stored and not (stored[0].engine or stored[0].error):  # Release 0.10 read this image as an SBOM.
+            self.missing[Job(JobKind.SCAN, self._reader.repository, image.digest)] = None
+            stored = None
+        if stored:
             self._results.append(stored)
             self._errors += filter(None, [stored[0].error])
             self._not_covered |= {each: set() for each in stored[0].not_covered}
@@ -201,6 +221,8 @@ class ReportBuilder:
         for url, packed in self._reader.txn.query(_PACKAGES, of.content):
             self._count()
             self.packages.add(url)
+            if of is image:
+                self.scanned_packages.add(url)
             if packed is None:
                 self._is_matching, self._is_pending = True, self._is_pending or of is image
             elif (matches := decode_matches(packed)).advisories or matches.not_covered:

@@ -54,7 +54,12 @@ class ExternalReport(_Stored, frozen=True):
 
 
 class SignatureResult(_Stored, frozen=True):
-    """The result of verifying an attachment against the trusted signers whose fingerprint is `signers`."""
+    """The result of verifying an attachment against the trusted signers whose fingerprint is `signers`.
+
+    `content_problem` is why the attachment has content other than documents, or "" if it has only documents. It is None
+    if the content has not been checked, as in all results of release 0.10.
+    """
 
     signers: str
     verification: Verification
+    content_problem: str | None = None

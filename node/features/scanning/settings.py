@@ -13,11 +13,15 @@ from consensus.state.scans.commands import FEED_KIND
 from consensus.state.view import ReadTxn, ResourceRows
 from node.features.scanning import kinds
 from node.features.scanning.kinds import ExternalScanner, ScanPolicy, VexSource, VulnerabilityException
-from node.features.scanning.signatures import SIGNER_KINDS, cluster_trust
+from node.features.scanning.signatures import ADMISSION_KIND, SIGNER_KINDS, cluster_trust
 from node.registry.checks import is_region_allowed
 
 _OWN_KINDS = (kinds.SCAN_POLICY.name, kinds.EXTERNAL_SCANNER.name, kinds.EXCEPTION.name, kinds.VEX_SOURCE.name)
 SETTINGS_KINDS = (*_OWN_KINDS, *SIGNER_KINDS, RESIDENCY_KIND)  # Everything that a report depends on.
+
+
+def _has_resources(txn: ReadTxn, kind: str) -> bool:
+    return bool(txn.rows("SELECT 1 FROM resources WHERE kind = ? LIMIT 1", kind))
 
 
 class _Resources:
@@ -40,13 +44,14 @@ class ScanSettings:
         self.policy_version = txn.kind_mod_index(kinds.SCAN_POLICY.name)
         self.trust = cluster_trust(txn)
         self._scanners, self._replication = resources.scanners, txn.policy().policy
-        self._has_feeds = bool(txn.rows("SELECT 1 FROM resources WHERE kind = ? LIMIT 1", FEED_KIND))
+        self._has_feeds = _has_resources(txn, FEED_KIND)
+        self.has_admission_policies = _has_resources(txn, ADMISSION_KIND)
 
     @property
     def is_active(self) -> bool:
         """Whether any push can lead to a job."""
         scans = self._has_feeds if self.policy.repositories is None else self.policy.repositories
-        return bool(scans or self._scanners.all or self.trust.fingerprint)
+        return bool(scans or self._scanners.all or self.trust.fingerprint or self.has_admission_policies)
 
     def scans_on_push(self, repository: str) -> bool:
         """Return whether the built-in scanner scans the repository's images without being asked."""

@@ -63,16 +63,24 @@ def read_claims(reader: ManifestReader, digest: Digest, fingerprint: str, now_ms
         for attachment in (each for each in reader.attachments(subject) if each.has_signatures):
             stored = reader.result(attachment, JobKind.SIGNATURE, SignatureResult)
             if fingerprint and (stored is None or stored[0].signers != fingerprint):
-                found.pending.append(Job(JobKind.SIGNATURE, reader.repository, attachment.digest))
+                found.pending.append(reader.verification_job(attachment))
             for claim in stored[0].verification.claims if stored else ():
                 if str(subject) not in claim.subjects:
                     found.rejected.append("a signature was made for another image")
+                elif claim.is_message_signature and not _is_standard_manifest(reader, subject):
+                    found.rejected.append("a signature was made for a message that is not an OCI or Docker manifest")
                 elif 0 < claim.expires_ms <= now_ms:
                     found.rejected.append(f"the signature by {claim.identity} has expired")
                 else:
                     found.claims.append(claim)
             found.rejected.extend(stored[0].verification.rejected if stored else ())
     return found
+
+
+def _is_standard_manifest(reader: ManifestReader, digest: Digest) -> bool:
+    """A key also signs attestations and files. A writer can push those bytes as a manifest of any other type."""
+    manifest = reader.get(digest)
+    return manifest is not None and manifest.is_standard
 
 
 def _id_of(signer: object) -> str:

@@ -74,7 +74,7 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "features/mirrors/transfer.py": (2, "Purpose.MIRROR"),
     "features/promotion/plan.py": (1, "Purpose.PROMOTION"),
     "features/retention/api.py": (1, "Purpose.ROLLBACK"),
-    "features/scanning/jobs.py": (5, "Purpose.SCAN and OWN_ARTIFACT"),
+    "features/scanning/jobs.py": (6, "Purpose.SCAN and OWN_ARTIFACT"),
     "features/scanning/manifests.py": (1, "reads manifests for verdicts and reports"),
     "features/upstreams/cache.py": (3, "continues a pull"),
     "features/upstreams/transfer.py": (4, "Purpose.CACHE_IMAGE, CACHE_BLOB and MOUNT"),

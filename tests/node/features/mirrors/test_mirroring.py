@@ -345,6 +345,20 @@ async def test_blocked_image_and_blocked_referrer_wait_for_the_policy_to_change(
         await site.arrives(runnable)
 
 
+async def test_platform_that_an_expression_blocks_is_not_copied(site: Site) -> None:
+    debug = image_of(b"debug", annotations={"debug": "true"})
+    await site.push(index_of(ONE, debug), "index")
+    await site.push(Pushable(debug.digest.encode(), "application/x-note"), "note")
+    await site.push(TWO, "plain")
+    policy = {"repositories": ["team/**"], "expression": '!("debug" in image.annotations)'}
+    await site.api.apply(document("AdmissionPolicy", "no-debug", policy))
+    await site.mirror()
+    async with site.running():
+        await site.arrives(TWO, "plain")
+        await site.status(state="ok", skipped=2)
+        assert await site.copy_of(debug.digest) is None
+
+
 async def test_image_is_copied_once_its_signature_is_verified(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     speed_up(monkeypatch)
     key = SigningKey()

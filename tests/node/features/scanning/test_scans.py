@@ -176,7 +176,9 @@ async def test_sbom_is_read_in_every_form_and_on_request(node: ScanningNode, for
         "second layer": referrer(IMAGE, sbom_of({"bomFormat": "CycloneDX"}), sbom_of(HIDDEN)),
     }
     await node.push("team/app", forms[form])
-    assert (await node.report("team/app", "v1"))["needs_request"]
+    before = await node.api.get("/scans/team/app", reference="v1")
+    assert before["needs_request"]
+    assert before["status"] == ("pending" if form == "buildkit" else "completed")  # An entry could be an image.
     report = await node.scan("team/app", "v1")
     assert ("PYSEC-4" in ids(report), len(report["warnings"])) == (True, form == "second layer")
     assert [each["tags"] for each in await node.api.items("/search/contents", package="hidden")] == [["v1"]]

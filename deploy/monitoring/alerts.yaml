@@ -249,7 +249,7 @@ groups:
           runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianbackupfailed
       - alert: MeridianBackupOverdue
         expr: |
-          max by (job, schedule) (time() - meridian_backup_last_success_timestamp_seconds{job="meridian"}
+          max by (job, schedule) (abs(time() - meridian_backup_last_success_timestamp_seconds{job="meridian"})
             > 2 * meridian_backup_interval_seconds)
         for: 3h
         labels: {severity: critical}

@@ -21,10 +21,11 @@ from node.cli.output import json_option, row_of, show_json, show_table, warn
 from node.config.loader import environment, load
 from node.features.backup.archive import BackupManifest, open_archive
 from node.features.backup.create import CreatedBackup, create_backup
+from node.features.backup.prune import clean_destination
 from node.features.backup.restore import RestoredBackup, begin_restore, choose_backup, restore_backup
 from node.features.backup.schedule import list_backup_schedules
 from node.features.backup.source import open_source
-from node.features.backup.streams import BackupError, DamagedContent, ShowProgress
+from node.features.backup.streams import BackupError, ShowProgress
 from node.features.backup.verify import DamagedFile, verify_backups
 from node.schemas.api import ApiRequest
 from node.telemetry.logs import timestamp
@@ -140,14 +141,11 @@ def list_backups(client: ApiClient, destination: str | None, passphrase: str, as
         return
 
     async def run() -> list[dict[str, Any]]:
-        found = []
         async with open_archive(destination, passphrase) as archive:
-            for backup_id in await archive.ids():
-                try:
-                    found.append(_describe(await archive.manifest(backup_id)))
-                except DamagedContent as error:
-                    warn(str(error))
-        return found
+            manifests, damaged = await archive.manifests()
+        for error in damaged.values():
+            warn(str(error))
+        return [_describe(manifest) for manifest in manifests]
 
     backups = _run(run())
     if as_json:
@@ -193,9 +191,38 @@ def verify(destination: str, backup_id: str, passphrase: str, as_json: bool) -> 
         raise click.ClickException(f"{destination} has damaged or missing files: {remedy}. See docs/how-to/back-up.md")
 
 
+@backup.command("clean")
+@click.argument("destination")
+@click.option("--yes", is_flag=True, help="Delete the files. Without this option, they are only listed.")
+@_passphrase_option
+@json_option
+def clean(destination: str, yes: bool, passphrase: str, as_json: bool) -> None:
+    """List or delete the files that no backup needs.
+
+    Such files remain from interrupted backups, and from backups that were removed by hand. Schedules keep them. Before
+    you delete them, check that `meridian backup list` shows every backup that you expect.
+
+    \b
+    Example:
+      meridian backup clean /mnt/backups/meridian --yes
+    """
+
+    async def run() -> list[str]:
+        async with open_archive(destination, passphrase) as archive:
+            return await clean_destination(archive, delete=yes)
+
+    files = _run(run())
+    if as_json:
+        show_json({"files": files, "deleted": yes})
+    else:
+        _show_each("deleted" if yes else "not needed", files)
+        advice = "; add --yes to delete them" if files and not yes else ""
+        click.echo(f"files that no backup needs: {len(files)}{advice}")
+
+
 @backup.command("restore")
 @click.argument("destination")
-@click.option("--id", "backup_id", default="", help="The backup to restore. Defaults to the newest.")
+@click.option("--id", "backup_id", default="", help="The backup to restore. Defaults to the last in the log.")
 @click.option("--allow-missing", is_flag=True, help="Restore even if some images would lack blobs, and list them.")
 @_passphrase_option
 @config_option

@@ -16,7 +16,7 @@ import asyncio
 import hashlib
 import re
 import tempfile
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Annotated, Literal
@@ -49,17 +49,19 @@ class _Header(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
-    """The description of a backup. Ids sort by time.
+    """The description of a backup. Its id has the time by the node's clock, so only `in_log_order` gives its age.
 
     `blobs` and `size_bytes` count what the backup holds. It lacks `unavailable_blobs`, which no member could supply,
     and `denied_blobs`, which a residency rule kept out. `lost_secrets` names the secrets whose key is not in `keys`.
     `configured_id` is the value of `cluster.id`, which differs from `cluster_id` after a bootstrap or a recovery.
+    `generation` counts how often the cluster's log has gone back, as it does when a disk is restored from a snapshot.
     """
 
     id: str
     cluster_id: str
     configured_id: str = ""
     schedule: str = ""
+    generation: Annotated[int, Meta(ge=0, le=2**62)] = 0
     index: Annotated[int, Meta(ge=0, le=2**62)]
     state_digest: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
     state_bytes: int
@@ -69,6 +71,17 @@ class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
     denied_blobs: int = 0
     lost_secrets: tuple[str, ...] = ()
     keys: tuple[bytes, ...] = ()
+
+
+def in_log_order(manifests: Iterable[BackupManifest]) -> list[BackupManifest]:
+    """Group backups by cluster, and sort those of each cluster by their position in its log, oldest first.
+
+    A restored or recovered cluster continues the log indexes of its predecessor, so it comes after that cluster.
+    """
+    by_cluster: dict[str, list[BackupManifest]] = {}
+    for manifest in sorted(manifests, key=lambda manifest: (manifest.generation, manifest.index, manifest.id)):
+        by_cluster.setdefault(manifest.cluster_id, []).append(manifest)
+    return [manifest for backups in by_cluster.values() for manifest in backups]
 
 
 class BackupArchive:
@@ -96,15 +109,32 @@ class BackupArchive:
         """Yield a blob. Raises DamagedContent, at the latest instead of ending."""
         return verified(self._read(self.object_name(digest)), digest, size_bytes)
 
-    async def ids(self) -> list[str]:
-        """Return the ids of the finished backups, oldest first."""
-        names = (name.removeprefix(MANIFESTS) for name in await self.destination.files(MANIFESTS))
+    async def ids(self, prefix: str = MANIFESTS) -> list[str]:
+        """Return the ids of the finished backups, or with STATES those of all states, in alphabetical order."""
+        names = (name.removeprefix(prefix) for name in await self.destination.files(prefix))
         return sorted(filter(_ID.fullmatch, names))
 
+    async def manifests(self) -> tuple[list[BackupManifest], dict[str, DamagedContent]]:
+        """Return the readable manifests `in_log_order`, and the error of each other one by its id."""
+        readable = []
+        damaged = {}
+        for backup_id in await self.ids():
+            try:
+                readable.append(await self.manifest(backup_id))
+            except DamagedContent as error:
+                damaged[backup_id] = error
+        return in_log_order(readable), damaged
+
     async def select(self, backup_id: str) -> list[str]:
-        """Return one of the `ids`, or all of them for "". Raises BackupError instead of returning none."""
-        if ids := [each for each in await self.ids() if backup_id in ("", each)]:
-            return ids
+        """Return one of the `ids`, or for "" the damaged ones and then the others `in_log_order`.
+
+        Raises:
+            BackupError: there is no such backup.
+        """
+        readable, damaged = await self.manifests()
+        ids = [*damaged, *(manifest.id for manifest in readable)]
+        if selected := [candidate for candidate in ids if backup_id in ("", candidate)]:
+            return selected
         raise BackupError(f"the destination has no finished backup {backup_id}".strip())
 
     async def write_manifest(self, manifest: BackupManifest) -> None:
@@ -136,6 +166,17 @@ class BackupArchive:
                 raise DamagedContent(f"{name}: {error}") from error
             yield path
 
+    async def blobs_of_unlisted(self, backup_id: str) -> set[Digest]:
+        """Return the blobs of a state that has no manifest. Raises DamagedContent, with the name of the file."""
+        with tempfile.TemporaryDirectory(prefix="meridian-backup-") as directory:
+            path = Path(directory, "state")
+            try:
+                await write_file(path, self._read(STATES + backup_id))
+                await asyncio.to_thread(state.validate, path, None)
+            except DamagedContent as error:
+                raise DamagedContent(f"{STATES}{backup_id}: {error}") from error
+            return set(await asyncio.to_thread(state.blob_sizes, path, "blob_locations"))
+
     @asynccontextmanager
     async def lock(self, kind: Literal["create", "prune"]) -> AsyncIterator[str]:
         """Hold a lock during the block, and yield its name. The caller must then check `other_locks`."""
@@ -157,10 +198,17 @@ class BackupArchive:
                 await self.destination.delete([name])
 
     async def other_locks(self, own: str, kind: str = "") -> list[str]:
-        """Return the names of the other locks of a kind, or of any kind. Expired locks are deleted."""
+        """Return the names of the other locks of a kind, or of any kind. Expired locks are deleted.
+
+        Raises:
+            BackupError: the lock `own` is not listed, so other files may be missing from listings too.
+        """
         locks = await self.destination.files(LOCKS)
-        oldest = locks[own].modified - LOCK_EXPIRY_SECONDS if own in locks else 0.0
-        expired = {name for name, file in locks.items() if file.modified < oldest}
+        if own not in locks:
+            raise BackupError(f"the destination does not list the lock {own}: it expired, or listings are incomplete")
+        # A lock from the future was left under a wrong clock. If its owner still runs, it writes the lock again.
+        now = locks[own].modified
+        expired = {name for name, file in locks.items() if abs(now - file.modified) > LOCK_EXPIRY_SECONDS}
         await self.destination.delete(expired)
         return [name for name in locks.keys() - expired - {own} if name.startswith(LOCKS + kind)]
 

@@ -59,6 +59,7 @@ async def create_backup(
     """
     config = source.config
     region = region or config.node.region
+    earlier, _ = await archive.manifests()
     with tempfile.TemporaryDirectory(prefix="meridian-backup-") as directory:
         path, time = Path(directory, "state"), datetime.fromtimestamp(clock.cluster_ms() / 1000, UTC)
         backup_id = f"{time:%Y%m%dT%H%M%S}.{time.microsecond // 1000:03}Z-{entropy.token_bytes(4).hex()}"
@@ -83,12 +84,14 @@ async def create_backup(
             state_digest, state_bytes = await asyncio.to_thread(_describe, path)
             await archive.write(STATES + backup_id, read_file(path), state_bytes)
             if await _absent(archive, stored):  # For example, this process was suspended until its lock expired.
+                await archive.destination.delete([STATES + backup_id])
                 raise BackupError("files in the destination were deleted or found damaged meanwhile: back up again")
             manifest = BackupManifest(
                 id=backup_id,
                 cluster_id=cluster_id,
                 configured_id=config.cluster.id,
                 schedule=schedule,
+                generation=_generation(earlier, cluster_id, index),
                 index=index,
                 state_digest=state_digest,
                 state_bytes=state_bytes,
@@ -107,6 +110,15 @@ async def create_backup(
 def all_images(images_by_blob: Mapping[Digest, list[str]]) -> list[str]:
     """Return the distinct images in a result of `state.images_of`."""
     return sorted({*chain.from_iterable(images_by_blob.values())})
+
+
+def _generation(earlier: list[BackupManifest], cluster_id: str, index: int) -> int:
+    """Return the generation of a new backup, given those that were finished before it began, in log order."""
+    own = [manifest for manifest in earlier if manifest.cluster_id == cluster_id]
+    if not own:
+        return 0
+    newest = own[-1]
+    return newest.generation + 1 if index < newest.index else newest.generation
 
 
 async def _absent(archive: BackupArchive, sizes: Mapping[Digest, int]) -> dict[Digest, int]:

@@ -73,7 +73,7 @@ def begin_restore(config: Config) -> NodeIdentity:
 
 
 async def choose_backup(archive: BackupArchive, backup_id: str = "") -> BackupManifest:
-    """Return the backup with an id, or else the newest. Raises BackupError if the choice is not clear."""
+    """Return the backup with an id, or else the last in the log. Raises BackupError if the choice is not clear."""
     try:
         manifests = [await archive.manifest(each) for each in await archive.select(backup_id)]
     except DamagedContent as error:

@@ -175,13 +175,25 @@ async def _open_destination(
 
 def _schedules(txn: ReadTxn) -> list[tuple[StoredResource, ScheduleStatus]]:
     """Return each schedule with its status, the most overdue first."""
+    schedules = [(schedule, _status_of(txn, schedule)) for schedule in list_resources(txn, BACKUP_SCHEDULE.name)]
+    return sorted(schedules, key=lambda pair: pair[1].next_run_ms)
 
-    def status_of(name: str) -> ScheduleStatus:
-        stored = get_resource(txn, STATUS_KIND, name)
-        return msgspec.json.decode(stored.spec, type=ScheduleStatus) if stored else ScheduleStatus(name=name)
 
-    schedules = [(each, status_of(each.name)) for each in list_resources(txn, BACKUP_SCHEDULE.name)]
-    return sorted(schedules, key=lambda each: each[1].next_run_ms)
+def _status_of(txn: ReadTxn, schedule: StoredResource) -> ScheduleStatus:
+    """Return a schedule's status without the times that a fast clock has left, which makes the schedule due."""
+    stored = get_resource(txn, STATUS_KIND, schedule.name)
+    if stored is None:
+        return ScheduleStatus(name=schedule.name)
+    status = msgspec.json.decode(stored.spec, type=ScheduleStatus)
+
+    now_ms = clock.cluster_ms()
+    interval_seconds = msgspec.json.decode(schedule.spec, type=BackupSchedule).interval_seconds
+    pause_seconds = interval_seconds if status.backup else min(interval_seconds, RETRY_SECONDS)
+    if clock.is_future(status.next_run_ms - 1000 * pause_seconds, now_ms):
+        status = replace(status, next_run_ms=0)
+    if clock.is_future(status.last_success_ms, now_ms):
+        status = replace(status, last_success_ms=0)
+    return status
 
 
 def _obsolete_statuses(txn: ReadTxn) -> list[str]:

@@ -71,8 +71,8 @@ def copy_state(directory: Path, path: Path) -> tuple[str, int]:
         return membership.cluster_id if membership else meta.cluster_id, meta.applied
 
 
-def validate(path: Path, index: int) -> None:
-    """Check that an untrusted file is a state at a log index.
+def validate(path: Path, index: int | None) -> None:
+    """Check that an untrusted file is a state at a log index, or at any index for None.
 
     Raises:
         DamagedContent: it is not.
@@ -83,7 +83,7 @@ def validate(path: Path, index: int) -> None:
             meta = files.read_meta(connection)
             empty.executescript(files.SCHEMA)
             migrate(empty, INITIAL_CLUSTER_VERSION, meta.cluster_version)
-            if {*connection.execute(_SCHEMA)} != {*empty.execute(_SCHEMA)} or meta.applied != index:
+            if {*connection.execute(_SCHEMA)} != {*empty.execute(_SCHEMA)} or index not in (None, meta.applied):
                 raise DamagedContent("the database has an unexpected schema or log index")
             if connection.execute("PRAGMA quick_check(1)").fetchone() != ("ok",):
                 raise DamagedContent("the database is corrupt")

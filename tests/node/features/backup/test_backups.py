@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import json
 import os
 import sqlite3
 from collections.abc import AsyncIterator
@@ -14,6 +15,7 @@ from typing import Any, cast
 
 import msgspec
 import pytest
+from click.testing import CliRunner
 
 from chaos.harness.images import descriptor_of
 from consensus.db.reader import open_reader
@@ -35,6 +37,7 @@ from consensus.state.machine import StateMachine
 from consensus.state.rules import quotas
 from consensus.state.view import StateReader
 from consensus.system import clock
+from node.cli.backup import backup
 from node.config.schema import Config, NodeConfig, StorageConfig
 from node.features.backup.archive import BackupArchive, open_archive
 from node.features.backup.create import CreatedBackup, create_backup
@@ -46,6 +49,7 @@ from node.features.backup.verify import DamagedFile, verify_backups
 from node.resources.keys import KeyFiles, id_of
 from node.runtime.identity import IdentityError, NodeIdentity
 from node.storage.filesystem import FilesystemStore
+from tests.support.access import advance_wall_clock
 from tests.support.consensus.images import manifest
 from tests.support.consensus.invariants import recount_quotas
 from tests.support.consensus.manifests import APP, apply_manifest
@@ -301,3 +305,69 @@ async def test_restore_keeps_quotas_and_treats_later_pulls_as_unknown(registry: 
         envelopes = (Envelope(0, 0, 0, 1, RegisterProposer("test")), Envelope(index, 1, 0, 1, push))
         _, result = state.apply([Entry(number, encode(each)) for number, each in enumerate(envelopes, index)])
         assert result.violation == Violation("tags", "a", usage=2, needed=1, limit=2)
+
+
+@pytest.mark.parametrize("days", [100, -100])
+async def test_backups_are_ordered_by_the_log_and_not_by_the_clock(registry: Registry, days: int) -> None:
+    ids = []
+    for number, shift in enumerate((0, days, 0, -days)):
+        with pytest.MonkeyPatch.context() as patch:
+            advance_wall_clock(patch, shift * 86400)
+            registry.push(f"v{number}")
+            ids.append((await registry.create(schedule="daily")).manifest.id)
+        assert (await choose_backup(registry.archive)).id == ids[-1]
+    assert await registry.archive.select("") == ids
+    assert await prune_backups(registry.archive, "cluster", "daily", 2) == ids[:2]
+
+
+async def test_backups_from_before_the_log_went_back_are_older_and_are_kept(registry: Registry) -> None:
+    first = (await registry.create(schedule="daily")).manifest
+    await registry.archive.write_manifest(msgspec.structs.replace(first, index=first.index + 1000))
+    latest = (await registry.create(schedule="daily")).manifest
+    assert await choose_backup(registry.archive) == latest
+    assert await prune_backups(registry.archive, "cluster", "daily", 1) == []
+
+
+@both_formats
+async def test_pruning_keeps_files_that_no_listed_backup_accounts_for(registry: Registry) -> None:
+    shared = registry.upload(b"shared")
+    unlisted = (await registry.create()).manifest
+    old = (await registry.create(schedule="daily")).manifest
+    registry.node.apply(DeleteBlob(APP, shared))
+    await registry.create(schedule="daily")
+    (registry.root / "backup/backups" / unlisted.id).unlink()
+    unknown = registry.root / "backup/objects/unknown"
+    unknown.touch()
+
+    assert await prune_backups(registry.archive, "cluster", "daily", 1) == [old.id]
+    await registry.archive.write_manifest(unlisted)
+    assert await registry.verify() == []
+    assert unknown.exists()
+
+
+async def test_clean_command_deletes_unneeded_files_only_when_confirmed(registry: Registry) -> None:
+    async def clean(*options: str) -> str:
+        arguments = ["clean", str(registry.root / "backup"), "--json", *options]
+        return (await asyncio.to_thread(CliRunner().invoke, backup, arguments)).output
+
+    registry.push("v1")
+    await registry.create()
+    blob = registry.push("v2")
+    removed = (await registry.create()).manifest.id
+    (registry.root / "backup/backups" / removed).unlink()
+
+    assert json.loads(await clean())["files"] == [registry.archive.object_name(blob), f"states/{removed}"]
+    async with registry.archive.lock("create"):
+        assert "try again" in await clean("--yes")
+    assert registry.file_of(blob).exists()
+    await clean("--yes")
+    assert not registry.file_of(blob).exists()
+    assert await registry.verify() == []
+
+
+async def test_lock_from_a_fast_clock_expires_and_an_unlisted_lock_is_an_error(registry: Registry) -> None:
+    async with registry.archive.lock("prune") as stale, registry.archive.lock("create") as own:
+        os.utime(registry.root / "backup" / stale, (2**32, 2**32))
+        assert await registry.archive.other_locks(own) == []
+        with pytest.raises(BackupError, match="does not list the lock"):
+            await registry.archive.other_locks(stale)

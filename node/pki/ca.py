@@ -17,7 +17,7 @@ import re
 import shutil
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path, PurePosixPath
 from typing import Self
 
@@ -32,7 +32,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from consensus.system import disk, entropy
+from consensus.system import clock, disk, entropy
 from consensus.system.directories import make_directory
 from consensus.transport.handshake import dns_name
 from node.pki.certificates import cluster_id_of, utc_now
@@ -45,6 +45,7 @@ CA_CERTIFICATE, CA_KEY = "ca.crt", "ca.key"
 CERTIFICATE, KEY = "node.crt", "node.key"
 
 _SKEW = timedelta(minutes=5)  # Backdate certificates so that a node whose clock is behind accepts them.
+_CA_START = datetime(1970, 1, 2, tzinfo=UTC)  # A CA that is created under a fast clock is valid after its correction.
 _MEMBER = re.compile(r"(?=.{1,63}\Z)[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*", re.ASCII)
 _CLUSTER_ID = re.compile(r"[0-9a-f]{32}", re.ASCII)
 
@@ -87,7 +88,7 @@ class CertificateAuthority:
         # During a rotation, two CAs are trusted. TLS libraries look them up by name, so their names must differ.
         key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest[:4].hex()
         name = _name(f"Meridian cluster authority {key_id}", cluster_id)
-        builder = _builder(name, name, key.public_key(), utc_now() - _SKEW, utc_now() + timedelta(CA_VALIDITY_DAYS))
+        builder = _builder(name, name, key.public_key(), _CA_START, _expiry(CA_VALIDITY_DAYS))
         certificate = (
             builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .add_extension(_key_usage(authority=True), critical=True)
@@ -163,7 +164,7 @@ class CertificateAuthority:
         purposes = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]
         name = dns_name(check_member_name(member), self.cluster_id)
         subject = _name(member, self.cluster_id)
-        end = min(utc_now() + timedelta(days), self.expires)
+        end = min(_expiry(days), self.expires)
         builder = _builder(subject, self.certificate.subject, public_key, not_before or valid_from(), end)
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
         certificate = (
@@ -179,8 +180,26 @@ class CertificateAuthority:
 
 def valid_from(revoked: int = 0) -> datetime:
     """Return the start of a new certificate's validity, given the value of `Membership.revoked` for its name."""
-    now = utc_now()
-    return max(now - _SKEW, datetime.fromtimestamp(revoked, now.tzinfo))
+    return max(_cluster_now() - _SKEW, datetime.fromtimestamp(revoked, UTC))
+
+
+def renewed_from(certificate: x509.Certificate, revoked: int) -> datetime:
+    """Return the start of validity for a certificate's successor. `revoked` is the same as for `valid_from`.
+
+    The start changes only if it is in the future. It never crosses `revoked`, so a renewal neither undoes a revocation
+    nor, under a slow clock, causes one.
+    """
+    start = certificate.not_valid_before_utc
+    return start if start <= _cluster_now() else min(start, valid_from(revoked))
+
+
+def _cluster_now() -> datetime:
+    return datetime.fromtimestamp(clock.cluster_ms() // 1000, UTC)
+
+
+def _expiry(days: int) -> datetime:
+    """Return a time that is at least `days` away for both this machine and the majority of the members."""
+    return max(utc_now(), _cluster_now()) + timedelta(days)
 
 
 def generate_key() -> ec.EllipticCurvePrivateKey:

@@ -91,6 +91,7 @@ class MemberCertificate:
             return "the certificate is not signed by a CA that this node trusts"
         if self.expires <= utc_now():
             return f"the certificate or its CA expired on {self.expires:%F %T} UTC"
-        if leaf.not_valid_before_utc > utc_now():
-            return f"the certificate is not valid until {leaf.not_valid_before_utc:%F %T} UTC, by this node's clock"
+        start = max(leaf.not_valid_before_utc, self.issuer.not_valid_before_utc)
+        if start > utc_now():
+            return f"the certificate is not valid until {start:%F %T} UTC, by this node's clock"
         return ""

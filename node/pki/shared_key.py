@@ -7,10 +7,14 @@ identify a CA by its name and its key, and the name is derived from the key.
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
+import sqlite3
+from contextlib import closing, suppress
 
+from consensus.db.reader import open_reader
+from consensus.errors import ConsensusError
+from consensus.state.cluster import stored_membership
 from node.config.schema import Config
-from node.pki.ca import CA_CERTIFICATE, RENEW_BEFORE, RENEWED_VALIDITY_DAYS, CertificateAuthority
+from node.pki.ca import CA_CERTIFICATE, RENEW_BEFORE, RENEWED_VALIDITY_DAYS, CertificateAuthority, renewed_from
 from node.pki.ca_key import load_authorities
 from node.pki.certificates import MemberCertificate, utc_now
 from node.pki.credentials import MEMBER_FILE, TRUSTED_FILE, read_certificate, store_file
@@ -33,7 +37,9 @@ def update_certificate(config: Config) -> None:
         return
     # The removal of a member revokes the certificates that became valid before it. A renewal must not undo that. A
     # first certificate is not backdated, so that a node with an empty disk can reuse a removed member's name at once.
-    not_before = min(own.chain[0].not_valid_before_utc, utc_now()) if own else utc_now()
+    not_before = renewed_from(own.chain[0], _revoked_before(config)) if own else utc_now()
+    if not_before > utc_now() + RENEW_BEFORE:
+        return  # This machine's clock is far behind, and the new certificate could end before it starts.
     issued = authorities[0].issue(config.node.name, RENEWED_VALIDITY_DAYS, not_before)
     store_file(config.data, TRUSTED_FILE, b"".join(each.files[CA_CERTIFICATE] for each in authorities))
     store_file(config.data, MEMBER_FILE, issued.certificate + issued.key)
@@ -43,3 +49,11 @@ def update_certificate(config: Config) -> None:
 def _is_current(own: MemberCertificate, authorities: list[CertificateAuthority]) -> bool:
     has_same_keys = [each.public_key() for each in own.trusted] == [each.key.public_key() for each in authorities]
     return has_same_keys and own.issuer == own.trusted[0] and own.expires > utc_now() + RENEW_BEFORE
+
+
+def _revoked_before(config: Config) -> int:
+    """Return the value of `Membership.revoked` for this member in the local state, or 0 if that is unknown."""
+    with suppress(ConsensusError, sqlite3.Error, OSError), closing(open_reader(config.data / "state")) as connection:
+        if membership := stored_membership(connection):
+            return membership.revoked.get(config.node.name, 0)
+    return 0

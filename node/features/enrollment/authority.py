@@ -272,7 +272,7 @@ async def advance_rotation(context: ControllerContext) -> None:
 
 def is_replacing_a_member(membership: Membership | None, now_ms: int) -> bool:
     """Return whether a member has just been removed for a node that is about to join with the same certificate."""
-    if membership is None or now_ms - membership.time_ms > REPLACEMENT_SECONDS * 1000:
+    if membership is None or abs(now_ms - membership.time_ms) > REPLACEMENT_SECONDS * 1000:
         return False
     return any(
         each.replaced and each == membership.last_removed(each.member.name) and not membership.get(each.member.name)

@@ -1,7 +1,7 @@
 """The job on every member that keeps its certificate files in line with the cluster's CA, and fetches the secret keys.
 
 A member signs its own new certificate, so it can do that even after its old one has expired and cut it off. The new
-certificate keeps the old one's start of validity. Renewal therefore never undoes a revocation.
+certificate keeps the old one's start of validity, or moves it back. Renewal therefore never undoes a revocation.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from cryptography import x509
 from consensus.errors import ConsensusError
 from consensus.model.members import MEMBERSHIP_VERSION
 from consensus.proposer import Proposer
+from consensus.state.cluster import get_membership
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from consensus.system.directories import remove_file
@@ -24,7 +25,13 @@ from node.features.enrollment.authority import KIND, Authority, StoredCa, get_au
 from node.metadata.background_reads import BackgroundReader
 from node.metadata.rpc import MetadataClient
 from node.pki import credentials, shared_key
-from node.pki.ca import RENEW_BEFORE, RENEWED_VALIDITY_DAYS, CertificateAuthority, CertificateAuthorityError
+from node.pki.ca import (
+    RENEW_BEFORE,
+    RENEWED_VALIDITY_DAYS,
+    CertificateAuthority,
+    CertificateAuthorityError,
+    renewed_from,
+)
 from node.pki.certificates import MemberCertificate, utc_now
 from node.pki.reloading import TlsConfigError
 from node.resources.keys import KEY_KIND, Keyring
@@ -94,11 +101,15 @@ class Renewal:
     async def _follow_authority(self) -> None:
         config, own = self.config, credentials.read_certificate(self.config)
         authority = await self._authority()
-        if authority is None or not (
-            _trust_differs(own, authority) or needs_renewal(own, authority.signer.certificate)
-        ):
+        if authority is None:
             return
-        if own.expires > utc_now():
+        membership = await self.read(get_membership)
+        start = renewed_from(own.chain[0], membership.revoked.get(config.node.name, 0) if membership else 0)
+        starts_too_late = start <= utc_now() < own.chain[0].not_valid_before_utc  # A fast clock has issued it.
+        if not (starts_too_late or _trust_differs(own, authority) or needs_renewal(own, authority.signer.certificate)):
+            return
+
+        if own.expires > utc_now() and not starts_too_late:
             # A member that is replaying the log must not go back to a CA that the others no longer trust.
             await self.metadata.sync()
             authority = await self._authority() or authority
@@ -108,9 +119,9 @@ class Renewal:
                 )
         elif authority.signer.certificate not in own.trusted:
             return
-        if needs_renewal(own, authority.signer.certificate):
+        if starts_too_late or needs_renewal(own, authority.signer.certificate):
             signer = await authority.signer.decrypt(self.keyring)
-            new = signer.issue(config.node.name, RENEWED_VALIDITY_DAYS, own.chain[0].not_valid_before_utc)
+            new = signer.issue(config.node.name, RENEWED_VALIDITY_DAYS, start)
             await asyncio.to_thread(
                 credentials.store_file, config.data, credentials.MEMBER_FILE, new.certificate + new.key
             )

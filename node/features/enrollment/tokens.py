@@ -106,7 +106,12 @@ def _read_tokens(txn: ReadTxn) -> tuple[dict[str, StoredToken], int, Membership]
     """Return the tokens by id, the mod index of their kind, and the membership."""
     if (membership := get_membership(txn)) is None:
         raise Conflict("the cluster has not recorded its members yet; try again")
-    tokens = {each.name: msgspec.json.decode(each.spec, type=StoredToken) for each in list_resources(txn, KIND)}
+    tokens = {}
+    for stored in list_resources(txn, KIND):
+        token = msgspec.json.decode(stored.spec, type=StoredToken)
+        if clock.is_future(stored.time_ms, clock.cluster_ms()):  # A fast clock must not extend a token's life.
+            token = replace(token, expires_ms=0, reserved_until_ms=0)
+        tokens[stored.name] = token
     return tokens, txn.kind_mod_index(KIND), membership
 
 

@@ -48,6 +48,7 @@ from node.management.services import Services
 from node.pki.ca import CertificateAuthority, generate_key
 from node.pki.credentials import create_credentials, read_certificate
 from node.pki.peer_tls import client_context, server_context
+from tests.support.access import advance_wall_clock
 from tests.support.management import api_client, managed_node
 from tests.support.waiting import until
 
@@ -234,3 +235,16 @@ def test_rotation_waits_for_the_successor_of_a_replaced_member() -> None:
     assert not is_replacing_a_member(replacing, 600_000)
     rejoined = replacing.with_member(Member("us", "3"))
     assert not any(is_replacing_a_member(each, 5000) for each in (both, rejoined, rejoined.without("us"), None))
+
+
+async def test_fast_clock_leaves_no_long_lived_token_and_no_unusable_certificate(cluster: Cluster) -> None:
+    config = cluster.services.config
+    with pytest.MonkeyPatch.context() as patch:
+        advance_wall_clock(patch, 100 * 86400)
+        create_credentials(config.data, CLUSTER_ID, "eu-1")
+        await cluster.renewal.check()
+        token = await cluster.token()
+    await cluster.renewal.check()
+    assert not read_certificate(config).problem("eu-1", CLUSTER_ID)
+    with pytest.raises(InvalidRequest, match="has expired"):
+        await redeem(cluster.services, request_for(token))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ssl
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import timedelta
 from pathlib import Path
 
@@ -11,6 +11,9 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
 
+from consensus.log.port import Entry
+from consensus.model.members import Membership
+from consensus.state.machine import StateMachine
 from consensus.transport.handshake import dns_name
 from node.config.schema import ClusterConfig, Config, NodeConfig
 from node.metadata import offline
@@ -91,3 +94,27 @@ def test_only_rejoining_undoes_a_revocation(tmp_path: Path, monkeypatch: pytest.
     revoked_until = utc_now()
     offline.rejoin(config)
     assert read_certificate(start(tmp_path / "eu", NEW)).chain[0].not_valid_before_utc >= revoked_until
+
+
+@pytest.mark.parametrize("days", [100, -100])
+@pytest.mark.parametrize("is_first", [True, False], ids=["first", "renewed"])
+def test_member_is_accepted_after_its_clock_is_corrected(tmp_path: Path, days: int, is_first: bool) -> None:
+    if not is_first:
+        start(tmp_path / "eu", OLD)
+    with pytest.MonkeyPatch.context() as patch:
+        advance_wall_clock(patch, days * 86400)
+        start(tmp_path / "eu", OLD)
+    handshake(start(tmp_path / "eu", OLD), start(tmp_path / "us", OLD))
+
+
+@pytest.mark.parametrize("days", [1, 1000])
+def test_slow_clock_does_not_revoke_a_member_that_reuses_a_name(tmp_path: Path, days: int) -> None:
+    membership = Membership("id", 1, (), revoked={"eu": int(utc_now().timestamp())})
+    config = start(tmp_path / "eu", OLD)
+    with closing(StateMachine.open(config.data / "state", "id")) as state:
+        state.apply([Entry(1, membership.encode(), is_membership=True)])
+    with pytest.MonkeyPatch.context() as patch:
+        advance_wall_clock(patch, -days * 86400)
+        update_certificate(config)
+    update_certificate(config)
+    assert not membership.is_revoked("eu", read_certificate(config).chain[0].not_valid_before_utc.timestamp())

@@ -90,6 +90,11 @@ class LookupCache(Generic[R, T]):
                 self._volatile.add(key)
         return entry
 
+    def clear(self) -> None:
+        """Drop all cached results."""
+        self._entries.clear()
+        self._volatile.clear()
+
     def forget(self, repository: RepositoryName, reference: R) -> None:
         """Drop a result, so that the next call to `find` looks it up again."""
         self._entries.pop((repository.value, str(reference)), None)

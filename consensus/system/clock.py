@@ -57,6 +57,22 @@ def age_ms(time_ms: float) -> float:
     return math.inf if is_future(time_ms, now_ms) else max(0, now_ms - time_ms)
 
 
+class CacheClock:
+    """The clock of a cache whose entries depend on the time. It calls `clear` if the time has gone back."""
+
+    def __init__(self, clear: Callable[[], None]) -> None:
+        self._clear = clear
+        self._last_ms = 0
+
+    def now_ms(self) -> int:
+        """Return `cluster_ms`. Call this before each lookup in the cache."""
+        now_ms = cluster_ms()
+        if now_ms < self._last_ms:
+            self._clear()
+        self._last_ms = now_ms
+        return now_ms
+
+
 def wall_ns() -> int:
     """Return the nanoseconds since the epoch, for the timestamps of trace spans."""
     return time.time_ns()

@@ -33,10 +33,11 @@ _EMPTY_BASIC = b"Basic Og=="  # Some clients send an empty name and password whe
 
 
 class _Verified(NamedTuple):
-    """A verified header. `username` is set if the header has a password."""
+    """A header that was verified at `time_ms`. `username` is set if the header has a password."""
 
     principal: Principal
     username: str
+    time_ms: int
 
 
 class RbacAuthenticator:
@@ -132,7 +133,11 @@ class RbacAuthenticator:
             return self.anonymous(state)
         key = sha256(header).digest()
         cached = self._headers.get(key)
-        if cached and cached.principal.state is state and clock.cluster_ms() < cached.principal.expires_ms:
+        if (
+            cached
+            and cached.principal.state is state
+            and cached.time_ms <= clock.cluster_ms() < cached.principal.expires_ms
+        ):
             needs_check = cached.username and not self.logins.passwords.may_use_cache(cached.username, address)
             return None if needs_check else cached.principal
         scheme, _, token = header.partition(b" ")
@@ -155,7 +160,7 @@ class RbacAuthenticator:
     def _remember(self, key: bytes, principal: Principal, username: str = "") -> Principal:
         if len(self._headers) >= MAX_CACHED_HEADERS:
             self._headers.clear()
-        self._headers[key] = _Verified(principal, username)
+        self._headers[key] = _Verified(principal, username, clock.cluster_ms())
         return principal
 
 

@@ -108,7 +108,7 @@ class ExternalLogins:
         update = partial(update_resource, self._read, self._proposer, EXTERNAL_USER, name, change)
         if not account or (account.spec["subject"], account.spec["groups"]) != (identity.subject, groups):
             await update()
-        elif now_ms - account.spec["checked_ms"] > CHECK_RECORD_MS and not is_stale_request():
+        elif clock.age_ms(account.spec["checked_ms"]) > CHECK_RECORD_MS and not is_stale_request():
             with suppress(LogError, RegistryError):  # The login does not depend on this write.
                 await update()
         assert credential
@@ -131,7 +131,7 @@ class ExternalLogins:
             else:
                 return login
         except ProviderUnavailable:
-            if clock.cluster_ms() - account.spec["checked_ms"] > OUTAGE_GRACE_MS:
+            if clock.age_ms(account.spec["checked_ms"]) > OUTAGE_GRACE_MS:
                 raise
             return login
         except InvalidCredentials:

@@ -22,6 +22,11 @@ class Drain(msgspec.Struct, frozen=True):
     since_ms: int
     until_ms: int | None = None
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether the drain has a time limit, and is past that limit or was begun under a fast clock."""
+        return self.until_ms is not None and clock.age_ms(self.since_ms) >= self.until_ms - self.since_ms
+
 
 def stored_drains(txn: ReadTxn) -> dict[str, Drain]:
     """Return the recorded drains by region, including those that have ended. Do not modify the result."""
@@ -29,13 +34,13 @@ def stored_drains(txn: ReadTxn) -> dict[str, Drain]:
 
 
 def active_drains(txn: ReadTxn) -> dict[str, Drain]:
-    """Return the drains that are in effect. Each member ends a drain by its own clock, even without a quorum."""
+    """Return the drains that are in effect. Each member ends a drain by itself, even without a quorum."""
     if not (drains := stored_drains(txn)) or (membership := get_membership(txn)) is None:
         return {}
     return {
-        region: each
-        for region, each in drains.items()
-        if each.cluster_id == membership.cluster_id and (each.until_ms is None or clock.cluster_ms() < each.until_ms)
+        region: drain
+        for region, drain in drains.items()
+        if drain.cluster_id == membership.cluster_id and not drain.has_ended
     }
 
 

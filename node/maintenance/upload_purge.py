@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 
 from consensus.system import clock, disk
 from node.config.schema import Config, LimitsConfig
+from node.maintenance.clock_skew import ClockJumps
 from node.telemetry import metrics
 from replication.stores import StoreError, UploadStore
 
@@ -39,11 +40,12 @@ async def run_upload_purge(uploads: UploadStore, config: Config) -> None:
     idle_seconds = limits.upload_idle_seconds
     interval_seconds = min(MAX_PURGE_INTERVAL_SECONDS, idle_seconds / 4)
     purged_at = clock.monotonic()
+    jumps = ClockJumps()
     while True:
         try:
             if clock.monotonic() - purged_at >= interval_seconds:
                 purged_at = clock.monotonic()
-                if purged := await _purge(uploads, limits):
+                if purged := await _purge(uploads, limits, jumps.steady_seconds()):
                     log.info("uploads_expired", extra={"uploads": purged})
             metrics.metrics().uploads.set((await uploads.count()).total())
             metrics.metrics().free_bytes.set(disk.free_bytes(config.data))
@@ -54,16 +56,21 @@ async def run_upload_purge(uploads: UploadStore, config: Config) -> None:
         await asyncio.sleep(min(POLL_SECONDS, interval_seconds))
 
 
-async def _purge(uploads: UploadStore, limits: LimitsConfig) -> int:
+async def _purge(uploads: UploadStore, limits: LimitsConfig, steady_seconds: float) -> int:
     """Delete idle uploads, and return their number.
 
-    A shorter idle time applies when the node's limit or a client's limit on open uploads is reached.
+    A shorter idle time applies when the node's limit or a client's limit on open uploads is reached. File times prove
+    only that an upload has been idle for up to `steady_seconds`, the time since the clock last jumped.
     """
     idle_seconds, count = limits.upload_idle_seconds, await uploads.count()
     owners_at_limit = [owner for owner, open_uploads in count.items() if open_uploads >= limits.uploads_per_client]
     if count.total() >= limits.uploads:
         owners_at_limit = [""]
-    purged = await uploads.remove_expired(idle_seconds)
-    for owner in owners_at_limit:
-        purged += await uploads.remove_expired(min(idle_seconds, IDLE_SECONDS_AT_LIMIT), owner)
+    purged = 0
+    if steady_seconds >= idle_seconds:
+        purged += await uploads.remove_expired(idle_seconds)
+    seconds_at_limit = min(idle_seconds, IDLE_SECONDS_AT_LIMIT)
+    if steady_seconds >= seconds_at_limit:
+        for owner in owners_at_limit:
+            purged += await uploads.remove_expired(seconds_at_limit, owner)
     return purged

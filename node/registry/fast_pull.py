@@ -43,6 +43,7 @@ class FastPulls:
         self._checks = checks
         self._valid_until = valid_until
         self._manifests = LookupCache(views, self._resolve, lambda found: found[1] is not None)
+        self._clock = clock.CacheClock(self._manifests.clear)
         self._sizes = LookupCache(views, self._size)
         self._consistency = consistency
         self.record_read = consistency.record_fast_read  # Call once for each pull served from here.
@@ -51,10 +52,11 @@ class FastPulls:
 
     def resolve(self, repository: RepositoryName, reference: Reference) -> ManifestView | None:
         """Resolve a tag or digest, or return None if that is not possible immediately or needs a check."""
+        now_ms = self._clock.now_ms()
         found = self._consistency.try_fast_read(partial(self._manifests.find, repository, reference))
         if found is None:
             return None
-        if found[1] is not None and found[1] <= clock.wall_ms():
+        if found[1] is not None and found[1] <= now_ms:
             self._manifests.forget(repository, reference)  # The slow path is about to make the check.
             return None
         return found[0]

@@ -42,6 +42,7 @@ _PARALLEL_HASH_MIN_BYTES = 1024 * 1024  # Smaller batches are not worth hashing 
 _MAX_IOVECS = 512  # Chunks per system call. The kernel's limit is 1,024.
 _SPACE_CHECK_INTERVAL_BYTES = 16 * 1024 * 1024
 _WRITE_BACK_BYTES = 8 * 1024 * 1024
+_FILE_SERVER_SKEW_MS = 3_600_000  # On a network file system, the times of files come from another clock.
 _CONTENDED_MS = 1000
 _DIRECTORY_OPEN_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC | os.O_NOFOLLOW
 _DATA_OPEN_FLAGS = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
@@ -81,16 +82,23 @@ def discard(directory: Path, touched_before: float | None = None) -> bool:
         UploadBusy: the upload is locked.
         StoreFailed: the disk failed.
     """
-    if touched_before is not None and last_modified(directory) >= touched_before:
+    if touched_before is not None and _is_used_since(directory, touched_before):
         return False
     lock = lock_directory(directory)
     try:
-        if touched_before is not None and last_modified(directory) >= touched_before:
+        if touched_before is not None and _is_used_since(directory, touched_before):
             return False  # Another request used the upload between the first check and the lock.
         _remove(directory)
     finally:
         os.close(lock)
     return True
+
+
+def _is_used_since(directory: Path, since: float) -> bool:
+    """Return whether an upload has changed since a Unix time in seconds, and not under a clock that was fast."""
+    modified = last_modified(directory)
+    now_ms = max(clock.wall_ms(), clock.cluster_ms())
+    return modified >= since and not clock.is_future(1000 * modified, now_ms + _FILE_SERVER_SKEW_MS)
 
 
 def last_modified(directory: Path) -> float:
@@ -198,7 +206,7 @@ class LockedUpload:
     def is_contended(self) -> bool:
         """Return whether a `resume` has just failed. The directory is open, so this does not wait for the disk."""
         with suppress(OSError):
-            return clock.wall_ms() < os.fstat(self._lock).st_atime_ns // 1_000_000
+            return 0 < os.fstat(self._lock).st_atime_ns // 1_000_000 - clock.wall_ms() <= _CONTENDED_MS
         return False
 
     def read(self, offset: int, length: int) -> bytes:

@@ -291,9 +291,8 @@ class FilesystemUploads:
 
     async def remove_expired(self, idle_seconds: float, owner: str = "") -> int:
         """Delete idle uploads, optionally only those of `owner`, and return their number."""
-        return await threads.run(
-            self.store.writers, partial(self._remove_idle, clock.wall_ms() / 1000 - idle_seconds, owner)
-        )
+        now_ms = min(clock.wall_ms(), clock.cluster_ms())
+        return await threads.run(self.store.writers, partial(self._remove_idle, now_ms / 1000 - idle_seconds, owner))
 
     async def count(self) -> Counter[str]:
         """Return the number of open uploads per owner.

@@ -166,7 +166,7 @@ class AuditLog:
             if self._counts[type_, principal] > MAX_RECORDS_PER_WINDOW:
                 return
             self._window.trigger()
-        time, region, member = timestamp(clock.wall_ms()), self._region, self._member
+        time, region, member = timestamp(clock.cluster_ms()), self._region, self._member
         record = AuditRecord(time, type_, principal, address, region, member, repository, tag, digest, detail)
         self._buffers[category].append(record)
         self._debounce.trigger()
@@ -180,7 +180,7 @@ class AuditLog:
     def _end_window(self) -> None:
         for (type_, principal), count in self._counts.items():
             if count > MAX_RECORDS_PER_WINDOW:
-                time, detail = timestamp(clock.wall_ms()), f"omitted records: {count - MAX_RECORDS_PER_WINDOW}"
+                time, detail = timestamp(clock.cluster_ms()), f"omitted records: {count - MAX_RECORDS_PER_WINDOW}"
                 record = AuditRecord(time, type_, principal, region=self._region, member=self._member, detail=detail)
                 self._buffers[_OF_OTHERS[type_]].append(record)
                 self._debounce.trigger()
@@ -244,18 +244,20 @@ def _append(config: Config, category: str, lines: bytes) -> int:
         with open(descriptor, "ab", buffering=0) as file:
             if file.tell() and os.pread(descriptor, 1, file.tell() - 1) != b"\n":
                 file.write(b"\n")  # An earlier write was cut short.
-            return lines.count(b"\n", 0, file.write(lines))
+            written = file.write(lines)
+            now_ns = 1_000_000 * clock.cluster_ms()
+            os.utime(descriptor, ns=(now_ns, now_ns))  # Searches and expiry take this as the time of the last record.
+            return lines.count(b"\n", 0, written)
     finally:
         os.close(lock)
 
 
 def _current_file(config: Config, directory: Path) -> Path:
     """Return the file to append to. If it is a new one, first delete the oldest files to make room for it."""
-    files, now_ms = audit_files(directory), clock.wall_ms()
+    files, now_ms = audit_files(directory), clock.cluster_ms()
     budget = config.audit.max_bytes * CATEGORIES[directory.name]
     file_bytes, newest_ms = budget / FILES_PER_CATEGORY, int(files[-1].stem) if files else 0
-    # A file from before the last boot may have lost records that were exported, so its offsets must not be used again.
-    if now_ms - newest_ms < min(MAX_FILE_AGE_MS, 1000 * clock.boottime()) and files[-1].stat().st_size < file_bytes:
+    if files and _is_current(files[-1], now_ms) and files[-1].stat().st_size < file_bytes:
         return files[-1]
     sizes = [file.stat().st_size for file in files]
     if shutil.disk_usage(directory).free < config.storage.min_free_bytes:
@@ -264,3 +266,16 @@ def _current_file(config: Config, directory: Path) -> Path:
         files.pop(0).unlink(missing_ok=True)
         del sizes[0]
     return directory / f"{max(now_ms, newest_ms + 1):015d}.jsonl"
+
+
+def _is_current(file: Path, now_ms: int) -> bool:
+    """Return whether the newest file is recent enough to be continued, and its records would stay in order."""
+    written_ms = file.stat().st_mtime_ns // 1_000_000
+    if clock.is_future(written_ms, now_ms):
+        return False
+    # A file from before the last boot may have lost records that were exported, so its offsets must not be used again.
+    uptime_ms = 1000 * clock.boottime()
+    created_ms = int(file.stem)
+    if clock.is_future(created_ms, now_ms):  # Names only increase, so they stay ahead after a fast clock is corrected.
+        return now_ms - written_ms < uptime_ms and now_ms // MAX_FILE_AGE_MS == written_ms // MAX_FILE_AGE_MS
+    return now_ms - created_ms < min(MAX_FILE_AGE_MS, uptime_ms)

@@ -45,8 +45,8 @@ class _RuleHistory:
 
     def window(self, now_ms: int, buckets: int, slo: float | None) -> SloWindowReport:
         """Return the report for the last `buckets` buckets, including the current partial one."""
-        first = now_ms // BUCKET_MS - buckets
-        counted = [(images, late) for number, images, late in self._buckets if number > first]
+        last = now_ms // BUCKET_MS
+        counted = [(images, late) for number, images, late in self._buckets if last - buckets < number <= last]
         images, late = sum(counts[0] for counts in counted), sum(counts[1] for counts in counted)
         burn_rate = late / images / (1 - slo) if slo and images else None
         return SloWindowReport(images=images, late=late, burn_rate=None if burn_rate is None else round(burn_rate, 3))

@@ -52,7 +52,7 @@ async def _is_usable(context: ControllerContext, key: signing_keys.SigningKey) -
         await context.keyring.decrypt(key.private, signing_keys.PURPOSE)
     except SecretUnavailable:
         return False
-    return clock.cluster_ms() - key.created_ms < KEY_LIFETIME_MS
+    return clock.age_ms(key.created_ms) < KEY_LIFETIME_MS
 
 
 CONTROLLER = Controller("signing-key", rotate_periodically, since=SINCE)

@@ -52,6 +52,7 @@ class AdmissionGate:
     def __init__(self, read: BackgroundReader, local: LocalMember, proposer: Proposer) -> None:
         self._read, self._local, self._proposer = read, local, proposer
         self._verdicts: dict[_Key, tuple[int, Verdict]] = {}
+        self._clock = clock.CacheClock(self._verdicts.clear)
         self._computing: dict[tuple[_Key, int], asyncio.Task[Verdict]] = {}
         self._locks = WeakValueDictionary[RepositoryName, asyncio.Lock]()
         self._waiting = 0
@@ -109,8 +110,9 @@ class AdmissionGate:
         return verdict
 
     def _cached(self, key: _Key, version: int) -> Verdict | None:
+        now_ms = self._clock.now_ms()
         cached_version, verdict = self._verdicts.get(key, (-1, None))
-        return verdict if verdict and cached_version == version and clock.wall_ms() < verdict.expires_ms else None
+        return verdict if verdict and cached_version == version and now_ms < verdict.expires_ms else None
 
     async def _compute(self, key: _Key, version: int, criteria: Criteria) -> Verdict:
         async with self._locks.setdefault(key.repository, asyncio.Lock()):  # One repository must not take all threads.

@@ -15,6 +15,7 @@ from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.scans.commands import Job
 from consensus.state.view import ReadTxn
+from consensus.system import clock
 from node.errors import TooLarge
 from node.features.admission.expression import SIGNATURE_FIELDS, ExpressionFailed, evaluate
 from node.features.admission.kind import AdmissionPolicy, ProvenanceRule, VulnerabilityRule
@@ -272,8 +273,9 @@ class _Facts:
         if rule.only_fixable and not finding.fixed_in:
             return False
         if finding.found and rule.grace_period_seconds and self._criteria.target in ("", self._reader.repository.value):
-            ends_ms = int(1000 * (datetime.fromisoformat(finding.found).timestamp() + rule.grace_period_seconds))
-            if self._criteria.now_ms < ends_ms:
+            found_ms = int(1000 * datetime.fromisoformat(finding.found).timestamp())
+            ends_ms = found_ms + 1000 * rule.grace_period_seconds
+            if self._criteria.now_ms < ends_ms and not clock.is_future(found_ms, self._criteria.now_ms):
                 self._expire_at(ends_ms)
                 return False
         return True

@@ -45,7 +45,10 @@ class _Matcher:
         self._context, self._scratch = context, context.config.data.absolute() / SCRATCH_DIRECTORY
         self._feeds, self._version = feeds.read_feeds(txn), txn.kind_mod_index(FEED_KIND)
         ((self._matched_version, self._previous),) = txn.query("SELECT feeds_version, feeds_digest FROM matching")
-        self._announced_ms, self._digest = feeds.read_task(feeds.ANNOUNCED, txn).time_ms, _digest_of(self._feeds)
+        self._digest = _digest_of(self._feeds)
+        self._announced_ms = feeds.read_task(feeds.ANNOUNCED, txn).time_ms
+        if clock.is_future(self._announced_ms, clock.cluster_ms()):  # New findings would be dated after that time.
+            self._announced_ms = clock.cluster_ms()
 
     async def run(self) -> None:
         """Match packages until the feeds change, which raises _FeedsChanged."""
@@ -193,7 +196,8 @@ def _with_times(new: PackageMatches, old: bytes | None, now_ms: int) -> PackageM
     def found_ms(advisory: Advisory) -> int:
         same = (each for name in (advisory.id, *advisory.aliases) for each in known.get(name, ()))
         rank = SEVERITIES.index(advisory.severity)
-        return min((each.found_ms for each in same if SEVERITIES.index(each.severity) >= rank), default=now_ms)
+        first_ms = min((match.found_ms for match in same if SEVERITIES.index(match.severity) >= rank), default=now_ms)
+        return 0 if clock.is_future(first_ms, now_ms) else first_ms
 
     return replace(new, advisories=tuple(replace(each, found_ms=found_ms(each)) for each in new.advisories))
 

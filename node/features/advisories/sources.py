@@ -64,9 +64,7 @@ async def sync_sources(context: ControllerContext) -> None:
                     failures[name] = await _sync_if_due(context, name, source, versions[name], stored.get(name))
             replace_series(gauges.source_failures, failures)
             gauges.matching_failures.set((await context.read(partial(feeds.read_task, feeds.MATCHING))).failures)
-            gauges.advisories_age.set(
-                min(((clock.cluster_ms() - f.time_ms) / 1000 for f in stored.values()), default=0)
-            )
+            gauges.advisories_age.set(min((clock.age_ms(feed.time_ms) / 1000 for feed in stored.values()), default=0))
     finally:
         replace_series(gauges.source_failures, {})  # The next leader reports them.
         for gauge in (gauges.matching_failures, gauges.advisories_age, gauges.matching_seconds):
@@ -81,7 +79,7 @@ async def _sync_if_due(
     task = task if task.version == version else feeds.AdvisoryTask(version)
     is_intact = feed is not None and await context.read(partial(feeds.is_intact, name, feed))
     delay = RETRY_SECONDS * 2 ** min(task.failures - 1, 30) if task.failures else math.inf if is_intact else 0
-    if clock.cluster_ms() >= task.time_ms + 1000 * min(delay, source.interval_seconds):
+    if clock.age_ms(task.time_ms) >= 1000 * min(delay, source.interval_seconds):
         try:
             conditions = await _sync(context, name, source.url, task.conditions if is_intact else {})
             task = feeds.AdvisoryTask(version, clock.cluster_ms(), conditions=conditions)

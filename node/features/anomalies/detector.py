@@ -41,7 +41,7 @@ class _Window(msgspec.Struct, array_like=True):
         if not 0 <= now_ms - self.start_ms < length_ms:
             week = self.start_ms // WEEK_MS
             self.maximums[week] = max(self.count, self.maximums.get(week, 0))
-            self.maximums = dict(sorted(self.maximums.items())[-WEEKS:])
+            self.maximums = dict(list(self.maximums.items())[-WEEKS:])  # These are in the order of their recording.
             self.start_ms, self.count, self.bits = now_ms, 0, b""
 
 
@@ -87,6 +87,8 @@ class ActivityDetector:
     def _profile(self, principal: str, now_ms: int) -> PrincipalProfile:
         self._first_ms = min(self._first_ms or now_ms, now_ms)
         profile = self.profiles[principal] = self.profiles.pop(principal, PrincipalProfile(now_ms))
+        profile.first_ms = min(profile.first_ms, now_ms)  # A fast clock must not extend the learning period.
+        profile.new_network_ms = min(profile.new_network_ms, now_ms)
         if len(self.profiles) > MAX_PRINCIPALS:
             del self.profiles[next(iter(self.profiles))]
         return profile

@@ -174,9 +174,17 @@ def verify_trimming(checkpoints: Sequence[AuditCheckpoint], anchor: int, last: i
         ChainBroken: the policy would have kept the event at `anchor`.
     """
     earlier = [each for each in checkpoints if each.trimmed < anchor]
-    # The anchor's own time cannot be verified, but it is no earlier than any of these.
-    times = [each.time if each.cursor < anchor else each.oldest for each in earlier]
-    earliest_ms = max((to_milliseconds(datetime.fromisoformat(time)) for time in times), default=0)
+    # The anchor's own time cannot be verified, but it is no earlier than `earliest_ms`.
+    earliest_ms = 0
+    following_ms = clock.cluster_ms()
+    for checkpoint in reversed(checkpoints):
+        signed_ms = to_milliseconds(datetime.fromisoformat(checkpoint.time))
+        oldest_ms = to_milliseconds(datetime.fromisoformat(checkpoint.oldest))
+        bound_ms = signed_ms if checkpoint.cursor < anchor else oldest_ms
+        # A time that is later than a following checkpoint, or than the present, comes from a fast clock.
+        if checkpoint.trimmed < anchor and not clock.is_future(bound_ms, following_ms):
+            earliest_ms = max(earliest_ms, bound_ms)
+        following_ms = min(following_ms, signed_ms)
     max_age_ms = clock.cluster_ms() - earliest_ms + clock.MAX_CLOCK_SKEW_MS
     for each in earlier:
         is_policy_current = each.cursor >= max(anchor, policy_change)  # A trimmed event may have changed it too.

@@ -111,10 +111,15 @@ async def expire_files(context: ControllerContext) -> None:
     config = context.config
 
     def expired() -> Iterator[Path]:
-        for file in (each for name in CATEGORIES for each in audit_files(config.data / AUDIT_DIRECTORY / name)):
-            with suppress(FileNotFoundError):
-                if file.stat().st_mtime < clock.wall_ms() / 1000 - config.audit.max_age_seconds:
-                    yield file
+        now_ms = clock.cluster_ms()
+        for category in CATEGORIES:
+            for file in audit_files(config.data / AUDIT_DIRECTORY / category):
+                with suppress(FileNotFoundError):
+                    written_ms = 1000 * file.stat().st_mtime
+                    if written_ms < now_ms - 1000 * config.audit.max_age_seconds:
+                        yield file
+                    elif not clock.is_future(written_ms, now_ms):
+                        break  # A later file that looks older was written under a slow clock.
 
     while True:
         await asyncio.sleep(EXPIRY_SECONDS)

@@ -170,7 +170,7 @@ def _parse_time(text: str, field: str, default_ms: int) -> int:
 
 def _parse_cursor(text: str) -> _Cursor:
     if not text:
-        return _Cursor(clock.wall_ms() + MAX_DELAY_MS, {})
+        return _Cursor(clock.cluster_ms() + MAX_DELAY_MS, {})
     try:
         packed = zlib.decompressobj().decompress(base64.urlsafe_b64decode(text), MAX_CURSOR_BYTES)
         return msgspec.msgpack.decode(packed, type=_Cursor)

@@ -104,7 +104,7 @@ async def assess(read: BackgroundReader, cluster: ClusterClient, layout: Layout)
         blobs = await read(partial(load_blobs, ids=examined[start : start + MAX_DIGESTS]))
         missing = await uncached(cluster, layout, blobs)
         unreadable.update(await read(partial(_add_images, images, layout, missing)))
-    ages = {store: max(0, clock.cluster_ms() - time_ms) / 1000 for store, time_ms in oldest_ms.items()}
+    ages = {store: abs(clock.cluster_ms() - time_ms) / 1000 for store, time_ms in oldest_ms.items()}
     return BlobSafety(
         single_copy_blobs=counts.total(),
         single_copy_bytes=sizes.total(),

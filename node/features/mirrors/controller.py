@@ -71,9 +71,11 @@ async def _own_mirrors(context: ControllerContext) -> list[tuple[StoredResource,
 
 
 def _publish_metrics(statuses: list[MirrorStatus]) -> None:
-    gauges, now = metrics.metrics().lifecycle, clock.cluster_ms() / 1000
-    since = {e.name: datetime.fromisoformat(e.failing_since).timestamp() if e.failing_since else now for e in statuses}
-    metrics.replace_series(gauges.mirror_failing, {name: max(0, now - each) for name, each in since.items()})
+    gauges = metrics.metrics().lifecycle
+    since = {e.name: datetime.fromisoformat(e.failing_since).timestamp() if e.failing_since else 0 for e in statuses}
+    metrics.replace_series(
+        gauges.mirror_failing, {name: clock.age_ms(1000 * time) / 1000 if time else 0 for name, time in since.items()}
+    )
     metrics.replace_series(gauges.mirror_backlog, {each.name: each.backlog for each in statuses})
     metrics.replace_series(gauges.mirror_failed, {each.name: each.failed for each in statuses})
     metrics.replace_series(gauges.mirror_skipped, {each.name: each.skipped for each in statuses})

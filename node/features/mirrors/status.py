@@ -117,6 +117,6 @@ def _report_file(local: LocalMember) -> Path:
 
 def _read_report(local: LocalMember) -> tuple[MirrorStatus, ...]:
     with suppress(OSError, msgspec.DecodeError):
-        if clock.wall_ms() - 1000 * _report_file(local).stat().st_mtime < MAX_REPORT_AGE_MS:
+        if abs(clock.wall_ms() - 1000 * _report_file(local).stat().st_mtime) < MAX_REPORT_AGE_MS:
             return msgspec.json.decode(_report_file(local).read_bytes(), type=tuple[MirrorStatus, ...])
     return ()

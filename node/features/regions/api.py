@@ -154,7 +154,7 @@ async def get_drain(services: Services, request: RegionRequest) -> DrainStatus:
     progress = DrainProgress(
         region=region,
         drained=drains,
-        drained_seconds=(clock.cluster_ms() - drains[region].since_ms) / 1000,
+        drained_seconds=clock.age_ms(drains[region].since_ms) / 1000,
         members=reports,
         voters=[each.name for each in membership.voters],
         needed_voters=membership.needed_voters(len(membership.voters)),

@@ -67,10 +67,16 @@ async def member_health(services: Services, request: HealthRequest) -> MemberHea
 
 def read_activity(uploads: Path, activity_file: Path | None) -> tuple[int, float]:
     """Return the number of active uploads, and the seconds since the last activity of a client. This blocks."""
-    now, served_at = clock.wall_ms() / 1000, -math.inf
-    with suppress(FileNotFoundError):
-        served_at = activity_file.stat().st_mtime if activity_file else served_at
-    times = {each: last_modified(each) for each in uploads.glob("*")}
+    now_ms = clock.wall_ms()
+
+    def idle_seconds(modified: float) -> float:
+        return math.inf if clock.is_future(1000 * modified, now_ms) else now_ms / 1000 - modified
+
+    served_seconds = math.inf
+    if activity_file:
+        with suppress(FileNotFoundError):
+            served_seconds = idle_seconds(activity_file.stat().st_mtime)
+    idle = {upload: idle_seconds(last_modified(upload)) for upload in uploads.glob("*")}
     # A finished upload keeps its directory for a while, but has no data file.
-    active = sum(now - time < ABANDONED_SECONDS and (each / "data").exists() for each, time in times.items())
-    return active, min(now - max([served_at, *times.values()]), MAX_IDLE_SECONDS)
+    active = sum(seconds < ABANDONED_SECONDS and (upload / "data").exists() for upload, seconds in idle.items())
+    return active, min(served_seconds, MAX_IDLE_SECONDS, *idle.values())

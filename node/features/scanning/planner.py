@@ -92,7 +92,7 @@ class _Planner:
         while True:
             rows = await context.read(lambda txn: txn.query(query, JobPriority.BACKLOG.value))
             metrics().security.queued_jobs.set(sum(count for _, count, _ in rows))
-            metrics().security.oldest_job.set(max((clock.wall_ms() - t for *_, t in rows if t), default=0) / 1000)
+            metrics().security.oldest_job.set(max((clock.age_ms(t) for *_, t in rows if t), default=0) / 1000)
             if rows or self._unreachable:
                 replies = await context.cluster.call_others(calls.blob_presence, DigestsRequest(digests=()))
                 self._unreachable = frozenset(each.member for each in replies if isinstance(each, UnreachableMember))
@@ -131,7 +131,10 @@ class _Planner:
                 if (manifest := reader.get(digest)) is None:  # An SBOM must not keep a deleted image's repository.
                     obsolete += [(repository, each.digest) for each in reader.attachments(digest) if each.is_own_sbom]
                 elif manifest.is_own_sbom and manifest.subject and not txn.resolve(repository, manifest.subject):
-                    if priority is JobPriority.BACKLOG and manifest.pushed_ms < clock.wall_ms() - 1000 * SWEEP_SECONDS:
+                    if (
+                        priority is JobPriority.BACKLOG
+                        and manifest.pushed_ms < clock.cluster_ms() - 1000 * SWEEP_SECONDS
+                    ):
                         obsolete.append((repository, digest))  # While an image is copied, its SBOM may come first.
                 else:
                     jobs += _needed_jobs(reader, manifest, settings, is_push=priority is JobPriority.PUSH)
@@ -176,12 +179,7 @@ def _needed_jobs(reader: ManifestReader, manifest: ManifestInfo, settings: ScanS
             needed.append((JobKind.SCAN, ""))
     for name, scanner in settings.scanners(repository.value).items() if manifest.kind == "image" else ():
         report, time_ms = reader.result(manifest, JobKind.EXTERNAL, ExternalReport, name) or (None, 0)
-        if (
-            not report
-            or report.error
-            or report.rescan_error
-            or time_ms < clock.wall_ms() - 1000 * scanner.rescan_seconds
-        ):
+        if not report or report.error or report.rescan_error or clock.age_ms(time_ms) > 1000 * scanner.rescan_seconds:
             needed.append((JobKind.EXTERNAL, name))
     return [Job(kind, repository, manifest.digest, scanner) for kind, scanner in needed]
 

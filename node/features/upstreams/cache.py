@@ -64,7 +64,7 @@ class UpstreamCache(UpstreamAccess):
         self._services, self._state, self._replicator = services, services.state, replicator
         self._uploads = UploadTails(services.config.data / "uploads", blobs)
         self._mirrors = UploadTails(services.config.data / "upload-mirrors", blobs)
-        self._fresh_until_ms: dict[_Key, int] = {}
+        self._fresh_until: dict[_Key, float] = {}
         self._calls: dict[_Key, asyncio.Task[JobReply]] = {}
         self._unreachable_until: dict[str, float] = {}
 
@@ -94,7 +94,8 @@ class UpstreamCache(UpstreamAccess):
         route = route_of(txn, repository) if isinstance(reference, Tag) else None
         if route is None or not (isinstance(reference, Tag) and route.follows(txn, repository, reference)):
             return None
-        return self._fresh_until_ms.get(_key(route, "manifest", repository, reference), 0)
+        deadline = self._fresh_until.get(_key(route, "manifest", repository, reference))
+        return 0 if deadline is None else clock.cluster_ms() + int(1000 * (deadline - clock.monotonic()))
 
     async def manifest(self, repository: RepositoryName, reference: Reference) -> tuple[ManifestView, bytes] | None:
         """See `UpstreamAccess.manifest`."""
@@ -171,7 +172,7 @@ class UpstreamCache(UpstreamAccess):
 
         If a tag has moved, its new image is served early only after its download has had time to fail.
         """
-        if clock.wall_ms() < self._fresh_until_ms.get(key, 0) or is_stale_request():
+        if clock.monotonic() < self._fresh_until.get(key, 0) or is_stale_request():
             return None
         try:
             if (reply := await self._fetch(route, key, REVALIDATE_SECONDS, accepts_early=True)).is_done:
@@ -209,11 +210,11 @@ class UpstreamCache(UpstreamAccess):
             self._remember(key, task.result().fresh_seconds)
 
     def _remember(self, key: _Key, seconds: float) -> None:
-        self._fresh_until_ms.pop(key, None)
+        self._fresh_until.pop(key, None)
         if seconds and key[2].type in ("manifest", "attachments"):
-            self._fresh_until_ms[key] = clock.wall_ms() + int(1000 * seconds)
-        if len(self._fresh_until_ms) > MAX_FRESH:
-            del self._fresh_until_ms[next(iter(self._fresh_until_ms))]
+            self._fresh_until[key] = clock.monotonic() + seconds
+        if len(self._fresh_until) > MAX_FRESH:
+            del self._fresh_until[next(iter(self._fresh_until))]
 
     async def _poll(self, route: UpstreamRoute, request: JobRequest) -> JobReply:
         members = self._state.read(lambda txn: route.members(txn, request.repository))

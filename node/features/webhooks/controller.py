@@ -174,11 +174,11 @@ async def _stable_cursor(context: ControllerContext, previous: int) -> int:
 
 
 def _publish_metrics(senders: dict[str, _Sender], progress: dict[str, WebhookProgress]) -> None:
-    lifecycle, now_ms = metrics.metrics().lifecycle, clock.cluster_ms()
+    lifecycle = metrics.metrics().lifecycle
     lagging = {name: each.lag_since_ms for name, each in senders.items()}
     failing = {name: since and progress[name].failing_since_ms for name, since in lagging.items()}  # 0 while paused.
     for gauge, times in ((lifecycle.webhook_lag, lagging), (lifecycle.webhook_failing, failing)):
-        metrics.replace_series(gauge, {name: since and max(0, now_ms - since) / 1000 for name, since in times.items()})
+        metrics.replace_series(gauge, {name: since and clock.age_ms(since) / 1000 for name, since in times.items()})
 
 
 CONTROLLER = Controller("webhooks", deliver_webhooks, since=WEBHOOK.since)

@@ -322,3 +322,25 @@ async def test_slow_verdicts_do_not_delay_other_repositories(
             assert await asyncio.wait_for(node.refusal("prod/app", "bad"), 20)
         finally:
             release.set()
+
+
+async def test_verdict_from_a_fast_clock_ends_with_its_correction(node: ScanningNode) -> None:
+    expires = (datetime.now(UTC) + timedelta(hours=1)).isoformat()
+    spec = {"repositories": ["prod/**"], "vulnerabilities": [CVE], "owner": "alice", "reason": "unused"}
+    await node.api.apply(document("VulnerabilityException", "flask", spec | {"expires": expires}))
+    assert not await node.refusal("prod/app", "bad")
+    with pytest.MonkeyPatch.context() as patch:
+        advance_wall_clock(patch, 86400)
+        assert CVE in await node.refusal("prod/app", "bad")
+    assert not await node.refusal("prod/app", "bad")
+
+
+async def test_fast_clock_does_not_extend_a_grace_period(node: ScanningNode) -> None:
+    await node.api.apply(limit(grace_period_seconds=3600))
+    await node.push("prod/app", CLEAN, "old")
+    await node.report("prod/app", "old")
+    with pytest.MonkeyPatch.context() as patch:
+        advance_wall_clock(patch, 100 * 86400)
+        await node.advise(osv_record("PYSEC-2", "PyPI", "flask", severity="critical"))
+        assert not await node.refusal("prod/app", "old")
+    assert "PYSEC-2" in await node.refusal("prod/app", "old")

@@ -16,6 +16,7 @@ from consensus.model.names import Tag
 from consensus.state.commands import DeleteTag
 from consensus.state.resources import list_resources
 from node.features.advisories import feeds, sources
+from tests.support.access import advance_wall_clock
 from tests.support.management import ManagedNode, document, problems
 from tests.support.security.advisories import osv_record
 from tests.support.security.feeds import running_controller
@@ -114,3 +115,11 @@ async def test_a_failure_keeps_the_feed_and_is_retried(
 
 async def test_a_url_cannot_hold_credentials(node: ManagedNode) -> None:
     assert problems(await node.try_apply(document("AdvisorySource", "a", {"url": "https://me:secret@example.com/a"})))
+
+
+async def test_source_is_due_once_a_fast_clock_is_corrected(node: ManagedNode, site: Site) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        advance_wall_clock(patch, 100 * 86400)
+        await wait_for(node, 1)
+    site.body = export(2)
+    await wait_for(node, 2)

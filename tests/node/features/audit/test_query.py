@@ -23,7 +23,7 @@ from node.telemetry.logs import timestamp
 from replication.peers.client import MAX_RESPONSE_BYTES
 from replication.peers.directory import PeerError
 from replication.peers.messages import PeerRequest, PeerResponse
-from tests.support.access import secured_node
+from tests.support.access import advance_wall_clock, secured_node
 from tests.support.gateway.audit import record, run_audit
 from tests.support.management import ManagedNode, document, managed_node, problems
 
@@ -196,3 +196,11 @@ async def test_role_bindings_limit_the_records_and_the_chain(data_dir: Path) -> 
             assert [each["repository"] for each in response.json()["items"]] == ["team/app"]
         for path in ("chain", "checkpoints"):
             assert problems(await node.client.get(f"/api/v1/audit/{path}", auth=robot), 403)
+
+
+async def test_record_from_a_fast_clock_does_not_hide_later_records(pair: Pair) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        advance_wall_clock(patch, 100 * 86400)
+        record(pair.us, (PULL, "user:early", "team/app"))
+    record(pair.us, (PULL, "user:late", "team/app"))
+    assert "user:late" in [found["principal"] for found in await pair.api.items("/audit/records")]

@@ -26,6 +26,7 @@ from node.features.audit import chain, checkpoints
 from node.features.history.retention import plan_trim
 from node.telemetry.audit import AuditType
 from replication.peers.messages import PeerRequest, PeerResponse
+from tests.support.access import advance_wall_clock
 from tests.support.gateway.audit import controller_context, record, run_audit, tamper
 from tests.support.management import ManagedNode, document, managed_node, problems
 from tests.support.waiting import until
@@ -359,3 +360,14 @@ async def test_list_accepts_login_names_and_rejects_unknown_types(api: ManagedNo
         assert json.loads(await success(api, "list", "--json", "--principal", name))["principal"] == principal
     result = await run_audit(api, "list", "--type", "denied")
     assert (result.exit_code, "try request.denied" in result.stderr) == (2, True)
+
+
+async def test_checkpoint_from_a_fast_clock_does_not_forbid_trimming(
+    api: ManagedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, days in (("d", 50), ("e", -50), ("f", 91)):
+        advance_wall_clock(monkeypatch, days * 86400)
+        await api.node.push_image(f"team/{name}", "v1")
+        await api.post("/audit/checkpoints")
+    await trim(api, 14)
+    await success(api, "verify")

@@ -25,6 +25,7 @@ from consensus.system import clock
 from node.features.history import rollback
 from node.metadata.outcomes import propose
 from node.telemetry.logs import timestamp
+from tests.support.access import advance_wall_clock
 from tests.support.gateway.node import index
 from tests.support.management import Json, ManagedNode, managed_node, problems
 from tests.support.waiting import until
@@ -274,3 +275,17 @@ async def test_rollback_beyond_a_limit_is_too_large(
     monkeypatch.setattr(*limit)
     assert "narrower glob" in problems(await attempt(api, **ALL, at=at), 413)[""]
     assert len(await tags(api)) == 100
+
+
+@pytest.mark.parametrize("days", [100, -100])
+async def test_rollback_to_a_time_undoes_later_changes_from_a_wrong_clock(api: ManagedNode, days: int) -> None:
+    for tag in ("v1", "v2"):
+        await api.node.push_image("team/app", tag, "good")
+    before = await tags(api)
+    at = await now()
+    await api.node.push_image("team/app", "v1", "bad")
+    with pytest.MonkeyPatch.context() as patch:
+        advance_wall_clock(patch, days * 86400)
+        await api.node.push_image("team/app", "v2", "bad")
+    await api.post("/rollbacks", **ALL, at=at)
+    assert await tags(api) == before

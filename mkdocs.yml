@@ -129,6 +129,7 @@ nav:
       - Consistency: explanation/consistency.md
       - The embedded Raft: explanation/embedded-raft.md
       - The log on etcd: explanation/etcd.md
+      - Clocks: explanation/clocks.md
       - Membership: explanation/membership.md
       - Replication: explanation/replication.md
       - Storage: explanation/storage.md

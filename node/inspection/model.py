@@ -8,6 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from consensus.model.spec import ResourceSpec
+from consensus.system import clock
 from node.inspection.sandbox import IsolatedCall
 
 Severity = Literal["unknown", "low", "medium", "high", "critical"]
@@ -174,11 +175,15 @@ class Evidence(_Value, frozen=True):
 
 
 class VerifyRequest(_Value, frozen=True):
-    """The layers of an attachment. `subject` is the digest in its manifest's `subject` field, or ""."""
+    """The layers of an attachment. `subject` is the digest in its manifest's `subject` field, or "".
+
+    `now_ms` is the Unix time at which certificates must be valid.
+    """
 
     layers: tuple[Evidence, ...]
     subject: str
     signers: TrustedSigners
+    now_ms: int = msgspec.field(default_factory=clock.cluster_ms)
 
 
 class VexStatement(_Value, frozen=True):
@@ -229,10 +234,20 @@ class Claim(_Value, frozen=True):
 
 
 class Verification(_Value, frozen=True):
-    """The valid claims of an attachment, and a reason for each layer that yielded none."""
+    """The valid claims of an attachment, and a reason for each layer that yielded none.
+
+    If a signature was outside its validity period, the result applies only from the Unix time `since_ms`, at which it
+    expired, or before `until_ms`, at which it becomes valid. Otherwise these are 0.
+    """
 
     claims: tuple[Claim, ...] = ()
     rejected: tuple[str, ...] = ()
+    since_ms: int = 0
+    until_ms: int = 0
+
+    def applies_at(self, now_ms: int) -> bool:
+        """Return whether the rejections hold at a Unix time in milliseconds."""
+        return self.since_ms <= now_ms and not 0 < self.until_ms <= now_ms
 
 
 class AttachmentBlobs(_Value, frozen=True):

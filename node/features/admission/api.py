@@ -102,7 +102,7 @@ async def get_admission(services: Services, query: ImageSelector) -> AdmissionSt
     """Get the verdict of the admission policies on an image, with its verified signatures and provenance."""
 
     def read(txn: ReadTxn) -> AdmissionStatus:
-        (repository, digest), settings, now_ms = query.resolve(txn), ScanSettings(txn), clock.wall_ms()
+        (repository, digest), settings, now_ms = query.resolve(txn), ScanSettings(txn), clock.cluster_ms()
         policies = admission_policies(txn).of(repository.value)
         verdict = decide(Criteria(policies, settings, now_ms), repository, digest, txn)
         found = read_claims(ManifestReader(txn, repository), digest, settings.trust.fingerprint, now_ms)
@@ -152,7 +152,7 @@ def _preview(
         selected = {key: each for key, each in policies.items() if globs.matches(each.repositories, name)}
         if not selected or not services.caller.allows(Action.LIST, name):
             continue
-        criteria = Criteria(selected, settings, clock.wall_ms())
+        criteria = Criteria(selected, settings, clock.cluster_ms())
         for _, tag, packed in txn.query(_TAGS, name, after if name == first else "", request.limit):
             digest, checked = Digest.from_bytes(packed), checked + 1
             if violations := decide(criteria, RepositoryName(name), digest, txn).violations:

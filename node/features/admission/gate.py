@@ -95,7 +95,9 @@ class AdmissionGate:
         def read(txn: ReadTxn) -> tuple[int, Criteria | None]:
             if not (policies := admission_policies(txn).of(target or repository.value)):
                 return 0, None
-            return _version(txn, repository, policies), Criteria(policies, ScanSettings(txn), clock.wall_ms(), target)
+            return _version(txn, repository, policies), Criteria(
+                policies, ScanSettings(txn), clock.cluster_ms(), target
+            )
 
         version, criteria = await self._read(read)
         if criteria is None:
@@ -118,7 +120,9 @@ class AdmissionGate:
         async with self._locks.setdefault(key.repository, asyncio.Lock()):  # One repository must not take all threads.
             verdict = await self._local.read(partial(decide, criteria, key.repository, key.digest), _executor())
         if verdict.missing:  # The verdict expires soon, so that the request is repeated if it is lost.
-            verdict = verdict._replace(expires_ms=min(verdict.expires_ms, clock.wall_ms() + int(1000 * WAIT_SECONDS)))
+            verdict = verdict._replace(
+                expires_ms=min(verdict.expires_ms, clock.cluster_ms() + int(1000 * WAIT_SECONDS))
+            )
             plan = partial(plan_jobs, jobs=verdict.missing, priority=JobPriority.REQUEST, own_name=self._local.member)
             with suppress(LogError, TimeoutError):
                 async with asyncio.timeout(0 if is_stale_request() else PROPOSE_SECONDS):

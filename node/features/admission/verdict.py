@@ -228,6 +228,7 @@ class _Facts:
         self._dependencies.missing |= dict.fromkeys(found.pending)
         for claim in found.claims:
             self._expire_at(claim.expires_ms)
+        self._expire_at(min(found.starts_ms, default=None))
         return found
 
     def _expire_at(self, time_ms: int | None) -> None:

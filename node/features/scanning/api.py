@@ -130,7 +130,7 @@ async def search_contents(services: Services, query: ContentQuery) -> Page[Match
 
 def _builder(query: ImageSelector, txn: ReadTxn) -> ReportBuilder:
     repository, digest = query.resolve(txn)
-    return ReportBuilder(ManifestReader(txn, repository), digest, ScanSettings(txn), clock.wall_ms())
+    return ReportBuilder(ManifestReader(txn, repository), digest, ScanSettings(txn), clock.cluster_ms())
 
 
 def _search(caller: Caller, query: ContentQuery, txn: ReadTxn) -> Page[MatchingImage]:

@@ -307,7 +307,7 @@ class JobRun:
         config, previous = self._context.config, await self._previous_report()
         report = await scan_externally(config, scanner, job.repository.value, str(job.digest), manifest.media_type)
         if previous:
-            now_ms = clock.wall_ms()
+            now_ms = clock.cluster_ms()
             times = {(each.id, each.package, each.severity): each.found_ms for each in previous.findings}
             dated = (replace(e, found_ms=times.get((e.id, e.package, e.severity), now_ms)) for e in report.findings)
             report = replace(report, findings=tuple(dated))

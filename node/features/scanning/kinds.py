@@ -143,7 +143,7 @@ class VexSource(ScopedSpec, frozen=True):
 
 async def _review_exceptions(review: Review) -> None:
     for kind, name, spec in sorted({*review.after} - {*review.before}):
-        if 1000 * msgspec.json.decode(spec, type=VulnerabilityException).expires.timestamp() <= clock.wall_ms():
+        if 1000 * msgspec.json.decode(spec, type=VulnerabilityException).expires.timestamp() <= clock.cluster_ms():
             review.warnings.append(f"{kind} {name} has already expired, so it has no effect")
 
 

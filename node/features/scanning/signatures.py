@@ -34,11 +34,15 @@ class ClusterTrust(NamedTuple):
 
 
 class ImageClaims(NamedTuple):
-    """The unexpired claims about an image, and why other signatures were rejected. `pending` may add claims."""
+    """The unexpired claims about an image, and why other signatures were rejected. `pending` may add claims.
+
+    `starts_ms` has the Unix times at which rejected signatures become valid.
+    """
 
     claims: list[Claim]
     rejected: list[str]
     pending: list[Job]
+    starts_ms: list[int]
 
     def by(self, signers: Signers) -> list[Claim]:
         """Return the claims that one of the signers made."""
@@ -58,11 +62,14 @@ def cluster_trust(txn: ReadTxn) -> ClusterTrust:
 
 def read_claims(reader: ManifestReader, digest: Digest, fingerprint: str, now_ms: int) -> ImageClaims:
     """Return the claims about a manifest and about the indexes that contain it."""
-    found = ImageClaims([], [], [])
+    found = ImageClaims([], [], [], [])
     for subject in reader.with_ancestors(digest):
         for attachment in (each for each in reader.attachments(subject) if each.has_signatures):
             stored = reader.result(attachment, JobKind.SIGNATURE, SignatureResult)
-            if fingerprint and (stored is None or stored[0].signers != fingerprint):
+            if stored and stored[0].verification.until_ms > now_ms:
+                found.starts_ms.append(stored[0].verification.until_ms)
+            is_current = stored and stored[0].signers == fingerprint and stored[0].verification.applies_at(now_ms)
+            if fingerprint and not is_current:
                 found.pending.append(reader.verification_job(attachment))
             for claim in stored[0].verification.claims if stored else ():
                 if str(subject) not in claim.subjects:

@@ -10,7 +10,6 @@ from cryptography.x509.verification import Criticality, ExtensionPolicy, PolicyB
 from msgspec import convert, json
 from msgspec.structs import replace
 
-from consensus.system import clock
 from node.inspection.model import Claim, NotationSigner
 from node.inspection.signatures.payloads import lookup, signature_claim
 from node.inspection.signatures.trust import CURVES, check_notation_signer
@@ -23,8 +22,17 @@ _SIGNING_ONLY = [x509.KeyUsage(True, commitment, *[False] * 7) for commitment in
 _OTHER_PURPOSES = {"2.5.29.37.0", *(f"1.3.6.1.5.5.7.3.{n}" for n in (1, 2, 4, 8))}  # Any, TLS, email and timestamps.
 
 
-def verify(content: bytes, signer: NotationSigner) -> Claim:
-    """Return the claim of an envelope if the signer accepts it."""
+class OutsideValidity(ValueError):
+    """A signature is rejected because of the time. The attributes are those of `Verification`."""
+
+    def __init__(self, reason: str, *, since_ms: int = 0, until_ms: int = 0) -> None:
+        super().__init__(reason)
+        self.since_ms = since_ms
+        self.until_ms = until_ms
+
+
+def verify(content: bytes, signer: NotationSigner, now_ms: int) -> Claim:
+    """Return the claim of an envelope if the signer accepts it at the Unix time `now_ms`."""
     envelope, authority = json.decode(content), signer.signing_authority
     parts = convert([lookup(envelope, key) for key in ("protected", "payload", "signature")], list[str])
     header, payload = (json.decode(urlsafe_b64decode(each + "=="), type=dict) for each in parts[:2])
@@ -41,9 +49,11 @@ def verify(content: bytes, signer: NotationSigner) -> Claim:
     # Only a signing authority is trusted to state the signing time. Other signatures expire with their certificates.
     ends = [each.not_valid_after_utc for each in chain if not authority]
     ends += [convert(header[_EXPIRY], Time)] if _EXPIRY in header else []
-    now = datetime.fromtimestamp(clock.wall_ms() / 1000, UTC)
-    if any(each <= now for each in ends) or any(now < each.not_valid_before_utc for each in chain):
-        raise ValueError("the signature has expired, or one of its certificates has expired or is not valid yet")
+    if ends and (end_ms := int(1000 * min(ends).timestamp())) <= now_ms:
+        raise OutsideValidity("the signature or one of its certificates has expired", since_ms=end_ms)
+    start_ms = int(1000 * max(certificate.not_valid_before_utc for certificate in chain).timestamp())
+    if now_ms < start_ms:
+        raise OutsideValidity("one of the signature's certificates is not valid yet", until_ms=start_ms)
     claim, name = signature_claim(lookup(payload, "targetArtifact", "digest")), chain[0].subject.rfc4514_string()
     return replace(claim, format="notation", identity=name, expires_ms=int(min(ends).timestamp() * 1000) if ends else 0)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,6 +19,10 @@ from msgspec.structs import replace
 from consensus.system import clock
 from node.inspection.model import Claim, Evidence, NotationSigner
 from node.inspection.signatures.trust import check_notation_signer
+from tests.support.access import advance_wall_clock
+from tests.support.management import document
+from tests.support.security.images import image_of, referrer
+from tests.support.security.node import scanning_node
 from tests.support.security.signing import SigningKey, to_base64, to_json, verify_layers
 
 DIGEST = "sha256:" + "a" * 64
@@ -71,11 +76,11 @@ class Holder:
     def signer(self, **fields: Any) -> NotationSigner:
         return NotationSigner(certificate=self.chain[-1].public_bytes(Encoding.PEM).decode(), **fields)
 
-    def envelope(self, changes: dict[str, object] | None = None, bits: int = 256) -> Evidence:
+    def envelope(self, changes: dict[str, object] | None = None, bits: int = 256, subject: str = DIGEST) -> Evidence:
         is_rsa, digest = isinstance(self.key, rsa.RSAPrivateKey), getattr(hashes, f"SHA{bits}")()
         header = {"alg": f"{'PS' if is_rsa else 'ES'}{bits}", "cty": "application/vnd.cncf.notary.payload.v1+json"}
         protected = {**header, "crit": [SCHEME], SCHEME: "notary.x509", TIME: day(-2).isoformat(), **(changes or {})}
-        parts = encode(to_json(protected)), encode(to_json({"targetArtifact": {"digest": DIGEST}}))
+        parts = encode(to_json(protected)), encode(to_json({"targetArtifact": {"digest": subject}}))
         message = ".".join(parts).encode()
         if is_rsa:
             signature = self.key.sign(message, padding.PSS(padding.MGF1(digest), bits // 8), digest)
@@ -234,3 +239,22 @@ def test_a_signer_needs_root_certificates_and_a_valid_subject() -> None:
     for subject in ("Acme", "C=Germany", "O=Acme,"):
         with pytest.raises(ValueError, match="list of attributes"):
             check_notation_signer(ROOT.signer(subject=subject))
+
+
+@pytest.mark.parametrize(("days", "reason"), [(50, "has expired"), (-50, "not valid yet")])
+async def test_rejection_under_a_wrong_clock_ends_with_its_correction(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, days: int, reason: str
+) -> None:
+    image = image_of()
+    spec = {
+        "repositories": ["prod/**"],
+        "require_signature": {"notation": [{"certificate": ROOT.signer().certificate}]},
+    }
+    async with scanning_node(tmp_path, monkeypatch) as node:
+        await node.api.apply(document("AdmissionPolicy", "signed", spec))
+        await node.push("prod/app", image, "v1")
+        with pytest.MonkeyPatch.context() as patch:
+            advance_wall_clock(patch, days * 86400)
+            await node.push("prod/app", referrer(image, LEAF.envelope(subject=image.digest)))
+            assert reason in await node.refusal("prod/app", "v1")
+        assert not await node.refusal("prod/app", "v1")

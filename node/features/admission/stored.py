@@ -31,7 +31,7 @@ class StoredVerdicts:
 
         def compute(txn: ReadTxn) -> Verdict:
             policies = admission_policies(txn).of(target or repository.value)
-            return decide(Criteria(policies, ScanSettings(txn), clock.wall_ms(), target), repository, digest, txn)
+            return decide(Criteria(policies, ScanSettings(txn), clock.cluster_ms(), target), repository, digest, txn)
 
         violations = (await self.read(compute)).enforced
         if violations and not is_exempt:

@@ -38,7 +38,8 @@ def assert_stored_times_are_right(node: NodeProcess, shift: timedelta, destinati
         headers = {"content-type": PLAIN_MEDIA_TYPE}
         pushed = retry_on_503(lambda: client.put(f"/v2/team/app/manifests/{name}", content=name, headers=headers))
         assert pushed.status_code == 201
-    (event,) = (event for event in node.api("/events").json()["items"] if event["tag"] == name)
+    events = node.api("/events").json()["items"]
+    (event,) = (event for event in events if event["type"] == "tag.set" and event["tag"] == name)
     assert abs(datetime.fromisoformat(event["time"]) - datetime.now(UTC)) < TOLERANCE
 
     def last_success_ms() -> int:

@@ -64,6 +64,7 @@ class RegistryClient:
         self.session = session
         self._is_meridian: bool | None = None
         self._trust_lists = trust_lists
+        self._catalog: frozenset[RepositoryName] = frozenset()  # The last result of `repositories`.
         self._on_invalid_name = on_invalid_name
 
     async def ping(self) -> None:
@@ -128,7 +129,17 @@ class RegistryClient:
         listing = ListReader(
             self.session, path, pull_scope(repository), "tags", max_items=max_items, is_trusted=self._trust_lists
         )
-        return self._valid_names(Tag, await listing.read(), f"{repository}:")
+        try:
+            names = await listing.read()
+        except RemoteError as error:
+            # The catalog of distribution has repositories without any tag, for which it returns NAME_UNKNOWN.
+            is_unexplained = error.status == 404 and error.code != "NAME_UNKNOWN"
+            if is_unexplained and repository in self._catalog and not self._trust_lists:
+                raise RemoteError(
+                    f"has the repository in its catalog, but {error} for its tags. If it has none, use --trust-lists"
+                ) from None
+            raise
+        return self._valid_names(Tag, names, f"{repository}:")
 
     async def recorded_tags(self, repository: RepositoryName) -> list[RecordedTag]:
         """Return the tags with their times if the registry is Meridian. Other registries have none."""
@@ -145,7 +156,9 @@ class RegistryClient:
         listing = ListReader(
             self.session, "/v2/_catalog", "registry:catalog:*", "repositories", is_trusted=self._trust_lists
         )
-        return self._valid_names(RepositoryName, await listing.read())
+        repositories = self._valid_names(RepositoryName, await listing.read())
+        self._catalog = frozenset(repositories)
+        return repositories
 
     async def referrers(self, repository: RepositoryName, subject: Digest) -> list[Digest] | None:
         """Return the manifests that refer to `subject`, or None if the registry has no referrers API."""

@@ -47,6 +47,7 @@ class _Page(NamedTuple):
     names: list[str]
     has_more: bool  # Whether the registry has announced another page.
     link: str | None  # The target of that page, unless its link is unusable.
+    is_docker_api: bool  # Whether the response has the version header of distribution.
 
 
 class ListReader:
@@ -154,6 +155,8 @@ class ListReader:
         shortest = await self._query(n=1)
         if shortest and shortest.has_more:  # This registry sends a link when it leaves something out.
             return None
+        if shortest and shortest.is_docker_api and len(shortest.names) == count:
+            return None  # Distribution 2 ignores both parameters, and always sends all tags.
         has_pages = shortest is not None and len(shortest.names) == 1
         if has_pages or count % 100 == 0:
             raise RemoteError(
@@ -192,7 +195,9 @@ class ListReader:
 
         links = ",".join(response.headers.getall("Link", ()))
         has_more = re.search(r"rel\s*=[^;,]*\bnext\b", links, re.IGNORECASE) is not None
-        return _Page(names, has_more, self._next_target(response))
+        return _Page(
+            names, has_more, self._next_target(response), "Docker-Distribution-Api-Version" in response.headers
+        )
 
     def _next_target(self, response: aiohttp.ClientResponse) -> str | None:
         """Return the target of the link to the next page (RFC 8288), unless it leads to another list."""

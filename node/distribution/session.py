@@ -39,8 +39,10 @@ class RemoteError(Exception):
     """A request to another registry has failed. The message is a phrase whose subject is that registry.
 
     `status` is the HTTP status, or 0 if there was no valid response. `retry_seconds` is its Retry-After header, or 0.
-    `is_transient` is true if the same request may succeed later.
+    `is_transient` is true if the same request may succeed later. `code` is the OCI error code, or "".
     """
+
+    code = ""
 
     def __init__(self, reason: str, status: int = 0, retry_seconds: int = 0, *, is_transient: bool = False) -> None:
         super().__init__(reason)
@@ -122,15 +124,19 @@ class RegistrySession:
     async def require(self, response: aiohttp.ClientResponse, *statuses: int) -> None:
         """Raise RemoteError, with the registry's own message if there is one, unless the status is expected."""
         if response.status not in statuses:
-            message = ""
+            message = code = ""
             with suppress(*DECODE_ERRORS, LookupError, TypeError, RemoteError, TimeoutError):
                 async with asyncio.timeout(1):
                     body = await self.read(response, MAX_SMALL_BODY_BYTES)
-                message = str(msgspec.json.decode(body)["errors"][0]["message"])
+                details = {"code": "", "message": "", **msgspec.json.decode(body)["errors"][0]}
+                code = str(details["code"])
+                message = str(details["message"])
             sent = response.request_info.headers.get("Authorization", "").partition(" ")[2]
             for secret in filter(None, (sent, self.spec.password)):
                 message = message.replace(secret, "***")
-            raise _status_error("returned", response, message)
+            error = _status_error("returned", response, message)
+            error.code = code
+            raise error
 
     async def _send(self, method: str, url: URL, headers: Mapping[str, str], body: Any) -> aiohttp.ClientResponse:
         from aiohttp import ClientTimeout

@@ -53,7 +53,7 @@ def _copy_options(command: Command) -> Command:
 @_copy_options
 @click.option("--keep-existing-tags", is_flag=True, help="Do not move a tag that points to another image in Meridian.")
 @click.option("--reset-times", is_flag=True, help="Also give the source's times to the tags that Meridian already has.")
-@click.option("--trust-lists", is_flag=True, help="Accept a list whose length looks like a limit of the source.")
+@click.option("--trust-lists", is_flag=True, help="Accept lists that look cut short, or that are missing.")
 @click.option("--source-username", "username", metavar="NAME", default="", help="The user name for the source.")
 @click.option("--source-password-stdin", "has_stdin", is_flag=True, help="Read its password from standard input.")
 @click.option(

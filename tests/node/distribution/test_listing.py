@@ -9,6 +9,7 @@ import pytest
 from yarl import URL
 
 from consensus.model.names import RepositoryName
+from node.distribution.client import RegistryClient
 from node.distribution.copy import CopyError, ImageCopier
 from node.distribution.session import RemoteError
 from tests.support.content import typed_digest
@@ -80,6 +81,7 @@ async def count_items(registry: Registry, field: str) -> int:
         *(Registry(count=count, limit=limit) for count in (0, 1, 6) for limit in (1, 2, 3)),
         Registry(count=200, link=GOOD_LINK, parameters=("n",)),
         Registry(count=120, limit=1000, parameters=()),
+        Registry(count=200, limit=1000, parameters=(), header="Docker-Distribution-Api-Version"),
     ],
 )
 async def test_a_list_is_completed(registry: Registry, field: str) -> None:
@@ -113,3 +115,25 @@ async def test_a_list_that_cannot_be_completed_is_an_error(registry: Registry, f
 async def test_a_silent_limit_without_a_way_to_continue_is_an_error(registry: Registry) -> None:
     with pytest.raises(CopyError, match="may be incomplete"):
         await count_items(registry, "tags")
+
+
+async def tags_of_cataloged_repository(body_of_404: bytes, *, trust_lists: bool = False) -> int:
+    class Handler(QuietHandler):
+        def do_GET(self) -> None:
+            if self.path.startswith(PATHS["repositories"]):
+                self.respond(200, b'{"repositories": ["app"]}')
+            else:
+                self.respond(404, body_of_404)
+
+    with serving(Handler) as address:
+        async with registry_writer(address) as target:
+            source = RegistryClient(target.session, trust_lists=trust_lists)
+            assert await source.repositories() == [APP]
+            return len(await ImageCopier(source, target).source_tags(APP))
+
+
+async def test_a_cataloged_repository_is_empty_only_if_the_registry_or_the_operator_confirms_it() -> None:
+    assert await tags_of_cataloged_repository(b'{"errors": [{"code": "NAME_UNKNOWN"}]}') == 0
+    assert await tags_of_cataloged_repository(b"<html>", trust_lists=True) == 0
+    with pytest.raises(CopyError, match="in its catalog"):
+        await tags_of_cataloged_repository(b"<html>")

@@ -232,13 +232,17 @@ def is_region_allowed(policy: ReplicationPolicy, repository: str, region: str) -
     return region not in denied if region else not denied
 
 
-def require_access(requester: Requester, repositories: str, *actions: Action) -> None:
+def require_access(
+    requester: Requester, repositories: str, *actions: Action, destination: ContentDestination = HERE, **names: str
+) -> None:
     """Check only the permissions on a repository or a glob, before a lookup that would reveal what exists.
+
+    `destination` and `names` (a `tag` or a `digest`) go into the record of a denial.
 
     Raises:
         AccessDenied: an action is not allowed. The denial has been recorded.
     """
-    with _recording_denial(requester, "" if repositories == ALL_REPOSITORIES else repositories):
+    with _recording_denial(requester, "" if repositories == ALL_REPOSITORIES else repositories, destination, **names):
         for action in actions:
             requester.caller.authorize(action, repositories)
 
@@ -260,18 +264,17 @@ def record_read(
         principal=requester.caller.name,
         address=requester.address,
         repository=repository.value,
-        tag=tag,
         digest=str(manifest or blob or ""),
     )
     match requester.purpose:
         case Purpose.PULL:
-            record(AuditType.BLOB_PULLED if blob else AuditType.MANIFEST_PULLED, detail="")
+            record(AuditType.BLOB_PULLED if blob else AuditType.MANIFEST_PULLED, tag=tag, detail="")
         case Purpose.RESOLVE | Purpose.PROMOTION:
-            record(AuditType.MANIFEST_PULLED, detail=_describe(requester, destination))
+            record(AuditType.MANIFEST_PULLED, tag=tag, detail=_describe(requester, destination))
         case Purpose.MOUNT:
             record(AuditType.BLOB_MOUNTED, detail=f"into {destination.repository}")
         case _:
-            record(AuditType.CONTENT_READ, detail=_describe(requester, destination))
+            record(AuditType.CONTENT_READ, tag=tag, detail=_describe(requester, destination))
 
 
 def is_recorded(error: Exception) -> bool:

@@ -51,8 +51,10 @@ class BlobMounts:
         Return False if there is no such blob, its data has been lost, or a check refuses the mount. The client then
         uploads it.
         """
+        sources = source.value if source else ALL_REPOSITORIES
+        destination = ContentDestination(repository=repository)
         with suppress(BlobUnknown, *REFUSALS):
-            require_access(requester, source.value if source else ALL_REPOSITORIES, Action.PULL)
+            require_access(requester, sources, Action.PULL, destination=destination, digest=str(digest))
             plan = await self._plan(repository, digest, source)
             await self._link(requester, repository, digest, plan)
             try:

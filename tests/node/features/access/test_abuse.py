@@ -95,7 +95,14 @@ async def test_a_mount_is_recorded_on_its_source(secured: SecuredNode) -> None:
     assert [
         (each.type, each.principal, each.fields) for each in secured.audited if each.repository == "secret/app"
     ] == [
-        (AuditType.REQUEST_DENIED, "robot:b", {"digest": digest_of(b"layer"), "detail": "mount into mine"}),
+        (
+            AuditType.REQUEST_DENIED,
+            "robot:b",
+            {
+                "digest": digest_of(b"layer"),
+                "detail": "mount to mine: access denied: robot:b lacks the permission pull on secret/app",
+            },
+        ),
         (AuditType.BLOB_MOUNTED, "robot:a", {"digest": digest, "detail": "into mine"}),
     ]
 

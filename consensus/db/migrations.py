@@ -136,6 +136,12 @@ _PENDING_LINKS = (
     " DELETE FROM pending_links WHERE repository = old.repository AND blob = old.blob; END",
 )
 
+# A repeated purge finds the blobs of the first one through its events.
+_PURGE_EVENTS = (
+    "CREATE INDEX purge_events_by_digest ON events (digest) WHERE type IN ('blob.purged', 'manifest.purged')",
+    "CREATE INDEX blob_purge_events ON events (type) WHERE type = 'blob.purged'",
+)
+
 # The SQL statements that lead to each cluster version from the one before it.
 MIGRATIONS: dict[int, tuple[str, ...]] = {
     3: (
@@ -168,7 +174,7 @@ MIGRATIONS: dict[int, tuple[str, ...]] = {
     8: _SCANS,
     9: (),  # This version adds the migration to etcd.
     10: (),  # This version adds the kinds Upstream and Mirror.
-    11: (*_PENDING_LINKS, *_TAG_ORDER),
+    11: (*_PENDING_LINKS, *_TAG_ORDER, *_PURGE_EVENTS),
 }
 
 

@@ -40,8 +40,8 @@ _REMEMBER_TAG = (
     " source_ms FROM tags WHERE repository = ? AND name = ?"
 )
 _REMEMBER_TAG_V10 = (
-    "INSERT OR REPLACE INTO removed_tags SELECT repository, name, ?, time_ms, ? FROM tags"
-    " WHERE repository = ? AND name = ?"
+    "INSERT OR REPLACE INTO removed_tags (repository, name, digest, time_ms, removed_ms)"
+    " SELECT repository, name, ?, time_ms, ? FROM tags WHERE repository = ? AND name = ?"
 )
 _DELETED_BLOBS = (
     "SELECT b.digest FROM deleted_manifest_blobs d INDEXED BY deleted_manifest_blobs_by_content"

@@ -9,6 +9,7 @@ from contextlib import closing
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,6 +17,8 @@ from consensus import state
 from consensus.db import files
 from consensus.db.migrations import MIGRATIONS
 from consensus.model.rules import RULES_VERSION
+from consensus.model.tag_order import TAG_ORDER_VERSION
+from consensus.state.catalog import with_tag_order
 from consensus.version import INITIAL_CLUSTER_VERSION
 from tests.support.consensus.state_node import create_state
 
@@ -51,7 +54,11 @@ def expand(piece: ast.expr, texts: dict[str, str]) -> str:
 def statements() -> list[str]:
     """Return the SQL statements of the state modules, including the ones that are composed from fragments."""
     modules = [import_module(each.name) for each in pkgutil.walk_packages(state.__path__, f"{state.__name__}.")]
-    return sorted({text for module in (*modules, files) for text in strings(module) if _STATEMENT.fullmatch(text)})
+    found = {text for module in (*modules, files) for text in strings(module) if _STATEMENT.fullmatch(text)}
+    templates = {text for text in found if "{set_index}" in text}
+    for version in (TAG_ORDER_VERSION - 1, TAG_ORDER_VERSION):
+        found.update(with_tag_order(Mock(cluster_version=version), template) for template in templates)
+    return sorted(found - templates)
 
 
 def trigger_statements() -> list[str]:
@@ -116,7 +123,8 @@ def test_statements_also_run_on_the_initial_schema(tmp_path: Path) -> None:
             "FROM events WHERE repository = ? AND tag = ?",
             "events_by_tag (repository=? AND tag=? AND rowid>? AND rowid<?)",
         ),
-        ("min(cursor) FROM events", "events_by_tag (repository=?"),
+        ("previous, min(cursor) FROM events", "events_by_tag (repository=?"),
+        ("min(cursor) FROM events WHERE cursor > ?", "PRIMARY KEY (rowid>?)"),
         ("DELETE FROM events", "PRIMARY KEY (rowid<?)"),
         ("m.content > ?2", "manifests_by_repository (repository=? AND content>?)"),
         ("m.content > ?2", "tags_by_content (repository=? AND content=?)"),

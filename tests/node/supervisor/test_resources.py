@@ -27,8 +27,9 @@ def configuration(data: Path, runtime: str = "", address: str = "127.0.0.1:0") -
     )
 
 
-def test_node_acquires_its_lock_runtime_directory_and_listeners(tmp_path: Path) -> None:
-    data = tmp_path / "some" / "data"
+def test_node_acquires_its_lock_runtime_directory_and_listeners(tmp_path_factory: pytest.TempPathFactory) -> None:
+    # With a longer path, such as `tmp_path`, the sockets might not fit into the data directory.
+    data = tmp_path_factory.mktemp("n") / "some" / "data"
     with acquire_resources(configuration(data)) as resources:
         assert resources.runtime == data / "run"
         assert stat.S_IMODE(resources.runtime.stat().st_mode) == 0o700

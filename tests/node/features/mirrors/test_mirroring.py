@@ -325,7 +325,7 @@ async def test_residency_rule_needs_an_allowed_region(site: Site) -> None:
         await site.mirror(region="eu")
         await site.arrives(ONE, "v1")
         await site.api.apply(document("ResidencyRule", "home", {"repositories": ["team/**"], "regions": ["eu"]}))
-        assert "denies the region eu" in (await site.status(skipped=1))["skipped_images"][0]["reason"]
+        assert "does not allow team/app in region eu" in (await site.status(skipped=1))["skipped_images"][0]["reason"]
 
 
 async def test_blocked_image_and_blocked_referrer_wait_for_the_policy_to_change(site: Site) -> None:

@@ -91,6 +91,7 @@ async def create_backup(
                 cluster_id=cluster_id,
                 configured_id=config.cluster.id,
                 schedule=schedule,
+                region=region,
                 generation=_generation(earlier, cluster_id, index),
                 index=index,
                 state_digest=state_digest,

@@ -102,7 +102,12 @@ def _superseded(manifests: list[BackupManifest], cluster_id: str, schedule: str,
     own = [manifest for manifest in manifests if (manifest.cluster_id, manifest.schedule) == (cluster_id, schedule)]
     current = [manifest for manifest in own if manifest.generation == own[-1].generation]
     complete = [manifest for manifest in current if not manifest.unavailable_blobs]
-    return [manifest for manifest in current[:-keep] if manifest not in complete[-1:]]
+    protected = complete[-1:]
+    if complete and complete[-1].denied_blobs:
+        # The leader may have moved to a region that cannot back up what the previous leaders could.
+        newest_by_region = {manifest.region: manifest for manifest in complete if manifest.region}
+        protected += newest_by_region.values()
+    return [manifest for manifest in current[:-keep] if manifest not in protected]
 
 
 async def _needed_objects(archive: BackupArchive, kept: list[BackupManifest], unlisted_ids: list[str]) -> set[str]:

@@ -310,7 +310,7 @@ def _show_purge(result: PurgeResult) -> None:
     elif result.pending:
         click.echo("this can no longer be pulled, but the deletion of its bytes is pending; repeat the purge to check")
     else:
-        click.echo("this was deleted permanently from the registry, and every member confirmed it; other copies:")
+        click.echo("this was deleted permanently from these repositories and the current members' stores; however:")
     for pending in result.pending:
         warn(f"{pending.member} may still have the bytes: {pending.reason}")
     for description in result.other_copies:

@@ -40,7 +40,9 @@ MAX_ATTEMPTS = 3
 MAX_SHARED_BLOBS = 100
 MAX_REPEATED_BLOBS = 10_000  # The most blobs of earlier purges that a repeated purge checks.
 OUT_OF_REACH = (
-    "a purge does not reach existing backups, mirrors, removed members, unfinished uploads or clients' caches"
+    "the text of manifests, such as annotations, can remain in each member's wal/, state/, snapshots/ and previous/",
+    "unfinished uploads, and copies of uploads that other members are still receiving, remain until they expire",
+    "a purge does not reach existing backups, mirrors, the stores of removed or replaced members, or clients' caches",
 )
 
 _EMPTY_JSON = f"sha256:{sha256(b'{}').hexdigest()}"
@@ -146,7 +148,7 @@ async def purge_digest(services: Services, request: PurgeRequest) -> PurgeResult
     replies = await _erase_everywhere(services, blobs)
     pending = {reply.member: PendingPurge(reply.member, reply.problem) for reply in replies if reply.problem}
     if not (purges or pending or any(reply.erased_blobs for reply in replies)):
-        raise NotFound(f"{not_found}, and no member has bytes that are left to purge")
+        raise NotFound(f"{not_found}, and no current member's store has bytes that are left to purge")
     retained = sorted({reply.retained_copies for reply in replies if reply.retained_copies})
     return PurgeResult(request.dry_run, contents, shared, tuple(pending.values()), (*retained, *other_copies))
 
@@ -157,7 +159,7 @@ def _other_copies(txn: ReadTxn) -> tuple[str, ...]:
         for kind in ("BackupSchedule", "Mirror")
         for resource in list_resources(txn, kind)
     ]
-    return (*destinations, OUT_OF_REACH)
+    return (*destinations, *OUT_OF_REACH)
 
 
 def _may_have_left_bytes(digest: Digest, txn: ReadTxn) -> bool:

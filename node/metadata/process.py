@@ -24,6 +24,7 @@ from typing import Any
 
 import uvloop
 
+from consensus.db import files
 from consensus.errors import ConsensusError, MemberHalted, VersionUnsupported
 from consensus.leases.last_confirmed import LastConfirmedFile
 from consensus.leases.service import LeaseService
@@ -44,6 +45,7 @@ from node.schemas.leases import lease_report
 from node.telemetry import metrics
 from node.telemetry.logs import configure_logging
 
+LOG_CREATED_FILE = "log-created"  # Exists in the data directory once a standalone node has had a log.
 METRICS_INTERVAL_SECONDS = 1.0
 WATCH_SECONDS = 0.25  # The interval between checks for an alarm and for a new certificate.
 
@@ -93,11 +95,12 @@ async def open_replica(spec: ProcessSpec) -> AsyncIterator[tuple[Replica, engine
     """Open the node's log and state, and yield the replica that runs on them along with the engine.
 
     Raises:
-        IdentityError: the data directory's identity is unusable or belongs to another node.
+        IdentityError: the data directory's identity is unusable or belongs to another node, or its log is lost.
         ConsensusError, OSError, sqlite3.Error: the log or the state could not be opened.
     """
     config = spec.config
     identity = NodeIdentity.from_config(config)
+    _check_log_not_lost(config)
     async with engines.open_engine(config, identity, FaultFile(Path(spec.runtime)).link_delay) as engine:
         snapshot_sync = engine.member.snapshot_sync if engine.member else None
         state = StateMachine.open(config.data / "state", identity.cluster_id, spec.open_commit_counter())
@@ -111,6 +114,9 @@ async def open_replica(spec: ProcessSpec) -> AsyncIterator[tuple[Replica, engine
             ) as replica:
                 if engine.member:
                     engine.member.log.follow_cluster_version(lambda: replica.cluster_version)
+                else:
+                    with suppress(OSError):  # A full disk must not prevent the start.
+                        (config.data / LOG_CREATED_FILE).touch(0o600)
                 yield replica, engine
         except ConsensusError as error:
             if engine.member and engine.member.log.halted:
@@ -118,6 +124,19 @@ async def open_replica(spec: ProcessSpec) -> AsyncIterator[tuple[Replica, engine
             raise
         finally:
             state.close()
+
+
+def _check_log_not_lost(config: Config) -> None:
+    """Refuse to replace a standalone node's log with an empty one. A member gets its log back from the others."""
+    marker = config.data / LOG_CREATED_FILE
+    if config.cluster.members or not marker.exists():
+        return
+    if any(config.data.glob("wal/*.log")) or files.current(config.data / "state"):
+        return
+    raise IdentityError(
+        f"the log and the state of this node are missing from {config.data}: mount or restore wal/ and state/, or use "
+        f"`meridian backup restore`. To start without any images, accounts or policies instead, delete {marker}"
+    )
 
 
 async def serve(spec: ProcessSpec) -> None:

@@ -18,6 +18,13 @@ from consensus.state import tombstones
 from consensus.state.commands import CommandResult, DropBlobLocations, MarkBlobs, SweepBlobs
 from consensus.state.context import ApplyContext, find_repository, select_in
 
+_REMARK_VERSION = 11  # The cluster version from which a mark that a fast clock has dated is replaced.
+_MAX_MARK_SKEW_MS = 60_000
+
+_FUTURE_MARKS = (
+    "SELECT b.id FROM blobs b CROSS JOIN gc_marks c ON c.repository = ? AND c.blob = b.id"
+    " WHERE c.time_ms > ? AND b.digest IN"
+)
 _MARK = (
     "INSERT OR IGNORE INTO gc_marks SELECT l.repository, l.blob, ? FROM blobs b CROSS JOIN links l"
     " ON l.repository = ? AND l.blob = b.id WHERE l.mod_index <= ?"
@@ -45,8 +52,12 @@ _CLEAR_PARTS = "UPDATE blobs SET parts = x'' WHERE NOT EXISTS (SELECT 1 FROM blo
 def mark_blobs(ctx: ApplyContext, command: MarkBlobs) -> CommandResult:
     """Mark the blobs that no manifest references and that have not been linked since the scan."""
     repository = find_repository(ctx, command.repository)
-    if repository is not None:
-        ctx.write_in(_MARK, (ctx.proposed_ms, repository, command.scanned_index), _pack_digests(command.digests))
+    if repository is None:
+        return ctx.done(0)
+    if ctx.cluster_version >= _REMARK_VERSION:
+        latest_ms = ctx.proposed_ms + _MAX_MARK_SKEW_MS
+        unmark(ctx, repository, _select_blob_ids(ctx, _FUTURE_MARKS, (repository, latest_ms), command.digests))
+    ctx.write_in(_MARK, (ctx.proposed_ms, repository, command.scanned_index), _pack_digests(command.digests))
     return ctx.done(0)
 
 

@@ -34,7 +34,7 @@ class LinkedBlob(NamedTuple):
     """A blob that has been linked to a repository since entry `mod_index`.
 
     `referenced` is true if a manifest in that repository references the blob, even a deleted one that can still be
-    restored.
+    restored. `marked_ms` is the Unix time of its mark, if it has one.
     """
 
     cursor: LinkCursor
@@ -43,7 +43,12 @@ class LinkedBlob(NamedTuple):
     size_bytes: int
     mod_index: int
     referenced: bool
-    marked: bool
+    marked_ms: int | None
+
+    @property
+    def marked(self) -> bool:
+        """Whether the blob is marked for garbage collection."""
+        return self.marked_ms is not None
 
 
 def recorded_blobs(txn: ReadTxn, store: StoreId, after: int, limit: int) -> list[RecordedBlob]:
@@ -75,9 +80,9 @@ def linked_blobs(txn: ReadTxn, after: LinkCursor, limit: int) -> list[LinkedBlob
             size_bytes=size_bytes,
             mod_index=mod_index,
             referenced=bool(referenced),
-            marked=bool(marked),
+            marked_ms=marked_ms,
         )
-        for repository, blob, name, packed, size_bytes, mod_index, referenced, marked in txn.query(
+        for repository, blob, name, packed, size_bytes, mod_index, referenced, marked_ms in txn.query(
             queries.ALL_LINKS, *after, limit
         )
     ]

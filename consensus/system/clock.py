@@ -15,6 +15,7 @@ from collections.abc import Callable
 
 MAX_CLOCK_SKEW_MS = 60_000  # Two members' values of `cluster_ms` are assumed to differ by at most this.
 TOLERANCE_MS = 20_000  # A clock that is further than this from the majority's time is wrong.
+JUMP_SECONDS = 300.0  # A larger change of the clock makes the ages of files unreliable.
 
 _majority_time: Callable[[], int | None] | None = None
 
@@ -71,6 +72,27 @@ class CacheClock:
             self._clear()
         self._last_ms = now_ms
         return now_ms
+
+
+class ClockJumps:
+    """Detects that this machine's clock has been set. A jump counts from the first call that sees it."""
+
+    def __init__(self) -> None:
+        self._booted_ms = booted_ms()
+        self._jumped_at = -math.inf
+
+    def steady_seconds(self) -> float:
+        """Return the seconds since the clock last jumped by more than JUMP_SECONDS, or infinity if it has not."""
+        current_ms = booted_ms()
+        if abs(current_ms - self._booted_ms) > 1000 * JUMP_SECONDS:
+            self._jumped_at = monotonic()
+        self._booted_ms = current_ms
+        return monotonic() - self._jumped_at
+
+
+def booted_ms() -> int:
+    """Return the Unix time at which this machine booted by its own clock. It changes only if the clock is set."""
+    return wall_ms() - int(1000 * boottime())
 
 
 def wall_ns() -> int:

@@ -16,29 +16,13 @@ from replication.peers.client import IDENTITY_PATH
 from replication.peers.directory import PeerError
 from replication.peers.messages import PeerRequest, PeerRequester
 
-MAX_SKEW_SECONDS = 300.0
+MAX_SKEW_SECONDS = clock.JUMP_SECONDS
 RESPONSE_TIMEOUT_SECONDS = 4.0
 MEASURE_SECONDS = 60.0  # The interval between measurements of the majority's time while this node's clock agrees.
 POLL_SECONDS = 1.0  # The same interval while it disagrees, or while the majority's time is unknown.
 SETTLE_SECONDS = 3600.0  # How long a node without other members deletes nothing by age after its clock jumps.
 
 log = logging.getLogger(__name__)
-
-
-class ClockJumps:
-    """Detects that this machine's clock has been set. A jump counts from the first call that sees it."""
-
-    def __init__(self) -> None:
-        self._booted_ms = _booted_ms()
-        self._jumped_at = -math.inf
-
-    def steady_seconds(self) -> float:
-        """Return the seconds since the clock last jumped by more than MAX_SKEW_SECONDS, or infinity if it has not."""
-        booted_ms = _booted_ms()
-        if abs(booted_ms - self._booted_ms) > 1000 * MAX_SKEW_SECONDS:
-            self._jumped_at = clock.monotonic()
-        self._booted_ms = booted_ms
-        return clock.monotonic() - self._jumped_at
 
 
 class ClockSkewCheck:
@@ -51,8 +35,8 @@ class ClockSkewCheck:
     def __init__(self, peers: PeerRequester | None, others: Collection[str]) -> None:
         self._peers = peers
         self._others = others
-        self._jumps = ClockJumps()
-        self._settled_ms = _booted_ms()
+        self._jumps = clock.ClockJumps()
+        self._settled_ms = clock.booted_ms()
 
     async def is_in_sync(self) -> bool:
         """Return whether a majority of all members, including this one, have about this node's time.
@@ -61,10 +45,10 @@ class ClockSkewCheck:
         """
         if not self._others:
             if self._jumps.steady_seconds() >= SETTLE_SECONDS:
-                self._settled_ms = _booted_ms()
-            return abs(_booted_ms() - self._settled_ms) <= 1000 * MAX_SKEW_SECONDS
+                self._settled_ms = clock.booted_ms()
+            return abs(clock.booted_ms() - self._settled_ms) <= 1000 * MAX_SKEW_SECONDS
         clocks = await self._read_clocks()
-        return self._is_confirmed(_booted_ms(), clocks, 1000 * MAX_SKEW_SECONDS)
+        return self._is_confirmed(clock.booted_ms(), clocks, 1000 * MAX_SKEW_SECONDS)
 
     async def measure_majority(self) -> int | None:
         """Return when this machine booted by the majority's clocks, or None unless a majority responds and agrees."""
@@ -99,7 +83,7 @@ class ClockSkewCheck:
     async def _read_clocks(self) -> list[int]:
         """Return the clocks of this node and of the members that respond."""
         replies = await asyncio.gather(*map(self._read_clock, self._others))
-        return [_booted_ms(), *(reply for reply in replies if reply is not None)]
+        return [clock.booted_ms(), *(reply for reply in replies if reply is not None)]
 
     async def _read_clock(self, member: str) -> int | None:
         """Read a member's clock from the Date header of any response, whose latency is well within the allowed skew."""
@@ -114,7 +98,3 @@ class ClockSkewCheck:
         except (PeerError, TimeoutError, ValueError):
             return None
         return int(1000 * (peer_time - clock.boottime()))
-
-
-def _booted_ms() -> int:
-    return clock.wall_ms() - int(1000 * clock.boottime())

@@ -8,8 +8,8 @@ import shutil
 from collections.abc import Awaitable, Callable
 
 from consensus.system import clock, disk
+from consensus.system.clock import ClockJumps
 from node.config.schema import Config, LimitsConfig
-from node.maintenance.clock_skew import ClockJumps
 from node.telemetry import metrics
 from replication.stores import StoreError, UploadStore
 

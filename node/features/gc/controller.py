@@ -45,12 +45,14 @@ async def collect(context: ControllerContext) -> None:
     if not keep_seconds:
         return
     previous_index = await context.read(lambda txn: txn.applied)
+    jumps = clock.ClockJumps()
     async for _ in context.every(round_seconds(keep_seconds)):
         if not await context.is_clock_in_sync():
             log.warning("gc_failed", extra={"reason": UNCONFIRMED_CLOCK})
             continue
         await _expire_manifests(context)
-        await _sweep_marked(context, keep_seconds)
+        if jumps.steady_seconds() >= keep_seconds:  # Marks from a slow clock look older than they are.
+            await _sweep_marked(context, keep_seconds)
         index = await context.read(lambda txn: txn.applied)
         await _mark(context, previous_index)
         previous_index = index
@@ -75,9 +77,9 @@ async def _mark(context: ControllerContext, previous_index: int) -> None:
     while after is not None:
         started = clock.monotonic()
         page = await context.read(partial(linked_blobs, after=after, limit=PAGE_SIZE))
-        unreferenced = [
-            blob for blob in page if not blob.referenced and not blob.marked and blob.mod_index <= previous_index
-        ]
+        now_ms = clock.cluster_ms()
+        unmarked = [blob for blob in page if blob.marked_ms is None or clock.is_future(blob.marked_ms, now_ms)]
+        unreferenced = [blob for blob in unmarked if not blob.referenced and blob.mod_index <= previous_index]
         for repository, digests in _batch_by_repository((blob.repository, blob.digest) for blob in unreferenced):
             await context.propose(MarkBlobs(repository, digests, previous_index))
         after = page[-1].cursor if len(page) == PAGE_SIZE else None

@@ -128,6 +128,13 @@ class BlobStore(Protocol):
             StoreFailed: the disk or storage service failed.
         """
 
+    async def retain(self, digest: Digest, size_bytes: int) -> bool:
+        """Return whether the blob is stored with this size, and no deletion that has already begun will remove it.
+
+        Raises:
+            StoreFailed: the disk or storage service failed.
+        """
+
     async def open(self, digest: Digest) -> BlobReader:
         """Open the blob for reading.
 

@@ -35,6 +35,7 @@ from replication.stores import StoreError
 
 POLL_SECONDS = 0.2
 INSPECT_SECONDS = 3.0  # The pause between reads of the store, which may cost money.
+RECHECK_SECONDS = 300.0  # The pause between checks that no other cluster has taken over an accepted store.
 UNCONFIRMED = "this node has not confirmed yet that its blob store belongs to this cluster"
 FOREIGN = "the blob store of this node belongs to another cluster: run `meridian doctor` on the node"
 
@@ -58,9 +59,10 @@ class _LogFacts(msgspec.Struct, frozen=True):
 
 
 class StoreGuard:
-    """Decides whether one process may use the node's store. An accepted store stays accepted until the process ends.
+    """Decides whether one process may use the node's store.
 
-    Nothing is written to a refused store, so its own cluster finds it unchanged.
+    Nothing is written to a refused store, so its own cluster finds it unchanged. `is_bound` is set while the store
+    is known to record this cluster as its owner.
     """
 
     def __init__(self, config: Config, blobs: NodeStore) -> None:
@@ -71,6 +73,7 @@ class StoreGuard:
         self._is_inspected = False
         self._inspect_at = float("-inf")
         self._reported = ""
+        self.is_bound = asyncio.Event()
 
     def refusal(self) -> str:
         """Return UNCONFIRMED, FOREIGN, or "" if the store may be used. These texts are safe to show to any client."""
@@ -98,14 +101,15 @@ class StoreGuard:
         )
 
     async def inspect(self) -> None:
-        """Read the owner of a store that is not accepted yet, and accept the store if it has never been used."""
-        if clock.monotonic() < self._inspect_at or not self.refusal():
+        """Read the owner of a store that this node has not accepted, and accept the store if it has never been used."""
+        if not self._config.cluster.members or clock.monotonic() < self._inspect_at:
+            return
+        if not self.refusal() and not (self._config.data / STORE_REFUSAL_FILE).exists():
             return
         self._inspect_at = clock.monotonic() + INSPECT_SECONDS
         try:
             self._owner = await self._read_owner()
-            if self._owner is None and await self._blobs.is_empty():
-                self._is_accepted = True
+            self._is_accepted = self._owner is None and await self._blobs.is_empty()
             self._is_inspected = True
         except StoreError as error:
             log.warning("store_check_failed", extra={"reason": str(error)})
@@ -121,6 +125,12 @@ class StoreGuard:
             await asyncio.sleep(POLL_SECONDS)
         return False
 
+    async def watch(self) -> None:
+        """Keep `refusal` up to date until cancelled. This includes a refusal that another process reports."""
+        while self._config.cluster.members:
+            await self.inspect()
+            await asyncio.sleep(POLL_SECONDS if self.refusal() else INSPECT_SECONDS)
+
     def report(self) -> None:
         """Publish a refusal, or its end, in the log, in a gauge and in the file that `meridian doctor` reads."""
         refusal = self.refusal()
@@ -128,51 +138,67 @@ class StoreGuard:
         file = self._config.data / STORE_REFUSAL_FILE
         with suppress(OSError):
             if not refusal:
+                self._reported = ""
                 file.unlink(missing_ok=True)
             elif refusal == FOREIGN and not self._reported:
                 self._reported = self.explain()
                 log.critical("store_refused", extra={"reason": self._reported})
                 file.write_text(self._reported, "utf-8")
 
-    async def bind(self) -> None:
-        """Record this cluster as the owner of the accepted store. Waits for the membership, and for the store."""
-        while self._config.cluster.members:
-            facts = self._read_log()
-            if facts.cluster is None:
-                await asyncio.sleep(POLL_SECONDS)
-                continue
+    async def hold(self) -> None:
+        """Keep this cluster recorded as the owner of the accepted store, and return if another cluster owns it."""
+        if not self._config.cluster.members:
+            self.is_bound.set()
+            await asyncio.Future()
+        while not self.refusal():
             try:
-                await self._write_owner(facts.cluster)
+                pause_seconds = await self._bind()
             except StoreError as error:
                 log.warning("store_check_failed", extra={"reason": str(error)})
-                await asyncio.sleep(INSPECT_SECONDS)
-                continue
-            if (self._config.data / ADOPT_STORE_FILE).exists():
-                remove_file(self._config.data / ADOPT_STORE_FILE)
-            return
+                pause_seconds = INSPECT_SECONDS
+            await asyncio.sleep(pause_seconds)
 
-    async def _write_owner(self, cluster: StoreOwner) -> None:
+    async def _bind(self) -> float:
+        """Write the record `OWNER`, or end the acceptance. Return the seconds until the next check."""
+        cluster = self._read_log().cluster
+        if cluster is None:
+            return POLL_SECONDS
         previous = await self._read_owner()
-        if previous == cluster:
-            return
         is_adopted = (self._config.data / ADOPT_STORE_FILE).exists()
-        had_another_log = not previous.shares_history_with(cluster) if previous else is_adopted
-        if had_another_log:
-            await protect_blobs(self._blobs, clock.wall_ms())
-        await self._blobs.write_record(StoreRecord.OWNER, msgspec.json.encode(cluster, order="sorted"))
-        log.info("store_bound", extra={"cluster_id": cluster.cluster_id})
+        if self._is_another_cluster(previous, cluster) and not is_adopted:
+            self._owner = previous
+            self._is_inspected = True
+            self._is_accepted = False
+            self.is_bound.clear()
+            return 0.0
+
+        if previous != cluster:
+            had_another_log = not previous.shares_history_with(cluster) if previous else is_adopted
+            if had_another_log:
+                await protect_blobs(self._blobs, clock.wall_ms())
+            await self._blobs.write_record(StoreRecord.OWNER, msgspec.json.encode(cluster, order="sorted"))
+            log.info("store_bound", extra={"cluster_id": cluster.cluster_id})
+        if is_adopted:
+            remove_file(self._config.data / ADOPT_STORE_FILE)
+        self.is_bound.set()
+        # Two clusters may have written the record at once, so a write is read back soon.
+        return RECHECK_SECONDS if previous == cluster else INSPECT_SECONDS
 
     def _is_own(self, facts: _LogFacts) -> bool:
+        if facts.cluster is None:
+            return facts.knows_store
+        if self._owner and self._owner.member_ids:
+            return not self._is_another_cluster(self._owner, facts.cluster)
         if facts.knows_store:  # Only an accepted store enters the log. This also covers the stores of release 0.10.
             return True
-        if facts.cluster is None:
-            return False
         # `cluster create` and a restore give a cluster the configured id, which opening the store has compared.
-        if facts.cluster.cluster_id == self._config.cluster.id:
-            return True
-        if self._owner is None:
+        return self._is_inspected and facts.cluster.cluster_id == self._config.cluster.id
+
+    def _is_another_cluster(self, owner: StoreOwner | None, cluster: StoreOwner) -> bool:
+        if owner is None or not owner.member_ids:  # The record is missing or damaged.
             return False
-        return self._owner.cluster_id == facts.cluster.cluster_id or self._owner.shares_history_with(facts.cluster)
+        has_same_generated_id = owner.cluster_id == cluster.cluster_id != self._config.cluster.id
+        return not has_same_generated_id and not owner.shares_history_with(cluster)
 
     async def _read_owner(self) -> StoreOwner | None:
         content = await self._blobs.read_record(StoreRecord.OWNER)

@@ -191,7 +191,7 @@ async def _open_registry(
     """
     config = launch.config
     identity = NodeIdentity.from_config(config)
-    blobs = await _open_guarded_store(health, identity, stack, stopping)
+    blobs = await _open_guarded_store(health, identity, stack)
     uploads = open_uploads(launch, blobs)
     views = await _open_views(launch, stopping)
     if views is None:
@@ -238,14 +238,12 @@ async def _open_registry(
     return _Opened(registry, management, services, url_presigner(config, blobs), probe, access_control)
 
 
-async def _open_guarded_store(
-    health: Health, identity: NodeIdentity, stack: AsyncExitStack, stopping: asyncio.Event
-) -> NodeStore:
+async def _open_guarded_store(health: Health, identity: NodeIdentity, stack: AsyncExitStack) -> NodeStore:
     """Open the blob store, and keep checking whether it is this cluster's. Requests are refused until it is."""
     blobs = await open_store(health.launch.config, identity, stack)
     guard = StoreGuard(health.launch.config, blobs)
     await guard.inspect()
-    stack.push_async_callback(_cancel, asyncio.create_task(guard.wait(stopping)))
+    stack.push_async_callback(_cancel, asyncio.create_task(guard.watch()))
     health.store_guard = guard
     return blobs
 

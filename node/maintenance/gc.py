@@ -39,7 +39,7 @@ from node.metadata.rpc import MetadataClient
 from node.runtime import threads
 from node.runtime.launch import ProcessSpec
 from node.storage import protection
-from node.storage.base import NodeStore
+from node.storage.base import NodeStore, age_cutoff
 from node.telemetry import metrics
 from replication.stores import StoreError
 
@@ -57,8 +57,8 @@ log = logging.getLogger(__name__)
 async def run_gc(
     launch: ProcessSpec, blobs: NodeStore, metadata: MetadataClient, is_clock_in_sync: AsyncPredicate, guard: StoreGuard
 ) -> None:
-    """Bind the store to the cluster, and then run the garbage collector until cancelled."""
-    await guard.bind()
+    """Wait until the store is bound to the cluster, and then run the garbage collector until cancelled."""
+    await guard.is_bound.wait()
     config = launch.config
 
     async def is_caught_up() -> bool:
@@ -99,6 +99,7 @@ class GarbageCollector:
     ) -> None:
         self._state = state
         self._blobs = blobs
+        self._jumps = clock.ClockJumps()
         self._proposer = proposer
         self._is_clock_in_sync = is_clock_in_sync
         self._keep_seconds = keep_seconds
@@ -161,13 +162,14 @@ class GarbageCollector:
                 await asyncio.sleep(min(RETRY_SECONDS, self._pause_seconds))
 
     async def _run_round(self, read_state: BackgroundReader) -> None:
-        now = clock.wall_ms() / 1000  # The whole round uses the time that is checked, even if the clock jumps later.
+        min_age_seconds = min(MIN_AGE_SECONDS, await read_state(self._grace_seconds))
+        # The whole round uses the time that is checked, even if the clock jumps later.
+        before = age_cutoff(self._jumps, min_age_seconds)
         if not await self._is_clock_in_sync():
             log.warning("gc_failed", extra={"reason": UNCONFIRMED_CLOCK})
             return
         if not await self._blobs.is_maintainer():
             return
-        before = now - min(MIN_AGE_SECONDS, await read_state(self._grace_seconds))
         protected_ms = await protection.protected_before_ms(self._blobs, self._state.parent)
         remove = partial(self._remove, read_state, before=before, protected_ms=protected_ms)
         if removed := await sweep(self._orphans(read_state), remove) + await sweep(self._blobs.digests(), remove):

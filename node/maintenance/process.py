@@ -12,14 +12,16 @@ import os
 import shutil
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import uvloop
 
+from consensus.errors import LogUnavailable
 from consensus.proposer import Proposer
+from consensus.state.cluster import get_membership
 from node.cluster.client import ClusterClient
 from node.cluster.inventory_db import inventory_file
 from node.cluster.local import LocalMember
@@ -30,6 +32,7 @@ from node.controllers import ControllerContext, run_controllers
 from node.features.divergence.compare import compare_periodically
 from node.features.enabled import CONTROLLERS
 from node.features.enrollment.renewal import Renewal
+from node.features.regions.controller import hand_over
 from node.inspection.sandbox import SCRATCH_DIRECTORY
 from node.maintenance.certificate_expiry import report_certificate_expiry
 from node.maintenance.clock_skew import ClockSkewCheck
@@ -57,6 +60,7 @@ if TYPE_CHECKING:
     from replication.peers.client import PeerClient
 
 NICENESS = 5  # Added to the node's niceness. Not higher, because the process holds directory locks that pushes need.
+HAND_OVER_SECONDS = 3.0  # The pause between checks whether a member leads without a store.
 
 Work = Callable[[], Awaitable[None]]
 
@@ -87,14 +91,38 @@ async def serve(launch: ProcessSpec) -> None:
         work["certificate expiry"] = partial(report_certificate_expiry, config.listen)
         guard = StoreGuard(config, blobs)
         node_jobs, store_jobs = _metadata_jobs(launch, blobs, uploads, metadata, stack, guard=guard)
+        work["store maintenance"] = partial(_run_while_owned, config, blobs, guard, store_jobs, stopping)
         await _start_jobs(work | node_jobs, stack)
         launch.report_ready()
-        if await guard.wait(stopping, guard.report):
-            await _start_jobs(store_jobs, stack)
-            stack.callback(_start_store_maintenance(config, blobs))
-            log.info("maintenance_started")
         await stopping.wait()
     log.info("maintenance_stopped")
+
+
+async def _run_while_owned(
+    config: Config, blobs: NodeStore, guard: StoreGuard, jobs: dict[str, Work], stopping: asyncio.Event
+) -> None:
+    """Run the jobs that need the store whenever it belongs to this cluster."""
+    while await guard.wait(stopping, guard.report):
+        async with AsyncExitStack() as stack:
+            await _start_jobs(jobs, stack)
+            stack.callback(_start_store_maintenance(config, blobs))
+            log.info("maintenance_started")
+            await guard.hold()
+
+
+async def avoid_leading_without_store(
+    guard: StoreGuard, cluster: ClusterClient, metadata: MetadataClient, read: BackgroundReader
+) -> None:
+    """Hand the leadership over whenever this member may not use its store, because it then runs no controllers."""
+    member = cluster.local.member
+    while True:
+        await asyncio.sleep(HAND_OVER_SECONDS)
+        with suppress(LogUnavailable):
+            if guard.refusal() and (await metadata.status()).leader == member:
+                membership = await read(get_membership)
+                voters = membership.voters if membership else ()
+                successors = [voter.name for voter in voters if voter.name != member and not voter.leaving]
+                await hand_over(cluster, metadata, successors)
 
 
 async def _start_jobs(jobs: dict[str, Work], stack: AsyncExitStack) -> None:
@@ -133,7 +161,7 @@ def _metadata_jobs(
             keyring=Keyring(KeyFiles(config), read, proposer, cluster),
             is_clock_in_sync=clocks.is_in_sync,
             inventory=inventory_file(config, launch.incarnation) if config.cluster.members else None,
-            artifacts=ArtifactWriter(uploads, blobs.store_id, proposer, ContentChecks(config.node.region, read)),
+            artifacts=ArtifactWriter(uploads, blobs, proposer, ContentChecks(config.node.region, read)),
             audit=audit,
         )
         await run_controllers(CONTROLLERS, context)
@@ -154,6 +182,8 @@ def _metadata_jobs(
         store_jobs["residency enforcement"] = enforcer.run
         jobs["certificate renewal"] = partial(run_with_reader, state, renew, "certificate renewal")
         jobs["clock comparison"] = partial(clocks.publish_majority_time, MajorityTimeFile(Path(launch.runtime)))
+        avoid_leading = partial(avoid_leading_without_store, guard, cluster, metadata)
+        jobs["leadership check"] = partial(run_with_reader, state, avoid_leading, "leadership check")
         purpose = "hash comparison"
         jobs[purpose] = partial(run_with_reader, state, lambda _: compare_periodically(local, cluster), purpose)
     return jobs, store_jobs

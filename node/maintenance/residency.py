@@ -34,7 +34,7 @@ from node.metadata.background_reads import BackgroundReader, run_with_reader, th
 from node.registry.durability import replica
 from node.runtime import threads
 from node.schemas.replication import StoreCopiesRequest
-from node.storage.base import NodeStore, time_for_ages
+from node.storage.base import NodeStore, age_cutoff
 from replication.placement.rules import denied_regions, durability_of
 from replication.placement.scan import MAX_REPOSITORIES, is_allowed
 
@@ -73,6 +73,7 @@ class ResidencyEnforcer:
     ) -> None:
         self._state = state
         self._blobs = blobs
+        self._jumps = clock.ClockJumps()
         self._proposer = proposer
         self._local = local
         self._members = members
@@ -105,7 +106,8 @@ class ResidencyEnforcer:
     async def _remove(self, read_state: BackgroundReader, digests: list[Digest]) -> int:
         """Delete those of `digests` that are denied here and have enough copies. Return their number."""
         started, store = clock.monotonic(), self._blobs.store_id
-        before = time_for_ages() - await read_state(partial(grace_seconds, keep_seconds=self._min_age_seconds))
+        min_age_seconds = await read_state(partial(grace_seconds, keep_seconds=self._min_age_seconds))
+        before = age_cutoff(self._jumps, min_age_seconds)
         # Query the store only for these, because requests may cost money.
         denied = await read_state(partial(self._denied_blobs, digests))
         old = await threads.run(self._blobs.readers, partial(self._blobs.older_than, denied, before))

@@ -10,16 +10,18 @@ from typing import Any
 import msgspec
 
 from consensus.model.manifest import OCI_MANIFEST, parse_manifest
-from consensus.model.names import Digest, RepositoryName, StoreId, Tag
+from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.proposer import Proposer
 from consensus.state.commands import PutManifest, RecordBlobs
+from consensus.system import clock
 from node.access import SystemCaller
 from node.metadata.outcomes import propose
 from node.registry.checks import ContentChecks
 from node.registry.purposes import Purpose, Requester
 from node.registry.rules import Addition, ArrivingBlob
+from node.storage.base import require_not_erased
 from node.telemetry.audit import no_audit
-from replication.stores import StoreError, UploadStore
+from replication.stores import BlobStore, StoreError, UploadStore
 
 EMPTY_TYPE, EMPTY_CONTENT = "application/vnd.oci.empty.v1+json", b"{}"
 
@@ -36,9 +38,9 @@ def descriptor(media_type: str, digest: Digest, size_bytes: int) -> Descriptor:
 class ArtifactWriter:
     """A writer into this member's store. Methods raise the errors of `authorize_add`, of stores and of logs."""
 
-    def __init__(self, uploads: UploadStore, store: StoreId, proposer: Proposer, checks: ContentChecks) -> None:
+    def __init__(self, uploads: UploadStore, blobs: BlobStore, proposer: Proposer, checks: ContentChecks) -> None:
         self._uploads = uploads
-        self._store = store
+        self._blobs = blobs
         self._proposer = proposer
         self._checks = checks
 
@@ -49,7 +51,10 @@ class ArtifactWriter:
         upload = await self._uploads.begin()
         try:
             await upload.write(content)
-            await propose(self._proposer, RecordBlobs(repository, self._store, (await upload.commit(digest),)))
+            started = clock.monotonic()
+            blob = await upload.commit(digest)
+            await propose(self._proposer, RecordBlobs(repository, self._blobs.store_id, (blob,)))
+            await require_not_erased(self._blobs, digest, blob.size_bytes, started)
         finally:
             with suppress(StoreError):  # Upload expiry removes any leftovers.
                 await upload.abort()

@@ -170,7 +170,7 @@ class Registry:
         self.fast_pulls = FastPulls(
             self.checks, views, self._consistency, self._manifest_cache, blobs, valid_until=self._valid_until
         )
-        self.artifacts = ArtifactWriter(uploads, blobs.store_id, proposer, self.checks)
+        self.artifacts = ArtifactWriter(uploads, blobs, proposer, self.checks)
         configured = config.limits
         limits = UploadLimits(configured.uploads, configured.uploads_per_client, configured.blob_bytes)
         self.uploads = UploadService(

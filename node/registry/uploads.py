@@ -41,12 +41,10 @@ from node.registry.upload_retries import (
     resend_offsets,
     yield_if_stalled,
 )
-from node.storage.filesystem import ERASE_DELAY_SECONDS
+from node.storage.base import require_not_erased
 from replication.stores import (
-    BlobNotFound,
     BlobStore,
     StoreError,
-    StoreUnavailable,
     Upload,
     UploadBusy,
     UploadNotFound,
@@ -398,18 +396,10 @@ class UploadService:
         if listener := self._listener_for(repository):
             listener.on_committed(self._upload_ids.sign(upload.upload_id, repository), fact)
         await propose(self._proposer, RecordBlobs(repository, self._blobs.store_id, (fact,)))
-        if clock.monotonic() - started > ERASE_DELAY_SECONDS / 2:
-            await self._require_stored(digest)
+        await require_not_erased(self._blobs, digest, fact.size_bytes, started)
         self._check_accepting()  # The removal of this member may not wait for a blob that was recorded after it began.
         with suppress(StoreError):  # The blob is recorded. Upload expiry removes any leftovers.
             await upload.abort()
-
-    async def _require_stored(self, digest: Digest) -> None:
-        """Fail a push whose blob a purge has erased, which is possible if the push was slow to reach the log."""
-        try:
-            await self._blobs.stat(digest)
-        except BlobNotFound as error:
-            raise StoreUnavailable(f"{digest} was purged during this push: push it again") from error
 
     def _progress(self, repository: RepositoryName, upload: Upload) -> UploadProgress:
         signed_id = self._upload_ids.sign(upload.upload_id, repository)

@@ -29,7 +29,7 @@ from node.metadata.background_reads import BackgroundReader, run_with_reader
 from node.metadata.consistency import CatchUpStatus
 from node.runtime import threads
 from node.schemas.replication import BlobPresence, DigestsRequest
-from node.storage.base import time_for_ages
+from node.storage.base import age_cutoff
 from node.storage.filesystem import SHARDS, FilesystemStore
 from node.telemetry import metrics
 from replication.peers.directory import PeerDirectory, PeerError
@@ -85,6 +85,7 @@ class CacheEvictor:
         self._region = region
         self._state_dir = state_dir
         self._blobs = blobs
+        self._jumps = clock.ClockJumps()
         self._peers = peers
         self._max_bytes = config.storage.cache_max_bytes
         self._min_age_seconds = min(MIN_AGE_SECONDS, config.gc.grace_seconds or MIN_AGE_SECONDS)
@@ -153,7 +154,7 @@ class CacheEvictor:
         removed = removed_bytes = 0
         min_age_seconds = await read(partial(grace_seconds, keep_seconds=self._min_age_seconds))
         for start in range(0, len(candidates), BATCH_SIZE):
-            cutoff = time_for_ages() - min_age_seconds
+            cutoff = age_cutoff(self._jumps, min_age_seconds)
             selected, selected_bytes = list[Digest](), 0
             for candidate in await self._evictable(read, candidates[start : start + BATCH_SIZE]):
                 if removed_bytes + selected_bytes < excess_bytes:

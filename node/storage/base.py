@@ -20,10 +20,11 @@ from pathlib import Path
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock, linux
 from node.runtime.threads import run as run_in_thread
-from replication.stores import BlobNotFound, BlobReader, StoreFailed, StoreFull, StoreUnavailable
+from replication.stores import BlobNotFound, BlobReader, BlobStore, StoreFailed, StoreFull, StoreUnavailable
 
 CACHED_READ_MAX_BYTES = 1024 * 1024  # The longest read that is attempted on the event loop.
 LISTING_MAX_AGE_SECONDS = 3600.0
+ERASE_DELAY_SECONDS = 1.0  # The time in which a push that has just found its blob here records that in the log.
 THREADS = 8
 MAX_RECORD_BYTES = 1024 * 1024
 MAX_UNKNOWN_OBJECTS = 100_000  # Per scan.
@@ -44,6 +45,29 @@ class StoreRecord(StrEnum):
 def time_for_ages() -> float:
     """Return the Unix time in seconds against which blobs age. A clock that is ahead of the majority's adds no age."""
     return min(clock.wall_ms(), clock.cluster_ms()) / 1000
+
+
+def age_cutoff(jumps: clock.ClockJumps, min_age_seconds: float) -> float:
+    """Return the Unix time in seconds before which a blob must have been stored to have this age.
+
+    A jump of the clock can make a new blob look old, so the result is 0 until that age has passed since the jump.
+    """
+    cutoff = time_for_ages() - min_age_seconds
+    return cutoff if jumps.steady_seconds() >= min_age_seconds else 0.0
+
+
+async def require_not_erased(blobs: BlobStore, digest: Digest, size_bytes: int, started: float) -> None:
+    """Check a blob that has just been recorded in the log, if that took longer than `NodeStore.erase` waits.
+
+    `started` is the monotonic time before the blob was committed to the store.
+
+    Raises:
+        StoreUnavailable: the blob has been erased, or is about to be.
+        StoreFailed: the disk or service failed.
+    """
+    was_slow = clock.monotonic() - started > ERASE_DELAY_SECONDS / 2
+    if was_slow and not await blobs.retain(digest, size_bytes):
+        raise StoreUnavailable(f"{digest} was purged during this push: push it again")
 
 
 @contextmanager
@@ -157,9 +181,10 @@ class NodeStore(ABC):
     ) -> set[Digest]:
         """Delete the content of blobs now and durably, whatever their age, and return those that had any.
 
-        A concurrent push may rely on one of the blobs. The store gives it a moment to reach the log, and then deletes
-        only the blobs that `still_unused` returns. A bucket is also searched for unlinked copies of the blobs whose
-        size in bytes is in `sizes`.
+        A concurrent push may rely on one of the blobs. The store gives it ERASE_DELAY_SECONDS to reach the log, and
+        then deletes only the blobs that `still_unused` returns. From the start of that delay, `confirm` either saves
+        the blob or returns False. A bucket is also searched for unlinked copies of the blobs whose size in bytes is in
+        `sizes`.
 
         Raises:
             StoreFailed: the disk or service failed.
@@ -220,6 +245,10 @@ class NodeStore(ABC):
             StoreFull: the disk is full.
             StoreFailed: the disk or service failed.
         """
+
+    async def retain(self, digest: Digest, size_bytes: int) -> bool:
+        """Run `confirm` in a thread."""
+        return await run_in_thread(self.committers, partial(self.confirm, digest, size_bytes))
 
     @abstractmethod
     def adopt(self, source: Path, digest: Digest, size_bytes: int) -> None:

@@ -24,7 +24,7 @@ from consensus.system import atomic_file, clock, entropy
 from consensus.system.directories import remove_file
 from consensus.system.disk import sync_directory, sync_file
 from node.runtime import threads
-from node.storage.base import MAX_RECORD_BYTES, NodeStore, StillUnused, StoreRecord, disk_errors
+from node.storage.base import ERASE_DELAY_SECONDS, MAX_RECORD_BYTES, NodeStore, StillUnused, StoreRecord, disk_errors
 from node.storage.hashing import ALGORITHMS
 from node.storage.reader import FileReader
 from node.storage.syscalls import open_cached
@@ -33,7 +33,6 @@ from replication.stores import BlobNotFound, InvalidStore, StoreFailed
 _SHARDS = tuple((algorithm, f"{number:02x}") for algorithm in ALGORITHMS for number in range(256))
 SHARDS = len(_SHARDS)
 QUARANTINE_DIRECTORY = "quarantine"
-ERASE_DELAY_SECONDS = 1.0  # The time in which a push that has just found its blob here records that in the log.
 _MAX_FUTURE_SECONDS = 300.0  # A file time that is further ahead comes from a wrong clock.
 _LIST_BATCH_SIZE = 1000
 _MAX_LOCK_SECONDS = 0.005  # How long a removal keeps a shard locked. Pushes to that shard wait meanwhile.

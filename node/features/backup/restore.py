@@ -34,8 +34,8 @@ from node.registry.purposes import Purpose, Requester
 from node.registry.rules import Addition
 from node.resources.keys import id_of
 from node.runtime.data_swap import swap_entries
-from node.runtime.identity import RESTORE_DIRECTORY, NodeIdentity
-from node.storage.base import NodeStore
+from node.runtime.identity import ADOPT_STORE_FILE, RESTORE_DIRECTORY, NodeIdentity
+from node.storage.base import NodeStore, StoreRecord
 from node.storage.factory import BUCKET_RECORD_FILE, open_store
 from node.telemetry.audit import no_audit
 
@@ -114,6 +114,7 @@ async def restore_backup(
             del sizes[digest]
         missing_images(f"a residency rule denies them in this node's region, {config.node.region}")
         store = await open_store(config, identity, stack)
+        await _claim_store(config, store)
         for digest in await _restore_blobs(archive, store, sizes, show):
             del sizes[digest]
         images = missing_images("their files are damaged or missing, as `meridian backup verify` shows")
@@ -124,6 +125,19 @@ async def restore_backup(
             pass
     shutil.rmtree(marker)
     return RestoredBackup(manifest, identity.cluster_id, images)
+
+
+async def _claim_store(config: Config, store: NodeStore) -> None:
+    """Refuse a store that a cluster with the same `cluster.id` has used, unless that cluster has stored nothing."""
+    permission = config.data / ADOPT_STORE_FILE
+    if permission.exists() or not await store.read_record(StoreRecord.OWNER):
+        return
+    if not await store.is_empty():
+        raise BackupError(
+            "the store has the blobs of another cluster with the same cluster.id, such as an earlier restore: empty "
+            f"{config.data}, and restore with a new cluster.id and a new s3.prefix"
+        )
+    atomic_file.put(permission, b"")
 
 
 async def _denied_blobs(path: Path, region: str) -> set[Digest]:

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 
 from consensus.errors import LogUnavailable
 from consensus.state.cluster import get_membership
 from consensus.state.commands import ResourceWrite, WriteResources
 from consensus.state.view import ReadTxn
+from node.cluster.client import ClusterClient
 from node.cluster.drains import DRAIN_KIND, DRAIN_VERSION, active_drains, stored_drains
 from node.controllers import Controller, ControllerContext
 from node.features.regions.report import HealthRequest, MemberHealth, member_health
+from node.metadata.rpc import MetadataClient
 from node.telemetry import metrics
 
 INTERVAL_SECONDS = 0.5
@@ -24,7 +27,7 @@ async def maintain_drains(context: ControllerContext) -> None:
         if command := await context.read(_delete_ended):
             await context.proposer.propose(command)
         if context.config.node.region in await context.read(active_drains):
-            await _hand_over(context)
+            await hand_over(context.cluster, context.metadata, await context.read(_successors))
         await asyncio.sleep(INTERVAL_SECONDS)
 
 
@@ -35,15 +38,15 @@ async def report_drain(context: ControllerContext) -> None:
         await asyncio.sleep(REPORT_SECONDS)
 
 
-async def _hand_over(context: ControllerContext) -> None:
+async def hand_over(cluster: ClusterClient, metadata: MetadataClient, names: Sequence[str]) -> None:
+    """Move the leadership to one of these voters, if any is caught up and serves other members."""
     # Writes pause during a transfer, so a voter must respond before it is chosen. The nearest one responds first.
-    names = await context.read(_successors)
-    tasks = [asyncio.create_task(context.cluster.call(name, member_health, HealthRequest())) for name in names]
+    tasks = [asyncio.create_task(cluster.call(name, member_health, HealthRequest())) for name in names]
     try:
         for response in asyncio.as_completed(tasks):
             if isinstance(reply := await response, MemberHealth) and reply.caught_up:
                 with suppress(LogUnavailable):
-                    return await context.metadata.move_leader(reply.member)
+                    return await metadata.move_leader(reply.member)
     finally:
         for task in tasks:
             task.cancel()

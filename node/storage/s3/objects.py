@@ -18,6 +18,7 @@ from node.storage.s3.key_set import KeySet
 from node.storage.s3.links import UUID, Link, all_links, data_key, delete_objects, list_pages
 
 MAX_CONCURRENT_WRITES = 16
+DELETION_SECONDS = 60.0  # How long after a deletion marker was written a push does not rely on its data object.
 READ_BYTES = 8 * 1024 * 1024
 
 
@@ -65,6 +66,17 @@ async def delete_data(s3: S3Connection, names: Collection[str]) -> None:
     """Delete data objects, and then their markers."""
     await delete_objects(s3, map(data_key, names))
     await delete_objects(s3, map(marker_key, names))
+
+
+async def is_being_deleted(s3: S3Connection, link: Link) -> bool:
+    """Return whether the data object of a link has a recent deletion marker."""
+    try:
+        response = await s3.call("head_object", Key=s3.settings.prefix + marker_key(link.name))
+    except S3ErrorResponse as error:
+        if error.status != 404:
+            raise
+        return False
+    return bool(response_time(response) - response["LastModified"].timestamp() < DELETION_SECONDS)
 
 
 async def has_data(s3: S3Connection, link: Link) -> bool:

@@ -24,6 +24,7 @@ from consensus.model.names import Digest, StoreId
 from consensus.system import clock, entropy
 from node.runtime import threads
 from node.storage.base import (
+    ERASE_DELAY_SECONDS,
     LISTING_MAX_AGE_SECONDS,
     MAX_RECORD_BYTES,
     MAX_UNKNOWN_OBJECTS,
@@ -177,7 +178,8 @@ class S3Store(NodeStore):
     ) -> set[Digest]:
         """Delete the links and the data objects of blobs.
 
-        The links go first, so that later pushes store a new copy. They are restored if an earlier push needs them.
+        The deletion markers come first, so that later pushes store a new copy, and a crash at any point loses nothing.
+        Release 0.10 ignores the markers, so the links are restored if a push has relied on them all the same.
         """
         links = [link for blob_links in await self._run(self._links_of_each(digests)) for link in blob_links]
         copies = {link.name: link.digest for link in links}
@@ -186,7 +188,9 @@ class S3Store(NodeStore):
         if not copies:
             return set()
 
-        candidates = {*await still_unused()}  # The search may have taken long.
+        await self._run(objects.create_empty_objects(self.s3, map(objects.marker_key, copies)))
+        await asyncio.sleep(ERASE_DELAY_SECONDS)
+        candidates = {*await still_unused()}
         links = [link for link in links if link.digest in candidates]
         unused: set[Digest] = set()
         try:
@@ -360,8 +364,9 @@ class S3Store(NodeStore):
         await objects.unlink(self.s3, await links_of(self.s3, digest))
 
     async def _restore_links(self, links: Iterable[Link]) -> None:
-        """Create deleted links again, except those whose data object another process has erased."""
-        keys = [link.key for link in links if await objects.has_data(self.s3, link)]
+        """Create deleted links again, unless the blob has a new copy or another process has erased the data object."""
+        needed = [link for link in links if not await links_of(self.s3, link.digest)]
+        keys = [link.key for link in needed if await objects.has_data(self.s3, link)]
         await objects.create_empty_objects(self.s3, keys)
 
     async def _confirm(self, digest: Digest, size_bytes: int) -> bool:
@@ -369,10 +374,11 @@ class S3Store(NodeStore):
         links = await links_of(self.s3, digest)
         if not links or links[0].size_bytes != size_bytes:
             return False
+        # The marker is checked first, because it is deleted after the data object.
+        if await objects.is_being_deleted(self.s3, links[0]) or not await objects.has_data(self.s3, links[0]):
+            return False
         if links[0].age_seconds < self.age_margin_seconds:
             return True
-        if not await objects.has_data(self.s3, links[0]):
-            return False  # The data object was deleted manually.
         key = f"{link_key(digest, links[0].name, size_bytes)}-{entropy.token_bytes(4).hex()}"
         await objects.create_empty_objects(self.s3, [key])
         return True

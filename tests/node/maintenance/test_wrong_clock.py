@@ -12,20 +12,23 @@ from unittest.mock import AsyncMock, Mock
 import msgspec
 import pytest
 
-from consensus.state.commands import ResourceWrite, WriteResources
+from consensus.state.commands import DeleteBlob, ResourceWrite, WriteResources
+from consensus.state.gc_queries import START, is_marked, linked_blobs
 from consensus.system import clock
 from node.auth import signing_keys
 from node.cluster import drains
 from node.config.schema import Config, NodeConfig
 from node.features.access import signing
 from node.features.backup import schedule
-from node.features.gc.controller import _expire_manifests
+from node.features.gc.controller import _expire_manifests, _mark, _sweep_marked
 from node.features.regions.report import read_activity
 from node.maintenance import clock_skew, upload_purge
 from node.storage.upload_session import discard
 from tests.support.access import advance_wall_clock, secured_node
 from tests.support.gateway.audit import controller_context
 from tests.support.management import ManagedNode, document, managed_node
+from tests.support.registries import APP
+from tests.support.storage.garbage import store_with_log
 from tests.support.waiting import until
 
 DAY_SECONDS = 86400
@@ -126,3 +129,31 @@ async def test_uploads_do_not_expire_right_after_a_jump(tmp_path: Path, monkeypa
     finally:
         task.cancel()
         await asyncio.wait([task])
+
+
+async def test_mark_from_a_fast_clock_starts_its_grace_period_again(api: ManagedNode) -> None:
+    await api.node.push_blob("team/app", b"unreferenced")
+    context = controller_context(api)
+    index = await context.read(lambda txn: txn.applied)
+    with wrong_clock(100):
+        await _mark(context, index)
+    await _mark(context, index)
+
+    for days, remaining in ((0, 1), (2, 0)):
+        with wrong_clock(days):
+            await _sweep_marked(context, DAY_SECONDS)
+        assert len(await context.read(lambda txn: linked_blobs(txn, START, 10))) == remaining
+
+
+async def test_jump_does_not_shorten_the_grace_periods(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("node.features.gc.controller", "node.maintenance.gc"):
+        monkeypatch.setattr(f"{module}.round_seconds", lambda _: 0.01)
+    async with store_with_log(tmp_path) as node, node.collecting(3600) as rounds:
+        marked, unlinked = await node.push(b"marked", b"unlinked")
+        await node.log.propose(DeleteBlob(APP, unlinked))
+        await until(lambda: node.views.read(lambda txn: is_marked(txn, APP, marked)))
+        advance_wall_clock(monkeypatch, DAY_SECONDS)
+        rounds_before = rounds()
+        await until(lambda: rounds() > rounds_before + 2)
+        assert node.has(marked)
+        assert node.store.contains(unlinked)

@@ -63,6 +63,13 @@ class MemoryStore:
         """Return the size of a blob in bytes."""
         return len(self._content(digest))
 
+    async def retain(self, digest: Digest, size_bytes: int) -> bool:
+        """Return whether the blob is stored with this size."""
+        try:
+            return await self.stat(digest) == size_bytes
+        except BlobNotFound:
+            return False
+
     async def open(self, digest: Digest) -> MemoryReader:
         """Open a blob for reading."""
         return MemoryReader(self._content(digest))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -10,7 +11,7 @@ import pytest
 
 from chaos.harness.images import digest_of
 from consensus.errors import LogUnavailable
-from consensus.model.names import Digest
+from consensus.model.names import Digest, RepositoryName
 from consensus.proposer import Proposer
 from consensus.state.commands import Command, CommandResult, RecordBlobs
 from consensus.system import clock
@@ -166,3 +167,40 @@ async def test_push_is_not_acknowledged_if_a_purge_erases_its_blob(repo: Repo, m
     monkeypatch.setattr(Proposer, "propose", purge_first)
     response = await repo.api.node.client.post(f"/v2/team/app/blobs/uploads/?digest={SECRET}", content=b"layer secret")
     assert response.status_code == 503
+
+
+@pytest.mark.parametrize("writer", ["client", "registry"])
+async def test_blob_that_is_recorded_after_the_last_check_of_an_erasure_is_kept(
+    repo: Repo, monkeypatch: pytest.MonkeyPatch, writer: str
+) -> None:
+    store = repo.api.node.blobs
+    digest = Digest.parse(SECRET)
+    checked = asyncio.Event()
+    acknowledged = asyncio.Event()
+    propose = Proposer.propose
+
+    async def still_unused() -> list[Digest]:
+        checked.set()
+        await acknowledged.wait()
+        return [digest]
+
+    async def record_late(proposer: Proposer, command: Command) -> CommandResult:
+        if isinstance(command, RecordBlobs):
+            group.create_task(store.erase([digest], still_unused, {}))
+            await checked.wait()
+        return await propose(proposer, command)
+
+    monkeypatch.setattr(Proposer, "propose", record_late)
+    async with asyncio.TaskGroup() as group:
+        if writer == "client":
+            await repo.api.node.push_blob("team/app", b"layer secret")
+        else:
+            await repo.api.services.registry.artifacts.put_blob(RepositoryName("team/app"), b"layer secret")
+        acknowledged.set()
+    assert store.contains(digest)
+
+
+async def test_purge_names_the_copies_that_it_leaves_on_members(repo: Repo) -> None:
+    digest = await repo.image("v1", seed="secret")
+    result = await repo.api.post("/purges", digest=digest)
+    assert any("text of manifests" in description for description in result["other_copies"])

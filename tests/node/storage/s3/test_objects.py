@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -14,6 +15,7 @@ from consensus.system import entropy
 from node.storage.s3 import store as store_module
 from node.storage.s3.cleanup import BucketCleanup
 from node.storage.s3.links import delete_objects, link_key
+from replication.stores import StoreFailed
 from tests.support.storage.buckets import BucketStores
 from tests.support.storage.suite import pull, push
 
@@ -67,6 +69,7 @@ async def test_erasure_finds_unlinked_copies_and_spares_a_blob_that_is_pushed_ag
     needed = await push(bucket.stores(), b"needed")
     put(bucket, f"bytes/{entropy.new_uuid()}", b"others")
     expected = bucket.objects()
+    expected_data = bucket.objects("bytes/")
     secret = await push(bucket.stores(), b"secret")
     put(bucket, f"bytes/{entropy.new_uuid()}", b"secret")
 
@@ -74,6 +77,8 @@ async def test_erasure_finds_unlinked_copies_and_spares_a_blob_that_is_pushed_ag
         return [secret, needed] if bucket.objects("blobs/") else [secret]
 
     assert await bucket.store().erase([secret, needed], still_unused, {secret: 6, needed: 6}) == {secret}
+    assert bucket.objects("bytes/") == expected_data
+    clean_up(bucket)  # This removes the deletion marker of the spared blob.
     assert bucket.objects() == expected
 
 
@@ -85,3 +90,28 @@ async def test_versioning_is_reported(s3_server: SeaweedServer, tmp_path: Path) 
         assert await bucket.store().retained_copies() == ""
         bucket.s3.wait(bucket.s3.call("put_bucket_versioning", VersioningConfiguration={"Status": "Enabled"}))
         assert "delete the noncurrent versions" in await bucket.store().retained_copies()
+
+
+async def test_push_during_an_erasure_survives_a_crash(bucket: BucketStores, monkeypatch: pytest.MonkeyPatch) -> None:
+    digest = await push(bucket.stores(), b"content")
+    store = bucket.store()
+    monkeypatch.setattr(store, "_restore_links", AsyncMock(side_effect=StoreFailed("crash")))
+    checks = 0
+
+    async def push_after_the_first_check() -> list[Digest]:
+        nonlocal checks
+        checks += 1
+        if checks > 1:
+            return []
+        return [await push(bucket.stores(), b"content")]
+
+    with pytest.raises(StoreFailed, match="crash"):
+        await store.erase([digest], push_after_the_first_check, {})
+    clean_up(bucket)
+    assert await pull(bucket.store(), digest) == b"content"
+
+
+async def test_push_does_not_rely_on_a_new_link_without_data(bucket: BucketStores) -> None:
+    digest = await push(bucket.stores(), b"content")
+    bucket.s3.wait(delete_objects(bucket.s3, bucket.objects("bytes/")))
+    assert not bucket.store().confirm(digest, len(b"content"))

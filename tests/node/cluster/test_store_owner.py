@@ -1,0 +1,149 @@
+"""A store serves one log, even if two clusters have the same configured id."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import msgspec
+import pytest
+
+from consensus.log.port import Entry
+from consensus.model.members import Member, Membership
+from consensus.model.names import StoreId
+from consensus.state.machine import StateMachine
+from consensus.state.view import StateReader
+from node.cluster import store_owner
+from node.cluster.client import UnreachableMember
+from node.cluster.store_owner import FOREIGN, StoreGuard, StoreOwner
+from node.config.schema import ClusterConfig, Config, NodeConfig
+from node.features.regions.report import MemberHealth
+from node.maintenance import process as maintenance
+from node.metadata.consistency import StandaloneConsistency
+from node.metadata.process import open_replica
+from node.runtime.identity import ADOPT_STORE_FILE, IdentityError
+from node.storage.base import StoreRecord
+from node.storage.filesystem import FilesystemStore
+from tests.support.waiting import until
+
+CLUSTER_ID = "c" * 32
+
+
+@pytest.fixture
+def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FilesystemStore]:
+    monkeypatch.setattr(store_owner, "INSPECT_SECONDS", 0.01)
+    with closing(FilesystemStore.at(tmp_path / "blobs", store_id=StoreId("a" * 32), min_free_bytes=0)) as blobs:
+        yield blobs
+
+
+def restored_cluster(directory: Path, *names: str) -> Config:
+    """Create the state of a cluster that has the configured id, and return its first member's configuration."""
+    members = tuple(Member(name, f"id of {name}", voter=True) for name in names)
+    directory.mkdir()
+    with closing(StateMachine.open(directory / "state", CLUSTER_ID)) as state:
+        state.apply([Entry(2, Membership(CLUSTER_ID, 1, members).encode(), is_membership=True)])
+    cluster = ClusterConfig(id=CLUSTER_ID, members=(f"{names[0]}=localhost:1",))
+    return Config(node=NodeConfig(name=names[0], data_dir=str(directory)), cluster=cluster)
+
+
+async def test_configured_id_does_not_open_the_store_of_another_cluster(store: FilesystemStore, tmp_path: Path) -> None:
+    owner = StoreOwner(CLUSTER_ID, frozenset({"id of first"}))
+    await store.write_record(StoreRecord.OWNER, msgspec.json.encode(owner))
+    for name, refusal in (("first", ""), ("second", FOREIGN)):
+        guard = StoreGuard(restored_cluster(tmp_path / name, name), store)
+        await guard.inspect()
+        assert guard.refusal() == refusal
+
+
+async def test_only_one_cluster_keeps_a_new_store(
+    store: FilesystemStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store_owner, "RECHECK_SECONDS", 0.01)
+    config = restored_cluster(tmp_path / "second", "second")
+    first = StoreGuard(restored_cluster(tmp_path / "first", "first"), store)
+    second = StoreGuard(config, store)
+    gateway = StoreGuard(config, store)
+    for guard in (first, second, gateway):
+        await guard.inspect()
+        assert not guard.refusal()
+
+    async with asyncio.TaskGroup() as group:
+        watching = group.create_task(gateway.watch())
+        first_holds = group.create_task(first.hold())
+        await first.is_bound.wait()
+        await second.hold()
+        second.report()
+        assert not second.is_bound.is_set()
+        await until(lambda: gateway.refusal() == FOREIGN)
+        assert not first.refusal()
+
+        (config.data / ADOPT_STORE_FILE).touch()
+        assert await second.wait(asyncio.Event(), second.report)
+        second_holds = group.create_task(second.hold())
+        await first_holds
+        assert first.refusal() == FOREIGN
+        await until(lambda: not gateway.refusal())
+        watching.cancel()
+        second_holds.cancel()
+
+
+async def test_leader_without_a_store_hands_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(maintenance, "HAND_OVER_SECONDS", 0.01)
+    config = restored_cluster(tmp_path / "ap", "ap", "eu", "us")
+    replies = {"eu": Mock(UnreachableMember), "us": Mock(MemberHealth, member="us", caught_up=True)}
+    cluster = Mock(local=Mock(member="ap"), call=AsyncMock(side_effect=lambda name, *_: replies[name]))
+    metadata = AsyncMock(status=AsyncMock(return_value=Mock(leader="ap")))
+    guard = Mock(refusal=Mock(return_value=""))
+    with closing(StateReader(config.data / "state")) as reader:
+        async with asyncio.TaskGroup() as group:
+            read = StandaloneConsistency(reader).read
+            task = group.create_task(maintenance.avoid_leading_without_store(guard, cluster, metadata, read))
+            await until(lambda: guard.refusal.call_count > 2)
+            assert not metadata.move_leader.called
+            guard.refusal.return_value = FOREIGN
+            await until(lambda: metadata.move_leader.called)
+            task.cancel()
+    metadata.move_leader.assert_called_with("us")
+
+
+async def test_standalone_node_does_not_replace_a_lost_log(tmp_path: Path) -> None:
+    config = Config(node=NodeConfig(data_dir=str(tmp_path)))
+    spec = Mock(config=config, runtime=str(tmp_path), open_commit_counter=lambda: None)
+
+    async def start() -> None:
+        async with open_replica(spec):
+            pass
+
+    await start()
+    for name in ("wal", "state"):
+        shutil.rmtree(tmp_path / name)
+    for _ in range(2):
+        with pytest.raises(IdentityError, match="log-created"):
+            await start()
+    (tmp_path / "log-created").unlink()
+    await start()
+
+
+async def test_jobs_stop_when_another_cluster_takes_the_store(
+    store: FilesystemStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store_owner, "RECHECK_SECONDS", 0.01)
+    config = restored_cluster(tmp_path / "first", "first")
+    guard = StoreGuard(config, store)
+    cancelled = asyncio.Event()
+
+    async def job() -> None:
+        await guard.is_bound.wait()
+        owner = StoreOwner(CLUSTER_ID, frozenset({"id of second"}))
+        try:
+            await store.write_record(StoreRecord.OWNER, msgspec.json.encode(owner))
+            await asyncio.Future()
+        finally:
+            cancelled.set()
+
+    await maintenance._run_while_owned(config, store, guard, {"job": job}, stopping=cancelled)
+    assert guard.refusal() == FOREIGN

@@ -26,7 +26,7 @@ ADOPT_STORE_FILE = "adopt-store"  # Lets the node take over its blob store from 
 STORE_REFUSAL_FILE = "store-refusal"  # Holds the reason while the node refuses its blob store.
 
 _FILE = "identity"
-_DATA_SUBDIRECTORIES = ("wal", "state", "blobs")
+_METADATA_SUBDIRECTORIES = ("wal", "state")
 
 _Id = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
 
@@ -118,12 +118,18 @@ class NodeIdentity(msgspec.Struct, frozen=True, kw_only=True):
                 f"the restore of a backup into {data_dir} has not finished: run `meridian backup restore` again. "
                 f"To start empty instead, move {data_dir} away"
             )
-        for name in _DATA_SUBDIRECTORIES:
+        for name in _METADATA_SUBDIRECTORIES:
             if (data_dir / name).exists():
                 raise IdentityError(
                     f"{data_dir / _FILE} is missing, but {data_dir / name} exists: restore the file from a backup of "
                     f"this node. To start empty instead, move {data_dir} away"
                 )
+        if (data_dir / "blobs").exists():
+            raise IdentityError(
+                f"{data_dir} has a blob store, but no identity, log or state: mount the original volume. If it is "
+                f"lost, move {data_dir / 'blobs'} away, and then replace this member or use `meridian backup restore`. "
+                "See docs/how-to/recover-a-store.md"
+            )
         identity = cls(
             cluster_id=cluster_id or _generate_id(),
             node_id=_generate_id(),

@@ -34,11 +34,18 @@ def test_temporary_file_left_by_a_crash_is_replaced(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["identity"]
 
 
-@pytest.mark.parametrize("name", ["wal", "state", "blobs"])
+@pytest.mark.parametrize("name", ["wal", "state"])
 def test_missing_identity_with_existing_data_is_rejected(tmp_path: Path, name: str) -> None:
     (tmp_path / name).mkdir()
     with pytest.raises(IdentityError, match="restore the file from a backup"):
         NodeIdentity.load_or_create(tmp_path)
+
+
+def test_blobs_on_an_empty_volume_are_rejected_with_advice_to_mount_the_original(tmp_path: Path) -> None:
+    (tmp_path / "blobs").mkdir()
+    with pytest.raises(IdentityError, match="mount the original volume"):
+        NodeIdentity.load_or_create(tmp_path)
+    assert [path.name for path in tmp_path.iterdir()] == ["blobs"]
 
 
 @pytest.mark.parametrize("content", [b"", b"{}", b"\xff", b"[1]", b'{"format":1,"cluster_id":"x"}'])

@@ -99,6 +99,8 @@ def list_tags(client: ApiClient, repository: str, as_json: bool) -> None:
 
     REPOSITORY is the name of the repository, without a registry host.
 
+    A tag is marked as undated if it was imported without a usable time. UPDATED is then the time of the import.
+
     \b
     Example:
       meridian tag list team/app
@@ -107,7 +109,10 @@ def list_tags(client: ApiClient, repository: str, as_json: bool) -> None:
     if as_json:
         show_json({"name": repository, "tags": [each.name for each in items], "items": items})
     else:
-        rows = [row_of(each, tag=each.name, size=format_size(each.size_bytes)) for each in items]
+        rows = []
+        for item in items:
+            updated = f"{item.updated} (undated)" if item.undated else item.updated
+            rows.append(row_of(item, tag=item.name, size=format_size(item.size_bytes), updated=updated))
         show_table(["tag", "digest", "size", "updated", "updated by"], rows)
 
 

@@ -76,6 +76,11 @@ async def test_filters_prefix_and_dry_run(terminal: Terminal, command: str, prox
     assert not proxy.count("GET", "/blobs/") + proxy.count("GET", "/manifests/")
 
 
+async def test_tag_list_marks_undated_tags(terminal: Terminal, command: str) -> None:
+    await terminal.run(f"{command} --repository team/app --tag v1")
+    assert "(undated)" in await terminal.run("tag list team/app")
+
+
 async def test_catching_up(terminal: Terminal, command: str, address: str) -> None:
     source, command = MemorySource(), f"{command} --repository changing --tag 'v*'"
     signed, old = source.image("changing:v1", b"signed"), source.image("changing:v2", b"old")

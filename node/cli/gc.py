@@ -96,4 +96,7 @@ def _show_unknown(report: UnknownContentReport) -> None:
         if content.problem:
             warn(f"the store of {content.member} was not scanned completely: {content.problem}")
         if content.recent_blobs:
-            warn(f"{content.recent_blobs} of the blobs on {content.member} are too new to delete: a push may need them")
+            warn(
+                f"{content.recent_blobs} of the blobs on {content.member} are too new to delete: a push may need them. "
+                "Try again in ten minutes"
+            )

@@ -160,7 +160,7 @@ def test_commands_use_the_socket_without_a_quorum(three_regions: Machine) -> Non
     assert {line.split()[1] for line in three_regions.cli("apply", "-f", "all.yaml").splitlines()} == {"unchanged"}
     stop([region.directory for region in three_regions.cluster.regions[1:]])
     assert "There is no quorum" in three_regions.cli("cluster", "status", code=3)
-    assert "system:socket" in three_regions.cli("whoami")
+    eventually(lambda: "system:socket" in three_regions.cli("whoami"))  # The login works until the read lease ends.
 
 
 def test_failed_start_prints_the_end_of_the_log(machine: Machine) -> None:

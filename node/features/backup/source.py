@@ -22,7 +22,7 @@ from node.registry.checks import ContentChecks, ContentDestination, reader_of
 from node.registry.purposes import Exemption, Purpose, Requester
 from node.resources.keys import KeyFiles, KeyReply, KeyRequest, fetch_key, id_of
 from node.runtime.alarm import read_alarm
-from node.runtime.identity import NodeIdentity
+from node.runtime.identity import STORE_REFUSAL_FILE, NodeIdentity
 from node.runtime.launch import METADATA_SOCKET
 from node.storage.base import NodeStore
 from node.storage.factory import open_store
@@ -102,10 +102,13 @@ async def open_source(config: Config) -> AsyncIterator[BackupSource]:
     """Connect to the configured node, and wait until its state has every write that was acknowledged before.
 
     Raises:
-        BackupError: the node is not running, or has halted.
+        BackupError: the node is not running, has halted, or refuses its store.
         LogUnavailable: the cluster has no quorum.
         StoreError, OSError: the node's store or certificates cannot be opened.
     """
+    refusal = config.data / STORE_REFUSAL_FILE
+    if refusal.exists():  # The node's log may be that of an empty cluster which was created by mistake.
+        raise BackupError(refusal.read_text("utf-8"))
     identity, socket = NodeIdentity.load(config.data), runtime_directory(config) / METADATA_SOCKET
     if identity is None or not socket.exists():
         raise BackupError(f"no node is running in {config.data}: start it, or give its file with --config")

@@ -44,11 +44,11 @@ from node.features.backup.archive import BackupArchive, open_archive
 from node.features.backup.create import CreatedBackup, create_backup
 from node.features.backup.prune import prune_backups
 from node.features.backup.restore import RestoredBackup, choose_backup, restore_backup
-from node.features.backup.source import BackupSource
+from node.features.backup.source import BackupSource, open_source
 from node.features.backup.streams import BackupError, DamagedContent
 from node.features.backup.verify import DamagedFile, verify_backups
 from node.resources.keys import KeyFiles, id_of
-from node.runtime.identity import IdentityError, NodeIdentity
+from node.runtime.identity import STORE_REFUSAL_FILE, IdentityError, NodeIdentity
 from node.storage.base import StoreRecord
 from node.storage.filesystem import FilesystemStore
 from tests.support.access import advance_wall_clock
@@ -385,3 +385,10 @@ async def test_restore_refuses_a_store_with_the_blobs_of_another_cluster(
         monkeypatch.setattr("node.features.backup.restore.open_store", AsyncMock(return_value=store))
         with pytest.raises(BackupError, match="another cluster"):
             await registry.restore()
+
+
+async def test_node_that_refuses_its_store_is_not_backed_up(tmp_path: Path) -> None:
+    (tmp_path / STORE_REFUSAL_FILE).write_text("the store belongs to another cluster")
+    with pytest.raises(BackupError, match="another cluster"):
+        async with open_source(_config(tmp_path)):
+            pass

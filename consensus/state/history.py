@@ -176,7 +176,7 @@ def _restore_steps(ctx: ApplyContext, steps: list[tuple[int, RemovalStep]], reas
 def _restore_tag(
     ctx: ApplyContext, repository: tuple[int, RepositoryName], tag: tags.TagRow, target: Digest | None, reason: str
 ) -> None:
-    """Write a tag. If retention has removed it, it gets its age and order back, or it would displace newer tags."""
+    """Write a tag. If it was deleted, it gets its age and order back, or it would displace newer tags."""
     tags.write_tag(ctx, repository, tag, target, reason)
     if target and not tag.digest and ctx.cluster_version >= RULES_VERSION:
         if ctx.cluster_version >= TAG_ORDER_VERSION:

@@ -22,6 +22,11 @@ _SET = (
     "INSERT OR REPLACE INTO tags (repository, name, mod_index, time_ms, actor, content)"
     " VALUES (?, ?, ?, ?, ?, (SELECT id FROM contents WHERE digest = ?))"
 )
+# A rollback gives a deleted tag its age and order back.
+_REMEMBER_TAG = (
+    "INSERT OR REPLACE INTO removed_tags SELECT repository, name, ?, time_ms, ?, coalesce(set_index, mod_index),"
+    " source_ms FROM tags WHERE repository = ? AND name = ?"
+)
 _SET_SOURCE_TIME = "UPDATE tags SET source_ms = ?, mod_index = ? WHERE repository = ? AND name = ?"
 _MAX_SOURCE_SKEW_MS = 60_000  # A source time that is further in the future is unusable.
 # The third value is the change in the number of tags.
@@ -104,6 +109,8 @@ def write_tag(
         ctx.write(_SET, repository_id, tag.name, ctx.index, time_ms, actor, target.packed)
         _write_source_time(ctx, repository_id, tag, target)
     else:
+        if tag.digest and ctx.cluster_version >= TAG_ORDER_VERSION:
+            ctx.write(_REMEMBER_TAG, tag.digest.packed, ctx.proposed_ms, repository_id, tag.name)
         ctx.write("DELETE FROM tags WHERE repository = ? AND name = ?", repository_id, tag.name)
         tombstones.add(ctx, repository_id, tombstones.TAG, tag.name)
     ctx.write(_TOUCH_REPOSITORY, time_ms, ctx.index, bool(target) - bool(tag.digest), repository_id)

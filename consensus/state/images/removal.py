@@ -35,10 +35,6 @@ _UNUSED_LINK = (
     " AND NOT EXISTS (SELECT 1 FROM manifest_blobs n WHERE n.repository = ?1 AND n.blob = b.id)"
     " AND NOT EXISTS (SELECT 1 FROM deleted_manifest_blobs d WHERE d.repository = ?1 AND d.blob = b.id)"
 )
-_REMEMBER_TAG = (
-    "INSERT OR REPLACE INTO removed_tags SELECT repository, name, ?, time_ms, ?, coalesce(set_index, mod_index),"
-    " source_ms FROM tags WHERE repository = ? AND name = ?"
-)
 _REMEMBER_TAG_V10 = (
     "INSERT OR REPLACE INTO removed_tags (repository, name, digest, time_ms, removed_ms)"
     " SELECT repository, name, ?, time_ms, ? FROM tags WHERE repository = ? AND name = ?"
@@ -141,8 +137,8 @@ def remove_images(ctx: ApplyContext, command: RemoveImages) -> CommandResult:
             subject = attachment_subject(tag.name)
             has_subject = subject and subject != step.digest and remover.find(subject.packed)
             if not (has_subject or remover.is_protected(step.tag) or remover.is_pinned(step.digest)):
-                remember = _REMEMBER_TAG if ctx.cluster_version >= TAG_ORDER_VERSION else _REMEMBER_TAG_V10
-                ctx.write(remember, step.digest.packed, ctx.proposed_ms, repository, tag.name)
+                if ctx.cluster_version < TAG_ORDER_VERSION:  # Later versions remember every deleted tag.
+                    ctx.write(_REMEMBER_TAG_V10, step.digest.packed, ctx.proposed_ms, repository, tag.name)
                 remover.remove_tag(tag)
     return ctx.done(ctx.index)
 

@@ -297,3 +297,13 @@ async def test_operations_wait_for_the_upgrade(tmp_path: Path) -> None:
             await api.client.post("/purges", json={"digest": digest}),
         ]
         assert all("needs cluster version 7" in problems(each, 409)[""] for each in responses)
+
+
+async def test_rollback_of_a_deletion_does_not_displace_newer_tags(repo: Repo) -> None:
+    await repo.images("old", "new")
+    (await repo.api.node.client.delete("/v2/team/app/manifests/old")).raise_for_status()
+    await repo.api.post("/rollbacks", repositories="team/app", tags="old")
+    assert {*await repo.tags()} == {"old", "new"}
+    await repo.api.apply(policy(keep_last=1))
+    await repo.run()
+    assert [*await repo.tags()] == ["new"]

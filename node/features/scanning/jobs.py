@@ -230,7 +230,8 @@ class JobRun:
             result = replace(result, content_problem=await self._check_content(manifest))
 
         fingerprint = self._settings.trust.fingerprint
-        is_verified = result.signers == fingerprint and bool(result.verification.claims)
+        is_current = result.signers == fingerprint and result.verification.applies_at(clock.cluster_ms())
+        is_verified = is_current and bool(result.verification.claims)
         if is_verified or not fingerprint or not manifest.has_signatures:
             return _Outcome(result, None, "")
 

@@ -258,3 +258,20 @@ async def test_rejection_under_a_wrong_clock_ends_with_its_correction(
             await node.push("prod/app", referrer(image, LEAF.envelope(subject=image.digest)))
             assert reason in await node.refusal("prod/app", "v1")
         assert not await node.refusal("prod/app", "v1")
+
+
+async def test_rejection_under_a_wrong_clock_also_ends_next_to_a_valid_signature(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    image = image_of()
+    key = SigningKey()
+    signers = {"public_keys": [key.public_pem], "notation": [{"certificate": ROOT.signer().certificate}]}
+    attestation = key.bundle_attestation(image.digest, "https://slsa.dev/provenance/v1", {})
+    async with scanning_node(tmp_path, monkeypatch) as node:
+        await node.api.apply(document("AdmissionPolicy", "a", {"repositories": ["app"], "require_signature": signers}))
+        await node.push("app", image, "v1")
+        with pytest.MonkeyPatch.context() as patch:
+            advance_wall_clock(patch, 50 * 86400)
+            await node.push("app", referrer(image, attestation, LEAF.envelope(subject=image.digest)))
+            assert "but no signature" in await node.refusal("app", "v1")
+        assert not await node.refusal("app", "v1")

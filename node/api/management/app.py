@@ -38,7 +38,6 @@ from node.access import (
     SystemCaller,
     Unauthenticated,
 )
-from node.api.management.guard import require_local
 from node.api.management.openapi import EVENT_STREAM, JSON, openapi_document
 from node.api.oci.access import challenge
 from node.api.oci.consistency import check_consistency, consistency_headers, parse_read_options
@@ -59,6 +58,7 @@ from node.errors import (
 )
 from node.http import request as http
 from node.http.errors import ClientClosedRequest, MalformedRequest
+from node.http.local_clients import require_local
 from node.management.operation import PREFIX, Operation
 from node.management.services import Services
 from node.metadata.lease_reads import read_options

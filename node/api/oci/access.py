@@ -8,10 +8,12 @@ from node.access import (
     Authenticator,
     InsufficientScope,
     InvalidCredentials,
+    NoAuthentication,
     RateLimited,
     Unauthenticated,
 )
 from node.api.oci.context import Context
+from node.http.local_clients import is_local
 from node.http.request import Request
 from node.http.response import Header, Response
 from node.registry.checks import is_recorded
@@ -53,6 +55,8 @@ async def reauthenticate(authenticator: Authenticator, request: Request) -> None
 def requester_of(context: Context, request: Request, purpose: Purpose) -> Requester:
     """Return the sender of a request, for `node.registry.checks`."""
     is_signing = request.headers.get(b"user-agent", b"").startswith(_SIGNING_TOOLS)
+    if is_signing and isinstance(context.access.authenticator, NoAuthentication):
+        is_signing = is_local(request.scope)  # Only a local client could also delete the policy.
     return Requester(purpose, request.caller, context.access.audit, request.address, is_signing)
 
 

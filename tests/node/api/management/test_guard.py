@@ -9,8 +9,8 @@ import pytest
 from starlette.requests import Request
 
 from node.api.management.app import with_management
-from node.api.management.guard import require_local
 from node.errors import NotLocal
+from node.http.local_clients import require_local
 from tests.support.management import ManagedNode, api_client, document, managed_node, problems
 
 HOLD = {"resources": [document("UpgradePolicy", "default", {"hold": True})]}

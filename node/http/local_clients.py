@@ -1,4 +1,4 @@
-"""The restriction of the management API to this machine, which applies while authentication is off.
+"""The restriction of administrative rights to this machine, which applies while authentication is off.
 
 A loopback address alone is not enough. A web page can make a browser send requests to a loopback address, directly or
 through a DNS name that its author controls (DNS rebinding). A reverse proxy also connects from one.
@@ -12,7 +12,7 @@ from starlette.requests import Request
 
 from node.config.addresses import parse_ip
 from node.errors import NotLocal
-from node.http.request import FORWARDED
+from node.http.request import FORWARDED, Scope
 
 _HOST = re.compile(r"(?:\[(?P<ipv6>[0-9a-f:.]+)\]|(?P<name>[a-z0-9.-]+))(?::[0-9]{1,5})?")
 _PROXY_HEADERS = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip")
@@ -35,6 +35,15 @@ def require_local(request: Request) -> None:
         raise NotLocal(f"the Host header must be localhost or a loopback address. {_HINT}")
     if any(origin.lower() != f"{request.scope['scheme']}://{hosts[0]}" for origin in request.headers.getlist("origin")):
         raise NotLocal("the management API does not serve cross-origin requests")
+
+
+def is_local(scope: Scope) -> bool:
+    """Return whether `require_local` accepts the request of an ASGI scope."""
+    try:
+        require_local(Request(scope))
+    except NotLocal:
+        return False
+    return True
 
 
 def _is_loopback(text: str) -> bool:

@@ -288,6 +288,11 @@ class _Facts:
         if problem != "":  # Its type and annotations may not be those that a client sees.
             return f"the policy's expression cannot be evaluated: {problem or 'its layers have not been checked'}"
 
+        absent = self._reader.absent_entries(self._digest)
+        if absent:
+            reason = f"its entry {absent[0][:19]} is not a manifest in this repository"
+            return f"the policy's expression cannot be evaluated: {reason}"
+
         variables = {"image": self._image_variable(manifest, policy)}
         if "signatures" in policy.expression:
             groups = filter(None, (policy.require_signature, policy.require_provenance))

@@ -27,7 +27,6 @@ from node.distribution.client import RegistryClient, RemoteManifest
 from node.distribution.session import RegistrySession, RemoteError
 from node.errors import RegistryError, TagConflict
 from node.features.admission.kind import admission_policies
-from node.features.admission.verdict import needs_scan
 from node.features.upstreams.kind import ACTOR, UPSTREAM, UpstreamRoute
 from node.features.upstreams.messages import EarlyContent
 from node.management.services import Services
@@ -350,7 +349,7 @@ class _ImageFetch:
 
     def _needs_all_platforms(self, txn: ReadTxn) -> bool:
         policies = admission_policies(txn).of(self._repository.value).values()
-        return any(needs_scan(each) or each.require_provenance for each in policies)
+        return any(policy.vulnerabilities or policy.require_provenance or policy.expression for policy in policies)
 
 
 def _platforms(content: bytes) -> dict[Digest, tuple[Any, ...]]:

@@ -85,6 +85,10 @@ class Caller:
         """Return whether the caller may pull blocked images. `is_signing` means that its client is a signing tool."""
         return is_signing
 
+    def may_act_as_mirror(self, repository: str) -> bool:
+        """Return whether the caller may make changes that the mirrors of this registry do not pass on."""
+        return self.allows(Action.DELETE, repository)
+
     def authorize(self, action: Action, repositories: str = ALL_REPOSITORIES) -> None:
         """Raise the result of `denial` unless the action is allowed."""
         if not self.allows(action, repositories):

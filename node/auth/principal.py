@@ -90,6 +90,11 @@ class Principal(Caller):
         is_administrator = not self._limits and self.grants.permissions.allows(Action.MANAGE, ALL_REPOSITORIES)
         return (is_signing and is_administrator) or self.allows(Action.PULL_UNVERIFIED, repository)
 
+    def may_act_as_mirror(self, repository: str) -> bool:
+        """This ignores the token's scope, because a mirror requests only pull and push for a push."""
+        is_within_limits = all(limit.covers(Action.DELETE, repository) for limit in self._limits)
+        return is_within_limits and self.grants.permissions.allows(Action.DELETE, repository)
+
     def authorize_registry(self, action: Action) -> None:
         """Admit anyone to the version check or the catalog, but first challenge a client that sent no credentials.
 

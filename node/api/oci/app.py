@@ -23,12 +23,12 @@ from node.api.oci.consistency import check_consistency, consistency_headers, par
 from node.api.oci.context import AccessControl, Context, HealthCheck, RedirectUrlFactory
 from node.api.oci.errors import error_response
 from node.api.oci.fast_path import PullFastPath
+from node.api.oci.mirrors import authorize_mirror
 from node.api.oci.routes import RouteMatch
 from node.api.oci.upload_proxy import UploadProxy
 from node.api.oci.uploads import with_absolute_location
 from node.api.oci.upstreams import locate_repository
 from node.config.schema import Config
-from node.distribution.spec import MIRROR_HEADER, REMOTE_VERSION
 from node.errors import ClientsRefused, StateUnconfirmed
 from node.http.errors import ClientClosedRequest, MethodNotAllowed, RouteUnknown
 from node.http.request import FORWARDED, Observer, Receive, Request, Scope, Send
@@ -49,7 +49,6 @@ _EXPOSED_HEADERS = """
     Range Retry-After WWW-Authenticate X-Request-Id
 """
 _FORWARDING_HEADERS = frozenset({b"forwarded", b"x-forwarded-for", b"x-forwarded-host", b"x-forwarded-proto"})
-_MIRROR_HEADER = MIRROR_HEADER.lower().encode()
 
 log = logging.getLogger(__name__)
 
@@ -216,8 +215,7 @@ async def _dispatch(context: Context, match: RouteMatch, request: Request) -> Re
             request.repository, arguments = repository.value, (repository, *arguments[1:])
         await access.authorize(context.access.authenticator, request, endpoint.action)
     if request.method not in ("GET", "HEAD"):
-        # Members of earlier releases cannot decode the mark.
-        is_mirror = bool(request.header(_MIRROR_HEADER)) and context.registry.cluster_version() >= REMOTE_VERSION
+        is_mirror = await authorize_mirror(context, request)
         current_actor.set(Actor(request.caller.name, request.address, is_mirror))
     return await endpoint.handle(context, request, *arguments)
 

@@ -17,6 +17,7 @@ from consensus.state.commands import SourceTime
 from node.access import Action
 from node.api.oci.access import reauthenticate, requester_of
 from node.api.oci.context import Context
+from node.api.oci.mirrors import has_mirror_header
 from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, require_match
 from node.api.oci.upstreams import may_be_pushing, precedes_push, skips_existing_images, upstreams_for
 from node.distribution.tag_times import TAG_TIME_HEADER, parse_time
@@ -153,7 +154,7 @@ def _source_time(context: Context, request: Request, repository: RepositoryName)
     if time_ms is None:
         raise MalformedRequest(f'invalid {TAG_TIME_HEADER} header: expected an RFC 3339 time or "unknown"')
     if context.registry.cluster_version() < TAG_ORDER_VERSION:
-        if current_actor.get().is_mirror:  # A mirror must keep working while its target is upgraded.
+        if has_mirror_header(request):  # A mirror must keep working while its target is upgraded.
             return None
         raise UpgradeUnfinished("importing a tag with its time", TAG_ORDER_VERSION)
 

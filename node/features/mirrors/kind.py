@@ -9,7 +9,7 @@ from msgspec import Meta, convert
 from consensus.model import globs
 from consensus.model.globs import Glob, RepositoryGlob
 from consensus.model.names import RepositoryName
-from node.distribution.spec import REMOTE_VERSION, SECRET_SCOPE, NamePrefix, RemoteRegistry
+from node.distribution.spec import MIRROR_KIND, REMOTE_VERSION, SECRET_SCOPE, NamePrefix, RemoteRegistry
 from node.features.advisories.feeds import REPOSITORY as ADVISORY_REPOSITORY
 from node.resources.kinds import ResourceKind, Review
 
@@ -61,5 +61,11 @@ async def _review(review: Review) -> None:
 
 
 MIRROR: ResourceKind[Mirror] = ResourceKind(
-    "Mirror", Mirror, since=REMOTE_VERSION, max_count=32, secret_scope=SECRET_SCOPE, review=_review, related=("Mirror",)
+    MIRROR_KIND,
+    Mirror,
+    since=REMOTE_VERSION,
+    max_count=32,
+    secret_scope=SECRET_SCOPE,
+    review=_review,
+    related=(MIRROR_KIND,),
 )

@@ -110,6 +110,8 @@ def plan_tag(spec: Mirror, item: MirroredTag, txn: ReadTxn) -> MirrorPlan:
     repository, name, subject = item.repository, item.tag.value, attachment_subject(item.tag.value)
     is_cosign_tag = subject is not None and name.endswith(COSIGN_SUFFIXES)
     if subject and "." not in name:  # The writer maintains the target's own lists of referrers under these tags.
+        if spec.selects_tag(name) and _has_more_than_referrers(txn, item, subject):
+            raise ImageSkipped("the target may need this tag for a list of referrers. Give the image another tag.")
         return MirrorPlan()
     if txn.resolve(*item) is None:
         is_selected = spec.delete_tags and (is_cosign_tag or spec.selects_tag(name))
@@ -121,6 +123,19 @@ def plan_tag(spec: Mirror, item: MirroredTag, txn: ReadTxn) -> MirrorPlan:
     if (digest := own_digest(item, txn)) is None:
         raise ImageSkipped("the mirror of another registry has set this tag")
     return _plan_image(ManifestReader(txn, repository), item.tag, digest)
+
+
+def _has_more_than_referrers(txn: ReadTxn, item: MirroredTag, subject: Digest) -> bool:
+    """Return whether a tag points to anything other than an index of the subject's referrers."""
+    found = txn.resolve(*item)
+    if found is None:
+        return False
+    reader = ManifestReader(txn, item.repository)
+    manifest = reader.get(found.digest)
+    if manifest is None or manifest.kind != "index":
+        return True
+    entries = (reader.get(Digest.parse(entry.digest)) for entry in manifest.entries)
+    return any(entry and entry.subject != subject for entry in entries)
 
 
 def _plan_image(reader: ManifestReader, tag: Tag, digest: Digest) -> MirrorPlan:

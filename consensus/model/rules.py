@@ -20,6 +20,7 @@ from consensus.model.names import Digest
 from consensus.model.spec import ResourceSpec
 
 RULES_VERSION = 7  # The cluster version that introduces these kinds.
+DIGEST_TAG_VERSION = 11  # From this cluster version on, rules protect a tag that is named after its own image.
 IMMUTABILITY_KIND, NAMING_KIND, QUOTA_KIND = "ImmutabilityRule", "TagNamingRule", "Quota"
 RULE_KINDS = (IMMUTABILITY_KIND, NAMING_KIND, QUOTA_KIND)
 PIN_KIND, RETENTION_KIND = "Pin", "RetentionPolicy"
@@ -195,9 +196,14 @@ class Rules:
     def __bool__(self) -> bool:
         return bool(self.immutability.all or self.naming.all or self.quotas.all)
 
-    def check_tag(self, repository: str, tag: str, change: TagChange) -> Violation | None:
-        """Return the first rule that forbids a change to a tag, or None."""
-        if attachment_subject(tag):
+    def check_tag(
+        self, repository: str, tag: str, change: TagChange, current: Digest | None = None
+    ) -> Violation | None:
+        """Return the first rule that forbids a change to a tag, or None.
+
+        The tags of attachments are exempt. A tag that is named after its `current` target attaches nothing.
+        """
+        if attachment_subject(tag) not in (None, current):
             return None
         if change != "create":
             for name, rule in self.immutability.of(repository).items():

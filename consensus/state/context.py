@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from consensus.db.files import StateMeta
 from consensus.model.names import Digest, RepositoryName
-from consensus.model.rules import RULE_KINDS, RULES_VERSION, Rules
+from consensus.model.rules import DIGEST_TAG_VERSION, RULE_KINDS, RULES_VERSION, Rules, TagChange, Violation
 from consensus.state.commands import SYSTEM, CommandResult, ResultReason, ResultStatus
 
 MAX_RESULT_DIGESTS = 100
@@ -45,7 +45,7 @@ class ApplyContext:
         self.region = ""
         self.checks_state = False  # Whether the transaction must end after this entry, so that the state is hashed.
         self.last_event: tuple[int, int, bytes] | None = None  # Its cursor, time and hash, once they have been read.
-        self.tag_rules: Rules | None = None  # The rules that `tags.write_tag` enforces for the current command.
+        self.enforces_tag_rules = False  # Whether `tags.write_tag` enforces the rules for the current command.
 
     def compiled(self, kinds: tuple[str, ...], build: Callable[[ResourceRows], T]) -> T:
         """Return `build` applied to all resources of the given kinds. It is cached until one of them changes."""
@@ -56,6 +56,12 @@ class ApplyContext:
             cached = self._cache[kinds, build] = mod_index, build([*rows])
         result: T = cached[1]
         return result
+
+    def check_tag(self, repository: str, tag: str, change: TagChange, current: Digest | None) -> Violation | None:
+        """Return the first rule that forbids a change to a tag that points to `current`, or None."""
+        if self.cluster_version < DIGEST_TAG_VERSION:
+            return self.rules().check_tag(repository, tag, change)
+        return self.rules().check_tag(repository, tag, change, current)
 
     def rules(self) -> Rules:
         """Return the immutability rules, the tag naming rules and the quotas."""

@@ -88,7 +88,7 @@ def write_tag(
     recently used, which delays its removal by retention policies, unless the change `is_expiry`.
 
     Raises:
-        TagRuleBroken: one of `ctx.tag_rules` forbids the change.
+        TagRuleBroken: a rule forbids the change, and `ctx.enforces_tag_rules` is set.
     """
     if tag.digest == target:
         if target and _write_source_time(ctx, repository[0], tag, target):
@@ -98,7 +98,7 @@ def write_tag(
         return tag.mod_index
     (repository_id, name), time_ms = repository, events.event_time(ctx)
     change: TagChange = "delete" if target is None else "move" if tag.digest else "create"
-    if ctx.tag_rules and (violation := ctx.tag_rules.check_tag(name.value, tag.name, change)):
+    if ctx.enforces_tag_rules and (violation := ctx.check_tag(name.value, tag.name, change, tag.digest)):
         raise TagRuleBroken(violation)
     if tag.digest and not is_expiry and ctx.cluster_version >= RULES_VERSION:
         ctx.write(_UNTAG, time_ms, ctx.index, repository_id, tag.digest.packed)

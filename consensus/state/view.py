@@ -39,7 +39,15 @@ from consensus.db.hash import state_hash
 from consensus.db.reader import DatabaseReader, open_reader
 from consensus.model.names import Digest, Reference, RepositoryName, StoreId, Tag
 from consensus.model.policy import NO_POLICY, POLICY_KINDS, CurrentPolicy, ManifestSelectors, build_policy
-from consensus.model.rules import RULE_KINDS, RULES_VERSION, Rules
+from consensus.model.rules import (
+    DIGEST_TAG_VERSION,
+    RULE_KINDS,
+    RULES_VERSION,
+    Rules,
+    TagChange,
+    Violation,
+    attachment_subject,
+)
 from consensus.state import queries, tombstones
 from consensus.state.context import CompiledCache, select_in
 from consensus.state.context import ResourceRows as ResourceRows  # noqa: PLC0414
@@ -404,6 +412,13 @@ class ReadTxn:
     def rules(self) -> Rules:
         """Return the immutability rules, the tag naming rules and the quotas."""
         return self.compiled(RULE_KINDS, Rules)
+
+    def check_tag(self, repository: str, tag: str, change: TagChange) -> Violation | None:
+        """Return the rule with which the state machine would refuse a change to a tag, or None."""
+        current = None
+        if attachment_subject(tag) and self.cluster_version >= DIGEST_TAG_VERSION:
+            current = self.resolve(RepositoryName(repository), Tag(tag))
+        return self.rules().check_tag(repository, tag, change, current.digest if current else None)
 
     def kind_mod_index(self, *kinds: str) -> int:
         """Return the index of the last change to any resource of the given kinds, or 0 if there has been none."""

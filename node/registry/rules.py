@@ -59,7 +59,7 @@ def check_additions(additions: Sequence[Addition], txn: ReadTxn) -> None:
         for tag, digest in tags.items():
             current = txn.resolve(repository, tag)
             new_tags.update(() if current else names)
-            violation = rules.check_tag(repository.value, tag.value, "move" if current else "create")
+            violation = txn.check_tag(repository.value, tag.value, "move" if current else "create")
             if violation and not (current and current.digest == digest):
                 raise RuleViolated(violation, rules)
         for name in names:
@@ -83,7 +83,9 @@ async def check_tags_deletable(views: StateReader, repository: RepositoryName, d
         rows := views.read(lambda txn: txn.query(_NEXT_TAGS, repository.value, digest.packed, after, batch))  # noqa: B023
     ):
         for (tag,) in rows:
-            if violation := rules.check_tag(repository.value, tag, "delete"):
+            if violation := views.read(
+                partial(ReadTxn.check_tag, repository=repository.value, tag=tag, change="delete")
+            ):
                 raise RuleViolated(violation)
         (after,) = rows[-1]
         await asyncio.sleep(0)

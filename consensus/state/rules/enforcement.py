@@ -31,7 +31,7 @@ def apply_within_rules(
     before = {name: quotas.usage(ctx.connection, name) for name in limits}
     saved = ctx.last_event, ctx.catalog_mod_index
     ctx.write("SAVEPOINT command")
-    ctx.tag_rules = rules
+    ctx.enforces_tag_rules = True
     try:
         result = handler(ctx, command)
         excesses = (
@@ -40,7 +40,7 @@ def apply_within_rules(
         violation = next(filter(None, excesses), None)
     except TagRuleBroken as error:
         violation = error.violation
-    ctx.tag_rules = None
+    ctx.enforces_tag_rules = False
     if violation:
         ctx.write("ROLLBACK TO command")
         ctx.last_event, ctx.catalog_mod_index = saved

@@ -201,9 +201,7 @@ def _describe(txn: ReadTxn, move: TagMove, config: RegistryConfig, visited: set[
     elif not config.delete_tags:
         problem = "the tag would be deleted, but registry.delete_tags is false"
     change: TagChange = "delete" if move.target is None else "move" if move.current else "create"
-    if move.current != move.target and (
-        violation := txn.rules().check_tag(move.repository.value, move.tag.value, change)
-    ):
+    if move.current != move.target and (violation := txn.check_tag(move.repository.value, move.tag.value, change)):
         problem = str(RuleViolated(violation, txn.rules())).partition(". ")[0]  # The advice is meant for pushes.
     return TagRollback(
         repository=move.repository.value,

@@ -154,7 +154,9 @@ def _circumstances(
         pulls={Digest.parse(text).packed: time_ms for text, time_ms in request.pulls.get(name, {}).items()},
         unknown_regions=request.unknown_regions,
         is_pinned=lambda digest: expiries.get((name, digest), 0) > request.now_ms,
-        protecting_rule=lambda tag: violation.rule if (violation := rules.check_tag(name, tag, "delete")) else "",
+        protecting_rule=lambda tag: (
+            violation.rule if rules and (violation := txn.check_tag(name, tag, "delete")) else ""
+        ),
         deleted_ms=lambda digest: rows[0][0] if (rows := txn.rows(_DELETED_MS, repository, digest)) else None,
         is_stored=lambda digest: bool(txn.rows(_IS_STORED, digest)),
     )

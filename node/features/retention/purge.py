@@ -243,7 +243,7 @@ def _plan_repository(txn: ReadTxn, repository: int, name: str, digest: Digest) -
     content = PurgedContent(
         repository=name,
         tags=tuple(tags),
-        immutable_tags=tuple(tag for tag in tags if txn.rules().check_tag(name, tag, "delete")),
+        immutable_tags=tuple(tag for tag in tags if txn.check_tag(name, tag, "delete")),
         manifests=tuple(str(Digest.from_bytes(key)) for key in manifests),
         blobs=tuple(str(blob) for blob, flag in is_unused.items() if flag),
     )

@@ -103,7 +103,9 @@ async def get_repository_rules(services: Services, query: RulesQuery) -> Reposit
     repository, tag = RepositoryName.parse(query.repository).value, query.tag and Tag.parse(query.tag).value
     rules = await services.read(ReadTxn.rules)
     changes: tuple[TagChange, ...] = ("create", "move", "delete") if tag else ()
-    forbidden = tuple(change for change in changes if rules.check_tag(repository, tag, change))
+    forbidden = await services.read(
+        lambda txn: tuple(change for change in changes if txn.check_tag(repository, tag, change))
+    )
     return RepositoryRules(rules=(*_applied_rules(rules, repository, tag),), forbidden=forbidden)
 
 

@@ -241,10 +241,11 @@ class TargetLessRestricted(RegistryError):
 
 
 class ImageRefused(RegistryError):
-    """An admission policy blocks the image. `is_pending` tells a controller that a running job may change that."""
+    """An admission policy blocks the image. `is_pending` means that a running job may change that."""
 
-    def __init__(self, message: str, *, is_pending: bool = False) -> None:
-        super().__init__(message)
+    def __init__(self, reason: str, advice: str = "", *, is_pending: bool = False) -> None:
+        super().__init__(f"{reason}. {advice}" if advice else reason)
+        self.reason = reason
         self.is_pending = is_pending
 
 

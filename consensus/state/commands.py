@@ -314,13 +314,17 @@ class PromoteImages(Command, frozen=True):
     """A command that copies images with their descendants and attachments, and tags them, all atomically.
 
     `policy_version` is the version of the replication policy against which the proposer checked the copies.
+    `withheld` has the attachments to leave out, each after the position of its image in `images`. It needs the cluster
+    version `withheld_since`.
     """
 
     since: ClassVar[int] = RULES_VERSION
+    withheld_since: ClassVar[int] = 11
 
     images: tuple[Promotion, ...]
     policy_version: Index
     sparse: bool = False
+    withheld: tuple[tuple[Index, Digest], ...] = ()
 
 
 class AddLeaseHolder(Command, frozen=True):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -49,9 +50,10 @@ class CopiedManifest(NamedTuple):
 
 @dataclass
 class PromotionPlan:
-    """Everything that belongs to one image: its manifests, with children first, and the tags of its attachments."""
+    """Everything that belongs to one image: its manifests, with children first, and its attachments and their tags."""
 
     manifests: list[CopiedManifest] = field(default_factory=list)
+    attachments: set[Digest] = field(default_factory=set)
     attachment_tags: list[tuple[Tag, Digest]] = field(default_factory=list)
 
 
@@ -63,7 +65,10 @@ def plan_promotions(connection: sqlite3.Connection, command: PromoteImages) -> l
             (MANIFEST_IN_USE), or the images are too large together (TOO_MANY_REFERENCES).
     """
     planner = _Planner(connection, sparse=command.sparse)
-    return [planner.plan(image) for image in command.images]
+    withheld = defaultdict[int, set[Digest]](set)
+    for position, attachment in command.withheld:
+        withheld[position].add(attachment)
+    return [planner.plan(image, withheld[position]) for position, image in enumerate(command.images)]
 
 
 def promote_images(ctx: ApplyContext, command: PromoteImages) -> CommandResult:
@@ -72,7 +77,7 @@ def promote_images(ctx: ApplyContext, command: PromoteImages) -> CommandResult:
     An attachment's tag that the target already has is left alone, because moving it could drop signatures.
     """
     targets = [(image.target, tag) for image in command.images for tag in image.tags]
-    if len({*targets}) < len(targets):
+    if len({*targets}) < len(targets) or (command.withheld and ctx.cluster_version < command.withheld_since):
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
     if max(resources.kind_mod_index(ctx, kind) for kind in POLICY_KINDS) != command.policy_version:
         return resources.conflict(ctx)
@@ -108,7 +113,7 @@ class _Planner:
         self._connection, self._sparse, self._remaining = connection, sparse, MAX_PROMOTED_ROWS
         self._media_types: dict[tuple[RepositoryName, Digest], str] = {}  # Those that the targets will have.
 
-    def plan(self, image: Promotion) -> PromotionPlan:
+    def plan(self, image: Promotion, withheld: set[Digest]) -> PromotionPlan:
         source, target = self._repository(image.source), self._repository(image.target)
         plan, seen = PromotionPlan(), set[Digest]()
         stack: list[Digest | CopiedManifest] = [image.digest]
@@ -118,7 +123,9 @@ class _Planner:
                 plan.manifests.append(item)
                 found = reachability.attachments(self._connection, source, item.digest, MAX_PROMOTED_ROWS)
                 self._spend(len(found), image)
+                found = [(tag, digest) for tag, digest in found if digest not in withheld]
                 plan.attachment_tags += [(tag, digest) for tag, digest in found if tag]
+                plan.attachments.update(digest for _, digest in found)
                 stack[:0] = [digest for tag, digest in found if not (tag and self._has_other(target, tag, digest))]
             elif item not in seen:
                 seen.add(item)

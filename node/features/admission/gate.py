@@ -84,8 +84,9 @@ class AdmissionGate:
         metrics().security.violations.labels("warned" if not enforced else "bypassed" if is_exempt else "denied").inc()
         if enforced and not is_exempt:
             advice = "Nothing was promoted." if target else "See `meridian admission check`."
-            advice = "Retry shortly." if all(each.pending for each in enforced) else advice
-            raise ImageRefused(f"{name} is blocked by {_describe(enforced).removesuffix('.')}. {advice}")
+            is_pending = all(violation.pending for violation in enforced)
+            reason = f"{name} is blocked by {_describe(enforced).removesuffix('.')}"
+            raise ImageRefused(reason, "Retry shortly." if is_pending else advice, is_pending=is_pending)
         return f"{name} does not meet {_describe([*verdict.violations])}"
 
     async def verdict(self, repository: RepositoryName, digest: Digest, target: str = "") -> Verdict:

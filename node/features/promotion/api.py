@@ -24,11 +24,13 @@ from node.management.operation import operation
 from node.management.services import Services
 from node.registry.checks import ContentDestination, record_read, require_access
 from node.registry.purposes import Purpose
+from node.registry.rules import Addition
 from node.schemas.api import ApiRequest
 from node.schemas.replication import Schema
 from node.telemetry.metrics import metrics
 
 MAX_IMAGES = 100
+CONCURRENT_VERDICTS = 32
 MAX_ATTEMPTS = 5  # For a replication policy that keeps changing.
 COPY_WAIT_SECONDS = 45.0  # For all targets together. A durability rule can have a shorter deadline.
 
@@ -84,10 +86,39 @@ async def promote_images(services: Services, request: PromotionRequest) -> Promo
         images = await services.read(partial(_resolve, pairs))
         sparse = services.config.registry.sparse_indexes
         preview = await services.local.read(partial(preview_promotion, images, sparse=sparse))
+        withheld = await _blocked_attachments(services, preview)
+        if withheld:
+            preview = await services.local.read(partial(preview_promotion, images, sparse=sparse, withheld=withheld))
         promoted = await _authorize(services, preview)
         if request.dry_run or await _commit(services, preview):
             return PromotionResult(dry_run=request.dry_run, images=promoted)
     raise Conflict("the replication policy keeps changing, so nothing was promoted. Retry later.")
+
+
+async def _blocked_attachments(services: Services, preview: PromotionPreview) -> dict[tuple[int, Digest], str]:
+    """Return the attachments that the source or the target blocks, with the reasons. Any image can be attached.
+
+    Raises:
+        ImageRefused: an attachment is still being checked.
+    """
+    requester = services.requester(Purpose.PROMOTION)
+    checks = services.registry.checks
+    blocked = {}
+
+    async def check(position: int, attachment: Digest) -> None:
+        image = preview.command.images[position]
+        try:
+            await checks.authorize_read(requester, image.source, manifest=attachment, dry_run=True)
+            await checks.authorize_add(requester, Addition(image.target, copies=[(image.source, attachment)]))
+        except errors.ImageRefused as error:
+            if error.is_pending:
+                raise
+            blocked[position, attachment] = error.reason
+
+    for start in range(0, len(preview.attachments), CONCURRENT_VERDICTS):
+        batch = preview.attachments[start : start + CONCURRENT_VERDICTS]
+        await asyncio.gather(*(check(position, attachment) for position, attachment in batch))
+    return blocked
 
 
 async def _authorize(services: Services, preview: PromotionPreview) -> tuple[PromotedImage, ...]:

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Mapping
 from functools import partial
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.policy import ReplicationPolicy
 from consensus.state.commands import PromoteImages, Promotion, ResultReason
 from consensus.state.images.promotion import MAX_PROMOTED_ROWS, PromotionPlan, PromotionRefused, plan_promotions
 from consensus.state.view import ReadTxn
-from node.errors import Conflict, ManagementError, TooLarge
+from node.errors import Conflict, ManagementError, TooLarge, UpgradeUnfinished
+from node.features.admission.kind import admission_policies
 from node.registry.rules import Addition
 from node.schemas.replication import Schema
+
+MAX_WITHHELD = 500  # Their digests must fit in the command.
 
 _SIZES = "SELECT digest, size_bytes FROM {} WHERE id IN"
 
@@ -31,8 +37,9 @@ class PromotedImage(Schema, frozen=True):
     Attributes:
         manifests: The number of its manifests, including children, attachments and those that the target already has.
         attachments: The number of those that are signatures, SBOMs or other artifacts attached to a manifest.
-        warnings: A warning for each `sha256-*` tag that the target keeps, because it has other content there, and
-            for the admission policies in warn mode that the image does not meet.
+        warnings: A warning for each `sha256-*` tag that the target keeps, because it has other content there, for
+            each blocked attachment that is left out, and for the admission policies in warn mode that the image does
+            not meet.
     """
 
     source: str
@@ -45,28 +52,48 @@ class PromotedImage(Schema, frozen=True):
 
 
 class PromotionPreview(NamedTuple):
-    """The command of a promotion, its effects by image and by target, and the policy that it was checked against."""
+    """The command of a promotion, its effects by image and by target, and the policy that it was checked against.
+
+    `attachments` has those that need a verdict of their own, each after the position of its image in the command.
+    """
 
     command: PromoteImages
     images: list[PromotedImage]
     additions: list[Addition]
     policy: ReplicationPolicy
+    attachments: list[tuple[int, Digest]]
 
 
-def preview_promotion(images: tuple[Promotion, ...], txn: ReadTxn, *, sparse: bool) -> PromotionPreview:
+def preview_promotion(
+    images: tuple[Promotion, ...], txn: ReadTxn, *, sparse: bool, withheld: Mapping[tuple[int, Digest], str] = {}
+) -> PromotionPreview:
     """Plan a promotion. The caller then authorizes it.
+
+    `withheld` maps the `attachments` of an earlier preview that are left out to the reason.
 
     Raises:
         Conflict, TooLarge: the promotion is impossible.
     """
+    if len(withheld) > MAX_WITHHELD:
+        raise TooLarge(f"cannot promote images with more than {MAX_WITHHELD} blocked attachments. Delete them first.")
+    if withheld and txn.cluster_version < PromoteImages.withheld_since:
+        raise Conflict(
+            str(UpgradeUnfinished("promoting an image with a blocked attachment", PromoteImages.withheld_since))
+        )
+
     current = txn.policy()
-    command = PromoteImages(images, current.version, sparse)
+    command = PromoteImages(images, current.version, sparse, tuple(withheld))
     try:
         plans = txn.inspect(partial(plan_promotions, command=command))
     except PromotionRefused as error:
         raise refusal_error(error.reason, error.digest) from error
     tags = defaultdict[RepositoryName, dict[Tag, Digest]](dict)
     described = [_describe(txn, image, plan, tags[image.target]) for image, plan in zip(images, plans, strict=True)]
+    for (position, attachment), reason in withheld.items():
+        if all(manifest.digest != attachment for manifest in plans[position].manifests):  # It can also be an entry.
+            warnings = (*described[position].warnings, f"an attachment is left out, because {reason}")
+            described[position] = replace(described[position], warnings=warnings)
+
     additions = []
     for target, new_tags in tags.items():
         copied = [each for i, plan in zip(images, plans, strict=True) if i.target == target for each in plan.manifests]
@@ -74,7 +101,19 @@ def preview_promotion(images: tuple[Promotion, ...], txn: ReadTxn, *, sparse: bo
         blobs = _sizes(txn, "blobs", {blob for each in copied for blob in each.blobs})
         copies = [(image.source, image.digest) for image in images if image.target == target]
         additions.append(Addition(target, new_tags, manifests, blobs, copies=copies))
-    return PromotionPreview(command, described, additions, current.policy)
+    return PromotionPreview(command, described, additions, current.policy, _attachments_to_check(txn, images, plans))
+
+
+def _attachments_to_check(
+    txn: ReadTxn, images: tuple[Promotion, ...], plans: list[PromotionPlan]
+) -> list[tuple[int, Digest]]:
+    policies = admission_policies(txn)
+    attachments = []
+    for position, image in enumerate(images):
+        has_policy = policies.of(image.source.value) or policies.of(image.target.value)
+        if has_policy and image.source != image.target:
+            attachments += [(position, digest) for digest in sorted(plans[position].attachments, key=str)]
+    return attachments
 
 
 def refusal_error(reason: ResultReason | None, digest: Digest) -> ManagementError:

@@ -106,7 +106,8 @@ async def get_repository_rules(services: Services, query: RulesQuery) -> Reposit
     forbidden = await services.read(
         lambda txn: tuple(change for change in changes if txn.check_tag(repository, tag, change))
     )
-    return RepositoryRules(rules=(*_applied_rules(rules, repository, tag),), forbidden=forbidden)
+    is_exempt = bool(attachment_subject(tag)) and not forbidden
+    return RepositoryRules(rules=(*_applied_rules(rules, repository, tag, is_exempt=is_exempt),), forbidden=forbidden)
 
 
 def quota_statuses(txn: ReadTxn, names: list[str] | None = None) -> Iterator[QuotaStatus]:
@@ -124,9 +125,9 @@ def quota_statuses(txn: ReadTxn, names: list[str] | None = None) -> Iterator[Quo
         )
 
 
-def _applied_rules(rules: Rules, repository: str, tag: str) -> Iterator[AppliedRule]:
+def _applied_rules(rules: Rules, repository: str, tag: str, *, is_exempt: bool) -> Iterator[AppliedRule]:
     """Describe the rules without their repository globs, which can name repositories that the caller may not see."""
-    if not attachment_subject(tag):
+    if not is_exempt:
         for name, rule in rules.immutability.of(repository).items():
             if not tag or rule.protects(tag):
                 verbs = "deleting" if rule.allow_move else "moving" if rule.allow_delete else "moving and deleting"

@@ -280,7 +280,7 @@ def _write_rules(log: LogWriter) -> None:
     )
     log.propose(_rule("Quota", repositories=[]), c.ResultStatus.REJECTED)
     version = log.version_of(*POLICY_KINDS)
-    log.propose(c.PromoteImages((c.Promotion(APP, small, PROD, (STABLE, LATEST)),), version))
+    log.propose(c.PromoteImages((c.Promotion(APP, small, PROD, (STABLE, LATEST)),), version, withheld=((0, large),)))
     too_large = c.PromoteImages((c.Promotion(APP, large, PROD, (LATEST,)),), version, sparse=True)
     log.refuse(too_large, "bytes")
     log.repeat_last_entry()

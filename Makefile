@@ -10,7 +10,10 @@ LOCK := uv pip compile --quiet --no-config --universal --generate-hashes --no-an
 	--no-emit-find-links --no-header
 
 # Tests spend part of their time waiting for I/O, so there are more workers than cores.
-JOBS ?= $(shell n=$$(nproc); echo $$(( n < 6 ? n + 2 : 8 )))
+# Most tests of the longer tiers keep a cluster under load, and more of them than cores would starve each other.
+EXTRA_JOBS = 2
+test-slow test-etcd test-on-etcd test-chaos: EXTRA_JOBS = 0
+JOBS ?= $(shell n=$$(( $$(nproc) + $(EXTRA_JOBS) )); echo $$(( n < 8 ? n : 8 )))
 SERIAL_PYTEST = $(BIN)/python -m pytest $(if $(TEST_STATE),--record="$(TEST_STATE)")
 PYTEST = $(SERIAL_PYTEST) -n $(JOBS) --dist loadfile --no-loadscope-reorder $(ARGS)
 ROUNDS ?= 100

@@ -130,6 +130,7 @@ def test_drill_with_a_tight_objective_fails_restarts_the_region_and_cleans_up(ma
 
 
 @pytest.mark.slow
+@pytest.mark.exclusive  # It compares two measurements to within a second.
 def test_reported_recovery_times_agree_with_an_independent_probe(machine: Machine) -> None:
     machine.cli("cluster", "move-leader", "ap-1")
     with machine.client(1) as eu, machine.client(3) as ap:

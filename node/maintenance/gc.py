@@ -140,7 +140,7 @@ class GarbageCollector:
             batch = await read_state(partial(_purge_events, after=cursor))
             if batch.events:
                 # A blob that was purged before the log was replaced may have been pushed again in the lost history.
-                replaced_ms = await protection.log_replaced_ms(self._blobs)
+                replaced_ms = await protection.protected_before_ms(self._blobs, self._state.parent)
                 digests = {Digest.parse(event.digest) for event in batch.events if event.time_ms >= replaced_ms}
                 await self._eraser(read_state).purge([*digests])
                 await asyncio.to_thread(atomic_file.put, cursor_file, str(batch.cursor).encode())

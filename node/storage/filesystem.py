@@ -130,6 +130,16 @@ class FilesystemStore(NodeStore):
             for digest in found:
                 yield digest
 
+    async def latest_local_time_ms(self) -> int:
+        """Return the latest ctime of any blob, even if it is in the future. This scans the whole store."""
+        shards = iter(range(SHARDS))
+        errors: list[StoreFailed] = []
+        latest_ms = 0
+        while found := await threads.run(self.readers, partial(self._list_next_batch, shards, errors)):
+            batch_ms = await threads.run(self.readers, partial(self._latest_ctime_ms, found))
+            latest_ms = max(latest_ms, batch_ms)
+        return latest_ms
+
     async def read_record(self, record: StoreRecord) -> bytes:
         """Return the content of a record's file, or no bytes if it does not exist."""
         return await threads.run(self.readers, partial(self._read_record, record))
@@ -368,6 +378,13 @@ class FilesystemStore(NodeStore):
         with disk_errors(f"deleting {digest}"), self._lock_shard(path.parent):
             path.unlink(missing_ok=True)
             sync_directory(path.parent)
+
+    def _latest_ctime_ms(self, digests: Iterable[Digest]) -> int:
+        latest_ns = 0
+        for digest in digests:
+            with suppress(OSError):
+                latest_ns = max(latest_ns, os.stat(self._path_string(digest)).st_ctime_ns)
+        return latest_ns // 1_000_000
 
     def _list_next_batch(self, shards: Iterator[int], errors: list[StoreFailed]) -> list[Digest]:
         """List further shards until _LIST_BATCH_SIZE blobs are found. Return [] when no shards are left.

@@ -10,13 +10,25 @@ import asyncio
 from contextlib import suppress
 from pathlib import Path
 
+from consensus.system import clock
 from node.runtime.alarm import ALARM_FILE
 from node.runtime.data_swap import PREVIOUS_DIRECTORY
 from node.storage.base import NodeStore, StoreRecord
 
 
-async def protect_blobs(blobs: NodeStore, before_ms: int) -> None:
-    """Protect the blobs that were stored before a Unix time, on all nodes that share the store. Raises StoreError."""
+async def protect_blobs(blobs: NodeStore, replaced_ms: int) -> None:
+    """Protect the blobs of a log that was replaced at a Unix time, on all nodes that share the store.
+
+    If that time appears to come from a slow clock, all present blobs are protected. A protection never shrinks.
+
+    Raises:
+        StoreError: the disk or service failed.
+    """
+    before_ms = max(replaced_ms, await log_replaced_ms(blobs))
+    latest_ms = await blobs.latest_local_time_ms()
+    # A blob from the first moments after the replacement belongs to the new log.
+    if latest_ms > clock.wall_ms() or clock.is_future(latest_ms, replaced_ms):
+        before_ms = max(before_ms, latest_ms + 1)
     await blobs.write_record(StoreRecord.PROTECTED, str(before_ms).encode())
 
 
@@ -24,7 +36,7 @@ async def end_protection(blobs: NodeStore) -> None:
     """Let garbage collection delete the protected blobs when they become unreferenced. Raises StoreError."""
     saved_index, _ = await _read_checkpoint(blobs)
     await blobs.write_gc_checkpoint(f"{saved_index} 0")
-    await protect_blobs(blobs, 0)
+    await blobs.write_record(StoreRecord.PROTECTED, b"0")
 
 
 async def update_checkpoint(blobs: NodeStore, applied: int, started_ms: int) -> None:
@@ -61,4 +73,6 @@ async def _read_checkpoint(blobs: NodeStore) -> tuple[int, int]:
 
 def _rejoined_ms(data_dir: Path) -> int:
     alarms = (data_dir / PREVIOUS_DIRECTORY).glob(f"*/{ALARM_FILE}")
-    return max((alarm.parent.stat().st_mtime_ns // 1_000_000 for alarm in alarms), default=0)
+    # The alarm is later than its directory if the clock was slow during the rejoin.
+    paths = [path for alarm in alarms for path in (alarm, alarm.parent)]
+    return max((path.stat().st_mtime_ns // 1_000_000 for path in paths), default=0)

@@ -8,8 +8,10 @@ from pathlib import Path
 import pytest
 
 from consensus.model.names import Digest
-from consensus.state.commands import DeleteBlob
+from consensus.state.commands import DeleteBlob, PurgeImages, RaiseClusterVersion
 from consensus.system import clock
+from node.maintenance.gc import PURGE_CURSOR_FILE
+from node.storage.protection import update_checkpoint
 from tests.support.registries import APP
 from tests.support.storage.garbage import store_with_log
 from tests.support.storage.suite import push
@@ -62,3 +64,42 @@ async def test_erasure_keeps_a_file_that_a_push_has_just_confirmed(tmp_path: Pat
 
         assert await node.store.erase([confirmed, unused], push_that_is_not_recorded_yet, {}) == {unused}
         assert [digest async for digest in node.store.digests()] == [confirmed]
+
+
+async def test_rollback_of_the_log_under_a_slow_clock_protects_every_blob(tmp_path: Path) -> None:
+    async with store_with_log(tmp_path) as node:
+        (digest,) = await node.push(b"pushed again in the lost part of the log")
+        await node.log.propose(DeleteBlob(APP, digest))
+        await node.store.write_gc_checkpoint("1000 0")
+        await update_checkpoint(node.store, node.views.applied(), started_ms=clock.wall_ms() - YEAR_MS)
+        async with node.collecting(0.05) as rounds:
+            await until(lambda: rounds() > 10)
+        assert node.store.contains(digest)
+
+
+@pytest.mark.parametrize("clock_error_ms", [0, -YEAR_MS])
+async def test_old_purge_is_not_repeated_after_a_rejoin(tmp_path: Path, clock_error_ms: int) -> None:
+    async with store_with_log(tmp_path) as node:
+        (digest,) = await node.push(b"pushed again in the halted member's history")
+        await node.log.propose(RaiseClusterVersion(PurgeImages.since))
+        await node.log.propose(PurgeImages(APP, steps=(), blobs=(digest,)))
+        halted_ms = clock.wall_ms() + 1000
+        previous = tmp_path / "previous" / "time"
+        previous.mkdir(parents=True)
+        (previous / "alarm").touch()
+        os.utime(previous / "alarm", (0, halted_ms / 1000))
+        os.utime(previous, (0, (halted_ms + clock_error_ms) / 1000))
+        async with node.collecting(0):
+            await until((tmp_path / "state" / PURGE_CURSOR_FILE).exists)
+        assert node.store.contains(digest)
+
+
+async def test_blob_that_is_pushed_before_a_rollback_is_noticed_is_collected(tmp_path: Path) -> None:
+    async with store_with_log(tmp_path) as node:
+        started_ms = clock.wall_ms() - 1000
+        (digest,) = await node.push(b"pushed after the start")
+        await node.log.propose(DeleteBlob(APP, digest))
+        await node.store.write_gc_checkpoint("1000 0")
+        await update_checkpoint(node.store, node.views.applied(), started_ms)
+        async with node.collecting(0.05):
+            await until(lambda: not node.store.contains(digest))

@@ -104,6 +104,8 @@ async def create_robot_key(services: Services, request: RobotKeyRequest) -> NewK
     deadline_ms = key.created_ms + 1000 * request.overlap_seconds
 
     def rotate(old: list[Credential]) -> list[Credential]:
+        if not request.overlap_seconds:  # A deadline from a fast clock would leave the old keys valid.
+            return _with_key([], key)
         kept = [replace(each, expires_ms=min(each.expires_ms or deadline_ms, deadline_ms)) for each in old]
         return _with_key(kept, key)
 
@@ -177,12 +179,20 @@ def _own_account(services: Services) -> Account:
 
 
 def _with_key(credentials: list[Credential], key: Credential) -> list[Credential]:
+    """Add a key. An expired key stays until its name or its place is needed, because the clock may be fast."""
     kept = [each for each in credentials if not each.has_expired(key.created_ms)]
     if key.name and any(each.name == key.name for each in kept):
         raise Conflict(f"a token named {key.name} exists already; revoke it, or choose another name")
-    if sum(each.type == "key" for each in kept) >= MAX_KEYS:
+    free_places = MAX_KEYS - sum(credential.type == "key" for credential in kept)
+    if free_places <= 0:
         raise Conflict(f"an account can have at most {MAX_KEYS} keys or tokens; revoke some first")
-    return [*kept, key]
+
+    expired = [old for old in credentials if old.type == "key" and old not in kept]
+    if key.name:
+        expired = [old for old in expired if old.name != key.name]
+    expired.sort(key=lambda old: old.expires_ms, reverse=True)
+    kept += expired[: free_places - 1]
+    return [*(old for old in credentials if old in kept), key]
 
 
 async def _delete_key(services: Services, account: Account, id_or_name: str) -> AccountChanged:

@@ -130,3 +130,25 @@ async def test_personal_tokens_belong_to_their_user(secured: SecuredNode, monkey
     (await secured.call(alice, "DELETE", "/tokens/first")).raise_for_status()
     (await secured.admin.client.delete("/tokens/second?user=alice")).raise_for_status()
     assert await pulls(secured, first, second, alice) == [401, 401, 200]
+
+
+@pytest.mark.parametrize(("overlap_seconds", "status"), [(600, 200), (0, 401)])
+async def test_rotation_under_a_fast_clock(secured: SecuredNode, overlap_seconds: int, status: int) -> None:
+    first = await secured.robot("ci", "reader")
+    await rotate(secured)
+    with pytest.MonkeyPatch.context() as patch:
+        advance_wall_clock(patch, 100 * DAY)
+        await rotate(secured, overlap_seconds=overlap_seconds)
+    assert await pulls(secured, first) == [status]
+
+
+async def test_expired_tokens_give_up_their_name_and_place(
+    secured: SecuredNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.features.access.keys.MAX_KEYS", 2)
+    alice = await secured.user("alice", "reader")
+    for name in ("first", "second", "second", "third"):
+        await personal_token(secured, alice, name, ttl_seconds=600)
+        advance_wall_clock(monkeypatch, 601)
+    tokens = (await secured.call(alice, "GET", "/tokens")).json()["items"]
+    assert [token["name"] for token in tokens] == ["second", "third"]

@@ -39,7 +39,9 @@ MAX_BLOBS = 100_000  # An image with more blobs or manifests than this is never 
 
 _Image = tuple[int, int]  # The ids of a repository and of a manifest's content.
 
-_UNREPORTED = "NOT instr(t.replicated, ?) AND t.time_ms >= (SELECT tracked_since_ms FROM meta)"
+_TRACKED_SINCE = "SELECT tracked_since_ms FROM meta"
+_FIRST_STORE_INDEX = "SELECT mod_index FROM stores WHERE id = 1"
+_UNREPORTED = "NOT instr(t.replicated, ?) AND t.time_ms >= ? AND +t.mod_index > ?"
 _SCAN_END = "SELECT max(mod_index) FROM (SELECT mod_index FROM tags WHERE mod_index > ? ORDER BY mod_index LIMIT ?)"
 _SCAN = f"SELECT repository, content FROM tags t WHERE mod_index > ? AND mod_index <= ? AND {_UNREPORTED}"  # noqa: S608
 _TAGS = (
@@ -92,7 +94,7 @@ class ReplicatedImageTracker:
         with closing(InventoryReader(self._inventory)) as inventory:
             self._notice_blobs(txn, inventory)
             if end := txn.rows(_SCAN_END, self._scanned, MAX_SCANNED_TAGS)[0][0]:
-                self._due |= dict.fromkeys(txn.rows(_SCAN, self._scanned, end, self._mark))
+                self._due |= dict.fromkeys(txn.rows(_SCAN, self._scanned, end, self._mark, *_tracked_since(txn)))
                 self._scanned = end
             deadline = clock.monotonic() + WORK_SECONDS
             while self._due and len(self._ready) + len(self._complete) < MAX_TAGS and clock.monotonic() < deadline:
@@ -121,7 +123,8 @@ class ReplicatedImageTracker:
             self._due |= dict.fromkeys(self._waiting.pop(digest.packed, ()))
 
     def _examine_image(self, txn: ReadTxn, inventory: InventoryReader, image: _Image) -> None:
-        rows = [row for row in txn.rows(_TAGS, *image, self._mark) if not attachment_subject(row[1])]
+        unreported = txn.rows(_TAGS, *image, self._mark, *_tracked_since(txn))
+        rows = [row for row in unreported if not attachment_subject(row[1])]
         if not rows or self._local.region in denied_regions(txn.policy().policy, rows[0][0]):
             return
         if len(found := txn.rows(_BLOBS, *image, MAX_BLOBS + 1)) > MAX_BLOBS:
@@ -138,6 +141,16 @@ class ReplicatedImageTracker:
     def _listed(self, txn: ReadTxn, inventory: InventoryReader, digests: Sequence[Digest]) -> set[Digest]:
         listed = txn.blobs_in_store(self._local.store_id, digests) | inventory.advertised(digests)
         return listed - self._absent
+
+
+def _tracked_since(txn: ReadTxn) -> tuple[int, int]:
+    """Return the Unix milliseconds and the log index that exclude the tags from before an upgrade or a restore."""
+    ((time_ms,),) = txn.rows(_TRACKED_SINCE)
+    if not clock.is_future(time_ms, clock.cluster_ms()):
+        return time_ms, 0
+    # The clock was fast. A restore records its store as the first one, at the last index of the backup.
+    rows = txn.rows(_FIRST_STORE_INDEX)
+    return 0, rows[0][0] if rows else 0
 
 
 async def report_replicated_images(context: ControllerContext) -> None:

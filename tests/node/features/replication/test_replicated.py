@@ -173,3 +173,11 @@ async def test_salvage_does_not_take_a_report_for_a_change(member: Member) -> No
         with member.api.services.state.snapshot() as txn:
             writes = await Salvage(txn, member.api.node.blobs, http, replay=False).run()
     assert [(each.type, each.status) for each in writes] == [("manifest.pushed", "missing"), ("tag.set", "missing")]
+
+
+async def test_new_tags_are_reported_after_a_restore_under_a_fast_clock(member: Member) -> None:
+    await set_tags(member.api, "restored")
+    tamper(member.api.services.config, "UPDATE meta SET tracked_since_ms = 9000000000000")
+    tamper(member.api.services.config, "INSERT OR REPLACE INTO stores SELECT 1, 'restored', applied FROM meta")
+    await set_tags(member.api, "new")
+    assert await member.reported() == ["new"]

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.model.tag_order import UNDATED
 from consensus.state.catalog import ListedTag
 from consensus.state.view import ReadTxn
 from node import errors
@@ -77,7 +78,9 @@ class ImageSummary(Schema, frozen=True):
         size_bytes: The size of the manifest, its blobs and its child manifests with their blobs.
         platforms: The platforms. The list is empty while this region lacks the configuration of a single image.
         attachments: Up to 20 referrers, followed by the artifacts that cosign and BuildKit attach in their own ways.
-        updated: The time at which the tag was last set, or else the time of the manifest's first push.
+        updated: The time at which the tag was last set, or else the time of the manifest's first push. For an
+            imported tag, it is the time that its source gave.
+        undated: Whether the tag was imported without a time. `updated` is then the time of the import.
     """
 
     tags: tuple[str, ...]
@@ -90,6 +93,7 @@ class ImageSummary(Schema, frozen=True):
     attachments: tuple[RelatedImage, ...]
     updated: Time
     updated_by: str
+    undated: bool = False
 
 
 class ImageDetails(Schema, frozen=True):
@@ -234,6 +238,7 @@ class _Loader:
         manifest, change = JsonValue.parse(source, max_bytes), tag or row
         kind = content.kind_of(row.artifact_type, manifest)
         platforms = (content.platform_of(e["platform"]) for e in manifest["manifests"] if not content.is_attestation(e))
+        source_ms = tag.source_ms if tag else None
         summary = ImageSummary(
             tags=(tag.name,) if tag else tuple(sorted((row.tags or "").split())),
             digest=str(digest),
@@ -243,8 +248,9 @@ class _Loader:
             size_bytes=row.image_bytes,
             platforms=tuple(dict.fromkeys(filter(None, platforms))),
             attachments=(*self._referrers(digest), *self.entries(manifest, attestations=True)[:MAX_ATTACHMENTS]),
-            updated=timestamp(change.time_ms),
+            updated=timestamp(source_ms or change.time_ms),
             updated_by=change.actor,
+            undated=source_ms == UNDATED,
         )
         config = _digest(manifest["config"]) if kind in ("image", "chart", "model") else None
         blob = self._txn.blob(self._name, config) if config else None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.support.console.client import Browser, Document
+from tests.support.gateway.node import image
 from tests.support.lifecycle.retention import Repo, policy
 from tests.support.management import managed_node
 
@@ -33,3 +34,16 @@ async def test_pin_preview_run_undo_and_purge(data_dir: Path) -> None:
         assert len(await repo.tags()) == 4
         await browser.submit(question, "Purge")
         assert [*await repo.tags()] == ["ci-1", "ci-3", "ci-4"]
+
+
+async def test_imported_tags_show_their_source_time_or_are_marked_as_undated(data_dir: Path) -> None:
+    async with managed_node(data_dir) as api:
+        browser = Browser(api, "http://localhost")
+        await api.node.push_blob("team/app", b"{}")
+        for tag, time in (("v1", "unknown"), ("v2", "2020-02-03T00:00:00Z")):
+            (await api.node.push_manifest("team/app", tag, image(), meridian_tag_time=time)).raise_for_status()
+
+        tag_list = await browser.get("/ui/repositories/team/app")
+        assert tag_list.text.count("(undated)") == 1
+        assert "2020-02-03" in tag_list.text
+        assert "(undated)" in (await browser.get("/ui/images/team/app:v1")).text

@@ -10,6 +10,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Sequence
 
+from consensus.model.manifest import OCI_INDEX
 from consensus.model.names import Digest, Tag
 from consensus.state.context import select_in
 
@@ -37,6 +38,11 @@ _ATTACHMENT_TAGS = (
     " SELECT name, digest FROM tags CROSS JOIN contents ON id = content"
     " WHERE repository = ?1 AND name > ?2 || '.' AND name < ?2 || '/' ORDER BY name LIMIT ?3"
 )
+_TYPE_AND_SUBJECT = (
+    "SELECT id, media_type, subject FROM contents CROSS JOIN manifests ON content = id AND repository = ?"
+    " WHERE digest = ?"
+)
+_FIRST_CHILD = "SELECT child FROM manifest_children WHERE content = ? AND repository = ? ORDER BY child LIMIT 1"
 
 
 def children_of(connection: sqlite3.Connection, repository: int | None, content: int) -> list[Digest]:
@@ -54,6 +60,24 @@ def attachments(
         *((Tag(name), Digest.from_bytes(packed)) for name, packed in tagged),
         *((None, Digest.from_bytes(packed)) for (packed,) in referrers),
     ]
+
+
+def is_ordinary_image(connection: sqlite3.Connection, repository: int, tag: str, target: bytes) -> bool:
+    """Return whether a tag `sha256-<hex>` without a suffix points to an image, and not to a list of referrers.
+
+    `target` is the packed digest of its manifest. An index is judged by one of its entries, which bounds the work.
+    """
+    row = None if "." in tag else connection.execute(_TYPE_AND_SUBJECT, (repository, target)).fetchone()
+    if row is None:
+        return False
+    content, media_type, subject = row
+    if media_type == OCI_INDEX and not subject:
+        child = connection.execute(_FIRST_CHILD, (content, repository)).fetchone()
+        entry = child and connection.execute(_TYPE_AND_SUBJECT, (repository, child[0])).fetchone()
+        if not entry:
+            return False
+        _, _, subject = entry
+    return not subject
 
 
 def tags_of(connection: sqlite3.Connection, repository: int | None, content: int, limit: int) -> list[Tag]:

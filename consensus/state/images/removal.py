@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.model.rules import PIN_KIND, RETENTION_KIND, attachment_subject, pin_expiries
+from consensus.model.rules import DIGEST_TAG_VERSION, PIN_KIND, RETENTION_KIND, attachment_subject, pin_expiries
 from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state import events, gc, manifests, reachability, resources, tags, tombstones
 from consensus.state.commands import CommandResult, PurgeImages, RecordPulls, RemoveImages
@@ -177,7 +177,10 @@ def remove_attachments(ctx: ApplyContext, repository: int, content: int) -> int:
     subject = Digest.from_bytes(ctx.row("SELECT digest FROM contents WHERE id = ?", content)[0])
     remover = _Remover(ctx, repository, RepositoryName(name), SUBJECT_EXPIRED_REASON)
     found = reachability.attachments(ctx.connection, repository, subject, MAX_EXPIRED_ATTACHMENTS)
+    is_checked = ctx.cluster_version >= DIGEST_TAG_VERSION
     for tag, digest in found:
+        if tag and is_checked and reachability.is_ordinary_image(ctx.connection, repository, tag.value, digest.packed):
+            continue
         if tag and not remover.is_pinned(digest) and (row := remover.find_tag(tag, digest)):
             remover.remove_tag(row)
     pending = [digest for _, digest in found]

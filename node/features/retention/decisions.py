@@ -103,6 +103,7 @@ class Decisions:
         given, graph = self._given, self._graph
         tags = [tag for tag in graph.tags.values() if tag.name not in graph.subjects]
         self._kept |= {tag.name: _CHANGED for tag in tags if tag.changed_index > given.index}
+        self._kept |= dict.fromkeys(graph.named_like_attachments, "an image whose tag is reserved for attachments")
         candidates = [self._age_of(tag) for tag in tags if tag.name not in self._kept]
         ranks = rank_tags(candidates, graph.parents)
         candidates.sort(key=lambda tag: (ranks.get(tag.name, _OLDEST), natural_key(tag.name)), reverse=True)

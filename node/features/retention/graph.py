@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import NamedTuple
 
 import msgpack
@@ -15,6 +16,7 @@ import msgpack
 from consensus.model.rules import attachment_subject
 from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state.catalog import with_tag_order
+from consensus.state.reachability import is_ordinary_image
 from consensus.state.view import ReadTxn
 
 Item = str | bytes  # The name of a tag, or the packed digest of a manifest.
@@ -77,6 +79,7 @@ class ImageGraph:
 
     Attributes:
         subjects: The subject of each attachment, whether or not the repository has it.
+        named_like_attachments: The tags in `subjects` that point to ordinary images.
         parents: The indexes that contain each manifest.
         referenced_by: The items that reference each item.
     """
@@ -93,9 +96,12 @@ class ImageGraph:
                 children += [(row[0], child) for child in msgpack.unpackb(packed_children)]
             attached = txn.query(_DELETED_ATTACHMENTS, repository)
         self.subjects: dict[Item, bytes] = {key: each.subject for key, each in self.manifests.items() if each.subject}
+        self.named_like_attachments: list[str] = []
         for tag in self.tags.values():
             if (subject := attachment_subject(tag.name)) and subject.packed != tag.digest:
                 self.subjects[tag.name] = subject.packed
+                if txn.inspect(partial(is_ordinary_image, repository=repository, tag=tag.name, target=tag.digest)):
+                    self.named_like_attachments.append(tag.name)
         self.parents: defaultdict[bytes, list[bytes]] = defaultdict(list)
         for parent, child in children:
             self.parents[child].append(parent)

@@ -307,3 +307,29 @@ async def test_rollback_of_a_deletion_does_not_displace_newer_tags(repo: Repo) -
     await repo.api.apply(policy(keep_last=1))
     await repo.run()
     assert [*await repo.tags()] == ["new"]
+
+
+async def test_one_promotion_of_several_builds_loses_none_of_the_newest(repo: Repo) -> None:
+    names = ["c", "b", "a"]
+    await repo.images(*names)
+    target = Repo(repo.api, "team/renamed")
+    images = [{"source": f"{repo.name}:{name}", "target": target.name} for name in sorted(names)]
+    await repo.api.post("/promotions", images=images)
+    await target.image("later")
+    await repo.api.apply(policy(keep_last=2))
+    await repo.run()
+    assert {"a", "later"} <= {*await target.tags()}
+
+
+@pytest.mark.parametrize("is_index", [False, True])
+async def test_image_that_is_named_after_another_image_outlives_it(repo: Repo, is_index: bool) -> None:
+    old, _ = await repo.images("ci-1", "ci-2")
+    name = old.replace(":", "-")
+    await (repo.index(name, await repo.image()) if is_index else repo.image(name))
+    await repo.api.apply(policy(tags=["ci-*"], keep_last=1))
+    for _ in range(2):
+        await repo.run()
+        assert [*await repo.tags()] == ["ci-2", name]
+
+    await repo.api.node.proposer.propose(ExpireManifests(clock.wall_ms() + 1000, 0))
+    assert await repo.pull(name)

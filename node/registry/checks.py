@@ -7,9 +7,9 @@ Opening a blob needs the `ReadGrant` that only the first of them returns.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple, TypeVar
 
@@ -71,12 +71,14 @@ class ContentChecks:
             read, such as the lookup of the content.
         confirm: Makes a linearizable read, with which a gateway confirms a refusal.
         admission: The source of verdicts. It can be None if only blobs are read, or if the purposes are exempt.
+        reserved: The additions for which `reserving` is holding quota.
     """
 
     region: str
     read: BackgroundReader
     confirm: BackgroundReader | None = None
     admission: AdmissionCheck | None = None
+    reserved: list[Addition] = field(default_factory=list)
 
     async def authorize_read(
         self,
@@ -145,16 +147,29 @@ class ContentChecks:
         for addition in additions:
             require_access(requester, addition.repository.value, *actions)
 
+        reserved = tuple(self.reserved)  # Requests that come later must count this one, and not the reverse.
+        expects_manifest = requester.purpose is not Purpose.CACHE_BLOB
+
         def check_state(txn: ReadTxn) -> float:
             for addition in additions:
                 self._check_residency(txn, requester, addition.repository, destination)
             check_additions(additions, txn)
-            return allowed_blob_bytes(additions, txn, expects_manifest=requester.purpose is not Purpose.CACHE_BLOB)
+            return allowed_blob_bytes(additions, txn, expects_manifest=expects_manifest, reserved=reserved)
 
         repository = additions[0].repository.value if len(additions) == 1 else ""
         with _recording_denial(requester, repository):
             blob_bytes = await self._decide(check_state, linearizable=linearizable)
         return AddGrant(blob_bytes, await self._admit_copies(requester, additions))
+
+    @asynccontextmanager
+    async def reserving(self, requester: Requester, addition: Addition) -> AsyncIterator[None]:
+        """Call `authorize_add` for an arriving blob, and hold its quota in this process while the block commits it."""
+        self.reserved.append(addition)
+        try:
+            await self.authorize_add(requester, addition)
+            yield
+        finally:
+            self.reserved.remove(addition)
 
     def pullable_until(self, txn: ReadTxn, repository: RepositoryName, manifest: Digest | None = None) -> int | None:
         """Return how long `authorize_read` grants a pull in this state to every caller who has the permission.

@@ -79,9 +79,10 @@ class BlobMounts:
             return
         destination = ContentDestination(repository=repository)
         await self.checks.authorize_read(requester, plan.source, blob=digest, destination=destination, dry_run=True)
-        await self.checks.authorize_add(requester, Addition(repository, arriving=ArrivingBlob(digest, plan.size_bytes)))
-        record_read(requester, plan.source, blob=digest, destination=destination)
-        await propose(self.proposer, plan.command)
+        addition = Addition(repository, arriving=ArrivingBlob(digest, plan.size_bytes))
+        async with self.checks.reserving(requester, addition):
+            record_read(requester, plan.source, blob=digest, destination=destination)
+            await propose(self.proposer, plan.command)
 
 
 def _plan_mount(

@@ -91,14 +91,19 @@ async def check_tags_deletable(views: StateReader, repository: RepositoryName, d
         await asyncio.sleep(0)
 
 
-def allowed_blob_bytes(additions: Sequence[Addition], txn: ReadTxn, *, expects_manifest: bool) -> float:
+def allowed_blob_bytes(
+    additions: Sequence[Addition], txn: ReadTxn, *, expects_manifest: bool, reserved: Sequence[Addition]
+) -> float:
     """Return the size that the quotas allow for the arriving blobs, or raise RuleViolated if one is larger.
 
     A blob uses quota only once a manifest references it. Until then, such blobs together may have PENDING_QUOTA_FACTOR
-    times the quota's size. Without `expects_manifest`, they must fit in the quota's free space.
+    times the quota's size. Without `expects_manifest`, they must fit in the quota's free space. The blobs in
+    `reserved` count too, although the state may not have them yet.
     """
     limits = [
-        _allowed_bytes(txn, addition.arriving, name, quota.max_bytes, expects_manifest=expects_manifest)
+        _allowed_bytes(
+            txn, addition.arriving, name, quota.max_bytes, expects_manifest=expects_manifest, reserved=reserved
+        )
         for addition in additions
         if addition.arriving
         for name, quota in txn.rules().quotas.of(addition.repository.value).items()
@@ -107,7 +112,26 @@ def allowed_blob_bytes(additions: Sequence[Addition], txn: ReadTxn, *, expects_m
     return min(limits, default=math.inf)
 
 
-def _allowed_bytes(txn: ReadTxn, blob: ArrivingBlob, quota: str, max_bytes: int, *, expects_manifest: bool) -> float:
+def _reserved_sizes(txn: ReadTxn, quota: str, reserved: Sequence[Addition]) -> dict[bytes, int]:
+    """Return the sizes of the reserved blobs that are new to a quota, by packed digest."""
+    rules = txn.rules()
+    blobs = [addition.arriving for addition in reserved if quota in rules.quotas.of(addition.repository.value)]
+    return {
+        blob.digest.packed: blob.size_bytes
+        for blob in blobs
+        if blob and blob.digest and not txn.inspect(partial(quotas.is_counted, name=quota, blob=blob.digest))
+    }
+
+
+def _allowed_bytes(
+    txn: ReadTxn,
+    blob: ArrivingBlob,
+    quota: str,
+    max_bytes: int,
+    *,
+    expects_manifest: bool,
+    reserved: Sequence[Addition],
+) -> float:
     if blob.digest and txn.inspect(partial(quotas.is_counted, name=quota, blob=blob.digest)):
         return math.inf
     used_bytes = txn.inspect(partial(quotas.usage, name=quota)).size_bytes
@@ -123,6 +147,8 @@ def _allowed_bytes(txn: ReadTxn, blob: ArrivingBlob, quota: str, max_bytes: int,
     sizes = dict(pending)
     if blob.digest.packed in sizes:
         return allowed_bytes
+    sizes = _reserved_sizes(txn, quota, reserved) | sizes
+    sizes.pop(blob.digest.packed, None)  # Another request for the same blob may still be refused.
     pending_bytes = sum(sizes.values())
     limit_bytes = PENDING_QUOTA_FACTOR * max_bytes if expects_manifest else allowed_bytes
     if pending_bytes + blob.size_bytes > limit_bytes or len(pending) == MAX_PENDING_BLOBS:

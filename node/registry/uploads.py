@@ -390,12 +390,13 @@ class UploadService:
         A residency rule may have been added since the upload started. If one is added after this check, residency
         enforcement finds the blob in the log and removes it like any existing blob.
         """
-        await self._authorize(repository, ArrivingBlob(digest, upload.offset))
-        started = clock.monotonic()
-        fact = await upload.commit(digest)
-        if listener := self._listener_for(repository):
-            listener.on_committed(self._upload_ids.sign(upload.upload_id, repository), fact)
-        await propose(self._proposer, RecordBlobs(repository, self._blobs.store_id, (fact,)))
+        addition = Addition(repository, arriving=ArrivingBlob(digest, upload.offset))
+        async with self._checks.reserving(CONTINUATION, addition):
+            started = clock.monotonic()
+            fact = await upload.commit(digest)
+            if listener := self._listener_for(repository):
+                listener.on_committed(self._upload_ids.sign(upload.upload_id, repository), fact)
+            await propose(self._proposer, RecordBlobs(repository, self._blobs.store_id, (fact,)))
         await require_not_erased(self._blobs, digest, fact.size_bytes, started)
         self._check_accepting()  # The removal of this member may not wait for a blob that was recorded after it began.
         with suppress(StoreError):  # The blob is recorded. Upload expiry removes any leftovers.

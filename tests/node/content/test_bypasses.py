@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 
+import httpx
 import pytest
 from aiohttp import test_utils, web
 
@@ -77,6 +78,21 @@ async def test_blobs_without_a_manifest_are_limited_to_twice_the_quota(site: Sit
     assert await add(BLOBS[0]) == 201  # A retry adds nothing.
     await site.send("DELETE", f"/v2/team-a/app/blobs/{digest_of(BLOBS[0])}")
     assert await add(BLOBS[5]) == 201
+
+
+@pytest.mark.parametrize("query", ["digest={}", "mount={}&from=team-b/app"], ids=["upload", "mount"])
+async def test_parallel_requests_share_the_limit_on_blobs_without_a_manifest(site: Site, query: str) -> None:
+    node = site.node.admin.node
+    for blob in BLOBS:
+        await node.push_blob("team-b/app", blob)
+    await site.node.admin.apply(QUOTA)
+
+    async def add(blob: bytes) -> httpx.Response:
+        url = "/v2/team-a/app/blobs/uploads/?" + query.format(digest_of(blob))
+        return await node.client.post(url, content=b"" if "mount" in query else blob)
+
+    responses = await asyncio.gather(*map(add, BLOBS + BLOBS))
+    assert len({response.url for response in responses if response.status_code == 201}) == 4
 
 
 async def test_layers_of_deleted_images_do_not_block_pushes(site: Site) -> None:

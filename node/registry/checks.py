@@ -7,7 +7,7 @@ Opening a blob needs the `ReadGrant` that only the first of them returns.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -156,8 +156,7 @@ class ContentChecks:
             check_additions(additions, txn)
             return allowed_blob_bytes(additions, txn, expects_manifest=expects_manifest, reserved=reserved)
 
-        repository = additions[0].repository.value if len(additions) == 1 else ""
-        with _recording_denial(requester, repository):
+        async with self.recording_refusal(requester, [addition.repository for addition in additions]):
             blob_bytes = await self._decide(check_state, linearizable=linearizable)
         return AddGrant(blob_bytes, await self._admit_copies(requester, additions))
 
@@ -170,6 +169,22 @@ class ContentChecks:
             yield
         finally:
             self.reserved.remove(addition)
+
+    @asynccontextmanager
+    async def recording_refusal(self, requester: Requester, targets: Collection[RepositoryName]) -> AsyncIterator[None]:
+        """Record a refusal that the block raises, once for each of the change's targets that it concerns."""
+        try:
+            yield
+        except REFUSALS as error:
+            names = sorted({target.value for target in targets})
+            if isinstance(error, RuleViolated) and error.violation.repository:
+                names = [error.violation.repository]
+            elif isinstance(error, RuleViolated) and len(names) > 1:
+                rules = await self.read(ReadTxn.rules)
+                names = [name for name in names if error.violation.rule in rules.quotas.of(name)]
+            for name in names:
+                _record_denial(error, requester, name, HERE)
+            raise
 
     def pullable_until(self, txn: ReadTxn, repository: RepositoryName, manifest: Digest | None = None) -> int | None:
         """Return how long `authorize_read` grants a pull in this state to every caller who has the permission.
@@ -304,12 +319,18 @@ def _recording_denial(
     try:
         yield
     except REFUSALS as error:
-        if requester.needs(ContentCheck.AUDIT):
-            principal = requester.caller.name
-            detail = f"{_describe(requester, destination)}: {error}"
-            requester.audit(AuditType.REQUEST_DENIED, principal, requester.address, repository, **names, detail=detail)
-            error.add_note(_RECORDED_NOTE)
+        _record_denial(error, requester, repository, destination, **names)
         raise
+
+
+def _record_denial(
+    error: Exception, requester: Requester, repository: str, destination: ContentDestination, **names: str
+) -> None:
+    if requester.needs(ContentCheck.AUDIT):
+        principal = requester.caller.name
+        detail = f"{_describe(requester, destination)}: {error}"
+        requester.audit(AuditType.REQUEST_DENIED, principal, requester.address, repository, **names, detail=detail)
+        error.add_note(_RECORDED_NOTE)
 
 
 def _describe(requester: Requester, destination: ContentDestination) -> str:

@@ -122,7 +122,8 @@ async def roll_back_tags(services: Services, request: RollbackRequest) -> Rollba
             raise Conflict(f"cannot roll back {blocked.repository}:{blocked.tag}: {blocked.problem}; nothing changed")
         result = await services.proposer.propose(command)
         if result.violation:
-            raise RuleViolated(result.violation)
+            async with services.registry.checks.recording_refusal(requester, repositories):
+                raise RuleViolated(result.violation)
         if result.status is not ResultStatus.DONE:
             raise Conflict(_CHANGED)
     return RollbackResult(dry_run=request.dry_run, changes=changes, plan=plan)

@@ -209,7 +209,9 @@ async def _commit(services: Services, preview: PromotionPreview) -> bool:
         for command in locations:  # These apply only to blobs that the target has.
             await services.proposer.propose(command)
     elif result.violation:
-        raise errors.RuleViolated(result.violation, services.state.read(ReadTxn.rules))
+        targets = [addition.repository for addition in preview.additions]
+        async with services.registry.checks.recording_refusal(services.requester(Purpose.PROMOTION), targets):
+            raise errors.RuleViolated(result.violation, services.state.read(ReadTxn.rules))
     elif result.digests:
         raise refusal_error(result.reason, result.digests[0])
     elif result.reason is not ResultReason.RESOURCE_CHANGED:

@@ -155,7 +155,8 @@ async def undo_retention_run(services: Services, request: UndoRequest) -> UndoRe
                 started, batch = clock.monotonic(), tuple(steps[start : start + BATCH_STEPS])
                 is_cached = services.registry.upstreams.is_cached(RepositoryName(name))
                 sparse = services.config.registry.sparse_indexes or is_cached
-                await propose(services.proposer, RestoreImages(RepositoryName(name), batch, reason, sparse))
+                async with services.registry.checks.recording_refusal(requester, [RepositoryName(name)]):
+                    await propose(services.proposer, RestoreImages(RepositoryName(name), batch, reason, sparse))
                 await throttle(started)
     if not total:
         raise NotFound(f"retention run {request.run} not found, or it removed nothing that you may restore")

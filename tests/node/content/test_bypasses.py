@@ -113,6 +113,21 @@ async def test_promotion_is_recorded_at_its_source(site: Site) -> None:
     assert records[0].fields == {"tag": "", "digest": PRIVATE.digest, "detail": "promotion to team-a/app"}
 
 
+async def test_quota_denials_are_recorded_in_the_repositories_of_the_quota(site: Site) -> None:
+    large = image_of(bytes(2000))
+    for repository in ("team-a/app", "team-b/app"):
+        await site.push(repository, large)
+    await site.send("DELETE", f"/v2/team-a/app/manifests/{large.digest}")
+    await site.node.admin.apply(QUOTA)
+
+    images = [{"source": "team-b/app:v1", "target": target} for target in ("team-a/one", "team-a/two", "team-c/app")]
+    await site.call("POST", "/promotions", images=images)
+    await site.call("POST", "/rollbacks", repositories="team-a/app", tags="v1")
+
+    denied = [record.repository for record in site.node.audited if record.type.value == "request.denied"]
+    assert denied == ["team-a/one", "team-a/two", "team-a/app"]
+
+
 async def test_foreign_configuration_reveals_nothing_of_another_repository(site: Site) -> None:
     await site.push("team-b/app", PRIVATE)
     manifest = json.loads(PRIVATE.manifest) | {"layers": []}

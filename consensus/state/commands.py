@@ -314,8 +314,9 @@ class PromoteImages(Command, frozen=True):
     """A command that copies images with their descendants and attachments, and tags them, all atomically.
 
     `policy_version` is the version of the replication policy against which the proposer checked the copies.
-    `withheld` has the attachments to leave out, each after the position of its image in `images`. It needs the cluster
-    version `withheld_since`.
+    `withheld` has the attachments to leave out, each after the position of its image in `images`. If `plan_digest` is
+    set, the command conflicts unless it copies exactly the manifests that the proposer checked (see `digest_of_plans`).
+    Both need the cluster version `withheld_since`.
     """
 
     since: ClassVar[int] = RULES_VERSION
@@ -325,6 +326,7 @@ class PromoteImages(Command, frozen=True):
     policy_version: Index
     sparse: bool = False
     withheld: tuple[tuple[Index, Digest], ...] = ()
+    plan_digest: Digest | None = None
 
 
 class AddLeaseHolder(Command, frozen=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import sqlite3
 from collections import defaultdict
 from dataclasses import dataclass, field
@@ -71,13 +72,20 @@ def plan_promotions(connection: sqlite3.Connection, command: PromoteImages) -> l
     return [planner.plan(image, withheld[position]) for position, image in enumerate(command.images)]
 
 
+def digest_of_plans(plans: list[PromotionPlan]) -> Digest:
+    """Return a digest that identifies the manifests that each plan copies."""
+    copied = [sorted(manifest.digest.packed for manifest in plan.manifests) for plan in plans]
+    return Digest.parse(f"sha256:{hashlib.sha256(msgpack.packb(copied)).hexdigest()}")
+
+
 def promote_images(ctx: ApplyContext, command: PromoteImages) -> CommandResult:
     """Copy and tag all of the images or none of them.
 
     An attachment's tag that the target already has is left alone, because moving it could drop signatures.
     """
     targets = [(image.target, tag) for image in command.images for tag in image.tags]
-    if len({*targets}) < len(targets) or (command.withheld and ctx.cluster_version < command.withheld_since):
+    needs_upgrade = (command.withheld or command.plan_digest) and ctx.cluster_version < command.withheld_since
+    if len({*targets}) < len(targets) or needs_upgrade:
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
     if max(resources.kind_mod_index(ctx, kind) for kind in POLICY_KINDS) != command.policy_version:
         return resources.conflict(ctx)
@@ -85,6 +93,8 @@ def promote_images(ctx: ApplyContext, command: PromoteImages) -> CommandResult:
         plans = plan_promotions(ctx.connection, command)
     except PromotionRefused as error:
         return ctx.rejected(error.reason, [error.digest], mod_index=ctx.index)
+    if command.plan_digest and command.plan_digest != digest_of_plans(plans):
+        return resources.conflict(ctx)
     cursor = events.last_event(ctx)[0]
     for image, plan in zip(command.images, plans, strict=True):
         _write(ctx, image, plan)

@@ -31,7 +31,7 @@ from node.telemetry.metrics import metrics
 
 MAX_IMAGES = 100
 CONCURRENT_VERDICTS = 32
-MAX_ATTEMPTS = 5  # For a replication policy that keeps changing.
+MAX_ATTEMPTS = 5  # For attachments or a replication policy that keep changing.
 COPY_WAIT_SECONDS = 45.0  # For all targets together. A durability rule can have a shorter deadline.
 
 
@@ -89,10 +89,12 @@ async def promote_images(services: Services, request: PromotionRequest) -> Promo
         withheld = await _blocked_attachments(services, preview)
         if withheld:
             preview = await services.local.read(partial(preview_promotion, images, sparse=sparse, withheld=withheld))
+            if await _blocked_attachments(services, preview):  # One was attached after the first preview.
+                continue
         promoted = await _authorize(services, preview)
         if request.dry_run or await _commit(services, preview):
             return PromotionResult(dry_run=request.dry_run, images=promoted)
-    raise Conflict("the replication policy keeps changing, so nothing was promoted. Retry later.")
+    raise Conflict("an image or the replication policy keeps changing, so nothing was promoted. Retry later.")
 
 
 async def _blocked_attachments(services: Services, preview: PromotionPreview) -> dict[tuple[int, Digest], str]:
@@ -187,7 +189,7 @@ def _resolve(pairs: list[_Pair], txn: ReadTxn) -> tuple[Promotion, ...]:
 
 
 async def _commit(services: Services, preview: PromotionPreview) -> bool:
-    """Wait for any required copies and propose the promotion. Return False if the replication policy has changed."""
+    """Wait for any required copies and propose the promotion. Return False if the preview is out of date."""
     ensure_copies, locations = services.registry.ensure_copies, list[RecordBlobs]()
     try:
         async with asyncio.timeout(COPY_WAIT_SECONDS):

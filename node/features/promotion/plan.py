@@ -12,7 +12,13 @@ from msgspec.structs import replace
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.policy import ReplicationPolicy
 from consensus.state.commands import PromoteImages, Promotion, ResultReason
-from consensus.state.images.promotion import MAX_PROMOTED_ROWS, PromotionPlan, PromotionRefused, plan_promotions
+from consensus.state.images.promotion import (
+    MAX_PROMOTED_ROWS,
+    PromotionPlan,
+    PromotionRefused,
+    digest_of_plans,
+    plan_promotions,
+)
 from consensus.state.view import ReadTxn
 from node.errors import Conflict, ManagementError, TooLarge, UpgradeUnfinished
 from node.features.admission.kind import admission_policies
@@ -101,19 +107,19 @@ def preview_promotion(
         blobs = _sizes(txn, "blobs", {blob for each in copied for blob in each.blobs})
         copies = [(image.source, image.digest) for image in images if image.target == target]
         additions.append(Addition(target, new_tags, manifests, blobs, copies=copies))
-    return PromotionPreview(command, described, additions, current.policy, _attachments_to_check(txn, images, plans))
+
+    checked = [position for position, image in enumerate(images) if _needs_admission(txn, image)]
+    attachments = [
+        (position, digest) for position in checked for digest in sorted(plans[position].attachments, key=str)
+    ]
+    if checked and txn.cluster_version >= PromoteImages.withheld_since:
+        command = replace(command, plan_digest=digest_of_plans(plans))
+    return PromotionPreview(command, described, additions, current.policy, attachments)
 
 
-def _attachments_to_check(
-    txn: ReadTxn, images: tuple[Promotion, ...], plans: list[PromotionPlan]
-) -> list[tuple[int, Digest]]:
+def _needs_admission(txn: ReadTxn, image: Promotion) -> bool:
     policies = admission_policies(txn)
-    attachments = []
-    for position, image in enumerate(images):
-        has_policy = policies.of(image.source.value) or policies.of(image.target.value)
-        if has_policy and image.source != image.target:
-            attachments += [(position, digest) for digest in sorted(plans[position].attachments, key=str)]
-    return attachments
+    return image.source != image.target and bool(policies.of(image.source.value) or policies.of(image.target.value))
 
 
 def refusal_error(reason: ResultReason | None, digest: Digest) -> ManagementError:

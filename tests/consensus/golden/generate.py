@@ -281,6 +281,8 @@ def _write_rules(log: LogWriter) -> None:
     log.propose(_rule("Quota", repositories=[]), c.ResultStatus.REJECTED)
     version = log.version_of(*POLICY_KINDS)
     log.propose(c.PromoteImages((c.Promotion(APP, small, PROD, (STABLE, LATEST)),), version, withheld=((0, large),)))
+    outdated = c.PromoteImages((c.Promotion(APP, small, PROD, (LATEST,)),), version, plan_digest=large)
+    log.propose(outdated, c.ResultStatus.CONFLICT)
     too_large = c.PromoteImages((c.Promotion(APP, large, PROD, (LATEST,)),), version, sparse=True)
     log.refuse(too_large, "bytes")
     log.repeat_last_entry()

@@ -7,6 +7,7 @@ from typing import Any
 import httpx
 import pytest
 
+from node.features.promotion import api as promotion_api
 from tests.support.management import document, managed_node, problems
 from tests.support.security.images import image_of, index_of, referrer
 from tests.support.security.node import ScanningNode, scanning_node
@@ -73,6 +74,28 @@ async def test_promotion_leaves_out_blocked_attachments(node: ScanningNode, repo
     (promoted,) = response.json()["images"]
     assert promoted["attachments"] == 1
     assert ["is left out" in warning for warning in promoted["warnings"]] == [True, True]
+
+
+@pytest.mark.parametrize("has_blocked_attachment", [False, True])
+async def test_promotion_checks_an_attachment_that_arrives_after_its_check(
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch, has_blocked_attachment: bool
+) -> None:
+    await node.api.apply(policy("staging/app", NO_DEBUG))
+    await node.push("staging/app", GOOD, "v1")
+    if has_blocked_attachment:
+        await node.push("staging/app", image_of(b"early", annotations={"debug": "true"}), f"{DIGEST_TAG}.att")
+    check = promotion_api._blocked_attachments
+
+    async def check_and_attach(*arguments: Any) -> object:
+        blocked = await check(*arguments)
+        await node.push("staging/app", DEBUG, f"{DIGEST_TAG}.sbom")
+        return blocked
+
+    monkeypatch.setattr(promotion_api, "_blocked_attachments", check_and_attach)
+    await node.api.post("/promotions", **PROMOTION)
+
+    assert (await node.pull("prod/app", DEBUG.digest)).status_code == 404
+    assert not await node.refusal("prod/app", "v1")
 
 
 async def test_blocked_attachment_stops_a_promotion_but_no_retag_during_an_upgrade(tmp_path: Path) -> None:

@@ -223,9 +223,12 @@ class WriteQuorumNotMet(RegistryError):
 class RegionDenied(RegistryError):
     """A residency rule in the replication policy denies the repository's blobs in the region."""
 
-    def __init__(self, subject: RepositoryName | Digest, region: str) -> None:
+    def __init__(self, subject: RepositoryName | Digest, region: str, rules: Sequence[str] = ()) -> None:
         if region:
-            super().__init__(f"a residency rule does not allow {subject} in region {region}. Use another region.")
+            names = f" (ResidencyRule {', '.join(rules)})" if rules else ""
+            super().__init__(
+                f"a residency rule does not allow {subject} in region {region}{names}. Use another region."
+            )
         else:
             super().__init__(f"a residency rule applies to {subject}, and the destination has no region. Set one.")
 

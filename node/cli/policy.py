@@ -153,7 +153,7 @@ def _placement_row(placement: RegionPlacement) -> dict[str, object]:
         "region": placement.region,
         "role": placement.role.replace("_", "-"),
         "rules": " ".join(placement.rules) or None,
-        "priority": placement.priority if placement.rules else None,
+        "priority": placement.priority if placement.role == "required" else None,
         "deadline": format_duration(placement.deadline_seconds),
         "state": placement.state,
         "missing": f"{placement.missing_blobs} blobs, {format_size(placement.missing_bytes)}"

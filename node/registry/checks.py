@@ -13,9 +13,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple, TypeVar
 
+import msgspec
+
+from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName
-from consensus.model.policy import ReplicationPolicy
-from consensus.state.view import ReadTxn, StateReader
+from consensus.model.policy import RESIDENCY_KIND, ReplicationPolicy, ResidencyRule
+from consensus.state.view import ReadTxn, ResourceRows, StateReader
 from node.access import ALL_REPOSITORIES, AccessDenied, Action, ReadGrant
 from node.errors import BlobUnknown, ImageRefused, RegionDenied, RuleViolated, StateUnconfirmed, TargetLessRestricted
 from node.metadata.background_reads import BackgroundReader
@@ -224,7 +227,7 @@ class ContentChecks:
         if requester.needs(ContentCheck.REGION):
             for region in (destination.region, self.region):
                 if region is not None and not is_region_allowed(policy, repository.value, region):
-                    raise RegionDenied(repository, region)
+                    raise RegionDenied(repository, region, denying_rules(txn, repository).get(region, ()))
         if target := destination.repository:
             opened_regions = denied_regions(policy, repository.value) - denied_regions(policy, target.value)
             if opened_regions:
@@ -260,6 +263,20 @@ def is_region_allowed(policy: ReplicationPolicy, repository: str, region: str) -
     """Return whether a repository's blobs may be in a region. The unknown region "" is denied by every rule."""
     denied = denied_regions(policy, repository)
     return region not in denied if region else not denied
+
+
+def denying_rules(txn: ReadTxn, repository: RepositoryName) -> dict[str, list[str]]:
+    """Return the sorted names of the residency rules that deny a repository, by region."""
+    names: dict[str, list[str]] = {}
+    for name, rule in txn.compiled((RESIDENCY_KIND,), _residency_rules).items():
+        if globs.matches(rule.repositories, repository.value):
+            for region in set(rule.regions):
+                names.setdefault(region, []).append(name)
+    return names
+
+
+def _residency_rules(rows: ResourceRows) -> dict[str, ResidencyRule]:
+    return {name: msgspec.json.decode(spec, type=ResidencyRule) for _, name, spec in sorted(rows)}
 
 
 def require_access(

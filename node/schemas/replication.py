@@ -430,7 +430,7 @@ class RegionPlacement(Schema, frozen=True):
     """The replication policy's requirements for an image in one region, and the image's state there.
 
     Attributes:
-        role: "required" if `rules` require the image in the region, "denied" if a residency rule forbids it,
+        role: "required" if `rules` require the image in the region, "denied" if the residency `rules` forbid it,
             "pull_only" if the region is pull-only, and "allowed" if the region may store it when it is pulled.
         state: The state at the region's member that has most of the image, or "absent" if the region has no known
             member.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
 from itertools import accumulate
 
@@ -29,11 +29,13 @@ def explain_placement(
     placement: Placement,
     pull_stats: Sequence[MemberPullStats] = (),
     *,
+    denying_rules: Mapping[str, Sequence[str]],
     confirmed: bool = True,
 ) -> PolicyExplanation:
     """Explain an image's placement in every region that the policy names or that has a member.
 
-    `pull_stats` are the members' statistics for images with similar tags.
+    `pull_stats` are the members' statistics for images with similar tags. `denying_rules` has the names of the
+    residency rules by region.
     """
     regions = sorted({*active.policy.named_regions, *(each.region for each in image.members if each.region)})
     complete_regions = {each.region for each in image.members if each.state == "complete"}
@@ -43,7 +45,12 @@ def explain_placement(
         version=active.version,
         blobs=image.blobs,
         size_bytes=image.size_bytes,
-        regions=tuple(_region_placement(region, image, active.policy, placement, pull_stats) for region in regions),
+        regions=tuple(
+            _region_placement(
+                region, image, active.policy, placement, pull_stats, denied_by=denying_rules.get(region, ())
+            )
+            for region in regions
+        ),
         unsatisfiable_rules=placement.unsatisfiable_rules,
         durability=durability_of(active.policy, image.repository),
         durable_regions=tuple(sorted(complete_regions - non_quorum_regions(active.policy, image.repository))),
@@ -124,6 +131,8 @@ def _region_placement(
     policy: ReplicationPolicy,
     placement: Placement,
     pull_stats: Sequence[MemberPullStats],
+    *,
+    denied_by: Sequence[str],
 ) -> RegionPlacement:
     requirement = placement.requirements.get(region)
     role = "denied" if region in placement.denied else "pull_only" if region in policy.pull_only else "allowed"
@@ -132,7 +141,7 @@ def _region_placement(
     return RegionPlacement(
         region=region,
         role="required" if requirement else role,  # type: ignore[arg-type]
-        rules=requirement.rules if requirement else (),
+        rules=requirement.rules if requirement else tuple(denied_by),
         priority=requirement.priority if requirement else 0,
         deadline_seconds=requirement.deadline_seconds if requirement else None,
         state=member.state if member else "absent",

@@ -19,6 +19,7 @@ from node.features.replication.explain import BlobDetails, lost_stores, member_b
 from node.features.replication.placement import explain_placement, policy_warnings
 from node.management.services import Services
 from node.metadata.lease_reads import read_options
+from node.registry.checks import denying_rules
 from node.schemas.replication import (
     MAX_IMAGE_BLOBS,
     MAX_LISTED,
@@ -177,7 +178,8 @@ class ReplicationStatus:
         digest = Digest.parse(image.digest)
         placement = await self.local.read(lambda txn: placement_of(txn, active.policy, repository, digest))
         pull_stats = await self._pull_stats(active.policy, repository, digest)
-        return explain_placement(image, active, placement, pull_stats, confirmed=confirmed)
+        rules = await self.local.read(lambda txn: denying_rules(txn, repository))
+        return explain_placement(image, active, placement, pull_stats, denying_rules=rules, confirmed=confirmed)
 
     async def _pull_stats(
         self, policy: ReplicationPolicy, repository: RepositoryName, digest: Digest

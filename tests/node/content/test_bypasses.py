@@ -147,7 +147,9 @@ async def test_denied_region_explains_and_records_its_refusal(site: Site, path: 
     await site.node.admin.apply(document("ResidencyRule", "abroad", {"repositories": ["team-b/**"], "regions": ["eu"]}))
     response = await site.send("GET", f"/v2/team-b/app/{path}")
     assert [record.type.value for record in site.node.audited if record.repository] == ["request.denied"]
-    assert "a residency rule does not allow team-b/app in region eu" in response.json()["errors"][0]["message"]
+    assert "a residency rule does not allow team-b/app in region eu (ResidencyRule abroad)" in response.text
+    explained = await site.node.admin.get("/replication/policy/images/team-b/app/manifests/v1")
+    assert [(region["role"], region["rules"]) for region in explained["regions"]] == [("denied", ["abroad"])]
 
 
 async def test_image_is_not_complete_in_a_denied_region(site: Site) -> None:

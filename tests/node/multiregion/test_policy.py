@@ -122,7 +122,7 @@ async def test_denied_region_rejects_pulls_pushes_and_proxied_uploads(cluster: I
             await us.client.put(at_eu, params={"digest": digest}, content=b"elsewhere"),
         ]
         assert [(answer.status_code, error_code(answer)) for answer in rejected] == [(403, "DENIED")] * len(rejected)
-        message = "a residency rule does not allow team/app in region us. Use another region."
+        message = "a residency rule does not allow team/app in region us (ResidencyRule rule-000). Use another region."
         assert rejected[0].json()["errors"][0]["message"] == message
         assert (await eu.client.get(at_eu)).headers["range"] == "0-0"  # No data was proxied through us.
         assert (await us.client.delete(at_us)).status_code == 204

@@ -14,7 +14,8 @@ from tests.support.content_paths.site import Site
 from tests.support.lifecycle.receiver import running_receiver
 from tests.support.lifecycle.webhooks import delivering, webhook
 from tests.support.management import document
-from tests.support.security.images import image_of
+from tests.support.security.images import image_of, index_of
+from tests.support.security.node import ScanningNode
 from tests.support.waiting import until
 
 PRIVATE = image_of(b"a private layer", config=b'{"architecture":"private","os":"linux"}')
@@ -51,6 +52,19 @@ async def test_upstream_unlocks_only_the_blobs_that_it_delivered(site: Site) -> 
     for name in ("one", "two"):
         assert (await site.server.send(f"/v2/team-a/{name}/blobs/{digest_of(b'public')}", reader)).content == b"public"
     assert len(downloads) == 1
+
+
+async def test_cache_fetches_all_platforms_for_an_expression(site: Site) -> None:
+    other, url = await site.other_registry()
+    debug = image_of(b"debug", annotations={"debug": "true"})
+    await ScanningNode(other).push("team-a/app", index_of(image_of(b"one"), image_of(b"two")), "good")
+    await ScanningNode(other).push("team-a/app", index_of(image_of(b"three"), debug), "bad")
+    await site.cache(url)
+    await site.configure("AdmissionPolicy", repositories=["team-a/**"], expression='!("debug" in image.annotations)')
+    site.robot = await site.node.robot("reader", "reader", "team-a/**")
+
+    assert (await site.send("GET", "/v2/team-a/app/manifests/good")).status_code == 200
+    assert (await site.send("GET", "/v2/team-a/app/manifests/bad")).status_code == 403
 
 
 @pytest.mark.parametrize("declares_sizes", [True, False])

@@ -56,7 +56,7 @@ from tests.support.consensus.state_node import (
     record,
     snapshot_of,
 )
-from tests.support.consensus.strategies import ARTIFACT, DIGESTS, logs
+from tests.support.consensus.strategies import ARTIFACT, ATTACHMENT_TAGS, DIGESTS, logs
 from tests.support.content import typed_digest
 from tests.support.seeds import examples
 
@@ -114,6 +114,7 @@ QUERIES: list[Query] = [
     ("lease_holders", ()),
     ("policy", ()),
     ("rules", ()),
+    *(("check_tag", (name.value, tag.value, "move")) for name in NAMES for tag in (Tag("v1"), *ATTACHMENT_TAGS)),
     *(("repository_id", (name,)) for name in NAMES),
     *(("kind_mod_index", (kind,)) for kind in KINDS),
     ("compiled", (KINDS, sorted)),

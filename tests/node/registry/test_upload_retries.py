@@ -7,7 +7,7 @@ import errno
 import math
 import os
 from collections.abc import AsyncIterator, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 from unittest.mock import AsyncMock, Mock
@@ -148,7 +148,10 @@ def memory_client(style: Style, blob_bytes: int = MIB) -> ModelClient:
         mount=lambda requester, repository, digest, source: asyncio.sleep(0, blobs.contains(digest)),
         upload_ids=UploadIds("1" * 32, b"s" * 32),
         limits=UploadLimits(1, 1, blob_bytes),
-        checks=Mock(authorize_add=lambda *_, **__: asyncio.sleep(0, AddGrant(math.inf, {}))),
+        checks=Mock(
+            authorize_add=lambda *_, **__: asyncio.sleep(0, AddGrant(math.inf, {})),
+            reserving=lambda *_: nullcontext(),
+        ),
     )
     return ModelClient(service, blobs, style)
 

@@ -201,5 +201,5 @@ nav:
           - decisions/0051-small-blobs-are-fetched-in-stripes.md
           - decisions/0052-upstream-content-enters-as-a-push.md
           - decisions/0053-deletion-needs-a-record.md
+          - decisions/0054-attachments-are-exempt-by-content.md
           - decisions/0055-the-majoritys-time.md
-          - decisions/0056-attachments-are-exempt-by-content.md

@@ -141,7 +141,8 @@ class GarbageCollector:
             if batch.events:
                 # A blob that was purged before the log was replaced may have been pushed again in the lost history.
                 replaced_ms = await protection.protected_before_ms(self._blobs, self._state.parent)
-                digests = {Digest.parse(event.digest) for event in batch.events if event.time_ms >= replaced_ms}
+                purges = [event for event in batch.events if _follows_replacement(event.time_ms, replaced_ms)]
+                digests = {Digest.parse(event.digest) for event in purges}
                 await self._eraser(read_state).purge([*digests])
                 await asyncio.to_thread(atomic_file.put, cursor_file, str(batch.cursor).encode())
             cursor = batch.cursor
@@ -215,6 +216,13 @@ class GarbageCollector:
 
     def _grace_seconds(self, txn: ReadTxn) -> float:
         return grace_seconds(txn, self._keep_seconds)
+
+
+def _follows_replacement(time_ms: int, replaced_ms: int) -> bool:
+    """Return whether an event is known to be newer than the replacement of the log, or there was no replacement."""
+    if not replaced_ms:
+        return True
+    return time_ms >= replaced_ms and not clock.is_future(time_ms, clock.cluster_ms())
 
 
 def _purge_events(txn: ReadTxn, after: int | None) -> EventBatch:

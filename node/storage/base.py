@@ -209,12 +209,9 @@ class NodeStore(ABC):
         """Return the blobs that were last stored before a Unix time in seconds, with no margin. Raises StoreFailed."""
         return await run_in_thread(self.readers, partial(self.older_than, digests, cutoff + self.age_margin_seconds))
 
-    async def latest_local_time_ms(self) -> int:
-        """Return the latest Unix time that this machine's clock has given a blob. Raises StoreFailed.
-
-        The result is 0 for a store whose service dates the blobs.
-        """
-        return 0
+    @abstractmethod
+    async def latest_time_ms(self) -> int:
+        """Return the latest Unix time at which a blob was stored, by the store's clock, or 0. Raises StoreFailed."""
 
     @abstractmethod
     async def read_gc_checkpoint(self) -> str:

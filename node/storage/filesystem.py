@@ -130,7 +130,7 @@ class FilesystemStore(NodeStore):
             for digest in found:
                 yield digest
 
-    async def latest_local_time_ms(self) -> int:
+    async def latest_time_ms(self) -> int:
         """Return the latest ctime of any blob, even if it is in the future. This scans the whole store."""
         shards = iter(range(SHARDS))
         errors: list[StoreFailed] = []

@@ -25,7 +25,7 @@ async def protect_blobs(blobs: NodeStore, replaced_ms: int) -> None:
         StoreError: the disk or service failed.
     """
     before_ms = max(replaced_ms, await log_replaced_ms(blobs))
-    latest_ms = await blobs.latest_local_time_ms()
+    latest_ms = await blobs.latest_time_ms()
     # A blob from the first moments after the replacement belongs to the new log.
     if latest_ms > clock.wall_ms() or clock.is_future(latest_ms, replaced_ms):
         before_ms = max(before_ms, latest_ms + 1)

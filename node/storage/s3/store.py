@@ -313,6 +313,25 @@ class S3Store(NodeStore):
             self._record_changed(*(links[0].digest for links in old))
         return sum(links[0].size_bytes for links in old)
 
+    async def stored_before(self, digests: Collection[Digest], cutoff: float) -> list[Digest]:
+        """Return the blobs whose newest link predates `cutoff`, by the service's clock or by this machine's."""
+        age_seconds = clock.wall_ms() / 1000 - cutoff
+        links_by_blob = await self._run(self._links_of_each(digests))
+        newest = [links[0] for links in links_by_blob if links]
+        return [link.digest for link in newest if link.created_at < cutoff or link.age_seconds > age_seconds]
+
+    async def latest_time_ms(self) -> int:
+        """Return the time that the service has given the newest link. This lists the whole bucket."""
+
+        async def scan() -> float:
+            latest = 0.0
+            async for links in all_links(self.s3):
+                for link in links:
+                    latest = max(latest, link.created_at)
+            return latest
+
+        return round(await self._run(scan()) * 1000)
+
     def new_multipart_upload(self, directory: Path) -> MultipartUpload:
         """Return a new multipart upload for the file `data` in `directory`, with nothing sent yet."""
         return MultipartUpload(self.s3, directory, self._part_budget)

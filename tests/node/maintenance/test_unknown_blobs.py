@@ -77,18 +77,23 @@ async def test_rollback_of_the_log_under_a_slow_clock_protects_every_blob(tmp_pa
         assert node.store.contains(digest)
 
 
-@pytest.mark.parametrize("clock_error_ms", [0, -YEAR_MS])
-async def test_old_purge_is_not_repeated_after_a_rejoin(tmp_path: Path, clock_error_ms: int) -> None:
+@pytest.mark.parametrize(("purge_error_ms", "rejoin_error_ms"), [(0, 0), (0, -YEAR_MS), (YEAR_MS, 0)])
+async def test_old_purge_is_not_repeated_after_a_rejoin(
+    tmp_path: Path, purge_error_ms: int, rejoin_error_ms: int
+) -> None:
     async with store_with_log(tmp_path) as node:
         (digest,) = await node.push(b"pushed again in the halted member's history")
         await node.log.propose(RaiseClusterVersion(PurgeImages.since))
-        await node.log.propose(PurgeImages(APP, steps=(), blobs=(digest,)))
+        purged_ms = clock.wall_ms() + purge_error_ms
+        with pytest.MonkeyPatch.context() as wrong_clock:
+            wrong_clock.setattr(clock, "wall_ms", lambda: purged_ms)
+            await node.log.propose(PurgeImages(APP, steps=(), blobs=(digest,)))
         halted_ms = clock.wall_ms() + 1000
         previous = tmp_path / "previous" / "time"
         previous.mkdir(parents=True)
         (previous / "alarm").touch()
         os.utime(previous / "alarm", (0, halted_ms / 1000))
-        os.utime(previous, (0, (halted_ms + clock_error_ms) / 1000))
+        os.utime(previous, (0, (halted_ms + rejoin_error_ms) / 1000))
         async with node.collecting(0):
             await until((tmp_path / "state" / PURGE_CURSOR_FILE).exists)
         assert node.store.contains(digest)

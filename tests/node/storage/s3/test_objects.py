@@ -11,7 +11,8 @@ import pytest
 
 from bench.harness.s3_server import SeaweedServer
 from consensus.model.names import Digest
-from consensus.system import entropy
+from consensus.system import clock, entropy
+from node.storage.protection import log_replaced_ms, protect_blobs
 from node.storage.s3 import store as store_module
 from node.storage.s3.cleanup import BucketCleanup
 from node.storage.s3.links import delete_objects, link_key
@@ -115,3 +116,13 @@ async def test_push_does_not_rely_on_a_new_link_without_data(bucket: BucketStore
     digest = await push(bucket.stores(), b"content")
     bucket.s3.wait(delete_objects(bucket.s3, bucket.objects("bytes/")))
     assert not bucket.store().confirm(digest, len(b"content"))
+
+
+async def test_rollback_of_the_log_under_a_slow_clock_protects_every_blob(bucket: BucketStores) -> None:
+    digest = await push(bucket.stores(), b"pushed again in the lost part of the log")
+    store = bucket.store()
+    an_hour_ago_ms = clock.wall_ms() - 3_600_000
+    assert await store.stored_before([digest], an_hour_ago_ms / 1000) == []
+
+    await protect_blobs(store, an_hour_ago_ms)
+    assert await store.stored_before([digest], await log_replaced_ms(store) / 1000) == [digest]

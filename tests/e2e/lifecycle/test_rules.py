@@ -61,7 +61,8 @@ def test_exactly_one_region_wins_each_race_for_an_immutable_tag(regions: Isolate
 
 
 def test_parallel_pushes_never_exceed_a_quota(regions: IsolatedRegions, tmp_path: Path) -> None:
-    limit, shared = 150_000, noise(20_000)
+    limit = 170_000  # The 320,000 bytes of layers may wait for their manifests, because that is less than twice this.
+    shared = noise(20_000)
     apply_rule(regions, "Quota", "limited", max_bytes=limit)
     uploaded = Barrier(100)
 
@@ -89,8 +90,8 @@ def test_parallel_pushes_never_exceed_a_quota(regions: IsolatedRegions, tmp_path
         (status,) = (each for each in node.api("/quotas").json()["items"] if each["name"] == "limited")
         assert (status["size_bytes"], status["tags"]) == (sum(sizes.values()), tags)
     server = f"--server=http://{regions.nodes[0].address}"
-    assert "of 146.5 KiB" in succeeds(tmp_path, "quota", "list", server)
-    assert "allows 146.5 KiB" in succeeds(tmp_path, "tag", "rules", "limited/app0:v1", server)
+    assert "of 166.0 KiB" in succeeds(tmp_path, "quota", "list", server)
+    assert "allows 166.0 KiB" in succeeds(tmp_path, "tag", "rules", "limited/app0:v1", server)
     series = 'meridian_quota_limit_bytes{quota="limited"} 150000'
     eventually(lambda: any(series in node.admin("/metrics").text for node in regions.nodes))
 

@@ -114,8 +114,12 @@ def test_denied_region_stores_nothing_and_gives_the_same_verdict(regions: Isolat
         report = final_report(denied, "hr/app", "v1")
         assert [each["id"] for each in report["findings"]] == ["CVE-2024-1"]
     enforce(denied, "hr", vulnerabilities={})
-    (message,) = {final_refusal(each, "hr/app", "v1") for each in regions.clients}
+    (message,) = {final_refusal(regions.clients[region], "hr/app", "v1") for region in (EU, AP)}
     assert "CVE-2024-1 in flask 5" in message
+    assert "ResidencyRule" in final_refusal(regions.clients[US], "hr/app", "v1")
+    verdicts = [node.api("/admissions/hr/app?reference=v1").raise_for_status() for node in regions.nodes]
+    assert verdicts[US].json() == verdicts[EU].json() == verdicts[AP].json()
+    assert "CVE-2024-1 in flask 5" in verdicts[US].text
 
     sbom = regions.clients[AP].get(f"/v2/hr/app/manifests/{report['sboms'][0]}").json()["layers"][0]["digest"]
     assert b"payroll" in regions.clients[AP].get(f"/v2/hr/app/blobs/{sbom}").content

@@ -104,8 +104,12 @@ async def test_member_that_reconnects_replaces_an_unreachable_leader_before_its_
     await members.open("a")
     other = await members.open("b", EtcdAccess(link_delay=lambda _: CUT if is_cut else 0.0))
     await members.open("c")
+    members["c"].election.can_lead = False
+    # The leader's key must keep its full reach. Otherwise any voter would replace it for reaching fewer members.
+    await until(lambda: other.election._view.leader_reach == 3)
     is_cut = True
     members["a"].election.can_lead = False
+    await until(lambda: not members["a"].election.is_leader)
     members.network.transport("a").close()
     await until(lambda: not other.status.quorum)
     is_cut = False

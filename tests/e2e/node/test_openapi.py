@@ -402,8 +402,10 @@ def test_every_operation_of_a_cluster_responds_as_documented(pair: ProcessCluste
         assert states(call("GET /leases", 200)) == {"eu": "unreachable", "us": "ok"}
         assert call("GET /cluster/version", 200)["members"][1]["max_cluster_version"] is None
         call("POST /cluster/leader", 503, {"member": "eu"})
-        assert call("GET /replication/policy", 200, until=lambda content: not content["confirmed"])["version"]
-        call("POST /apply", 503, {"resources": [document("UpgradePolicy", "default")]})
+        has_quorum = ENGINE == "etcd"  # The quorum is then etcd's, which the loss of a member does not affect.
+        policy = call("GET /replication/policy", 200, until=lambda content: content["confirmed"] == has_quorum)
+        assert policy["version"]
+        call("POST /apply", 200 if has_quorum else 503, {"resources": [document("UpgradePolicy", "default")]})
         call(f"GET {IMAGE}", 200, repository="team/app", reference=digest_of(manifest))
         call(f"GET {BLOB}", 200, digest=layer)
 

@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import logging
 import sqlite3
+import time
 from contextlib import closing, suppress
+from datetime import datetime
 
 from consensus.db.reader import open_reader
 from consensus.errors import ConsensusError
 from consensus.state.cluster import stored_membership
+from consensus.system import clock
 from node.config.schema import Config
 from node.pki.ca import CA_CERTIFICATE, RENEW_BEFORE, RENEWED_VALIDITY_DAYS, CertificateAuthority, renewed_from
 from node.pki.ca_key import load_authorities
@@ -26,6 +29,8 @@ log = logging.getLogger(__name__)
 def update_certificate(config: Config) -> None:
     """Issue this member's certificate if it has none, if it expires soon, or if the CA keys have changed.
 
+    Issuing the first certificate blocks for up to a second.
+
     Raises:
         TlsConfigError: see `load_authorities`.
         OSError: the certificate could not be stored.
@@ -37,13 +42,19 @@ def update_certificate(config: Config) -> None:
         return
     # The removal of a member revokes the certificates that became valid before it. A renewal must not undo that. A
     # first certificate is not backdated, so that a node with an empty disk can reuse a removed member's name at once.
-    not_before = renewed_from(own.chain[0], _revoked_before(config)) if own else utc_now()
+    not_before = renewed_from(own.chain[0], _revoked_before(config)) if own else _wait_for_next_second()
     if not_before > utc_now() + RENEW_BEFORE:
         return  # This machine's clock is far behind, and the new certificate could end before it starts.
     issued = authorities[0].issue(config.node.name, RENEWED_VALIDITY_DAYS, not_before)
     store_file(config.data, TRUSTED_FILE, b"".join(each.files[CA_CERTIFICATE] for each in authorities))
     store_file(config.data, MEMBER_FILE, issued.certificate + issued.key)
     log.info("certificate_issued", extra={"expires": issued.expires.isoformat(), "ca_keys": len(authorities)})
+
+
+def _wait_for_next_second() -> datetime:
+    """Return the current time once no earlier revocation covers it. A revocation lasts to the end of its second."""
+    time.sleep(1 - clock.wall_ms() % 1000 / 1000)
+    return utc_now()
 
 
 def _is_current(own: MemberCertificate, authorities: list[CertificateAuthority]) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -169,9 +168,6 @@ def recover(path: Path | None, yes: bool) -> None:
         _describe_loss(config, state, others)
         if not yes and click.prompt("To continue, type this node's name") != config.node.name:
             raise click.ClickException("the name does not match; nothing was changed")
-
-    # The revocation covers the whole current second, so a node that rejoined within it would be locked out.
-    time.sleep(1)
     click.echo(f"{config.node.name} is now the only member of a new cluster. Start it, then:")
     if config.cluster.ca_key:
         click.echo("  meridian cluster rejoin    on each of the other nodes lets it join again")

@@ -6,6 +6,7 @@ import ssl
 from contextlib import closing, suppress
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -14,6 +15,7 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 from consensus.log.port import Entry
 from consensus.model.members import Membership
 from consensus.state.machine import StateMachine
+from consensus.system import clock
 from consensus.transport.handshake import dns_name
 from node.config.schema import ClusterConfig, Config, NodeConfig
 from node.metadata import offline
@@ -27,6 +29,11 @@ from tests.support.access import advance_wall_clock
 
 OLD, NEW = encode_key(generate_key()), encode_key(generate_key())
 ENCRYPTED = generate_key().private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"secret"))
+
+
+@pytest.fixture(autouse=True)
+def no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.pki.shared_key.time", SimpleNamespace(sleep=lambda _: None))
 
 
 def start(directory: Path, keys: bytes, cluster_id: str = "c" * 32) -> Config:
@@ -118,3 +125,22 @@ def test_slow_clock_does_not_revoke_a_member_that_reuses_a_name(tmp_path: Path, 
         update_certificate(config)
     update_certificate(config)
     assert not membership.is_revoked("eu", read_certificate(config).chain[0].not_valid_before_utc.timestamp())
+
+
+@pytest.mark.parametrize("millisecond", [0, 500, 999])
+def test_name_can_be_reused_in_the_second_of_its_revocation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, millisecond: int
+) -> None:
+    now_ms = clock.wall_ms() // 1000 * 1000 + millisecond
+
+    def sleep(seconds: float) -> None:
+        nonlocal now_ms
+        now_ms += round(1000 * seconds)
+
+    monkeypatch.setattr(clock, "wall_ms", lambda: now_ms)
+    monkeypatch.setattr("node.pki.shared_key.time.sleep", sleep)
+    membership = Membership("id", 1, ()).without("eu", revoke_ms=now_ms)
+
+    valid_from = read_certificate(start(tmp_path / "eu", OLD)).chain[0].not_valid_before_utc
+    assert not membership.is_revoked("eu", valid_from.timestamp())
+    assert valid_from <= utc_now()

@@ -87,12 +87,14 @@ class MemberReport(msgspec.Struct, frozen=True, kw_only=True):
     """Another member, as it last identified itself. The member may have gone offline since then.
 
     `round_trip_seconds` is the latest measurement, or null if the member has not responded recently.
+    `network_round_trip_seconds` excludes handshakes and busy processes, and is known only for distant members.
     """
 
     member: str
     region: str
     store: str
     round_trip_seconds: float | None = None
+    network_round_trip_seconds: float | None = None
 
 
 class SloWindowReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -159,7 +159,11 @@ def _extend_report(
 
 def _with_rtt(member: MemberReport, peers: PeerClient) -> MemberReport:
     seconds = peers.rtt_seconds(StoreId(member.store))
-    return msgspec.structs.replace(member, round_trip_seconds=seconds if math.isfinite(seconds) else None)
+    return msgspec.structs.replace(
+        member,
+        round_trip_seconds=seconds if math.isfinite(seconds) else None,
+        network_round_trip_seconds=peers.network_rtt_seconds(member.member),
+    )
 
 
 class _ReadTracker:

@@ -137,7 +137,8 @@ class PeerClient:
         )
         self.directory = PeerDirectory(self._addresses, self.identity)
         self._rtt_seconds: dict[str, float] = {}
-        self._distant_members: set[str] = set()  # The members to which connections for stripes are kept open.
+        # The members to which connections for stripes are kept open, with the kernel's round-trip time in seconds.
+        self._distant_members: dict[str, float] = {}
 
     async def close(self) -> None:
         """Cancel pending identity requests and close all connections."""
@@ -269,6 +270,13 @@ class PeerClient:
         member = self.directory.find_cached_by_store(store)
         return self._rtt_seconds.get(member, math.inf) if member else math.inf
 
+    def network_rtt_seconds(self, member: str) -> float | None:
+        """Return the kernel's round-trip time to a distant member, which excludes handshakes and busy processes.
+
+        Return None if it is unknown, or so short that the connections may end at a nearby proxy.
+        """
+        return self._distant_members.get(member)
+
     def region_of(self, store: StoreId) -> str | None:
         """Return the region of the store, or None if no member has reported that store."""
         return self.directory.region_of(store)
@@ -317,10 +325,11 @@ class PeerClient:
 
         # A member that is only busy must not count as distant, because the handshakes would make it busier.
         address = self._addresses.get(member)
-        if not address or self._connector.network_rtt_seconds(address) < DISTANT_SECONDS:
-            self._distant_members.discard(member)
+        network_seconds = self._connector.network_rtt_seconds(address) if address else 0.0
+        if not address or network_seconds < DISTANT_SECONDS:
+            self._distant_members.pop(member, None)
             return
-        self._distant_members.add(member)
+        self._distant_members[member] = network_seconds
         if self._connector.count_idle(address, REFRESH_SECONDS) < self._stripe_connections():
             await self._open_stripe_connections(member, address)
 

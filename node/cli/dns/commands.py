@@ -187,7 +187,7 @@ def _addresses(region: RegionStatus, public: Iterable[tuple[str, Address]]) -> l
 def _round_trips(client: ApiClient) -> dict[tuple[str, str], float]:
     """Return the shortest round-trip time that has been measured between each pair of regions, in either direction."""
     measured = [
-        (other.round_trip_seconds, pair)
+        (other.network_round_trip_seconds or other.round_trip_seconds, pair)
         for each in client.call(get_cluster_replication, ApiRequest()).members
         for other in (each.replication.members if each.replication else ())
         for pair in ((each.region, other.region), (other.region, each.region))

@@ -32,7 +32,11 @@ from tests.support.waiting import eventually
 NAME = "registry.example.test"
 EU, US, AP, AP_2 = "127.0.1.1", "127.0.2.1", "127.0.3.1", "127.0.3.2"
 REGIONS = {EU: "eu", US: "us", AP: "ap", AP_2: "ap"}
-ROUND_TRIPS = {"eu": {"us": 0.08, "ap": 0.22}, "us": {"ap": 0.15}}
+# The duration of a request, and the network's round-trip time if it is known. us was busy during its measurement.
+ROUND_TRIPS: dict[str, dict[str, tuple[float, float | None]]] = {
+    "eu": {"us": (0.08, None), "ap": (0.23, 0.22)},
+    "us": {"ap": (0.6, 0.15)},
+}
 SUBNETS = ["--subnet=eu=10.0.0.0/8", "--subnet=us=10.2.0.0/16", "--subnet=ap=2001:db8::/32"]
 
 
@@ -51,7 +55,10 @@ class Cluster:
             return RegionList(tuple(RegionStatus(r, r in self.drained, self._members(r)) for r in ("eu", "us", "ap")))
         members = []
         for region, times in ROUND_TRIPS.items():
-            others = [SimpleNamespace(region=other, round_trip_seconds=seconds) for other, seconds in times.items()]
+            others = [
+                SimpleNamespace(region=other, round_trip_seconds=request, network_round_trip_seconds=network)
+                for other, (request, network) in times.items()
+            ]
             members.append(SimpleNamespace(region=region, replication=SimpleNamespace(members=others)))
         return SimpleNamespace(members=members)
 

@@ -82,6 +82,9 @@ async def test_distant_member_has_open_connections_that_are_refreshed_only_when_
     member = SlowMember()
     async with client_of(member, tmp_path) as peers:
         await peers._warm("eu")
+        network_seconds = peers.network_rtt_seconds("eu")
+        assert network_seconds is not None
+        assert network_seconds < peers.rtt_seconds(STORE) / 2
         opened = {*member.ports}
         assert len(opened) == DISTANT_CONNECTIONS > peers.max_stripes(STORE) > WARM_CONNECTIONS
         member.ports.clear()

@@ -14,6 +14,7 @@ deliberately. Every case ends with the scenario's check, and uses one of five fa
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import sys
@@ -177,9 +178,14 @@ def scenarios_covering(path: str) -> list[PowerCutScenario]:
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser()
+    parser.add_argument("path", nargs="?", default="", help="Run only the scenarios that cover this source file.")
+    parser.add_argument("--stride", type=int, default=1, help="Cut the power at every STRIDE-th change.")
+    arguments = parser.parse_args()
+
     with tempfile.TemporaryDirectory(prefix="meridian-powercuts-") as temporary, LossyMount(Path(temporary)) as mounted:
         try:
-            count = run_power_cuts(mounted, scenarios=scenarios_covering("".join(sys.argv[1:2])))
+            count = run_power_cuts(mounted, scenarios=scenarios_covering(arguments.path), stride=arguments.stride)
         except PowerCutFailure as failure:
             print(failure)
             sys.exit(1)

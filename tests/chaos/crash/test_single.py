@@ -1,5 +1,8 @@
 """Kills a standalone node under load, with and without losing unsynced data. `make soak` runs many more rounds."""
 
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -80,9 +83,20 @@ def test_every_fsync_call_has_a_power_cut_scenario() -> None:
     ],
 )
 def test_files_recover_from_power_cuts_between_changes(tmp_path: Path, path: str, stride: int) -> None:
+    # Each case forks several times, which is much slower in a process that has collected all tests.
+    command = [sys.executable, "-m", "chaos.powercut.run", path, f"--stride={stride}"]
+    environment = os.environ | {"TMPDIR": str(tmp_path)}
+    result = subprocess.run(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True, check=False)
+    assert result.returncode == 0, result.stdout
+    case_count = int(result.stdout.split()[0])
+    assert case_count > 10
+
+
+@needs_fuse
+def test_files_of_earlier_power_cuts_do_not_accumulate(tmp_path: Path) -> None:
     with LossyMount(tmp_path / "disk") as mount:
-        assert run_power_cuts(mount, scenarios=scenarios_covering(path), stride=stride) > 10
-        assert len([*mount.directory.iterdir()]) == 1, "the files of earlier cases must not accumulate"
+        assert run_power_cuts(mount, scenarios=scenarios_covering("consensus/raft/identity.py"), stride=9) > 10
+        assert len([*mount.directory.iterdir()]) == 1
 
 
 async def test_kill_ends_every_process_of_node(tmp_path: Path) -> None:

@@ -149,7 +149,7 @@ class ListReader:
         longer = await self._query(n=max(2 * count, PAGE_SIZE))
         if longer and self._has_new_names(longer):
             return longer
-        if self._is_trusted or count % 10:  # Limits are round numbers.
+        if self._is_trusted or not _looks_like_limit(count):
             return None
 
         shortest = await self._query(n=1)
@@ -158,7 +158,7 @@ class ListReader:
         if shortest and shortest.is_docker_api and len(shortest.names) == count:
             return None  # Distribution 2 ignores both parameters, and always sends all tags.
         has_pages = shortest is not None and len(shortest.names) == 1
-        if has_pages or count % 100 == 0:
+        if has_pages or count % 50 == 0 or count.bit_count() == 1:
             raise RemoteError(
                 "offered no way to ask for more, and that number looks like a limit. If the list is complete, "
                 "import it with --trust-lists"
@@ -208,3 +208,9 @@ class ListReader:
         except (KeyError, ValueError):
             return None
         return None if _LIST_PATH.search(url.path) else str(url)
+
+
+def _looks_like_limit(count: int) -> bool:
+    """Return whether the length of a list is a round decimal or binary number, as the limits of registries are."""
+    is_power_of_two = count >= 64 and count.bit_count() == 1
+    return count % 10 == 0 or count % 25 == 0 or is_power_of_two

@@ -110,7 +110,12 @@ async def test_a_list_that_cannot_be_completed_is_an_error(registry: Registry, f
 
 
 @pytest.mark.parametrize(
-    "registry", [Registry(parameters=()), Registry(limit=50, parameters=("n",)), Registry(limit=7, failure=(404, b""))]
+    "registry",
+    [
+        *(Registry(limit=limit, parameters=()) for limit in (50, 100, 128)),
+        *(Registry(limit=limit, parameters=("n",)) for limit in (25, 50, 128)),
+        Registry(limit=7, failure=(404, b"")),
+    ],
 )
 async def test_a_silent_limit_without_a_way_to_continue_is_an_error(registry: Registry) -> None:
     with pytest.raises(CopyError, match="may be incomplete"):

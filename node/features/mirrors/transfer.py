@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
 from itertools import chain
@@ -29,15 +29,20 @@ from replication.stores import StoreError
 CONCURRENT_REQUESTS = 4  # For one image.
 
 
+def _authorizer(context: ControllerContext, spec: Mirror) -> Callable[..., Awaitable[ReadGrant]]:
+    """Return `ContentChecks.authorize_read` with a mirror as its requester and destination."""
+    checks = dataclasses.replace(context.checks, admission=StoredVerdicts(context.read))
+    destination = ContentDestination(spec.region, name=spec.target)
+    return partial(checks.authorize_read, context.requester(Purpose.MIRROR), destination=destination)
+
+
 class PlannedSource:
     """An `ImageSource` over this member's state and blobs. It shows only the tags and referrers of one plan."""
 
     def __init__(self, context: ControllerContext, spec: Mirror, plan: MirrorPlan) -> None:
         self.context = context
         self.plan = plan
-        checks = dataclasses.replace(context.checks, admission=StoredVerdicts(context.read))
-        destination = ContentDestination(spec.region, name=spec.target)
-        self._authorize = partial(checks.authorize_read, context.requester(Purpose.MIRROR), destination=destination)
+        self._authorize = _authorizer(context, spec)
 
     async def authorize_plan(self, item: MirroredTag) -> None:
         """Check the image before anything is sent, and remove blocked attachments from the plan.
@@ -100,6 +105,7 @@ class MirrorTarget(RegistryWriter):
     def __init__(self, context: ControllerContext, spec: Mirror, session: RegistrySession) -> None:
         super().__init__(session)
         self._context, self._spec = context, spec
+        self._authorize = _authorizer(context, spec)
         self._tag_locks = WeakValueDictionary[MirroredTag, asyncio.Lock]()
 
     async def reconcile(self, item: MirroredTag) -> None:
@@ -136,14 +142,20 @@ class MirrorTarget(RegistryWriter):
         replace: bool = True,
         time_ms: int | None = None,
     ) -> None:
-        """See `ImageTarget.put_manifest`. A tag that has changed meanwhile is left to the event of that change."""
+        """See `ImageTarget.put_manifest`. A tag that has changed meanwhile is left to the event of that change.
+
+        The manifest is authorized again, because its verdict may have changed while its blobs were being sent.
+        """
+        source = RepositoryName(repository.value[len(self._spec.prefix) :].removeprefix("/"))
         if tag is None:
+            await self._authorize(source, manifest=manifest.digest, dry_run=True)
             await super().put_manifest(repository, manifest)
             return
-        item = MirroredTag(RepositoryName(repository.value[len(self._spec.prefix) :].removeprefix("/")), tag)
+        item = MirroredTag(source, tag)
         async with self._tag_locks.setdefault(item, asyncio.Lock()):  # Several images can share a cosign tag.
             await self._context.metadata.sync()
             if await self._context.read(partial(own_digest, item)) == manifest.digest:
+                await self._authorize(source, manifest=manifest.digest, tag=tag.value, dry_run=True)
                 time_ms = await self._context.read(partial(tag_time, item))
                 await super().put_manifest(repository, manifest, tag, replace=replace, time_ms=time_ms)
 
@@ -151,13 +163,17 @@ class MirrorTarget(RegistryWriter):
         """Delete a tag by name, because deleting its manifest would also delete the target's other tags of it."""
         target = self._spec.target_of(item.repository)
         async with self._tag_locks.setdefault(item, asyncio.Lock()):
-            if str(await self.resolve(target, item.tag)) not in digests:
+            found = await self.resolve(target, item.tag)
+            if str(found) not in digests:
                 return
             await self._context.metadata.sync()
             if await self._context.read(lambda txn: txn.resolve(*item)):
                 return
             path, scope = f"/v2/{target}/manifests/{item.tag}", f"{pull_scope(target)},delete"
-            async with self.session.request("DELETE", path, scope) as response:
+            condition = {"If-Match": f'"{found}"'}  # Someone may have pushed the tag in the target meanwhile.
+            async with self.session.request("DELETE", path, scope, headers=condition) as response:
+                if response.status == 412 and await self.resolve(target, item.tag) != found:
+                    return
                 if response.status in (400, 405):
                     raise ImageSkipped("the tag was deleted, but the target does not support deleting tags")
                 await self.session.require(response, 200, 202, 204, 404)

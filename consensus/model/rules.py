@@ -196,20 +196,20 @@ class Rules:
     def __bool__(self) -> bool:
         return bool(self.immutability.all or self.naming.all or self.quotas.all)
 
-    def check_tag(
-        self, repository: str, tag: str, change: TagChange, current: Digest | None = None
-    ) -> Violation | None:
+    def check_tag(self, repository: str, tag: str, change: TagChange, *, is_image: bool = False) -> Violation | None:
         """Return the first rule that forbids a change to a tag, or None.
 
-        The tags of attachments are exempt. A tag that is named after its `current` target attaches nothing.
+        The names of attachments are exempt. Immutability rules still apply with `is_image`, which means that such a
+        tag points to an ordinary image.
         """
-        if attachment_subject(tag) not in (None, current):
+        has_exempt_name = attachment_subject(tag) is not None
+        if has_exempt_name and not is_image:
             return None
         if change != "create":
             for name, rule in self.immutability.of(repository).items():
                 if not (rule.allow_move if change == "move" else rule.allow_delete) and rule.protects(tag):
                     return Violation(change, name, repository, tag)
-        if change != "delete":
+        if change != "delete" and not has_exempt_name:
             for name, naming in self.naming.of(repository).items():
                 if not naming.accepts(tag):
                     return Violation("name", name, repository, tag)

@@ -316,7 +316,7 @@ class PromoteImages(Command, frozen=True):
     `policy_version` is the version of the replication policy against which the proposer checked the copies.
     `withheld` has the attachments to leave out, each after the position of its image in `images`. If `plan_digest` is
     set, the command conflicts unless it copies exactly the manifests that the proposer checked (see `digest_of_plans`).
-    Both need the cluster version `withheld_since`.
+    `unchanged` is the same as in `WriteResources`. All three need the cluster version `withheld_since`.
     """
 
     since: ClassVar[int] = RULES_VERSION
@@ -327,6 +327,7 @@ class PromoteImages(Command, frozen=True):
     sparse: bool = False
     withheld: tuple[tuple[Index, Digest], ...] = ()
     plan_digest: Digest | None = None
+    unchanged: dict[Label, Index] = {}  # noqa: RUF012
 
 
 class AddLeaseHolder(Command, frozen=True):

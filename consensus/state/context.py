@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from consensus.db.files import StateMeta
 from consensus.model.names import Digest, RepositoryName
-from consensus.model.rules import DIGEST_TAG_VERSION, RULE_KINDS, RULES_VERSION, Rules, TagChange, Violation
+from consensus.model.rules import RULE_KINDS, RULES_VERSION, Rules
 from consensus.state.commands import SYSTEM, CommandResult, ResultReason, ResultStatus
 
 MAX_RESULT_DIGESTS = 100
@@ -56,12 +56,6 @@ class ApplyContext:
             cached = self._cache[kinds, build] = mod_index, build([*rows])
         result: T = cached[1]
         return result
-
-    def check_tag(self, repository: str, tag: str, change: TagChange, current: Digest | None) -> Violation | None:
-        """Return the first rule that forbids a change to a tag that points to `current`, or None."""
-        if self.cluster_version < DIGEST_TAG_VERSION:
-            return self.rules().check_tag(repository, tag, change)
-        return self.rules().check_tag(repository, tag, change, current)
 
     def rules(self) -> Rules:
         """Return the immutability rules, the tag naming rules and the quotas."""

@@ -281,7 +281,7 @@ def _check_pullable(
     if other_tags := [tag for tag in own_tags if tag not in command.tags]:
         return _in_use(ctx, other_tags)
     for tag in own_tags:
-        if violation := ctx.check_tag(command.repository.value, tag.value, "move", command.digest):
+        if violation := tags.check_tag(ctx, command.repository.value, tag.value, "move"):
             raise tags.TagRuleBroken(violation)
     return _check_not_in_use(ctx, repository, command.digest)
 

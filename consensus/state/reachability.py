@@ -12,12 +12,14 @@ from collections.abc import Sequence
 
 from consensus.model.manifest import OCI_INDEX
 from consensus.model.names import Digest, Tag
+from consensus.model.rules import attachment_subject
 from consensus.state.context import select_in
 
 # A check gives up after following this many references between manifests, because it delays all other writes. The
 # largest possible index has about 45,000 children. The children of the index that is being pushed do not count.
 MAX_REFERENCES = 50_000
 MAX_TAGS = 10
+_EXAMINED_ENTRIES = 64  # Per index in `is_ordinary_image`. This bounds the work.
 
 _TAGS = "SELECT name FROM tags INDEXED BY tags_by_content WHERE repository = ? AND content = ? ORDER BY name LIMIT ?"
 _PARENTS = (
@@ -42,7 +44,11 @@ _TYPE_AND_SUBJECT = (
     "SELECT id, media_type, subject FROM contents CROSS JOIN manifests ON content = id AND repository = ?"
     " WHERE digest = ?"
 )
-_FIRST_CHILD = "SELECT child FROM manifest_children WHERE content = ? AND repository = ? ORDER BY child LIMIT 1"
+_TAG_TARGET = (
+    "SELECT repository, digest FROM tags CROSS JOIN contents ON id = content"
+    " WHERE repository = (SELECT id FROM repositories WHERE name = ?) AND name = ?"
+)
+_FIRST_CHILDREN = f"{_OWN_CHILDREN} LIMIT ?"
 
 
 def children_of(connection: sqlite3.Connection, repository: int | None, content: int) -> list[Digest]:
@@ -65,19 +71,39 @@ def attachments(
 def is_ordinary_image(connection: sqlite3.Connection, repository: int, tag: str, target: bytes) -> bool:
     """Return whether a tag `sha256-<hex>` without a suffix points to an image, and not to a list of referrers.
 
-    `target` is the packed digest of its manifest. An index is judged by one of its entries, which bounds the work.
+    `target` is the packed digest of its manifest. In a list of referrers, each entry has the subject in the tag's name.
     """
-    row = None if "." in tag else connection.execute(_TYPE_AND_SUBJECT, (repository, target)).fetchone()
+    subject = attachment_subject(tag)
+    if subject is None or "." in tag:
+        return False
+    row = connection.execute(_TYPE_AND_SUBJECT, (repository, target)).fetchone()
     if row is None:
         return False
-    content, media_type, subject = row
-    if media_type == OCI_INDEX and not subject:
-        child = connection.execute(_FIRST_CHILD, (content, repository)).fetchone()
-        entry = child and connection.execute(_TYPE_AND_SUBJECT, (repository, child[0])).fetchone()
-        if not entry:
-            return False
-        _, _, subject = entry
-    return not subject
+    content, media_type, own_subject = row
+    if own_subject == subject.packed:
+        return False
+    if media_type != OCI_INDEX:
+        return True
+
+    for (child,) in connection.execute(_FIRST_CHILDREN, (content, repository, _EXAMINED_ENTRIES)).fetchall():
+        entry = connection.execute(_TYPE_AND_SUBJECT, (repository, child)).fetchone()
+        if entry:  # A sparse index lacks some of its entries.
+            _, _, entry_subject = entry
+            if entry_subject != subject.packed:
+                return True
+    return False
+
+
+def is_digest_tag_of_image(connection: sqlite3.Connection, repository: str, tag: str) -> bool:
+    """Return whether a tag has the name of an attachment, but points to its own subject or to an ordinary image."""
+    subject = attachment_subject(tag)
+    if subject is None:
+        return False
+    row = connection.execute(_TAG_TARGET, (repository, tag)).fetchone()
+    if row is None:
+        return False
+    repository_id, target = row
+    return target == subject.packed or is_ordinary_image(connection, repository_id, tag, target)
 
 
 def tags_of(connection: sqlite3.Connection, repository: int | None, content: int, limit: int) -> list[Tag]:

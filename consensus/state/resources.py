@@ -44,7 +44,7 @@ def write_resources(ctx: ApplyContext, command: WriteResources) -> CommandResult
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
     if ctx.cluster_version >= RULES_VERSION and not all(map(_can_be_enforced, command.writes)):
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
-    if any(kind_mod_index(ctx, kind) != mod_index for kind, mod_index in command.unchanged.items()):
+    if not are_unchanged(ctx, command.unchanged):
         return conflict(ctx)
     changed = []
     for write in command.writes:
@@ -71,6 +71,11 @@ def kind_mod_index(ctx: ApplyContext, kind: str) -> int:
     """Return the index of the last change to any resource of a kind, or 0 if there has been none."""
     row = ctx.row("SELECT mod_index FROM resource_kinds WHERE kind = ?", kind)
     return row[0] if row else 0
+
+
+def are_unchanged(ctx: ApplyContext, mod_indexes: dict[str, int]) -> bool:
+    """Return whether each of the kinds still has the mod index that a proposer read."""
+    return all(kind_mod_index(ctx, kind) == mod_index for kind, mod_index in mod_indexes.items())
 
 
 def conflict(ctx: ApplyContext) -> CommandResult:

@@ -48,7 +48,7 @@ from consensus.model.rules import (
     Violation,
     attachment_subject,
 )
-from consensus.state import queries, tombstones
+from consensus.state import queries, reachability, tombstones
 from consensus.state.context import CompiledCache, select_in
 from consensus.state.context import ResourceRows as ResourceRows  # noqa: PLC0414
 
@@ -415,10 +415,10 @@ class ReadTxn:
 
     def check_tag(self, repository: str, tag: str, change: TagChange) -> Violation | None:
         """Return the rule with which the state machine would refuse a change to a tag, or None."""
-        current = None
+        is_image = False
         if attachment_subject(tag) and self.cluster_version >= DIGEST_TAG_VERSION:
-            current = self.resolve(RepositoryName(repository), Tag(tag))
-        return self.rules().check_tag(repository, tag, change, current.digest if current else None)
+            is_image = self.inspect(lambda connection: reachability.is_digest_tag_of_image(connection, repository, tag))
+        return self.rules().check_tag(repository, tag, change, is_image=is_image)
 
     def kind_mod_index(self, *kinds: str) -> int:
         """Return the index of the last change to any resource of the given kinds, or 0 if there has been none."""

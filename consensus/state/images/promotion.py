@@ -13,6 +13,7 @@ import msgpack
 from consensus.model.manifest import ManifestFacts
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.policy import POLICY_KINDS
+from consensus.model.rules import DIGEST_TAG_VERSION
 from consensus.state import events, manifests, reachability, resources, tags
 from consensus.state.commands import CommandResult, PromoteImages, Promotion, ResultReason
 from consensus.state.context import ApplyContext, get_or_create_repository
@@ -58,14 +59,16 @@ class PromotionPlan:
     attachment_tags: list[tuple[Tag, Digest]] = field(default_factory=list)
 
 
-def plan_promotions(connection: sqlite3.Connection, command: PromoteImages) -> list[PromotionPlan]:
+def plan_promotions(
+    connection: sqlite3.Connection, command: PromoteImages, cluster_version: int
+) -> list[PromotionPlan]:
     """Return the plan of each image in the command. This changes nothing.
 
     Raises:
         PromotionRefused: the source lacks a manifest (MANIFEST_UNKNOWN), the target has one under another media type
             (MANIFEST_IN_USE), or the images are too large together (TOO_MANY_REFERENCES).
     """
-    planner = _Planner(connection, sparse=command.sparse)
+    planner = _Planner(connection, cluster_version, sparse=command.sparse)
     withheld = defaultdict[int, set[Digest]](set)
     for position, attachment in command.withheld:
         withheld[position].add(attachment)
@@ -84,13 +87,16 @@ def promote_images(ctx: ApplyContext, command: PromoteImages) -> CommandResult:
     An attachment's tag that the target already has is left alone, because moving it could drop signatures.
     """
     targets = [(image.target, tag) for image in command.images for tag in image.tags]
-    needs_upgrade = (command.withheld or command.plan_digest) and ctx.cluster_version < command.withheld_since
+    has_new_fields = command.withheld or command.plan_digest or command.unchanged
+    needs_upgrade = has_new_fields and ctx.cluster_version < command.withheld_since
     if len({*targets}) < len(targets) or needs_upgrade:
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
     if max(resources.kind_mod_index(ctx, kind) for kind in POLICY_KINDS) != command.policy_version:
         return resources.conflict(ctx)
+    if not resources.are_unchanged(ctx, command.unchanged):
+        return resources.conflict(ctx)
     try:
-        plans = plan_promotions(ctx.connection, command)
+        plans = plan_promotions(ctx.connection, command, ctx.cluster_version)
     except PromotionRefused as error:
         return ctx.rejected(error.reason, [error.digest], mod_index=ctx.index)
     if command.plan_digest and command.plan_digest != digest_of_plans(plans):
@@ -119,7 +125,8 @@ def _write(ctx: ApplyContext, image: Promotion, plan: PromotionPlan) -> None:
 class _Planner:
     """A walk through the descendants and attachments of images, with one limit for all of them."""
 
-    def __init__(self, connection: sqlite3.Connection, *, sparse: bool) -> None:
+    def __init__(self, connection: sqlite3.Connection, cluster_version: int, *, sparse: bool) -> None:
+        self._cluster_version = cluster_version
         self._connection, self._sparse, self._remaining = connection, sparse, MAX_PROMOTED_ROWS
         self._media_types: dict[tuple[RepositoryName, Digest], str] = {}  # Those that the targets will have.
 
@@ -134,6 +141,7 @@ class _Planner:
                 found = reachability.attachments(self._connection, source, item.digest, MAX_PROMOTED_ROWS)
                 self._spend(len(found), image)
                 found = [(tag, digest) for tag, digest in found if digest not in withheld]
+                found = [attached for attached in found if not self._is_other_image(source, item.digest, *attached)]
                 plan.attachment_tags += [(tag, digest) for tag, digest in found if tag]
                 plan.attachments.update(digest for _, digest in found)
                 stack[:0] = [digest for tag, digest in found if not (tag and self._has_other(target, tag, digest))]
@@ -148,6 +156,12 @@ class _Planner:
                 elif item == image.digest or not self._sparse:
                     raise PromotionRefused(ResultReason.MANIFEST_UNKNOWN, item)
         return plan
+
+    def _is_other_image(self, repository: int | None, subject: Digest, tag: Tag | None, digest: Digest) -> bool:
+        """Return whether a tag is only named like an attachment of `subject`, and points to an unrelated image."""
+        if repository is None or tag is None or digest == subject or self._cluster_version < DIGEST_TAG_VERSION:
+            return False
+        return reachability.is_ordinary_image(self._connection, repository, tag.value, digest.packed)
 
     def _has_other(self, repository: int | None, tag: Tag, digest: Digest) -> bool:
         return bool(self._connection.execute(_OTHER_TARGET, (repository, tag.value, digest.packed)).fetchone())

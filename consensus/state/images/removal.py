@@ -80,8 +80,7 @@ class _Remover:
         return row if row.digest == digest else None
 
     def is_protected(self, tag: Tag) -> bool:
-        (row,) = tags.find_tags(self._ctx, self._id, [tag])
-        return self._ctx.check_tag(self._name.value, tag.value, "delete", row.digest) is not None
+        return tags.check_tag(self._ctx, self._name.value, tag.value, "delete") is not None
 
     def is_pinned(self, digest: Digest) -> bool:
         expiries = self._ctx.compiled((PIN_KIND,), pin_expiries)

@@ -28,10 +28,11 @@ from node.registry.rules import Addition
 from node.schemas.api import ApiRequest
 from node.schemas.replication import Schema
 from node.telemetry.metrics import metrics
+from replication.placement.rules import durability_of
 
 MAX_IMAGES = 100
 CONCURRENT_VERDICTS = 32
-MAX_ATTEMPTS = 5  # For attachments or a replication policy that keep changing.
+MAX_ATTEMPTS = 5  # For attachments or policies that keep changing.
 COPY_WAIT_SECONDS = 45.0  # For all targets together. A durability rule can have a shorter deadline.
 
 
@@ -92,9 +93,18 @@ async def promote_images(services: Services, request: PromotionRequest) -> Promo
             if await _blocked_attachments(services, preview):  # One was attached after the first preview.
                 continue
         promoted = await _authorize(services, preview)
-        if request.dry_run or await _commit(services, preview):
-            return PromotionResult(dry_run=request.dry_run, images=promoted)
-    raise Conflict("an image or the replication policy keeps changing, so nothing was promoted. Retry later.")
+        if request.dry_run:
+            return PromotionResult(dry_run=True, images=promoted)
+
+        locations = []
+        if any(durability_of(preview.policy, pair.target.value) for pair in pairs):
+            locations = await _wait_for_copies(services, preview)
+            if await _blocked_attachments(services, preview):  # A verdict may have changed during the wait.
+                continue
+            promoted = await _authorize(services, preview)
+        if await _commit(services, preview, locations):
+            return PromotionResult(dry_run=False, images=promoted)
+    raise Conflict("an image or a policy keeps changing, so nothing was promoted. Retry later.")
 
 
 async def _blocked_attachments(services: Services, preview: PromotionPreview) -> dict[tuple[int, Digest], str]:
@@ -188,8 +198,8 @@ def _resolve(pairs: list[_Pair], txn: ReadTxn) -> tuple[Promotion, ...]:
     return tuple(Promotion(*image, tuple(names)) for image, names in tags.items())
 
 
-async def _commit(services: Services, preview: PromotionPreview) -> bool:
-    """Wait for any required copies and propose the promotion. Return False if the preview is out of date."""
+async def _wait_for_copies(services: Services, preview: PromotionPreview) -> list[RecordBlobs]:
+    """Wait for the copies that durability rules require, and return the commands that record them."""
     ensure_copies, locations = services.registry.ensure_copies, list[RecordBlobs]()
     try:
         async with asyncio.timeout(COPY_WAIT_SECONDS):
@@ -202,6 +212,11 @@ async def _commit(services: Services, preview: PromotionPreview) -> bool:
         ) from error
     except (Overloaded, ClientLimitExceeded) as error:
         raise errors.TooManyRequests(str(error)) from error
+    return locations
+
+
+async def _commit(services: Services, preview: PromotionPreview, locations: list[RecordBlobs]) -> bool:
+    """Propose the promotion, and then the new locations of its blobs. Return False if the preview is out of date."""
     for image in preview.command.images:  # A proposal can take effect although it fails, so the records come first.
         target = ContentDestination(repository=image.target)
         record_read(services.requester(Purpose.PROMOTION), image.source, manifest=image.digest, destination=target)

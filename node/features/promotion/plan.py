@@ -22,6 +22,7 @@ from consensus.state.images.promotion import (
 from consensus.state.view import ReadTxn
 from node.errors import Conflict, ManagementError, TooLarge, UpgradeUnfinished
 from node.features.admission.kind import admission_policies
+from node.features.scanning.settings import SETTINGS_KINDS
 from node.registry.rules import Addition
 from node.schemas.replication import Schema
 
@@ -90,7 +91,7 @@ def preview_promotion(
     current = txn.policy()
     command = PromoteImages(images, current.version, sparse, tuple(withheld))
     try:
-        plans = txn.inspect(partial(plan_promotions, command=command))
+        plans = txn.inspect(partial(plan_promotions, command=command, cluster_version=txn.cluster_version))
     except PromotionRefused as error:
         raise refusal_error(error.reason, error.digest) from error
     tags = defaultdict[RepositoryName, dict[Tag, Digest]](dict)
@@ -112,8 +113,9 @@ def preview_promotion(
     attachments = [
         (position, digest) for position in checked for digest in sorted(plans[position].attachments, key=str)
     ]
-    if checked and txn.cluster_version >= PromoteImages.withheld_since:
-        command = replace(command, plan_digest=digest_of_plans(plans))
+    if txn.cluster_version >= PromoteImages.withheld_since:
+        unchanged = {kind: txn.kind_mod_index(kind) for kind in SETTINGS_KINDS}  # The verdicts depend on these.
+        command = replace(command, plan_digest=digest_of_plans(plans) if checked else None, unchanged=unchanged)
     return PromotionPreview(command, described, additions, current.policy, attachments)
 
 

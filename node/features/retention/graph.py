@@ -112,7 +112,9 @@ class ImageGraph:
         # A client that adds a signature moves the tag `sha256-<hex>.sig`. The former target is still an attachment.
         for name, previous in txn.query(_REPLACED_ATTACHMENTS, repository):
             subject = attachment_subject(name)
-            if subject and subject.packed != previous and previous not in self.referenced_by:
+            if subject is None or subject.packed == previous or previous in self.referenced_by:
+                continue
+            if not txn.inspect(partial(is_ordinary_image, repository=repository, tag=name, target=previous)):
                 self.subjects.setdefault(previous, subject.packed)
         self._add((subject, item) for item, subject in self.subjects.items() if subject in self.manifests)
 

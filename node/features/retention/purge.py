@@ -234,7 +234,8 @@ def _plan_repository(txn: ReadTxn, repository: int, name: str, digest: Digest) -
             pending += graph.parents[key]
     roots = [*TopologicalSorter(containing).static_order()]
     root_tags = [tag.name for tag in graph.tags.values() if tag.digest in containing]
-    removed = [*graph.cascade([*root_tags, *roots], lambda _: True)]
+    other_images = set(graph.named_like_attachments)
+    removed = [*graph.cascade([*root_tags, *roots], lambda item: item not in other_images)]
     tags = sorted(item for item in removed if isinstance(item, str))
     manifests = [*(item for item in reversed(removed) if isinstance(item, bytes) and item not in containing), *roots]
     contents = msgspec.json.encode([graph.manifests[key].content for key in manifests]).decode()

@@ -283,6 +283,7 @@ def _write_rules(log: LogWriter) -> None:
     log.propose(c.PromoteImages((c.Promotion(APP, small, PROD, (STABLE, LATEST)),), version, withheld=((0, large),)))
     outdated = c.PromoteImages((c.Promotion(APP, small, PROD, (LATEST,)),), version, plan_digest=large)
     log.propose(outdated, c.ResultStatus.CONFLICT)
+    log.propose(replace(outdated, plan_digest=None, unchanged={"Quota": 0}), c.ResultStatus.CONFLICT)
     too_large = c.PromoteImages((c.Promotion(APP, large, PROD, (LATEST,)),), version, sparse=True)
     log.refuse(too_large, "bytes")
     log.repeat_last_entry()

@@ -114,6 +114,9 @@ async def test_dry_run_predicts_the_usage_exactly(api: ManagedNode) -> None:
         ("ResidencyRule", {"repositories": ["stage/**"], "regions": ["us"]}, 409),
         ("DurabilityRule", PROD | {"copies": 2}, 503),
         ("Quota", PROD | {"max_tags": 0}, 409),
+        ("AdmissionPolicy", {"repositories": ["other"], "expression": "false"}, 200),
+        ("AdmissionPolicy", {"repositories": ["stage/**"], "expression": "false"}, 403),
+        ("AdmissionPolicy", PROD | {"expression": "false"}, 403),
     ],
 )
 async def test_rule_that_is_added_after_the_preview_applies(

@@ -1,0 +1,71 @@
+"""An image that an advisory blocks while its blobs are being copied is neither promoted nor mirrored."""
+
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+
+from consensus.model.names import RepositoryName, Tag
+from node.errors import ImageRefused
+from node.features.mirrors.kind import Mirror
+from node.features.mirrors.plan import MirroredTag
+from node.features.mirrors.transfer import MirrorTarget
+from tests.support.distribution.memory import registry_writer
+from tests.support.gateway.audit import controller_context
+from tests.support.gateway.node import serving
+from tests.support.management import document, managed_node
+from tests.support.security.advisories import osv_record
+from tests.support.security.images import python_image
+from tests.support.security.node import ScanningNode, scanning_node
+
+IMAGE = python_image(flask="1.0")
+CRITICAL = osv_record("PYSEC-1", "PyPI", "flask", severity="critical")
+
+
+@pytest.fixture
+async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ScanningNode]:
+    async with scanning_node(tmp_path, monkeypatch) as node:
+        await node.advise(osv_record("PYSEC-0", "PyPI", "other"))
+        await node.api.apply(document("AdmissionPolicy", "scans", {"repositories": ["app"], "vulnerabilities": {}}))
+        await node.push("app", IMAGE, "v1")
+        await node.report("app", "v1")
+        assert (await node.pull("app", "v1")).status_code == 200
+        yield node
+
+
+async def test_promotion_is_checked_after_its_durable_copies(
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def ensure_copies(*_: object) -> tuple[()]:
+        await node.advise(CRITICAL)
+        return ()
+
+    monkeypatch.setattr(node.api.services.registry, "ensure_copies", ensure_copies)
+    await node.api.apply(document("DurabilityRule", "two", {"repositories": ["prod"], "copies": 2}))
+    response = await node.api.client.post("/promotions", json={"images": [{"source": "app:v1", "target": "prod"}]})
+    assert response.status_code == 403
+    assert (await node.pull("prod", IMAGE.digest)).status_code == 404
+
+
+async def test_mirror_checks_after_its_uploads(node: ScanningNode, tmp_path_factory: pytest.TempPathFactory) -> None:
+    advisories = [CRITICAL]
+
+    class SlowTarget(MirrorTarget):
+        async def put_blob(self, *args: Any, **kwargs: Any) -> None:
+            if advisories:
+                await node.advise(advisories.pop())
+            await super().put_blob(*args, **kwargs)
+
+    async with (
+        managed_node(tmp_path_factory.mktemp("target")) as target,
+        serving(target.node) as port,
+        registry_writer(f"127.0.0.1:{port}") as client,
+    ):
+        context = replace(controller_context(node.api, "mirrors"), metadata=AsyncMock())
+        mirror = SlowTarget(context, Mirror(url=f"http://127.0.0.1:{port}", repositories=("**",)), client.session)
+        with pytest.raises(ImageRefused, match="PYSEC-1"):
+            await mirror.reconcile(MirroredTag(RepositoryName("app"), Tag("v1")))
+        assert (await ScanningNode(target).pull("app", IMAGE.digest)).status_code == 404

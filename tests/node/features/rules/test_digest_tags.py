@@ -1,0 +1,84 @@
+"""An ordinary image whose tag is `sha256-<digest>` is not an attachment of the image with that digest."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from consensus.state.commands import ExpireManifests
+from consensus.system import clock
+from node.inspection.model import Evidence
+from tests.support.management import document, managed_node
+from tests.support.security.images import Pushable, image_of, index_of, referrer
+from tests.support.security.node import ScanningNode
+
+SUBJECT = image_of(b"subject")
+RELEASE = image_of(b"release")
+TAG = SUBJECT.digest.replace(":", "-")
+NOTES = [Evidence("text/plain", {}, b"note %d" % number) for number in range(100)]
+# The state machine reads the entries of an index in the order of their digests.
+FIRST_ENTRY = min((referrer(RELEASE, note) for note in NOTES), key=lambda manifest: manifest.digest)
+REFERRERS = index_of(referrer(SUBJECT, NOTES[0]))
+
+for_each_target = pytest.mark.parametrize(
+    ("target", "is_image"),
+    [
+        pytest.param(RELEASE, True, id="image"),
+        pytest.param(index_of(RELEASE, FIRST_ENTRY), True, id="index with an attestation"),
+        pytest.param(index_of(RELEASE, FIRST_ENTRY)._replace(children=(RELEASE,)), True, id="sparse index"),
+        pytest.param(REFERRERS, False, id="list of referrers"),
+    ],
+)
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncIterator[ScanningNode]:
+    async with managed_node(tmp_path, registry={"sparse_indexes": True}) as api:
+        node = ScanningNode(api)
+        await node.push("app", SUBJECT, "v1")
+        yield node
+
+
+@for_each_target
+async def test_immutability_rules_protect_only_an_image(node: ScanningNode, target: Pushable, is_image: bool) -> None:
+    await node.api.apply(document("ImmutabilityRule", "all", {"repositories": ["app"]}))
+    await node.push("app", target, TAG)
+    empty = index_of()
+    moved = await node.api.node.push_manifest("app", TAG, empty.manifest, media_type=empty.media_type)
+    deleted = await node.api.node.client.delete(f"/v2/app/manifests/{TAG}")
+    assert (moved.status_code, deleted.status_code) == ((403, 403) if is_image else (201, 202))
+
+
+async def test_naming_rules_let_a_list_of_referrers_replace_an_image(node: ScanningNode) -> None:
+    await node.api.apply(document("TagNamingRule", "names", {"repositories": ["app"], "allow": ["v*"]}))
+    await node.push("app", RELEASE, TAG)
+    await node.push("app", REFERRERS, TAG)
+    assert (await node.pull("app", TAG)).content == REFERRERS.manifest
+
+
+@for_each_target
+async def test_only_an_image_outlives_the_subject(node: ScanningNode, target: Pushable, is_image: bool) -> None:
+    await node.push("app", target, TAG)
+    (await node.api.node.client.delete(f"/v2/app/manifests/{SUBJECT.digest}")).raise_for_status()
+    await node.api.node.proposer.propose(ExpireManifests(clock.wall_ms() + 1000, 0))
+    assert (await node.pull("app", TAG)).status_code == (200 if is_image else 404)
+
+
+@for_each_target
+@pytest.mark.parametrize("is_replaced", [False, True])
+async def test_only_an_image_survives_the_purge_of_the_subject(
+    node: ScanningNode, target: Pushable, is_image: bool, is_replaced: bool
+) -> None:
+    await node.push("app", target, TAG)
+    if is_replaced:
+        await node.push("app", index_of(), TAG)
+    (await node.api.client.post("/purges", json={"digest": SUBJECT.digest})).raise_for_status()
+    assert (await node.pull("app", target.digest)).status_code == (200 if is_image else 404)
+
+
+@for_each_target
+async def test_an_image_is_not_promoted_with_the_subject(node: ScanningNode, target: Pushable, is_image: bool) -> None:
+    await node.push("app", target, TAG)
+    promotion = {"images": [{"source": "app:v1", "target": "prod"}]}
+    (await node.api.client.post("/promotions", json=promotion)).raise_for_status()
+    assert (await node.pull("prod", target.digest)).status_code == (404 if is_image else 200)

@@ -129,7 +129,10 @@ class MirrorTarget(RegistryWriter):
             resolve = partial(self.resolve, target)
             found = {tag: await copier.call("target", partial(resolve, tag), ignore=403) for tag in plan.tags}
             if plan.referrers or found != plan.tags:
-                await copier.copy(item.repository, plan.tags[item.tag], target, [item.tag])
+                try:
+                    await copier.copy(item.repository, plan.tags[item.tag], target, [item.tag])
+                except ImageRefused as error:  # If only an attachment is now blocked, the next plan leaves it out.
+                    raise ImageRefused(error.reason, is_pending=True) from error
         if plan.withheld:
             raise plan.withheld
 

@@ -66,6 +66,7 @@ async def test_mirror_checks_after_its_uploads(node: ScanningNode, tmp_path_fact
     ):
         context = replace(controller_context(node.api, "mirrors"), metadata=AsyncMock())
         mirror = SlowTarget(context, Mirror(url=f"http://127.0.0.1:{port}", repositories=("**",)), client.session)
-        with pytest.raises(ImageRefused, match="PYSEC-1"):
+        with pytest.raises(ImageRefused, match="PYSEC-1") as refusal:
             await mirror.reconcile(MirroredTag(RepositoryName("app"), Tag("v1")))
         assert (await ScanningNode(target).pull("app", IMAGE.digest)).status_code == 404
+        assert refusal.value.is_pending, "the sender must plan the copy again"

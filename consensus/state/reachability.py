@@ -10,6 +10,8 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Sequence
 
+import msgpack
+
 from consensus.model.manifest import OCI_INDEX
 from consensus.model.names import Digest, Tag
 from consensus.model.rules import attachment_subject
@@ -40,10 +42,13 @@ _ATTACHMENT_TAGS = (
     " SELECT name, digest FROM tags CROSS JOIN contents ON id = content"
     " WHERE repository = ?1 AND name > ?2 || '.' AND name < ?2 || '/' ORDER BY name LIMIT ?3"
 )
-_TYPE_AND_SUBJECT = (
-    "SELECT id, media_type, subject FROM contents CROSS JOIN manifests ON content = id AND repository = ?"
-    " WHERE digest = ?"
+_LIVE_OR_DELETED = (
+    "SELECT id, media_type, subject FROM contents CROSS JOIN manifests ON content = id AND repository = ?1"
+    " WHERE digest = ?2 UNION ALL"
+    " SELECT id, media_type, subject FROM contents CROSS JOIN deleted_manifests ON content = id AND repository = ?1"
+    " WHERE digest = ?2"
 )
+_DELETED_CHILDREN = "SELECT children FROM deleted_manifests WHERE content = ? AND repository = ?"
 _TAG_TARGET = (
     "SELECT repository, digest FROM tags CROSS JOIN contents ON id = content"
     " WHERE repository = (SELECT id FROM repositories WHERE name = ?) AND name = ?"
@@ -68,15 +73,16 @@ def attachments(
     ]
 
 
-def is_ordinary_image(connection: sqlite3.Connection, repository: int, tag: str, target: bytes) -> bool:
+def is_ordinary_image(connection: sqlite3.Connection, repository: int | None, tag: str, target: bytes) -> bool:
     """Return whether a tag `sha256-<hex>` without a suffix points to an image, and not to a list of referrers.
 
-    `target` is the packed digest of its manifest. In a list of referrers, each entry has the subject in the tag's name.
+    `target` is the packed digest of a live or deleted manifest. A list of referrers is an index that is empty, or that
+    lists a referrer of the subject in the tag's name, but not that subject itself. Anything else counts as an image.
     """
     subject = attachment_subject(tag)
     if subject is None or "." in tag:
         return False
-    row = connection.execute(_TYPE_AND_SUBJECT, (repository, target)).fetchone()
+    row = connection.execute(_LIVE_OR_DELETED, (repository, target)).fetchone()
     if row is None:
         return False
     content, media_type, own_subject = row
@@ -85,13 +91,22 @@ def is_ordinary_image(connection: sqlite3.Connection, repository: int, tag: str,
     if media_type != OCI_INDEX:
         return True
 
-    for (child,) in connection.execute(_FIRST_CHILDREN, (content, repository, _EXAMINED_ENTRIES)).fetchall():
-        entry = connection.execute(_TYPE_AND_SUBJECT, (repository, child)).fetchone()
-        if entry:  # A sparse index lacks some of its entries.
-            _, _, entry_subject = entry
-            if entry_subject != subject.packed:
-                return True
-    return False
+    entries = _first_entries(connection, repository, content)
+    if subject.packed in entries:
+        return True
+    for entry in entries:
+        rows = connection.execute(_LIVE_OR_DELETED, (repository, entry)).fetchall()
+        if any(entry_subject == subject.packed for _, _, entry_subject in rows):
+            return False
+    return bool(entries)
+
+
+def _first_entries(connection: sqlite3.Connection, repository: int | None, content: int) -> list[bytes]:
+    """Return the lowest packed digests that a live or deleted index lists."""
+    deleted = connection.execute(_DELETED_CHILDREN, (content, repository)).fetchone()
+    if deleted:
+        return sorted(msgpack.unpackb(deleted[0]))[:_EXAMINED_ENTRIES]
+    return [child for (child,) in connection.execute(_FIRST_CHILDREN, (content, repository, _EXAMINED_ENTRIES))]
 
 
 def is_digest_tag_of_image(connection: sqlite3.Connection, repository: str, tag: str) -> bool:

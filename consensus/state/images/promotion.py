@@ -159,7 +159,7 @@ class _Planner:
 
     def _is_other_image(self, repository: int | None, subject: Digest, tag: Tag | None, digest: Digest) -> bool:
         """Return whether a tag is only named like an attachment of `subject`, and points to an unrelated image."""
-        if repository is None or tag is None or digest == subject or self._cluster_version < DIGEST_TAG_VERSION:
+        if tag is None or digest == subject or self._cluster_version < DIGEST_TAG_VERSION:
             return False
         return reachability.is_ordinary_image(self._connection, repository, tag.value, digest.packed)
 

@@ -270,8 +270,10 @@ class ManifestReader:
 
     def _read_attachments(self, digest: Digest) -> list[ManifestInfo]:
         found = self.txn.inspect(lambda c: reachability.attachments(c, self._id, digest, MAX_RELATIVES + 1))
-        manifests = (self.get(each) for each in dict.fromkeys(each for _, each in self._spend(found)))
-        return [each for each in manifests if each and each.kind == "attachment"]
+        # A tag without a suffix is for a list of referrers. Promotions and mirrors do not copy a signature under it.
+        attached = [target for tag, target in self._spend(found) if tag is None or "." in tag.value]
+        manifests = map(self.get, dict.fromkeys(attached))
+        return [manifest for manifest in manifests if manifest and manifest.kind == "attachment"]
 
     def _walk(self, start: Iterable[Digest], neighbors: Callable[[Digest], list[Digest]]) -> list[Digest]:
         seen = set(found := [*start])

@@ -202,3 +202,11 @@ async def test_promotion_needs_what_a_pull_from_the_target_needs(node: ScanningN
 )
 async def test_invalid_policy_is_rejected(node: ScanningNode, spec: dict[str, Any], message: str) -> None:
     assert message in str(problems(await node.api.try_apply(policy(**spec))))
+
+
+async def test_signature_under_the_tag_of_a_referrers_list_does_not_admit_a_promotion(node: ScanningNode) -> None:
+    await node.api.apply(policy(KEY))
+    await node.push("app", IMAGE, "v1")
+    await node.push("app", tagged(IMAGE), IMAGE.digest.replace(":", "-"))
+    response = await node.api.client.post("/promotions", json={"images": [{"source": "app:v1", "target": "prod/app"}]})
+    assert response.status_code == 403

@@ -18,7 +18,8 @@ TAG = SUBJECT.digest.replace(":", "-")
 NOTES = [Evidence("text/plain", {}, b"note %d" % number) for number in range(100)]
 # The state machine reads the entries of an index in the order of their digests.
 FIRST_ENTRY = min((referrer(RELEASE, note) for note in NOTES), key=lambda manifest: manifest.digest)
-REFERRERS = index_of(referrer(SUBJECT, NOTES[0]))
+REFERRER = referrer(SUBJECT, NOTES[0])
+REFERRERS = index_of(REFERRER)
 
 for_each_target = pytest.mark.parametrize(
     ("target", "is_image"),
@@ -26,6 +27,8 @@ for_each_target = pytest.mark.parametrize(
         pytest.param(RELEASE, True, id="image"),
         pytest.param(index_of(RELEASE, FIRST_ENTRY), True, id="index with an attestation"),
         pytest.param(index_of(RELEASE, FIRST_ENTRY)._replace(children=(RELEASE,)), True, id="sparse index"),
+        pytest.param(index_of(RELEASE)._replace(children=()), True, id="index without its platforms"),
+        pytest.param(index_of(REFERRER, referrer(REFERRER, NOTES[1])), False, id="list with a nested referrer"),
         pytest.param(REFERRERS, False, id="list of referrers"),
     ],
 )
@@ -82,3 +85,14 @@ async def test_an_image_is_not_promoted_with_the_subject(node: ScanningNode, tar
     promotion = {"images": [{"source": "app:v1", "target": "prod"}]}
     (await node.api.client.post("/promotions", json=promotion)).raise_for_status()
     assert (await node.pull("prod", target.digest)).status_code == (404 if is_image else 200)
+
+
+@for_each_target
+async def test_deleted_image_is_not_purged_with_the_subject(
+    node: ScanningNode, target: Pushable, is_image: bool
+) -> None:
+    await node.push("app", target, TAG)
+    await node.push("app", index_of(), TAG)
+    (await node.api.node.client.delete(f"/v2/app/manifests/{target.digest}")).raise_for_status()
+    purged = await node.api.client.post("/purges", json={"digest": SUBJECT.digest})
+    assert (target.digest in purged.raise_for_status().text) != is_image

@@ -147,7 +147,7 @@ class FilesystemStore(NodeStore):
     async def write_record(self, record: StoreRecord, content: bytes) -> None:
         """Replace a record's file atomically and durably."""
         with disk_errors(f"writing {self.directory / record}"):
-            await threads.run(self.writers, partial(atomic_file.put, self.directory / record, content))
+            await threads.run(self.writers, partial(self._replace_file, self.directory / record, content))
 
     async def erase(
         self, digests: Collection[Digest], still_unused: StillUnused, sizes: Mapping[Digest, int]
@@ -364,7 +364,12 @@ class FilesystemStore(NodeStore):
 
     def _write_gc_checkpoint(self, text: str) -> None:
         with disk_errors("writing the GC checkpoint"):
-            atomic_file.put(self.directory.with_name(_GC_CHECKPOINT_FILE), f"{text}\n".encode("ascii"))
+            self._replace_file(self.directory.with_name(_GC_CHECKPOINT_FILE), f"{text}\n".encode("ascii"))
+
+    def _replace_file(self, path: Path, content: bytes) -> None:
+        """Replace a file under the store directory's lock, because several of the node's processes write it."""
+        with self._lock_shard(self.directory):
+            atomic_file.put(path, content)
 
     def _open(self, digest: Digest) -> FileReader:
         with disk_errors(f"opening {digest}"):

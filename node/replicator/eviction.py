@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -99,8 +99,8 @@ class CacheEvictor:
         if self._max_bytes:
             await run_with_reader(self._state_dir, self._evict_loop, "cache eviction")
 
-    async def record_reads(self, digests: Collection[Digest]) -> None:
-        """Update the last read time of blobs that clients have read recently."""
+    async def record_reads(self, digests: Sequence[Digest]) -> None:
+        """Update the last read time of blobs that clients have read recently, the most recent one last."""
         if self._max_bytes:
             try:
                 await threads.run(self._blobs.writers, partial(self._blobs.touch, digests))
@@ -115,7 +115,7 @@ class CacheEvictor:
             excess_bytes = bytes_to_evict(cached_bytes, self._max_bytes)
             remaining = excess_bytes
             if excess_bytes and await self._is_caught_up():
-                remaining -= await self._evict(read, candidates, excess_bytes)
+                remaining -= await self._evict(read, candidates, excess_bytes, started_at)
             if remaining > 0 and not self._is_over_limit:
                 log.warning("cache_over_limit", extra={"size_bytes": remaining})
             self._is_over_limit = remaining > 0
@@ -149,12 +149,17 @@ class CacheEvictor:
         self._listing_errors = errors
         return cached_bytes, oldest
 
-    async def _evict(self, read: BackgroundReader, candidates: Sequence[CachedBlob], excess_bytes: int) -> int:
-        """Evict up to about `excess_bytes`, as far as that is safe, and return the number of bytes removed."""
+    async def _evict(
+        self, read: BackgroundReader, candidates: Sequence[CachedBlob], excess_bytes: int, scanned_at: float
+    ) -> int:
+        """Evict up to about `excess_bytes`, as far as that is safe, and return the number of bytes removed.
+
+        A blob that was read after the monotonic time `scanned_at` stays, because its place in `candidates` is outdated.
+        """
         removed = removed_bytes = 0
         min_age_seconds = await read(partial(grace_seconds, keep_seconds=self._min_age_seconds))
         for start in range(0, len(candidates), BATCH_SIZE):
-            cutoff = age_cutoff(self._jumps, min_age_seconds)
+            cutoff = age_cutoff(self._jumps, min_age_seconds + clock.monotonic() - scanned_at)
             selected, selected_bytes = list[Digest](), 0
             for candidate in await self._evictable(read, candidates[start : start + BATCH_SIZE]):
                 if removed_bytes + selected_bytes < excess_bytes:

@@ -178,7 +178,7 @@ class _ReadTracker:
         """Record recent client reads, for both prefetching and eviction."""
         self._prefetcher.record_reads(blobs)
         if self._evictor:
-            await self._evictor.record_reads({digest for _, digest in blobs})
+            await self._evictor.record_reads([digest for _, digest in blobs])
 
 
 async def _maintenance_loop(fetcher: Fetcher, downloads: DownloadStore, upload_mirror: UploadMirror) -> None:

@@ -268,15 +268,20 @@ class FilesystemStore(NodeStore):
         return found
 
     def touch(self, digests: Iterable[Digest]) -> None:
-        """Record that these blobs have just been read. Blocks.
+        """Record that these blobs have just been read, in this order. Blocks.
 
         Raises:
             StoreFailed: the disk failed.
         """
+        read_ns = 0
         with disk_errors("updating blob access times"):
             for digest in digests:
+                path = self._path_string(digest)
                 with suppress(FileNotFoundError):
-                    os.utime(self.path(digest))
+                    os.utime(path)
+                    # The clock of a file system advances only every few milliseconds, which would lose the order.
+                    read_ns = max(os.stat(path).st_mtime_ns, read_ns + 1000)
+                    os.utime(path, ns=(read_ns, read_ns))
 
     def remove_older_than(self, digests: Iterable[Digest], cutoff: float) -> int:
         """Remove the blobs whose ctime is before `cutoff`, and return the number of bytes freed."""

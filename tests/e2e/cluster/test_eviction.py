@@ -33,10 +33,15 @@ def can_pull(client: httpx.Client, digest: str) -> bool:
     return client.get(f"/v2/team/app/blobs/{digest}").status_code == 200
 
 
+def has_stored(node: NodeProcess, digest: str) -> bool:
+    return digest in blobs_at(node)
+
+
 def pull(node: NodeProcess, *digests: str) -> None:
     with node.client() as client:
         for digest in digests:
             eventually(partial(can_pull, client, digest))
+            eventually(partial(has_stored, node, digest))  # The client may receive a blob before it is stored.
 
 
 @pytest.mark.timeout(240)
@@ -50,7 +55,7 @@ def test_eviction_keeps_required_pushed_and_last_reachable_copies(cluster: Proce
         own = min(push_layers(client, "own", os.urandom(MIB)))
     eventually(lambda: kept in blobs_at(us))
     pull(us, *others)
-    eventually(lambda: blobs_at(us) == {kept, own, *others})  # The client may receive a blob before it is stored.
+    assert blobs_at(us) == {kept, own, *others}
     us.configure(CACHE_SETTINGS)
     us.signal(signal.SIGHUP)
     us.wait_for("node_reloaded")

@@ -21,6 +21,7 @@ from node.storage.filesystem import FilesystemStore
 from node.telemetry.metrics import metrics
 from replication.peers.directory import PeerDirectory, PeerIdentity
 from replication.peers.messages import PeerRequest, PeerResponse
+from replication.placement.eviction import CachedBlob, least_recently_read
 from tests.support.gateway.policy import replace_policy
 from tests.support.registries import APP
 from tests.support.storage.garbage import StoreWithLog, store_with_log
@@ -152,3 +153,13 @@ async def test_fast_clock_does_not_age_a_copy(tmp_path: Path, monkeypatch: pytes
         async with running_evictor(node, tmp_path / "state", grace_seconds=0.1) as peer:
             await until(lambda: peer.request_count > 1 or not node.store.contains(digest))
         assert node.store.contains(digest)
+
+
+async def test_reads_in_one_report_keep_their_order(tmp_path: Path) -> None:
+    async with store_with_log(tmp_path) as node:
+        assert isinstance(node.store, FilesystemStore)
+        digests = [await push(node.stores(), b"blob %d" % number) for number in range(10)]
+        digests.sort(reverse=True)  # Blobs with equal times would be evicted in the opposite order.
+        node.store.touch(digests)
+        cached = [CachedBlob(read_at, digest, size) for digest, size, read_at in node.store.access_times(digests)]
+    assert [blob.digest for blob in least_recently_read(cached, len(cached))] == digests

@@ -50,6 +50,7 @@ class CopyReport(msgspec.Struct, frozen=True):
         not_attempted: The work that was left after an outage.
         undated_tags: The tags without a usable time, as REPOSITORY:TAG. A dry run finds only those of earlier runs.
         empty_repositories: The repositories of the catalog for which the source has no tags, or no list of tags.
+        unconfirmed_lists: The length of each list whose end the source could not confirm, by the path of its URL.
     """
 
     dry_run: bool
@@ -66,6 +67,7 @@ class CopyReport(msgspec.Struct, frozen=True):
     failures: list[CopyFailure]
     undated_tags: list[str]
     empty_repositories: list[str]
+    unconfirmed_lists: dict[str, int] = msgspec.field(default_factory=dict)
 
 
 class BulkCopy:

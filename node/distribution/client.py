@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 from consensus.errors import InvalidManifest, InvalidName
@@ -50,8 +51,8 @@ def pull_scope(repository: RepositoryName) -> str:
 class RegistryClient:
     """The read operations of one registry. All methods raise RemoteError, also for a list that may be incomplete.
 
-    `trust_lists` is `is_trusted` of `ListReader`. `on_invalid_name` receives each REPOSITORY or REPOSITORY:TAG that is
-    left out of a list because the specification does not allow its name.
+    `trust_lists` and `on_unconfirmed_list` are passed to `ListReader`. `on_invalid_name` receives each REPOSITORY or
+    REPOSITORY:TAG that is left out of a list because the specification does not allow its name.
     """
 
     def __init__(
@@ -60,10 +61,12 @@ class RegistryClient:
         *,
         trust_lists: bool = False,
         on_invalid_name: Callable[[str], None] | None = None,
+        on_unconfirmed_list: Callable[[str, int], None] | None = None,
     ) -> None:
         self.session = session
         self._is_meridian: bool | None = None
         self._trust_lists = trust_lists
+        self._list_reader = partial(ListReader, session, is_trusted=trust_lists, on_unconfirmed=on_unconfirmed_list)
         self._catalog: frozenset[RepositoryName] = frozenset()  # The last result of `repositories`.
         self._on_invalid_name = on_invalid_name
 
@@ -126,9 +129,7 @@ class RegistryClient:
     async def tags(self, repository: RepositoryName, max_items: int = MAX_LIST_ITEMS) -> list[Tag]:
         """Return all valid tags of a repository. A missing repository has status 404."""
         path = f"/v2/{repository}/tags/list"
-        listing = ListReader(
-            self.session, path, pull_scope(repository), "tags", max_items=max_items, is_trusted=self._trust_lists
-        )
+        listing = self._list_reader(path, pull_scope(repository), "tags", max_items=max_items)
         try:
             names = await listing.read()
         except RemoteError as error:
@@ -153,16 +154,14 @@ class RegistryClient:
 
     async def repositories(self) -> list[RepositoryName]:
         """Return all valid names in the catalog. Many registries have none, or show it only to administrators."""
-        listing = ListReader(
-            self.session, "/v2/_catalog", "registry:catalog:*", "repositories", is_trusted=self._trust_lists
-        )
+        listing = self._list_reader("/v2/_catalog", "registry:catalog:*", "repositories")
         repositories = self._valid_names(RepositoryName, await listing.read())
         self._catalog = frozenset(repositories)
         return repositories
 
     async def referrers(self, repository: RepositoryName, subject: Digest) -> list[Digest] | None:
         """Return the manifests that refer to `subject`, or None if the registry has no referrers API."""
-        listing = ListReader(self.session, f"/v2/{repository}/referrers/{subject}", pull_scope(repository), "manifests")
+        listing = self._list_reader(f"/v2/{repository}/referrers/{subject}", pull_scope(repository), "manifests")
         try:
             return [Digest.parse(text) for text in await listing.read()]
         except InvalidName as error:

@@ -1,12 +1,13 @@
 """Complete lists of another registry's tags, repositories and referrers (OCI distribution 1.1, "Content Discovery").
 
 Registries send wrong links, and cut lists short without a link. Whenever no link leads further, the reader therefore
-asks for the rest with the parameter `last`. A list whose end cannot be confirmed is an error.
+asks for the rest with the parameter `last`. A list that shows any sign of being cut short is an error.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Literal, NamedTuple
 from urllib.parse import urlencode
 
@@ -54,6 +55,8 @@ class ListReader:
     """One pass through the list at `path`, whose pages have their items in `field`.
 
     With `is_trusted`, a list is accepted even if its length suggests that the registry has cut it short.
+    Otherwise, `on_unconfirmed` receives the path and length of a list that looks complete, but whose end the registry
+    cannot confirm.
     """
 
     def __init__(
@@ -65,6 +68,7 @@ class ListReader:
         *,
         max_items: int = MAX_LIST_ITEMS,
         is_trusted: bool = False,
+        on_unconfirmed: Callable[[str, int], None] | None = None,
     ) -> None:
         self._session = session
         self._path = path
@@ -72,6 +76,7 @@ class ListReader:
         self._field = field
         self._max_items = max_items
         self._is_trusted = is_trusted
+        self._on_unconfirmed = on_unconfirmed
         self._names: dict[str, None] = {}
         self._followed: set[str] = set()
         self._longest_page = 0
@@ -131,7 +136,9 @@ class ListReader:
 
         if link_error:
             raise link_error
-        return await self._ask_for_longer_page() if can_use_last else None
+        if can_use_last or len(self._names) > 1:
+            return await self._ask_for_longer_page()
+        return None
 
     async def _follow(self, link: str | None) -> _Page:
         if link is None:
@@ -149,21 +156,32 @@ class ListReader:
         longer = await self._query(n=max(2 * count, PAGE_SIZE))
         if longer and self._has_new_names(longer):
             return longer
-        if self._is_trusted or not _looks_like_limit(count):
-            return None
+        if not self._is_trusted and (self._on_unconfirmed or _looks_like_limit(count)):
+            await self._confirm_end(count)
+        return None
 
+    async def _confirm_end(self, count: int) -> None:
+        """Ask for one item, to learn whether this registry can leave items out without sending a link."""
         shortest = await self._query(n=1)
-        if shortest and shortest.has_more:  # This registry sends a link when it leaves something out.
-            return None
-        if shortest and shortest.is_docker_api and len(shortest.names) == count:
-            return None  # Distribution 2 ignores both parameters, and always sends all tags.
-        has_pages = shortest is not None and len(shortest.names) == 1
-        if has_pages or count % 50 == 0 or count.bit_count() == 1:
+        if shortest and shortest.has_more:
+            return
+        cuts_without_link = shortest is not None and len(shortest.names) < count
+        is_like_distribution = shortest is not None and shortest.is_docker_api and not cuts_without_link
+        if self._field == "manifests":  # The specification has no parameters for referrers, and requires a link.
+            is_complete = not cuts_without_link and not _looks_like_limit(count)
+        else:  # Distribution 2 ignores both parameters, and always sends all tags.
+            is_complete = is_like_distribution
+        if is_complete:
+            return
+
+        is_common_limit = count % 50 == 0 or count.bit_count() == 1
+        if _looks_like_limit(count) and not is_like_distribution and (cuts_without_link or is_common_limit):
             raise RemoteError(
                 "offered no way to ask for more, and that number looks like a limit. If the list is complete, "
                 "import it with --trust-lists"
             )
-        return None
+        if self._on_unconfirmed:
+            self._on_unconfirmed(self._path, count)
 
     def _has_new_names(self, page: _Page) -> bool:
         return any(name not in self._names for name in page.names)

@@ -77,6 +77,7 @@ def run_import(client: ApiClient, source: RemoteRegistry | Path, options: CopyOp
 
     async def run() -> CopyReport:
         invalid_names: set[str] = set()
+        unconfirmed: dict[str, int] = {}
         async with AsyncExitStack() as stack:
             reader: LayoutReader | RegistryClient
             with _naming(str(source) if isinstance(source, Path) else source.url):
@@ -86,9 +87,15 @@ def run_import(client: ApiClient, source: RemoteRegistry | Path, options: CopyOp
                     tls = client_context(source.ca_certificate) if source.ca_certificate else None
                     http = await stack.enter_async_context(_http_client(tls))
                     session = RegistrySession(http, source)
-                    reader = RegistryClient(session, trust_lists=options.trust_lists, on_invalid_name=invalid_names.add)
+                    reader = RegistryClient(
+                        session,
+                        trust_lists=options.trust_lists,
+                        on_invalid_name=invalid_names.add,
+                        on_unconfirmed_list=unconfirmed.__setitem__,
+                    )
                     await _check_login(reader)
             report = await _copy(reader, await stack.enter_async_context(_meridian(client)), options)
+        report.unconfirmed_lists.update(sorted(unconfirmed.items()))
         for name in sorted(invalid_names):
             if _is_selected(name, options):
                 report.failures.append(CopyFailure(ascii(name[:400]), "listing", "the source lists an invalid name", 0))
@@ -225,6 +232,16 @@ def _some(names: list[str]) -> str:
     return ", ".join(names[:MAX_NAMES]) + rest
 
 
+def _warn_of_unconfirmed_lists(lengths: dict[str, int]) -> None:
+    """Name the longest lists first, because a limit would have cut those."""
+    paths = sorted(lengths, key=lambda path: -lengths[path])
+    described = [f"{path} ({format_count(lengths[path], 'item')})" for path in paths]
+    warn(
+        f"the source cannot confirm that these lists are complete: {_some(described)}. Compare the numbers with its "
+        "own console. If they match, pass --trust-lists"
+    )
+
+
 def _show_report(report: CopyReport) -> None:
     differences = [row_of(each, previous=each.previous[:19], digest=each.digest[:19]) for each in report.differences]
     for columns, rows in (
@@ -239,6 +256,8 @@ def _show_report(report: CopyReport) -> None:
         outcome = f"incomplete:   only {tags} and {manifests} are known to have the source's digests"
     elif report.dry_run:
         outcome = "verified:     nothing, because this dry run changed nothing"
+    elif report.unconfirmed_lists:
+        outcome = f"unconfirmed:  {tags} and {manifests} have the source's digests, but the source may have more"
     else:
         outcome = f"verified:     {tags} and {manifests} have the source's digests"
     size = format_size(report.copied_bytes)
@@ -248,6 +267,8 @@ def _show_report(report: CopyReport) -> None:
         f"blobs:        {report.copied_blobs} copied ({size}), {report.mounted_blobs} mounted\n"
         f"{outcome}"
     )
+    if report.unconfirmed_lists:
+        _warn_of_unconfirmed_lists(report.unconfirmed_lists)
     if report.empty_repositories:
         warn(f"the source lists no tags for these repositories: {_some(report.empty_repositories)}")
     if report.undated_tags:

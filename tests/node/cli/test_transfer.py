@@ -16,6 +16,7 @@ from consensus.model.names import RepositoryName, Tag
 from node.cli.auth.store import edit_logins
 from node.cli.transfer.source import source_registry
 from node.distribution import copy
+from node.distribution.listing import ListReader
 from node.distribution.push import referrers_tag
 from node.distribution.session import RegistrySession
 from tests.support.content import typed_digest
@@ -193,3 +194,22 @@ def test_logins_of_docker_and_ecr(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     for host, login in expected.items():
         spec = source_registry(host, "", None, (), has_stdin=False)
         assert (spec.username, spec.password, spec.ecr_region) == login
+
+
+async def test_a_list_that_is_cut_without_any_sign_is_not_verified(
+    terminal: Terminal, command: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    get_page = ListReader._get
+
+    async def get_first_item(reader: ListReader, target: str) -> Any:
+        page = await get_page(reader, target.partition("?")[0])
+        return page._replace(names=page.names[:1], is_docker_api=False)
+
+    monkeypatch.setattr(ListReader, "_get", get_first_item)
+    command += " --repository other"
+    output = await terminal.run(command)
+    assert "unconfirmed:" in output
+    assert "/v2/other/tags/list (1 item)" in output
+    assert "verified" not in output
+    assert (await terminal.json(command))["unconfirmed_lists"] == {"/v2/other/tags/list": 1}
+    assert "verified:" in await terminal.run(f"{command} --trust-lists")

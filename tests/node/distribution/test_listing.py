@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
+from typing import Any
 
 import pytest
 from yarl import URL
@@ -59,15 +60,16 @@ class Registry:
             handler.respond(200, json.dumps({field: items}).encode(), **headers)
 
 
-async def count_items(registry: Registry, field: str) -> int:
+async def count_items(registry: Registry, field: str, **options: Any) -> int:
     class Handler(QuietHandler):
         def do_GET(self) -> None:
             registry.respond(self, field)
 
     with serving(Handler) as address:
-        async with registry_writer(address) as client:
+        async with registry_writer(address) as target:
+            client = RegistryClient(target.session, **options)
             if field == "tags":
-                return len(await ImageCopier(client, client).source_tags(APP))
+                return len(await ImageCopier(client, target).source_tags(APP))
             if field == "repositories":
                 return len(await client.repositories())
             return len(await client.referrers(APP, SUBJECT) or ())
@@ -120,6 +122,33 @@ async def test_a_list_that_cannot_be_completed_is_an_error(registry: Registry, f
 async def test_a_silent_limit_without_a_way_to_continue_is_an_error(registry: Registry) -> None:
     with pytest.raises(CopyError, match="may be incomplete"):
         await count_items(registry, "tags")
+
+
+@pytest.mark.parametrize("parameters", [(), ("n",)])
+async def test_a_silent_limit_on_referrers_is_an_error_unless_lists_are_trusted(parameters: tuple[str, ...]) -> None:
+    registry = Registry(parameters=parameters)
+    with pytest.raises(RemoteError, match="may be incomplete"):
+        await count_items(registry, "manifests")
+    assert await count_items(registry, "manifests", trust_lists=True) == registry.limit
+
+
+@pytest.mark.parametrize(
+    ("registry", "field", "is_confirmed"),
+    [
+        *((Registry(limit=37, parameters=("n",)), field, False) for field in PATHS),
+        *((Registry(link=GOOD_LINK, parameters=("n",)), field, True) for field in PATHS),
+        (Registry(limit=37, parameters=()), "tags", False),
+        (Registry(limit=37), "tags", True),
+        (Registry(count=37, parameters=(), header="Docker-Distribution-Api-Version"), "tags", True),
+        (Registry(count=37, parameters=()), "manifests", True),
+        (Registry(parameters=(), header="Docker-Distribution-Api-Version"), "manifests", False),
+    ],
+)
+async def test_an_unconfirmed_end_is_reported(registry: Registry, field: str, is_confirmed: bool) -> None:
+    unconfirmed: dict[str, int] = {}
+    count = await count_items(registry, field, on_unconfirmed_list=unconfirmed.__setitem__)
+    assert (count == registry.count) == is_confirmed
+    assert unconfirmed == ({} if is_confirmed else {PATHS[field]: count})
 
 
 async def tags_of_cataloged_repository(body_of_404: bytes, *, trust_lists: bool = False) -> int:

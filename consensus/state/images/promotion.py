@@ -31,6 +31,11 @@ _OTHER_TARGET = (
 )
 _ANNOTATIONS = "SELECT annotations FROM referrers WHERE repository = ? AND subject = ? AND digest = ?"
 _BLOBS = "SELECT blob FROM manifest_blobs INDEXED BY manifest_blobs_by_content WHERE content = ? AND repository = ?"
+_SCAN_TIMES = (
+    "SELECT kind, scanner, time_ms FROM job_results WHERE content = ? AND kind IN ('scan', 'external')"
+    " ORDER BY kind, scanner"
+)
+_MATCHED_INDEX = "SELECT mod_index FROM matching WHERE one = 1"
 
 
 class PromotionRefused(Exception):
@@ -78,7 +83,19 @@ def plan_promotions(
 def digest_of_plans(plans: list[PromotionPlan]) -> Digest:
     """Return a digest that identifies the manifests that each plan copies."""
     copied = [sorted(manifest.digest.packed for manifest in plan.manifests) for plan in plans]
-    return Digest.parse(f"sha256:{hashlib.sha256(msgpack.packb(copied)).hexdigest()}")
+    return _digest_of(copied)
+
+
+def digest_of_scans(connection: sqlite3.Connection, plans: list[PromotionPlan]) -> Digest:
+    """Return a digest that changes when a copied manifest gets a scan result, or advisories are matched."""
+    contents = sorted({manifest.content for plan in plans for manifest in plan.manifests})
+    results = [connection.execute(_SCAN_TIMES, (content,)).fetchall() for content in contents]
+    (matched_index,) = connection.execute(_MATCHED_INDEX).fetchone()
+    return _digest_of([matched_index, results])
+
+
+def _digest_of(value: object) -> Digest:
+    return Digest("sha256", hashlib.sha256(msgpack.packb(value)).hexdigest())
 
 
 def promote_images(ctx: ApplyContext, command: PromoteImages) -> CommandResult:
@@ -87,7 +104,7 @@ def promote_images(ctx: ApplyContext, command: PromoteImages) -> CommandResult:
     An attachment's tag that the target already has is left alone, because moving it could drop signatures.
     """
     targets = [(image.target, tag) for image in command.images for tag in image.tags]
-    has_new_fields = command.withheld or command.plan_digest or command.unchanged
+    has_new_fields = command.withheld or command.plan_digest or command.unchanged or command.scans_digest
     needs_upgrade = has_new_fields and ctx.cluster_version < command.withheld_since
     if len({*targets}) < len(targets) or needs_upgrade:
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
@@ -100,6 +117,8 @@ def promote_images(ctx: ApplyContext, command: PromoteImages) -> CommandResult:
     except PromotionRefused as error:
         return ctx.rejected(error.reason, [error.digest], mod_index=ctx.index)
     if command.plan_digest and command.plan_digest != digest_of_plans(plans):
+        return resources.conflict(ctx)
+    if command.scans_digest and command.scans_digest != digest_of_scans(ctx.connection, plans):
         return resources.conflict(ctx)
     cursor = events.last_event(ctx)[0]
     for image, plan in zip(command.images, plans, strict=True):
@@ -141,7 +160,7 @@ class _Planner:
                 found = reachability.attachments(self._connection, source, item.digest, MAX_PROMOTED_ROWS)
                 self._spend(len(found), image)
                 found = [(tag, digest) for tag, digest in found if digest not in withheld]
-                found = [attached for attached in found if not self._is_other_image(source, item.digest, *attached)]
+                found = [attached for attached in found if not self._is_image(source, *attached)]
                 plan.attachment_tags += [(tag, digest) for tag, digest in found if tag]
                 plan.attachments.update(digest for _, digest in found)
                 stack[:0] = [digest for tag, digest in found if not (tag and self._has_other(target, tag, digest))]
@@ -157,9 +176,9 @@ class _Planner:
                     raise PromotionRefused(ResultReason.MANIFEST_UNKNOWN, item)
         return plan
 
-    def _is_other_image(self, repository: int | None, subject: Digest, tag: Tag | None, digest: Digest) -> bool:
-        """Return whether a tag is only named like an attachment of `subject`, and points to an unrelated image."""
-        if tag is None or digest == subject or self._cluster_version < DIGEST_TAG_VERSION:
+    def _is_image(self, repository: int | None, tag: Tag | None, digest: Digest) -> bool:
+        """Return whether a tag is only named like an attachment, and points to an image."""
+        if tag is None or self._cluster_version < DIGEST_TAG_VERSION:
             return False
         return reachability.is_ordinary_image(self._connection, repository, tag.value, digest.packed)
 

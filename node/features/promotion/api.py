@@ -32,7 +32,7 @@ from replication.placement.rules import durability_of
 
 MAX_IMAGES = 100
 CONCURRENT_VERDICTS = 32
-MAX_ATTEMPTS = 5  # For attachments or policies that keep changing.
+MAX_ATTEMPTS = 5  # For attachments, scan results or policies that keep changing.
 COPY_WAIT_SECONDS = 45.0  # For all targets together. A durability rule can have a shorter deadline.
 
 
@@ -104,7 +104,7 @@ async def promote_images(services: Services, request: PromotionRequest) -> Promo
             promoted = await _authorize(services, preview)
         if await _commit(services, preview, locations):
             return PromotionResult(dry_run=False, images=promoted)
-    raise Conflict("an image or a policy keeps changing, so nothing was promoted. Retry later.")
+    raise Conflict("an image, its scan or a policy keeps changing, so nothing was promoted. Retry later.")
 
 
 async def _blocked_attachments(services: Services, preview: PromotionPreview) -> dict[tuple[int, Digest], str]:

@@ -17,11 +17,13 @@ from consensus.state.images.promotion import (
     PromotionPlan,
     PromotionRefused,
     digest_of_plans,
+    digest_of_scans,
     plan_promotions,
 )
 from consensus.state.view import ReadTxn
 from node.errors import Conflict, ManagementError, TooLarge, UpgradeUnfinished
-from node.features.admission.kind import admission_policies
+from node.features.admission.kind import AdmissionPolicy, admission_policies
+from node.features.admission.verdict import needs_scan
 from node.features.scanning.settings import SETTINGS_KINDS
 from node.registry.rules import Addition
 from node.schemas.replication import Schema
@@ -109,19 +111,25 @@ def preview_promotion(
         copies = [(image.source, image.digest) for image in images if image.target == target]
         additions.append(Addition(target, new_tags, manifests, blobs, copies=copies))
 
-    checked = [position for position, image in enumerate(images) if _needs_admission(txn, image)]
+    checked = [position for position, image in enumerate(images) if _policies_of(txn, image)]
     attachments = [
         (position, digest) for position in checked for digest in sorted(plans[position].attachments, key=str)
     ]
     if txn.cluster_version >= PromoteImages.withheld_since:
         unchanged = {kind: txn.kind_mod_index(kind) for kind in SETTINGS_KINDS}  # The verdicts depend on these.
         command = replace(command, plan_digest=digest_of_plans(plans) if checked else None, unchanged=unchanged)
+        policies = [policy for image in images for policy in _policies_of(txn, image)]
+        if any(policy.mode == "enforce" and needs_scan(policy) for policy in policies):
+            command = replace(command, scans_digest=txn.inspect(partial(digest_of_scans, plans=plans)))
     return PromotionPreview(command, described, additions, current.policy, attachments)
 
 
-def _needs_admission(txn: ReadTxn, image: Promotion) -> bool:
+def _policies_of(txn: ReadTxn, image: Promotion) -> list[AdmissionPolicy]:
+    """Return the policies of the source and the target, unless the image stays in its repository."""
+    if image.source == image.target:
+        return []
     policies = admission_policies(txn)
-    return image.source != image.target and bool(policies.of(image.source.value) or policies.of(image.target.value))
+    return [*policies.of(image.source.value).values(), *policies.of(image.target.value).values()]
 
 
 def refusal_error(reason: ResultReason | None, digest: Digest) -> ManagementError:

@@ -2,17 +2,22 @@
 
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
+from msgspec import structs
 
-from consensus.model.names import RepositoryName, Tag
+from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.state.commands import Command, CommandResult, PromoteImages, Promotion, ResultStatus
+from consensus.state.scans.commands import AssignJobs, FinishJob, Job, JobKind, JobPriority
 from node.errors import ImageRefused
 from node.features.mirrors.kind import Mirror
 from node.features.mirrors.plan import MirroredTag
 from node.features.mirrors.transfer import MirrorTarget
+from node.features.promotion.plan import preview_promotion
 from tests.support.distribution.memory import registry_writer
 from tests.support.gateway.audit import controller_context
 from tests.support.gateway.node import serving
@@ -48,6 +53,42 @@ async def test_promotion_is_checked_after_its_durable_copies(
     response = await node.api.client.post("/promotions", json={"images": [{"source": "app:v1", "target": "prod"}]})
     assert response.status_code == 403
     assert (await node.pull("prod", IMAGE.digest)).status_code == 404
+
+
+async def test_advisory_that_overtakes_the_proposal_stops_a_promotion(
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    proposer = node.api.services.proposer
+    propose = proposer.propose
+
+    async def propose_late(command: Command, *args: Any, **kwargs: Any) -> CommandResult:
+        if isinstance(command, PromoteImages):
+            await node.advise(CRITICAL)
+            command = structs.replace(command, unchanged={})  # Matches can be recorded long after their feed.
+        return await propose(command, *args, **kwargs)
+
+    monkeypatch.setattr(proposer, "propose", propose_late)
+    response = await node.api.client.post("/promotions", json={"images": [{"source": "app:v1", "target": "prod"}]})
+    assert response.status_code == 403
+    assert (await node.pull("prod", IMAGE.digest)).status_code == 404
+
+
+@pytest.mark.parametrize("is_rescanned", [False, True])
+async def test_promotion_conflicts_with_a_new_result_but_not_with_other_tags(
+    node: ScanningNode, is_rescanned: bool
+) -> None:
+    image = Promotion(RepositoryName("app"), Digest.parse(IMAGE.digest), RepositoryName("prod"), ())
+    preview = await node.api.services.read(partial(preview_promotion, (image,), sparse=False))
+    propose = node.api.services.proposer.propose
+
+    await node.push("app", IMAGE, "v2")
+    if is_rescanned:
+        job = Job(kind=JobKind.EXTERNAL, repository=image.source, digest=image.digest, scanner="other")
+        await propose(AssignJobs(((job, "elsewhere"),), JobPriority.REQUEST))
+        await propose(FinishJob(job, b"{}"))
+
+    result = await propose(preview.command)
+    assert result.status is (ResultStatus.CONFLICT if is_rescanned else ResultStatus.DONE)
 
 
 async def test_mirror_checks_after_its_uploads(node: ScanningNode, tmp_path_factory: pytest.TempPathFactory) -> None:

@@ -20,7 +20,8 @@ from consensus.model.names import Digest
 from consensus.model.spec import ResourceSpec
 
 RULES_VERSION = 7  # The cluster version that introduces these kinds.
-DIGEST_TAG_VERSION = 11  # From this cluster version on, rules protect a tag that is named after its own image.
+DIGEST_TAG_VERSION = 11  # Before this cluster version, all tags of the form sha256-<hex> are exempt from rules.
+COSIGN_SUFFIXES = (".sig", ".att", ".sbom")
 IMMUTABILITY_KIND, NAMING_KIND, QUOTA_KIND = "ImmutabilityRule", "TagNamingRule", "Quota"
 RULE_KINDS = (IMMUTABILITY_KIND, NAMING_KIND, QUOTA_KIND)
 PIN_KIND, RETENTION_KIND = "Pin", "RetentionPolicy"
@@ -48,7 +49,7 @@ class ScopedSpec(ResourceSpec, frozen=True):
 class ImmutabilityRule(ScopedSpec, frozen=True):
     """A rule that keeps tags from being moved or deleted. Pushing the same digest again always succeeds.
 
-    Tags of the form `sha256-<digest>`, in which cosign and other tools store signatures, are exempt.
+    The tags of cosign, such as `sha256-<digest>.sig`, and lists of referrers under `sha256-<digest>` are exempt.
     """
 
     tags: Annotated[TagGlobs, Meta(min_length=1, description="Globs of the protected tags.")] = ("*",)
@@ -70,7 +71,8 @@ class ImmutabilityRule(ScopedSpec, frozen=True):
 class TagNamingRule(ScopedSpec, frozen=True):
     """A rule on the names of the tags that can be created or moved. A tag must satisfy every rule of its repository.
 
-    Tags of the form `sha256-<digest>`, in which cosign and other tools store signatures, are exempt.
+    The tags of cosign, such as `sha256-<digest>.sig`, and lists of referrers under `sha256-<digest>` are exempt,
+    except from the globs in `deny` that start with `sha256-`.
     """
 
     allow: Annotated[TagGlobs, Meta(description="Globs of the allowed tags. Other tags are refused.")] = ()
@@ -88,6 +90,11 @@ class TagNamingRule(ScopedSpec, frozen=True):
         """Return whether a tag satisfies the rule."""
         is_allowed = globs.matches(self.allow, tag) or (self.allow_versions and parse_version(tag) is not None)
         return (is_allowed or not (self.allow or self.allow_versions)) and not globs.matches(self.deny, tag)
+
+    def accepts_attachment(self, tag: str) -> bool:
+        """Return whether an attachment can have a tag. Only the globs in `deny` that start with `sha256-` apply."""
+        denied = tuple(glob for glob in self.deny if glob.startswith("sha256-"))
+        return not globs.matches(denied, tag)
 
 
 class Quota(ScopedSpec, frozen=True):
@@ -196,22 +203,28 @@ class Rules:
     def __bool__(self) -> bool:
         return bool(self.immutability.all or self.naming.all or self.quotas.all)
 
-    def check_tag(self, repository: str, tag: str, change: TagChange, *, is_image: bool = False) -> Violation | None:
+    def check_tag(
+        self,
+        repository: str,
+        tag: str,
+        change: TagChange,
+        *,
+        holds_attachment: bool = False,
+        gets_attachment: bool = False,
+    ) -> Violation | None:
         """Return the first rule that forbids a change to a tag, or None.
 
-        The names of attachments are exempt. Immutability rules still apply with `is_image`, which means that such a
-        tag points to an ordinary image.
+        Signing tools move their tags, so a tag that `holds_attachment` is exempt from immutability rules. A tag that
+        `gets_attachment` through the change is exempt from naming rules, unless one denies such tags by name.
         """
-        has_exempt_name = attachment_subject(tag) is not None
-        if has_exempt_name and not is_image:
-            return None
-        if change != "create":
+        if change != "create" and not holds_attachment:
             for name, rule in self.immutability.of(repository).items():
                 if not (rule.allow_move if change == "move" else rule.allow_delete) and rule.protects(tag):
                     return Violation(change, name, repository, tag)
-        if change != "delete" and not has_exempt_name:
+        if change != "delete":
             for name, naming in self.naming.of(repository).items():
-                if not naming.accepts(tag):
+                is_accepted = naming.accepts_attachment(tag) if gets_attachment else naming.accepts(tag)
+                if not is_accepted:
                     return Violation("name", name, repository, tag)
         return None
 

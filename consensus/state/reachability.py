@@ -49,10 +49,6 @@ _LIVE_OR_DELETED = (
     " WHERE digest = ?2"
 )
 _DELETED_CHILDREN = "SELECT children FROM deleted_manifests WHERE content = ? AND repository = ?"
-_TAG_TARGET = (
-    "SELECT repository, digest FROM tags CROSS JOIN contents ON id = content"
-    " WHERE repository = (SELECT id FROM repositories WHERE name = ?) AND name = ?"
-)
 _FIRST_CHILDREN = f"{_OWN_CHILDREN} LIMIT ?"
 
 
@@ -107,18 +103,6 @@ def _first_entries(connection: sqlite3.Connection, repository: int | None, conte
     if deleted:
         return sorted(msgpack.unpackb(deleted[0]))[:_EXAMINED_ENTRIES]
     return [child for (child,) in connection.execute(_FIRST_CHILDREN, (content, repository, _EXAMINED_ENTRIES))]
-
-
-def is_digest_tag_of_image(connection: sqlite3.Connection, repository: str, tag: str) -> bool:
-    """Return whether a tag has the name of an attachment, but points to its own subject or to an ordinary image."""
-    subject = attachment_subject(tag)
-    if subject is None:
-        return False
-    row = connection.execute(_TAG_TARGET, (repository, tag)).fetchone()
-    if row is None:
-        return False
-    repository_id, target = row
-    return target == subject.packed or is_ordinary_image(connection, repository_id, tag, target)
 
 
 def tags_of(connection: sqlite3.Connection, repository: int | None, content: int, limit: int) -> list[Tag]:

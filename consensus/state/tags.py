@@ -6,12 +6,13 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.model.rules import DIGEST_TAG_VERSION, RULES_VERSION, TagChange, Violation, attachment_subject
+from consensus.model.rules import RULES_VERSION, TagChange, Violation, attachment_subject
 from consensus.model.tag_order import TAG_ORDER_VERSION, UNDATED
-from consensus.state import events, reachability, tombstones
+from consensus.state import events, tombstones
 from consensus.state.commands import CommandResult, DeleteTag, ResultReason
 from consensus.state.context import ApplyContext, find_repository, select_in
 from consensus.state.events import EventType
+from consensus.state.rules.tag_rules import ChangedTag, check_digest_tag
 
 # The marks of a change by the mirror of another registry, in its event and in the actor of the tag, which outlives it.
 MIRRORED_DETAIL, MIRRORED_SUFFIX = "mirrored", " (mirrored)"
@@ -73,12 +74,14 @@ def find_tags(ctx: ApplyContext, repository: int | None, tags: Sequence[Tag]) ->
     return [existing.get(name) or TagRow(name, None, repository_row[0] if repository_row else 0) for name in names]
 
 
-def check_tag(ctx: ApplyContext, repository: str, tag: str, change: TagChange) -> Violation | None:
-    """Return the first rule that forbids a change to a tag, or None."""
-    is_image = False
-    if ctx.cluster_version >= DIGEST_TAG_VERSION:
-        is_image = reachability.is_digest_tag_of_image(ctx.connection, repository, tag)
-    return ctx.rules().check_tag(repository, tag, change, is_image=is_image)
+def check_tag(
+    ctx: ApplyContext, repository: str, tag: str, change: TagChange, target: Digest | None = None
+) -> Violation | None:
+    """Return the first rule that forbids a change to a tag, or None. `target` is the manifest that the tag gets."""
+    if attachment_subject(tag) is None:
+        return ctx.rules().check_tag(repository, tag, change)
+    changed = ChangedTag(repository, tag, change, target)
+    return check_digest_tag(ctx.connection, ctx.rules(), ctx.cluster_version, changed)
 
 
 def write_tag(
@@ -106,7 +109,7 @@ def write_tag(
         return tag.mod_index
     (repository_id, name), time_ms = repository, events.event_time(ctx)
     change: TagChange = "delete" if target is None else "move" if tag.digest else "create"
-    if ctx.enforces_tag_rules and (violation := check_tag(ctx, name.value, tag.name, change)):
+    if ctx.enforces_tag_rules and (violation := check_tag(ctx, name.value, tag.name, change, target)):
         raise TagRuleBroken(violation)
     if tag.digest and not is_expiry and ctx.cluster_version >= RULES_VERSION:
         ctx.write(_UNTAG, time_ms, ctx.index, repository_id, tag.digest.packed)

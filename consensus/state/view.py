@@ -40,7 +40,6 @@ from consensus.db.reader import DatabaseReader, open_reader
 from consensus.model.names import Digest, Reference, RepositoryName, StoreId, Tag
 from consensus.model.policy import NO_POLICY, POLICY_KINDS, CurrentPolicy, ManifestSelectors, build_policy
 from consensus.model.rules import (
-    DIGEST_TAG_VERSION,
     RULE_KINDS,
     RULES_VERSION,
     Rules,
@@ -48,9 +47,10 @@ from consensus.model.rules import (
     Violation,
     attachment_subject,
 )
-from consensus.state import queries, reachability, tombstones
+from consensus.state import queries, tombstones
 from consensus.state.context import CompiledCache, select_in
 from consensus.state.context import ResourceRows as ResourceRows  # noqa: PLC0414
+from consensus.state.rules.tag_rules import ChangedTag, check_digest_tag
 
 MAX_REFERENCING_MANIFESTS = 4
 MAX_REFERRERS_BYTES = 1024 * 1024
@@ -413,12 +413,13 @@ class ReadTxn:
         """Return the immutability rules, the tag naming rules and the quotas."""
         return self.compiled(RULE_KINDS, Rules)
 
-    def check_tag(self, repository: str, tag: str, change: TagChange) -> Violation | None:
+    def check_tag(self, repository: str, tag: str, change: TagChange, target: Digest | None = None) -> Violation | None:
         """Return the rule with which the state machine would refuse a change to a tag, or None."""
-        is_image = False
-        if attachment_subject(tag) and self.cluster_version >= DIGEST_TAG_VERSION:
-            is_image = self.inspect(lambda connection: reachability.is_digest_tag_of_image(connection, repository, tag))
-        return self.rules().check_tag(repository, tag, change, is_image=is_image)
+        rules = self.rules()
+        if attachment_subject(tag) is None:
+            return rules.check_tag(repository, tag, change)
+        changed = ChangedTag(repository, tag, change, target)
+        return self.inspect(lambda connection: check_digest_tag(connection, rules, self.cluster_version, changed))
 
     def kind_mod_index(self, *kinds: str) -> int:
         """Return the index of the last change to any resource of the given kinds, or 0 if there has been none."""

@@ -17,6 +17,7 @@ from weakref import WeakValueDictionary
 
 from consensus.model.manifest import is_opaque
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
+from consensus.model.rules import COSIGN_SUFFIXES
 from consensus.system import entropy
 from node.distribution.client import RemoteManifest
 from node.distribution.push import referrers_tag
@@ -25,7 +26,6 @@ from node.distribution.session import RemoteError
 MAX_DEPTH = 16  # Of indexes within indexes, and of referrers of referrers.
 MAX_MANIFESTS, MAX_MANIFESTS_BYTES = 10_000, 64 * 1024 * 1024  # Of one image with its descendants and referrers.
 BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.5, 120.0
-COSIGN_SUFFIXES = (".sig", ".att", ".sbom")
 
 Side = Literal["source", "target"]
 T = TypeVar("T")

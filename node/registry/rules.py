@@ -59,7 +59,7 @@ def check_additions(additions: Sequence[Addition], txn: ReadTxn) -> None:
         for tag, digest in tags.items():
             current = txn.resolve(repository, tag)
             new_tags.update(() if current else names)
-            violation = txn.check_tag(repository.value, tag.value, "move" if current else "create")
+            violation = txn.check_tag(repository.value, tag.value, "move" if current else "create", digest)
             if violation and not (current and current.digest == digest):
                 raise RuleViolated(violation, rules)
         for name in names:

@@ -180,7 +180,9 @@ def remove_attachments(ctx: ApplyContext, repository: int, content: int) -> int:
     for tag, digest in found:
         if tag and is_checked and reachability.is_ordinary_image(ctx.connection, repository, tag.value, digest.packed):
             continue
-        if tag and not remover.is_pinned(digest) and (row := remover.find_tag(tag, digest)):
+        if tag is None or remover.is_protected(tag) or remover.is_pinned(digest):
+            continue
+        if row := remover.find_tag(tag, digest):
             remover.remove_tag(row)
     pending = [digest for _, digest in found]
     while pending and not remover.is_exhausted():

@@ -202,7 +202,8 @@ def _describe(txn: ReadTxn, move: TagMove, config: RegistryConfig, visited: set[
     elif not config.delete_tags:
         problem = "the tag would be deleted, but registry.delete_tags is false"
     change: TagChange = "delete" if move.target is None else "move" if move.current else "create"
-    if move.current != move.target and (violation := txn.check_tag(move.repository.value, move.tag.value, change)):
+    violation = txn.check_tag(move.repository.value, move.tag.value, change, move.target)
+    if violation and move.current != move.target:
         problem = str(RuleViolated(violation, txn.rules())).partition(". ")[0]  # The advice is meant for pushes.
     return TagRollback(
         repository=move.repository.value,

@@ -8,12 +8,11 @@ from functools import partial
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.model.rules import attachment_subject
+from consensus.model.rules import COSIGN_SUFFIXES, attachment_subject
 from consensus.state import events, reachability
 from consensus.state.catalog import with_tag_order
 from consensus.state.tags import MIRRORED_DETAIL, MIRRORED_SUFFIX
 from consensus.state.view import ReadTxn
-from node.distribution.copy import COSIGN_SUFFIXES
 from node.features.mirrors.kind import Mirror
 from node.features.scanning.manifests import MAX_RELATIVES, ManifestReader
 

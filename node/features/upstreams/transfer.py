@@ -19,7 +19,7 @@ import msgspec
 from consensus.errors import DECODE_ERRORS, InvalidManifest
 from consensus.model.manifest import parse_manifest
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
-from consensus.model.rules import attachment_subject
+from consensus.model.rules import COSIGN_SUFFIXES, attachment_subject
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import SystemCaller
@@ -46,7 +46,6 @@ MAX_TAGS = 100_000
 MIN_BYTES_PER_SECOND = 10_000  # A slower download would keep its slot for too long.
 MAX_CHECKED_BLOBS = 1000
 MAX_DELIVERED = 20_000  # The number of downloads that other repositories can share.
-COSIGN_SUFFIXES = (".sig", ".att", ".sbom")
 
 Publish = Callable[[EarlyContent], None]
 FetchBlob = Callable[[RepositoryName, Digest], Awaitable[None]]

@@ -54,7 +54,8 @@ RULES = Rules(
 )
 def test_first_rule_by_name_refuses_a_change(repository: str, tag: str, change: TagChange, rule: str | None) -> None:
     expected = rule and Violation("name" if change == "create" else change, rule, repository, tag)
-    assert RULES.check_tag(repository, tag, change) == expected
+    is_exempt = DIGEST.hex in tag
+    assert RULES.check_tag(repository, tag, change, holds_attachment=is_exempt, gets_attachment=is_exempt) == expected
 
 
 def test_parse_version() -> None:

@@ -20,6 +20,7 @@ NOTES = [Evidence("text/plain", {}, b"note %d" % number) for number in range(100
 FIRST_ENTRY = min((referrer(RELEASE, note) for note in NOTES), key=lambda manifest: manifest.digest)
 REFERRER = referrer(SUBJECT, NOTES[0])
 REFERRERS = index_of(REFERRER)
+ONLY_VERSIONS = document("TagNamingRule", "names", {"repositories": ["app", "prod"], "allow": ["v*"]})
 
 for_each_target = pytest.mark.parametrize(
     ("target", "is_image"),
@@ -53,8 +54,8 @@ async def test_immutability_rules_protect_only_an_image(node: ScanningNode, targ
 
 
 async def test_naming_rules_let_a_list_of_referrers_replace_an_image(node: ScanningNode) -> None:
-    await node.api.apply(document("TagNamingRule", "names", {"repositories": ["app"], "allow": ["v*"]}))
     await node.push("app", RELEASE, TAG)
+    await node.api.apply(ONLY_VERSIONS)
     await node.push("app", REFERRERS, TAG)
     assert (await node.pull("app", TAG)).content == REFERRERS.manifest
 
@@ -96,3 +97,53 @@ async def test_deleted_image_is_not_purged_with_the_subject(
     (await node.api.node.client.delete(f"/v2/app/manifests/{target.digest}")).raise_for_status()
     purged = await node.api.client.post("/purges", json={"digest": SUBJECT.digest})
     assert (target.digest in purged.raise_for_status().text) != is_image
+
+
+async def status_of_tagging(node: ScanningNode, target: Pushable, tag: str) -> int:
+    response = await node.api.node.push_manifest("app", tag, target.manifest, media_type=target.media_type)
+    return response.status_code
+
+
+@for_each_target
+@pytest.mark.parametrize("is_stored", [False, True])
+async def test_naming_rules_refuse_only_an_image(
+    node: ScanningNode, target: Pushable, is_image: bool, is_stored: bool
+) -> None:
+    await node.push("app", target, "v2")
+    await node.api.apply(ONLY_VERSIONS)
+    if not is_stored:  # Only the state machine can classify a new manifest.
+        target = target._replace(manifest=target.manifest + b" ")
+    assert await status_of_tagging(node, target, TAG) == (403 if is_image else 201)
+
+
+@pytest.mark.parametrize("kind", ["TagNamingRule", "ImmutabilityRule"])
+async def test_only_the_suffixes_of_cosign_are_exempt(node: ScanningNode, kind: str) -> None:
+    expected = {".sig": 201, ".att": 201, ".sbom": 201, ".latest": 403, ".v2.sig": 403}
+    for suffix in expected:
+        await node.push("app", RELEASE, TAG + suffix)
+    await node.push("app", REFERRER, "v2")
+    await node.api.apply(ONLY_VERSIONS if kind == "TagNamingRule" else document(kind, "all", {"repositories": ["app"]}))
+    assert {suffix: await status_of_tagging(node, REFERRER, TAG + suffix) for suffix in expected} == expected
+
+
+@pytest.mark.parametrize(("denied", "status"), [("sha256-*", 403), ("sha256-*.att", 201), ("*-*", 201)])
+async def test_a_rule_can_deny_the_exempt_tags_by_name(node: ScanningNode, denied: str, status: int) -> None:
+    await node.push("app", RELEASE, "v2")
+    await node.api.apply(document("TagNamingRule", "names", {"repositories": ["app"], "deny": [denied]}))
+    assert await status_of_tagging(node, RELEASE, f"{TAG}.sig") == status
+
+
+async def test_an_immutable_tag_outlives_the_subject(node: ScanningNode) -> None:
+    await node.push("app", RELEASE, f"{TAG}.debug")
+    (await node.api.node.client.delete(f"/v2/app/manifests/{SUBJECT.digest}")).raise_for_status()
+    await node.api.apply(document("ImmutabilityRule", "all", {"repositories": ["app"]}))
+    await node.api.node.proposer.propose(ExpireManifests(clock.wall_ms() + 1000, 0))
+    assert (await node.pull("app", f"{TAG}.debug")).status_code == 200
+
+
+async def test_a_tag_with_the_own_digest_does_not_block_a_promotion(node: ScanningNode) -> None:
+    await node.push("app", SUBJECT, TAG)
+    await node.api.apply(ONLY_VERSIONS)
+    promotion = {"images": [{"source": "app:v1", "target": "prod"}]}
+    (await node.api.client.post("/promotions", json=promotion)).raise_for_status()
+    assert (await node.pull("prod", TAG)).status_code == 404

@@ -1,0 +1,56 @@
+"""The check of a change to a tag, which the state machine and its readers share."""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import NamedTuple
+
+from consensus.model.names import Digest
+from consensus.model.rules import COSIGN_SUFFIXES, DIGEST_TAG_VERSION, Rules, TagChange, Violation, attachment_subject
+from consensus.state import reachability
+
+_CURRENT_TARGET = (
+    "SELECT r.id, c.digest FROM repositories r LEFT JOIN tags t ON t.repository = r.id AND t.name = ?2"
+    " LEFT JOIN contents c ON c.id = t.content WHERE r.name = ?1"
+)
+
+
+class ChangedTag(NamedTuple):
+    """A change to a tag. `target` is the manifest that it gets, if that is known."""
+
+    repository: str
+    name: str
+    change: TagChange
+    target: Digest | None = None
+
+
+def check_digest_tag(
+    connection: sqlite3.Connection, rules: Rules, cluster_version: int, tag: ChangedTag
+) -> Violation | None:
+    """Return the first rule that forbids a change to a tag of the form `sha256-<hex>`, with or without a suffix.
+
+    A target that the repository does not have yet is assumed to be an attachment. The state machine stores a manifest
+    before it sets a tag, so only the early checks of gateways make this assumption.
+    """
+    if cluster_version < DIGEST_TAG_VERSION:
+        return None
+    repository, current = connection.execute(_CURRENT_TARGET, (tag.repository, tag.name)).fetchone() or (None, None)
+    target = tag.target.packed if tag.target else None
+    return rules.check_tag(
+        tag.repository,
+        tag.name,
+        tag.change,
+        holds_attachment=_is_exempt(connection, repository, tag.name, current),
+        gets_attachment=_is_exempt(connection, repository, tag.name, target),
+    )
+
+
+def _is_exempt(connection: sqlite3.Connection, repository: int | None, tag: str, target: bytes | None) -> bool:
+    """Return whether a tag with the packed digest `target` is one of cosign's tags, or has a list of referrers."""
+    subject = attachment_subject(tag)
+    if subject is None or target == subject.packed:
+        return False
+    suffix = tag.removeprefix(f"sha256-{subject.hex}")
+    if suffix:
+        return suffix in COSIGN_SUFFIXES
+    return target is None or not reachability.is_ordinary_image(connection, repository, tag, target)

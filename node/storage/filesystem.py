@@ -281,7 +281,8 @@ class FilesystemStore(NodeStore):
                     os.utime(path)
                     # The clock of a file system advances only every few milliseconds, which would lose the order.
                     read_ns = max(os.stat(path).st_mtime_ns, read_ns + 1000)
-                    os.utime(path, ns=(read_ns, read_ns))
+                    with suppress(PermissionError):  # Only the owner of a file can choose its time.
+                        os.utime(path, ns=(read_ns, read_ns))
 
     def remove_older_than(self, digests: Iterable[Digest], cutoff: float) -> int:
         """Remove the blobs whose ctime is before `cutoff`, and return the number of bytes freed."""

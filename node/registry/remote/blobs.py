@@ -39,6 +39,7 @@ class PullReporter:
 
     def record(self, repository: RepositoryName, digest: Digest) -> None:
         """Queue a report that a client pulled the blob."""
+        self._pending.pop((repository, digest), None)  # The order of a report is the order of eviction.
         if len(self._pending) < MAX_READS:
             self._pending[repository, digest] = None
             if self._report_task is None:

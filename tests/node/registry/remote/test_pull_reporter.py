@@ -68,3 +68,15 @@ async def test_pending_reports_are_bounded(monkeypatch: pytest.MonkeyPatch) -> N
         reporter.record(APP, typed_digest(b"%d" % number))
     assert len(reporter._pending) == 5
     await reporter.close()
+
+
+async def test_a_repeated_pull_counts_as_the_latest() -> None:
+    first = typed_digest(b"first")
+    second = typed_digest(b"second")
+    callback = FakeReportCallback()
+    reporter = PullReporter(callback)
+    for digest in (first, second, first):
+        reporter.record(APP, digest)
+    await wait_for_reports(callback, 2)
+    await reporter.close()
+    assert [digest for _, digest in callback.reported] == [second, first]

@@ -136,7 +136,9 @@ class ListReader:
 
         if link_error:
             raise link_error
-        if can_use_last or len(self._names) > 1:
+        # Referrers have no standard parameters, so only a caller that reports doubts to an operator tries any.
+        wants_confirmation = self._on_unconfirmed is not None and not self._is_trusted
+        if can_use_last or (wants_confirmation and len(self._names) > 1):
             return await self._ask_for_longer_page()
         return None
 
@@ -167,14 +169,14 @@ class ListReader:
             return
         cuts_without_link = shortest is not None and len(shortest.names) < count
         is_like_distribution = shortest is not None and shortest.is_docker_api and not cuts_without_link
+        is_common_limit = _looks_like_limit(count) and (count % 50 == 0 or count.bit_count() == 1)
         if self._field == "manifests":  # The specification has no parameters for referrers, and requires a link.
-            is_complete = not cuts_without_link and not _looks_like_limit(count)
-        else:  # Distribution 2 ignores both parameters, and always sends all tags.
-            is_complete = is_like_distribution
-        if is_complete:
+            is_complete = not cuts_without_link
+        else:  # Distribution 2 ignores both parameters, and always sends all tags. Others send its header too.
+            is_complete = is_like_distribution and self._field == "tags"
+        if is_complete and not is_common_limit:
             return
 
-        is_common_limit = count % 50 == 0 or count.bit_count() == 1
         if _looks_like_limit(count) and not is_like_distribution and (cuts_without_link or is_common_limit):
             raise RemoteError(
                 "offered no way to ask for more, and that number looks like a limit. If the list is complete, "
@@ -191,7 +193,8 @@ class ListReader:
         try:
             return await self._get(f"{self._path}?{urlencode(parameters)}")
         except RemoteError as error:
-            if error.status in _UNSUPPORTED_PARAMETER:
+            refuses_extension = self._field == "manifests" and error.status in (403, 404)
+            if error.status in _UNSUPPORTED_PARAMETER or refuses_extension:
                 return None
             raise
 

@@ -125,11 +125,13 @@ async def test_a_silent_limit_without_a_way_to_continue_is_an_error(registry: Re
 
 
 @pytest.mark.parametrize("parameters", [(), ("n",)])
-async def test_a_silent_limit_on_referrers_is_an_error_unless_lists_are_trusted(parameters: tuple[str, ...]) -> None:
+async def test_a_silent_limit_on_referrers_fails_an_import_unless_lists_are_trusted(
+    parameters: tuple[str, ...],
+) -> None:
     registry = Registry(parameters=parameters)
     with pytest.raises(RemoteError, match="may be incomplete"):
-        await count_items(registry, "manifests")
-    assert await count_items(registry, "manifests", trust_lists=True) == registry.limit
+        await count_items(registry, "manifests", on_unconfirmed_list=print)
+    assert await count_items(registry, "manifests", on_unconfirmed_list=print, trust_lists=True) == registry.limit
 
 
 @pytest.mark.parametrize(
@@ -141,7 +143,8 @@ async def test_a_silent_limit_on_referrers_is_an_error_unless_lists_are_trusted(
         (Registry(limit=37), "tags", True),
         (Registry(count=37, parameters=(), header="Docker-Distribution-Api-Version"), "tags", True),
         (Registry(count=37, parameters=()), "manifests", True),
-        (Registry(parameters=(), header="Docker-Distribution-Api-Version"), "manifests", False),
+        *((Registry(parameters=(), header="Docker-Distribution-Api-Version"), field, False) for field in PATHS),
+        (Registry(limit=37, parameters=(), header="Docker-Distribution-Api-Version"), "repositories", False),
     ],
 )
 async def test_an_unconfirmed_end_is_reported(registry: Registry, field: str, is_confirmed: bool) -> None:
@@ -149,6 +152,18 @@ async def test_an_unconfirmed_end_is_reported(registry: Registry, field: str, is
     count = await count_items(registry, field, on_unconfirmed_list=unconfirmed.__setitem__)
     assert (count == registry.count) == is_confirmed
     assert unconfirmed == ({} if is_confirmed else {PATHS[field]: count})
+
+
+async def test_complete_referrers_are_accepted_from_a_registry_without_parameters() -> None:
+    class StrictRegistry(Registry):
+        def respond(self, handler: QuietHandler, field: str) -> None:
+            if "?" in handler.path:
+                handler.respond(404)
+            else:
+                super().respond(handler, field)
+
+    assert await count_items(StrictRegistry(count=50), "manifests") == 50
+    assert await count_items(StrictRegistry(count=2), "manifests", on_unconfirmed_list=print) == 2
 
 
 async def tags_of_cataloged_repository(body_of_404: bytes, *, trust_lists: bool = False) -> int:

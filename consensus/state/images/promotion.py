@@ -20,6 +20,8 @@ from consensus.state.context import ApplyContext, get_or_create_repository
 from consensus.state.events import EventType
 
 MAX_PROMOTED_ROWS = 20_000  # Manifests and their references in one promotion. More would delay all other writes.
+MAX_HASHED_PACKAGES = 50_000
+MAX_HASHED_BYTES = 32 * 1024 * 1024
 
 _REPOSITORY = "SELECT id FROM repositories WHERE name = ?"
 _MANIFEST = (
@@ -35,6 +37,8 @@ _SCAN_TIMES = (
     "SELECT kind, scanner, time_ms FROM job_results WHERE content = ? AND kind IN ('scan', 'external')"
     " ORDER BY kind, scanner"
 )
+_PACKAGES = "SELECT package FROM image_packages WHERE content = ? ORDER BY package LIMIT ?"
+_MATCHES = "SELECT matches FROM packages WHERE id = ?"
 _MATCHED_INDEX = "SELECT mod_index FROM matching WHERE one = 1"
 
 
@@ -87,11 +91,37 @@ def digest_of_plans(plans: list[PromotionPlan]) -> Digest:
 
 
 def digest_of_scans(connection: sqlite3.Connection, plans: list[PromotionPlan]) -> Digest:
-    """Return a digest that changes when a copied manifest gets a scan result, or advisories are matched."""
+    """Return a digest that changes when a copied manifest gets a scan result, or one of its packages an advisory."""
     contents = sorted({manifest.content for plan in plans for manifest in plan.manifests})
     results = [connection.execute(_SCAN_TIMES, (content,)).fetchall() for content in contents]
-    (matched_index,) = connection.execute(_MATCHED_INDEX).fetchone()
-    return _digest_of([matched_index, results])
+    return _digest_of([results, _version_of_matches(connection, contents)])
+
+
+def _version_of_matches(connection: sqlite3.Connection, contents: list[int]) -> bytes | int:
+    """Return a hash of the advisories that match the packages of some manifests.
+
+    If that is too much work, return the index of the last match of any package, which changes more often.
+    """
+    packages: list[int] = []
+    for content in contents:
+        rows = connection.execute(_PACKAGES, (content, MAX_HASHED_PACKAGES + 1)).fetchall()
+        packages += [package for (package,) in rows]
+        if len(packages) > MAX_HASHED_PACKAGES:
+            return _matched_index(connection)
+
+    hashed = hashlib.sha256()
+    hashed_bytes = 0
+    for package in sorted(set(packages)):
+        matches = msgpack.packb(connection.execute(_MATCHES, (package,)).fetchone())
+        hashed.update(matches)
+        hashed_bytes += len(matches)
+        if hashed_bytes > MAX_HASHED_BYTES:
+            return _matched_index(connection)
+    return hashed.digest()
+
+
+def _matched_index(connection: sqlite3.Connection) -> int:
+    return int(connection.execute(_MATCHED_INDEX).fetchone()[0])
 
 
 def _digest_of(value: object) -> Digest:

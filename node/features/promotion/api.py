@@ -32,7 +32,7 @@ from replication.placement.rules import durability_of
 
 MAX_IMAGES = 100
 CONCURRENT_VERDICTS = 32
-MAX_ATTEMPTS = 5  # For attachments, scan results or policies that keep changing.
+MAX_ATTEMPTS = 8  # For attachments, scan results or policies that keep changing.
 COPY_WAIT_SECONDS = 45.0  # For all targets together. A durability rule can have a shorter deadline.
 
 

@@ -55,9 +55,12 @@ async def test_promotion_is_checked_after_its_durable_copies(
     assert (await node.pull("prod", IMAGE.digest)).status_code == 404
 
 
+@pytest.mark.parametrize("exceeded", [None, "MAX_HASHED_PACKAGES", "MAX_HASHED_BYTES"])
 async def test_advisory_that_overtakes_the_proposal_stops_a_promotion(
-    node: ScanningNode, monkeypatch: pytest.MonkeyPatch
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch, exceeded: str | None
 ) -> None:
+    if exceeded:
+        monkeypatch.setattr(f"consensus.state.images.promotion.{exceeded}", 0)
     proposer = node.api.services.proposer
     propose = proposer.propose
 
@@ -74,14 +77,15 @@ async def test_advisory_that_overtakes_the_proposal_stops_a_promotion(
 
 
 @pytest.mark.parametrize("is_rescanned", [False, True])
-async def test_promotion_conflicts_with_a_new_result_but_not_with_other_tags(
+async def test_promotion_conflicts_with_a_new_result_but_not_with_other_images(
     node: ScanningNode, is_rescanned: bool
 ) -> None:
     image = Promotion(RepositoryName("app"), Digest.parse(IMAGE.digest), RepositoryName("prod"), ())
     preview = await node.api.services.read(partial(preview_promotion, (image,), sparse=False))
     propose = node.api.services.proposer.propose
 
-    await node.push("app", IMAGE, "v2")
+    await node.push("app", python_image(other="1.0"), "v2")
+    await node.report("app", "v2")
     if is_rescanned:
         job = Job(kind=JobKind.EXTERNAL, repository=image.source, digest=image.digest, scanner="other")
         await propose(AssignJobs(((job, "elsewhere"),), JobPriority.REQUEST))

@@ -40,7 +40,7 @@ from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
-from consensus.model.rules import Rules, TagNamingRule, Violation
+from consensus.model.rules import Rules, TagNamingRule, Violation, attachment_subject
 from node.units import format_size
 from replication.durability.quorum import MissingCopies
 
@@ -283,7 +283,10 @@ def _describe_tag_rule(violation: Violation, rules: Rules | None) -> str:
         )
     rule = rules.naming.all.get(name) if rules else None
     reason = describe_naming_rule(rule) if rule else "refuses it"
-    return f"{tag} is not allowed: TagNamingRule {name} {reason}. Use another tag."
+    advice = "Use another tag."
+    if attachment_subject(violation.tag):
+        advice = "If a tool attaches it to an image, delete it at its source, or ask an administrator to allow it."
+    return f"{tag} is not allowed: TagNamingRule {name} {reason}. {advice}"
 
 
 def describe_naming_rule(rule: TagNamingRule) -> str:

@@ -14,7 +14,7 @@ import msgpack
 from consensus.model.history import HISTORY_POLICY_KIND
 from consensus.model.manifest import ManifestFacts
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.model.rules import RULES_VERSION
+from consensus.model.rules import RULES_VERSION, attachment_subject
 from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state import events, manifests, reachability, resources, tags
 from consensus.state.commands import (
@@ -170,14 +170,23 @@ def _restore_steps(ctx: ApplyContext, steps: list[tuple[int, RemovalStep]], reas
         else:
             steps += _restore_manifests(ctx, plan.restores, reason)  # noqa: B909
             for tag in existing:
-                _restore_tag(ctx, (repository, _name(ctx, repository)), tag, tag.digest or step.digest, reason)
+                # An image comes back with all of its attachments, even if a naming rule would refuse new ones.
+                is_attachment = attachment_subject(tag.name) is not None
+                named = (repository, _name(ctx, repository))
+                _restore_tag(ctx, named, tag, tag.digest or step.digest, reason, is_exempt=is_attachment)
 
 
 def _restore_tag(
-    ctx: ApplyContext, repository: tuple[int, RepositoryName], tag: tags.TagRow, target: Digest | None, reason: str
+    ctx: ApplyContext,
+    repository: tuple[int, RepositoryName],
+    tag: tags.TagRow,
+    target: Digest | None,
+    reason: str,
+    *,
+    is_exempt: bool = False,
 ) -> None:
     """Write a tag. If it was deleted, it gets its age and order back, or it would displace newer tags."""
-    tags.write_tag(ctx, repository, tag, target, reason)
+    tags.write_tag(ctx, repository, tag, target, reason, is_exempt=is_exempt)
     if target and not tag.digest and ctx.cluster_version >= RULES_VERSION:
         if ctx.cluster_version >= TAG_ORDER_VERSION:
             ctx.write(_RESTORE_TAG_ORDER, repository[0], tag.name, target.packed)

@@ -92,6 +92,7 @@ def write_tag(
     detail: str = "",
     *,
     is_expiry: bool = False,
+    is_exempt: bool = False,
 ) -> int:
     """Point a tag at a manifest of the repository, or delete it if `target` is None. Return the tag's mod index.
 
@@ -99,7 +100,7 @@ def write_tag(
     recently used, which delays its removal by retention policies, unless the change `is_expiry`.
 
     Raises:
-        TagRuleBroken: a rule forbids the change, and `ctx.enforces_tag_rules` is set.
+        TagRuleBroken: a rule forbids the change, `ctx.enforces_tag_rules` is set, and `is_exempt` is not.
     """
     if tag.digest == target:
         if target and _write_source_time(ctx, repository[0], tag, target):
@@ -109,7 +110,8 @@ def write_tag(
         return tag.mod_index
     (repository_id, name), time_ms = repository, events.event_time(ctx)
     change: TagChange = "delete" if target is None else "move" if tag.digest else "create"
-    if ctx.enforces_tag_rules and (violation := check_tag(ctx, name.value, tag.name, change, target)):
+    is_checked = ctx.enforces_tag_rules and not is_exempt
+    if is_checked and (violation := check_tag(ctx, name.value, tag.name, change, target)):
         raise TagRuleBroken(violation)
     if tag.digest and not is_expiry and ctx.cluster_version >= RULES_VERSION:
         ctx.write(_UNTAG, time_ms, ctx.index, repository_id, tag.digest.packed)

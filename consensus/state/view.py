@@ -413,12 +413,14 @@ class ReadTxn:
         """Return the immutability rules, the tag naming rules and the quotas."""
         return self.compiled(RULE_KINDS, Rules)
 
-    def check_tag(self, repository: str, tag: str, change: TagChange, target: Digest | None = None) -> Violation | None:
+    def check_tag(
+        self, repository: str, tag: str, change: TagChange, target: Digest | None = None, source: str = ""
+    ) -> Violation | None:
         """Return the rule with which the state machine would refuse a change to a tag, or None."""
         rules = self.rules()
         if attachment_subject(tag) is None:
             return rules.check_tag(repository, tag, change)
-        changed = ChangedTag(repository, tag, change, target)
+        changed = ChangedTag(repository, tag, change, target, source)
         return self.inspect(lambda connection: check_digest_tag(connection, rules, self.cluster_version, changed))
 
     def kind_mod_index(self, *kinds: str) -> int:

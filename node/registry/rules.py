@@ -10,7 +10,7 @@ from functools import partial
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.model.rules import Violation
+from consensus.model.rules import TagChange, Violation
 from consensus.state.rules import quotas
 from consensus.state.view import ReadTxn, StateReader
 from node.errors import RuleViolated, TooManyPendingBlobs
@@ -54,12 +54,14 @@ def check_additions(additions: Sequence[Addition], txn: ReadTxn) -> None:
     """Raise RuleViolated if a rule or a quota forbids making all of the additions together."""
     rules, new_tags = txn.rules(), Counter[str]()
     new_content = defaultdict[str, dict[tuple[object, Digest], int]](dict)  # By quota.
-    for repository, tags, manifests, blobs, *_ in additions:
+    for repository, tags, manifests, blobs, _, copies in additions:
+        sources = {digest: source.value for source, digest in copies}
         names = rules.quotas.of(repository.value).keys()
         for tag, digest in tags.items():
             current = txn.resolve(repository, tag)
             new_tags.update(() if current else names)
-            violation = txn.check_tag(repository.value, tag.value, "move" if current else "create", digest)
+            change: TagChange = "move" if current else "create"
+            violation = txn.check_tag(repository.value, tag.value, change, digest, sources.get(digest, ""))
             if violation and not (current and current.digest == digest):
                 raise RuleViolated(violation, rules)
         for name in names:

@@ -9,19 +9,18 @@ from consensus.model.names import Digest
 from consensus.model.rules import COSIGN_SUFFIXES, DIGEST_TAG_VERSION, Rules, TagChange, Violation, attachment_subject
 from consensus.state import reachability
 
-_CURRENT_TARGET = (
-    "SELECT r.id, c.digest FROM repositories r LEFT JOIN tags t ON t.repository = r.id AND t.name = ?2"
-    " LEFT JOIN contents c ON c.id = t.content WHERE r.name = ?1"
-)
+_CURRENT_TARGET = "SELECT digest FROM tags CROSS JOIN contents ON id = content WHERE repository = ? AND name = ?"
+_REPOSITORY = "SELECT id FROM repositories WHERE name = ?"
 
 
 class ChangedTag(NamedTuple):
-    """A change to a tag. `target` is the manifest that it gets, if that is known."""
+    """A change to a tag. `target` is the manifest that it gets, if known, and `source` a repository that has it."""
 
     repository: str
     name: str
     change: TagChange
     target: Digest | None = None
+    source: str = ""
 
 
 def check_digest_tag(
@@ -34,15 +33,23 @@ def check_digest_tag(
     """
     if cluster_version < DIGEST_TAG_VERSION:
         return None
-    repository, current = connection.execute(_CURRENT_TARGET, (tag.repository, tag.name)).fetchone() or (None, None)
+    repository = _repository_id(connection, tag.repository)
+    source = _repository_id(connection, tag.source) if tag.source else repository
+    row = connection.execute(_CURRENT_TARGET, (repository, tag.name)).fetchone()
+    current = row[0] if row else None
     target = tag.target.packed if tag.target else None
     return rules.check_tag(
         tag.repository,
         tag.name,
         tag.change,
         holds_attachment=_is_exempt(connection, repository, tag.name, current),
-        gets_attachment=_is_exempt(connection, repository, tag.name, target),
+        gets_attachment=_is_exempt(connection, source, tag.name, target),
     )
+
+
+def _repository_id(connection: sqlite3.Connection, name: str) -> int | None:
+    row = connection.execute(_REPOSITORY, (name,)).fetchone()
+    return row[0] if row else None
 
 
 def _is_exempt(connection: sqlite3.Connection, repository: int | None, tag: str, target: bytes | None) -> bool:

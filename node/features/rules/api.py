@@ -106,7 +106,8 @@ async def get_repository_rules(services: Services, query: RulesQuery) -> Reposit
     forbidden = await services.read(
         lambda txn: tuple(change for change in changes if txn.check_tag(repository, tag, change))
     )
-    is_exempt = bool(attachment_subject(tag)) and not forbidden
+    # Without a suffix, the exemption depends on the manifest that is pushed, so the rules are shown.
+    is_exempt = bool(attachment_subject(tag)) and "." in tag and not forbidden
     return RepositoryRules(rules=(*_applied_rules(rules, repository, tag, is_exempt=is_exempt),), forbidden=forbidden)
 
 

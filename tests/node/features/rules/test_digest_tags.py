@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from consensus.state.commands import ExpireManifests
+from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.state.commands import ExpireManifests, RemovalStep, RemoveImages, RestoreImages
 from consensus.system import clock
 from node.inspection.model import Evidence
 from tests.support.management import document, managed_node
@@ -147,3 +148,43 @@ async def test_a_tag_with_the_own_digest_does_not_block_a_promotion(node: Scanni
     promotion = {"images": [{"source": "app:v1", "target": "prod"}]}
     (await node.api.client.post("/promotions", json=promotion)).raise_for_status()
     assert (await node.pull("prod", TAG)).status_code == 404
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+@pytest.mark.parametrize("target", ["prod", f"prod:sha256-{'a' * 64}"])
+async def test_naming_rules_refuse_a_promotion_and_its_dry_run(node: ScanningNode, target: str, dry_run: bool) -> None:
+    if target == "prod":
+        await node.push("app", RELEASE, f"{TAG}.src")
+    await node.api.apply(ONLY_VERSIONS)
+    promotion = {"images": [{"source": "app:v1", "target": target}], "dry_run": dry_run}
+    response = await node.api.client.post("/promotions", json=promotion)
+    assert response.status_code == 409
+    assert "delete it at its source" in response.text
+
+
+@pytest.mark.parametrize("is_undo", [False, True])
+async def test_naming_rules_let_an_image_come_back_with_its_attachments(node: ScanningNode, is_undo: bool) -> None:
+    await node.push("app", RELEASE, f"{TAG}.src")
+    await node.api.apply(ONLY_VERSIONS)
+    steps = tuple(
+        RemovalStep(tag, Digest.parse(manifest.digest))
+        for name, manifest in (("v1", SUBJECT), (f"{TAG}.src", RELEASE))
+        for tag in (Tag(name), None)
+    )
+    removal = RemoveImages(
+        repository=RepositoryName("app"),
+        steps=steps,
+        policy_version=0,
+        planned_index=10**6,
+        planned_ms=clock.wall_ms() + 1000,
+        reason="retention",
+    )
+    await node.api.node.proposer.propose(removal)
+    assert (await node.pull("app", f"{TAG}.src")).status_code == 404
+
+    if is_undo:
+        undo = RestoreImages(repository=removal.repository, steps=steps[:2], reason="undo", sparse=False)
+        await node.api.node.proposer.propose(undo)
+    else:
+        (await node.api.client.post("/rollbacks", json={"repositories": "app", "tags": "v1"})).raise_for_status()
+    assert (await node.pull("app", f"{TAG}.src")).status_code == 200

@@ -137,8 +137,7 @@ class ListReader:
         if link_error:
             raise link_error
         # Referrers have no standard parameters, so only a caller that reports doubts to an operator tries any.
-        wants_confirmation = self._on_unconfirmed is not None and not self._is_trusted
-        if can_use_last or (wants_confirmation and len(self._names) > 1):
+        if can_use_last or (self._on_unconfirmed and len(self._names) > 1):
             return await self._ask_for_longer_page()
         return None
 
@@ -171,10 +170,10 @@ class ListReader:
         is_like_distribution = shortest is not None and shortest.is_docker_api and not cuts_without_link
         is_common_limit = _looks_like_limit(count) and (count % 50 == 0 or count.bit_count() == 1)
         if self._field == "manifests":  # The specification has no parameters for referrers, and requires a link.
-            is_complete = not cuts_without_link
+            is_complete = not cuts_without_link and not _looks_like_limit(count)
         else:  # Distribution 2 ignores both parameters, and always sends all tags. Others send its header too.
-            is_complete = is_like_distribution and self._field == "tags"
-        if is_complete and not is_common_limit:
+            is_complete = is_like_distribution and self._field == "tags" and not is_common_limit
+        if is_complete:
             return
 
         if _looks_like_limit(count) and not is_like_distribution and (cuts_without_link or is_common_limit):

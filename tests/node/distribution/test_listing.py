@@ -141,6 +141,7 @@ async def test_a_silent_limit_on_referrers_fails_an_import_unless_lists_are_trus
         *((Registry(link=GOOD_LINK, parameters=("n",)), field, True) for field in PATHS),
         (Registry(limit=37, parameters=()), "tags", False),
         (Registry(limit=37), "tags", True),
+        (Registry(limit=20, parameters=()), "manifests", False),
         (Registry(count=37, parameters=(), header="Docker-Distribution-Api-Version"), "tags", True),
         (Registry(count=37, parameters=()), "manifests", True),
         *((Registry(parameters=(), header="Docker-Distribution-Api-Version"), field, False) for field in PATHS),
@@ -164,6 +165,15 @@ async def test_complete_referrers_are_accepted_from_a_registry_without_parameter
 
     assert await count_items(StrictRegistry(count=50), "manifests") == 50
     assert await count_items(StrictRegistry(count=2), "manifests", on_unconfirmed_list=print) == 2
+
+
+async def test_trusted_referrers_are_still_completed() -> None:
+    class ShortDefaultPage(Registry):
+        def respond(self, handler: QuietHandler, field: str) -> None:
+            self.limit = 1000 if "n=" in handler.path else 100
+            super().respond(handler, field)
+
+    assert await count_items(ShortDefaultPage(), "manifests", trust_lists=True, on_unconfirmed_list=print) == 205
 
 
 async def tags_of_cataloged_repository(body_of_404: bytes, *, trust_lists: bool = False) -> int:

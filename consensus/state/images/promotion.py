@@ -16,7 +16,7 @@ from consensus.model.policy import POLICY_KINDS
 from consensus.model.rules import DIGEST_TAG_VERSION
 from consensus.state import events, manifests, reachability, resources, tags
 from consensus.state.commands import CommandResult, PromoteImages, Promotion, ResultReason
-from consensus.state.context import ApplyContext, get_or_create_repository
+from consensus.state.context import ApplyContext, get_or_create_repository, select_in
 from consensus.state.events import EventType
 
 MAX_PROMOTED_ROWS = 20_000  # Manifests and their references in one promotion. More would delay all other writes.
@@ -37,6 +37,7 @@ _SCAN_TIMES = (
     "SELECT kind, scanner, time_ms FROM job_results WHERE content = ? AND kind IN ('scan', 'external')"
     " ORDER BY kind, scanner"
 )
+_CONTENTS = "SELECT id FROM contents WHERE digest IN"
 _PACKAGES = "SELECT package FROM image_packages WHERE content = ? ORDER BY package LIMIT ?"
 _MATCHES = "SELECT matches FROM packages WHERE id = ?"
 _MATCHED_INDEX = "SELECT mod_index FROM matching WHERE one = 1"
@@ -65,6 +66,7 @@ class PromotionPlan:
 
     manifests: list[CopiedManifest] = field(default_factory=list)
     attachments: set[Digest] = field(default_factory=set)
+    source_attachments: set[Digest] = field(default_factory=set)  # This includes those that are left out.
     attachment_tags: list[tuple[Tag, Digest]] = field(default_factory=list)
 
 
@@ -91,8 +93,10 @@ def digest_of_plans(plans: list[PromotionPlan]) -> Digest:
 
 
 def digest_of_scans(connection: sqlite3.Connection, plans: list[PromotionPlan]) -> Digest:
-    """Return a digest that changes when a copied manifest gets a scan result, or one of its packages an advisory."""
-    contents = sorted({manifest.content for plan in plans for manifest in plan.manifests})
+    """Return a digest that changes when an image or its SBOM gets a scan result, or a package an advisory."""
+    copied = {manifest.content for plan in plans for manifest in plan.manifests}
+    attached = [digest.packed for plan in plans for digest in plan.source_attachments]
+    contents = sorted(copied | {content for (content,) in select_in(connection, _CONTENTS, (), attached)})
     results = [connection.execute(_SCAN_TIMES, (content,)).fetchall() for content in contents]
     return _digest_of([results, _version_of_matches(connection, contents)])
 
@@ -189,6 +193,7 @@ class _Planner:
                 plan.manifests.append(item)
                 found = reachability.attachments(self._connection, source, item.digest, MAX_PROMOTED_ROWS)
                 self._spend(len(found), image)
+                plan.source_attachments.update(digest for _, digest in found)
                 found = [(tag, digest) for tag, digest in found if digest not in withheld]
                 found = [attached for attached in found if not self._is_image(source, *attached)]
                 plan.attachment_tags += [(tag, digest) for tag, digest in found if tag]

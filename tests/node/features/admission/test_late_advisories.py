@@ -1,5 +1,6 @@
 """An image that an advisory blocks while its blobs are being copied is neither promoted nor mirrored."""
 
+import json
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from functools import partial
@@ -18,12 +19,13 @@ from node.features.mirrors.kind import Mirror
 from node.features.mirrors.plan import MirroredTag
 from node.features.mirrors.transfer import MirrorTarget
 from node.features.promotion.plan import preview_promotion
+from node.inspection.model import Evidence
 from tests.support.distribution.memory import registry_writer
 from tests.support.gateway.audit import controller_context
 from tests.support.gateway.node import serving
 from tests.support.management import document, managed_node
 from tests.support.security.advisories import osv_record
-from tests.support.security.images import python_image
+from tests.support.security.images import python_image, tag_attachment
 from tests.support.security.node import ScanningNode, scanning_node
 
 IMAGE = python_image(flask="1.0")
@@ -93,6 +95,22 @@ async def test_promotion_conflicts_with_a_new_result_but_not_with_other_images(
 
     result = await propose(preview.command)
     assert result.status is (ResultStatus.CONFLICT if is_rescanned else ResultStatus.DONE)
+
+
+async def test_promotion_conflicts_with_an_advisory_for_an_sbom_that_it_leaves_out(node: ScanningNode) -> None:
+    for repository, package in (("app", "django"), ("prod", "harmless")):
+        component = {"type": "library", "name": package, "version": "1.0", "purl": f"pkg:pypi/{package}@1.0"}
+        sbom = {"bomFormat": "CycloneDX", "specVersion": "1.5", "components": [component]}
+        layer = Evidence("application/vnd.cyclonedx+json", {}, json.dumps(sbom).encode())
+        await node.push(repository, tag_attachment(IMAGE, layer, suffix="sbom"))
+    await node.scan("app", "v1")
+    await node.report("app", "v1")
+    image = Promotion(RepositoryName("app"), Digest.parse(IMAGE.digest), RepositoryName("prod"), ())
+    preview = await node.api.services.read(partial(preview_promotion, (image,), sparse=False))
+
+    await node.advise(osv_record("PYSEC-2", "PyPI", "django", severity="critical"))
+    result = await node.api.services.proposer.propose(structs.replace(preview.command, unchanged={}))
+    assert result.status is ResultStatus.CONFLICT
 
 
 async def test_mirror_checks_after_its_uploads(node: ScanningNode, tmp_path_factory: pytest.TempPathFactory) -> None:

@@ -145,8 +145,16 @@ def move_tags(ctx: ApplyContext, command: MoveTags) -> CommandResult:
 def restore_images(ctx: ApplyContext, command: RestoreImages) -> CommandResult:
     """Restore the listed manifests that have not expired, and the listed tags that do not exist."""
     if repository := find_repository(ctx, command.repository):
-        _restore_steps(ctx, [(repository, step) for step in command.steps], command.reason, sparse=command.sparse)
+        steps = [step for step in command.steps if not _is_refused_attachment(ctx, command.repository, step)]
+        _restore_steps(ctx, [(repository, step) for step in steps], command.reason, sparse=command.sparse)
     return ctx.done(ctx.index)
+
+
+def _is_refused_attachment(ctx: ApplyContext, repository: RepositoryName, step: RemovalStep) -> bool:
+    """Return whether a rule refuses the tag of an attachment. It then comes back only together with its subject."""
+    if step.tag is None or attachment_subject(step.tag.value) is None:
+        return False
+    return tags.check_tag(ctx, repository.value, step.tag.value, "create", step.digest) is not None
 
 
 def _restore_steps(ctx: ApplyContext, steps: list[tuple[int, RemovalStep]], reason: str, *, sparse: bool) -> None:

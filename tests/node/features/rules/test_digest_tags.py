@@ -183,8 +183,16 @@ async def test_naming_rules_let_an_image_come_back_with_its_attachments(node: Sc
     assert (await node.pull("app", f"{TAG}.src")).status_code == 404
 
     if is_undo:
-        undo = RestoreImages(repository=removal.repository, steps=steps[:2], reason="undo", sparse=False)
+        undo = RestoreImages(repository=removal.repository, steps=steps, reason="undo", sparse=False)
         await node.api.node.proposer.propose(undo)
     else:
         (await node.api.client.post("/rollbacks", json={"repositories": "app", "tags": "v1"})).raise_for_status()
     assert (await node.pull("app", f"{TAG}.src")).status_code == 200
+
+
+async def test_an_undo_does_not_create_a_refused_tag_for_a_live_image(node: ScanningNode) -> None:
+    await node.push("app", RELEASE, "v2")
+    await node.api.apply(ONLY_VERSIONS)
+    step = RemovalStep(Tag(f"{TAG}.src"), Digest.parse(RELEASE.digest))
+    await node.api.node.proposer.propose(RestoreImages(RepositoryName("app"), (step,), "undo", sparse=False))
+    assert (await node.pull("app", f"{TAG}.src")).status_code == 404

@@ -168,14 +168,14 @@ class ListReader:
             return
         cuts_without_link = shortest is not None and len(shortest.names) < count
         is_like_distribution = shortest is not None and shortest.is_docker_api and not cuts_without_link
-        is_common_limit = _looks_like_limit(count) and (count % 50 == 0 or count.bit_count() == 1)
         if self._field == "manifests":  # The specification has no parameters for referrers, and requires a link.
-            is_complete = not cuts_without_link and not _looks_like_limit(count)
+            is_complete = not cuts_without_link
         else:  # Distribution 2 ignores both parameters, and always sends all tags. Others send its header too.
-            is_complete = is_like_distribution and self._field == "tags" and not is_common_limit
-        if is_complete:
+            is_complete = is_like_distribution and self._field == "tags"
+        if is_complete and not _looks_like_limit(count):
             return
 
+        is_common_limit = count % 50 == 0 or count.bit_count() == 1
         if _looks_like_limit(count) and not is_like_distribution and (cuts_without_link or is_common_limit):
             raise RemoteError(
                 "offered no way to ask for more, and that number looks like a limit. If the list is complete, "

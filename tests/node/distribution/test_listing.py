@@ -141,6 +141,7 @@ async def test_a_silent_limit_on_referrers_fails_an_import_unless_lists_are_trus
         *((Registry(link=GOOD_LINK, parameters=("n",)), field, True) for field in PATHS),
         (Registry(limit=37, parameters=()), "tags", False),
         (Registry(limit=37), "tags", True),
+        (Registry(limit=20, parameters=(), header="Docker-Distribution-Api-Version"), "tags", False),
         (Registry(limit=20, parameters=()), "manifests", False),
         (Registry(count=37, parameters=(), header="Docker-Distribution-Api-Version"), "tags", True),
         (Registry(count=37, parameters=()), "manifests", True),

@@ -316,8 +316,8 @@ class PromoteImages(Command, frozen=True):
     `policy_version` is the version of the replication policy against which the proposer checked the copies.
     `withheld` has the attachments to leave out, each after the position of its image in `images`. If `plan_digest` is
     set, the command conflicts unless it copies exactly the manifests that the proposer checked (see `digest_of_plans`).
-    `scans_digest` does the same for their scan results (see `digest_of_scans`). `unchanged` is the same as in
-    `WriteResources`. All four need the cluster version `withheld_since`.
+    `scans_digest` does the same for their scan results and those of `uncopied_sboms` (see `digest_of_scans`).
+    `unchanged` is the same as in `WriteResources`. All five need the cluster version `withheld_since`.
     """
 
     since: ClassVar[int] = RULES_VERSION
@@ -330,6 +330,7 @@ class PromoteImages(Command, frozen=True):
     plan_digest: Digest | None = None
     unchanged: dict[Label, Index] = {}  # noqa: RUF012
     scans_digest: Digest | None = None
+    uncopied_sboms: tuple[Digest, ...] = ()
 
 
 class AddLeaseHolder(Command, frozen=True):

@@ -66,7 +66,6 @@ class PromotionPlan:
 
     manifests: list[CopiedManifest] = field(default_factory=list)
     attachments: set[Digest] = field(default_factory=set)
-    source_attachments: set[Digest] = field(default_factory=set)  # This includes those that are left out.
     attachment_tags: list[tuple[Tag, Digest]] = field(default_factory=list)
 
 
@@ -92,10 +91,12 @@ def digest_of_plans(plans: list[PromotionPlan]) -> Digest:
     return _digest_of(copied)
 
 
-def digest_of_scans(connection: sqlite3.Connection, plans: list[PromotionPlan]) -> Digest:
+def digest_of_scans(
+    connection: sqlite3.Connection, plans: list[PromotionPlan], uncopied_sboms: tuple[Digest, ...]
+) -> Digest:
     """Return a digest that changes when an image or its SBOM gets a scan result, or a package an advisory."""
     copied = {manifest.content for plan in plans for manifest in plan.manifests}
-    attached = [digest.packed for plan in plans for digest in plan.source_attachments]
+    attached = [digest.packed for digest in uncopied_sboms]
     contents = sorted(copied | {content for (content,) in select_in(connection, _CONTENTS, (), attached)})
     results = [connection.execute(_SCAN_TIMES, (content,)).fetchall() for content in contents]
     return _digest_of([results, _version_of_matches(connection, contents)])
@@ -138,7 +139,9 @@ def promote_images(ctx: ApplyContext, command: PromoteImages) -> CommandResult:
     An attachment's tag that the target already has is left alone, because moving it could drop signatures.
     """
     targets = [(image.target, tag) for image in command.images for tag in image.tags]
-    has_new_fields = command.withheld or command.plan_digest or command.unchanged or command.scans_digest
+    has_new_fields = (
+        command.withheld or command.plan_digest or command.unchanged or command.scans_digest or command.uncopied_sboms
+    )
     needs_upgrade = has_new_fields and ctx.cluster_version < command.withheld_since
     if len({*targets}) < len(targets) or needs_upgrade:
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
@@ -152,7 +155,7 @@ def promote_images(ctx: ApplyContext, command: PromoteImages) -> CommandResult:
         return ctx.rejected(error.reason, [error.digest], mod_index=ctx.index)
     if command.plan_digest and command.plan_digest != digest_of_plans(plans):
         return resources.conflict(ctx)
-    if command.scans_digest and command.scans_digest != digest_of_scans(ctx.connection, plans):
+    if command.scans_digest and command.scans_digest != digest_of_scans(ctx.connection, plans, command.uncopied_sboms):
         return resources.conflict(ctx)
     cursor = events.last_event(ctx)[0]
     for image, plan in zip(command.images, plans, strict=True):
@@ -193,7 +196,6 @@ class _Planner:
                 plan.manifests.append(item)
                 found = reachability.attachments(self._connection, source, item.digest, MAX_PROMOTED_ROWS)
                 self._spend(len(found), image)
-                plan.source_attachments.update(digest for _, digest in found)
                 found = [(tag, digest) for tag, digest in found if digest not in withheld]
                 found = [attached for attached in found if not self._is_image(source, *attached)]
                 plan.attachment_tags += [(tag, digest) for tag, digest in found if tag]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -24,6 +25,7 @@ from consensus.state.view import ReadTxn
 from node.errors import Conflict, ManagementError, TooLarge, UpgradeUnfinished
 from node.features.admission.kind import AdmissionPolicy, admission_policies
 from node.features.admission.verdict import needs_scan
+from node.features.scanning.manifests import ManifestReader
 from node.features.scanning.settings import SETTINGS_KINDS
 from node.registry.rules import Addition
 from node.schemas.replication import Schema
@@ -120,8 +122,25 @@ def preview_promotion(
         command = replace(command, plan_digest=digest_of_plans(plans) if checked else None, unchanged=unchanged)
         policies = [policy for image in images for policy in _policies_of(txn, image)]
         if any(policy.mode == "enforce" and needs_scan(policy) for policy in policies):
-            command = replace(command, scans_digest=txn.inspect(partial(digest_of_scans, plans=plans)))
+            command = _with_scans_digest(txn, command, plans)
     return PromotionPreview(command, described, additions, current.policy, attachments)
+
+
+def _with_scans_digest(txn: ReadTxn, command: PromoteImages, plans: list[PromotionPlan]) -> PromoteImages:
+    """Make a command conflict with new scan results, also for SBOMs that stay behind, such as a parent index's."""
+    sboms: set[Digest] = set()
+    for image in command.images:
+        reader = ManifestReader(txn, image.source)
+        with suppress(TooLarge):  # The verdict exceeds the same limit, which is a violation.
+            for leaf in reader.leaves(image.digest):
+                sboms.update(sbom.digest for sbom in reader.attached_sboms(leaf.digest))
+
+    copied = {manifest.digest for plan in plans for manifest in plan.manifests}
+    uncopied = tuple(sorted(sboms - copied, key=str))
+    if len(uncopied) + len(command.withheld) > MAX_WITHHELD:
+        raise TooLarge(f"a promotion cannot leave out more than {MAX_WITHHELD} attachments. Promote fewer images.")
+    scans_digest = txn.inspect(partial(digest_of_scans, plans=plans, uncopied_sboms=uncopied))
+    return replace(command, scans_digest=scans_digest, uncopied_sboms=uncopied)
 
 
 def _policies_of(txn: ReadTxn, image: Promotion) -> list[AdmissionPolicy]:

@@ -284,7 +284,9 @@ def _write_rules(log: LogWriter) -> None:
     outdated = c.PromoteImages((c.Promotion(APP, small, PROD, (LATEST,)),), version, plan_digest=large)
     log.propose(outdated, c.ResultStatus.CONFLICT)
     log.propose(replace(outdated, plan_digest=None, unchanged={"Quota": 0}), c.ResultStatus.CONFLICT)
-    log.propose(replace(outdated, plan_digest=None, scans_digest=large), c.ResultStatus.CONFLICT)
+    log.propose(
+        replace(outdated, plan_digest=None, scans_digest=large, uncopied_sboms=(large,)), c.ResultStatus.CONFLICT
+    )
     too_large = c.PromoteImages((c.Promotion(APP, large, PROD, (LATEST,)),), version, sparse=True)
     log.refuse(too_large, "bytes")
     log.repeat_last_entry()

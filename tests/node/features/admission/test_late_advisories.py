@@ -25,7 +25,7 @@ from tests.support.gateway.audit import controller_context
 from tests.support.gateway.node import serving
 from tests.support.management import document, managed_node
 from tests.support.security.advisories import osv_record
-from tests.support.security.images import python_image, tag_attachment
+from tests.support.security.images import Pushable, index_of, python_image, tag_attachment
 from tests.support.security.node import ScanningNode, scanning_node
 
 IMAGE = python_image(flask="1.0")
@@ -97,12 +97,16 @@ async def test_promotion_conflicts_with_a_new_result_but_not_with_other_images(
     assert result.status is (ResultStatus.CONFLICT if is_rescanned else ResultStatus.DONE)
 
 
-async def test_promotion_conflicts_with_an_advisory_for_an_sbom_that_it_leaves_out(node: ScanningNode) -> None:
+@pytest.mark.parametrize("subject", [IMAGE, index_of(IMAGE)], ids=["image", "parent index"])
+async def test_promotion_conflicts_with_an_advisory_for_an_sbom_that_it_leaves_out(
+    node: ScanningNode, subject: Pushable
+) -> None:
+    await node.push("app", subject, "subject")
     for repository, package in (("app", "django"), ("prod", "harmless")):
         component = {"type": "library", "name": package, "version": "1.0", "purl": f"pkg:pypi/{package}@1.0"}
         sbom = {"bomFormat": "CycloneDX", "specVersion": "1.5", "components": [component]}
         layer = Evidence("application/vnd.cyclonedx+json", {}, json.dumps(sbom).encode())
-        await node.push(repository, tag_attachment(IMAGE, layer, suffix="sbom"))
+        await node.push(repository, tag_attachment(subject, layer, suffix="sbom"))
     await node.scan("app", "v1")
     await node.report("app", "v1")
     image = Promotion(RepositoryName("app"), Digest.parse(IMAGE.digest), RepositoryName("prod"), ())

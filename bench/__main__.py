@@ -47,7 +47,8 @@ def main() -> int:
     work_dir = Path("build/bench").absolute()
     work_dir.mkdir(parents=True, exist_ok=True)
     try:
-        installed, has_memory_test = installed_products(), options.only in "memory" and not options.quick
+        installed = installed_products()
+        has_memory_test = options.only in "memory" and not options.quick
         memory_products = [each for each in installed if has_memory_test and each.is_registry and not each.has_tls]
         products = [each for each in installed if each in memory_products or any(case.supports(each) for case in cases)]
         print(f"estimated time: {estimated_duration(products, cases, memory_products, options.rounds)}", flush=True)
@@ -118,7 +119,8 @@ def measure(
     round_count: int,
 ) -> report.ComparisonReport:
     """Run the cases for the given number of rounds, then run the memory test on `memory_products`."""
-    load_average, disk_bytes_per_second = os.getloadavg()[0], measure_disk_speed(work_dir)
+    load_average = os.getloadavg()[0]
+    disk_bytes_per_second = measure_disk_speed(work_dir)
     results = rounds.run(work_dir, products, cases, round_count)
     return report.ComparisonReport(
         command=shlex.join(["python", "-m", "bench", *sys.argv[1:]]),

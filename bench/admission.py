@@ -30,12 +30,16 @@ from tests.support.security.signing import SigningKey
 from tests.support.waiting import eventually
 
 HEADING = "Admission"
-ROUNDS, ROUND_SECONDS, PACKAGES, PUSH_PAUSE_SECONDS = 30, 1, 300, 0.1
+ROUNDS = 30
+ROUND_SECONDS = 1
+PACKAGES = 300
+PUSH_PAUSE_SECONDS = 0.1
 REPOSITORIES = ("dev/app", "prod/app")
 
 
 def _prepare(node: NodeProcess) -> None:
-    key, names = SigningKey(), [f"package{number}" for number in range(PACKAGES)]
+    key = SigningKey()
+    names = [f"package{number}" for number in range(PACKAGES)]
     records = [osv_record(f"PYSEC-{name}", "PyPI", name, severity="low") for name in names]
     (path := node.directory / "advisories.json").write_text(json.dumps(records))
     command = [sys.executable, "-m", "node.cli", "advisories", "import", str(path)]
@@ -72,7 +76,8 @@ def _row(node: NodeProcess, label: str) -> str:
 
 def run(directory: Path) -> str:
     """Measure a node in `directory`, and return the results as Markdown."""
-    node, done = NodeProcess(directory, {"node.gateways": 1, "telemetry.access_log": False}), threading.Event()
+    node = NodeProcess(directory, {"node.gateways": 1, "telemetry.access_log": False})
+    done = threading.Event()
     try:
         node.start_and_wait()
         _prepare(node)
@@ -99,7 +104,8 @@ def main() -> None:
     """Measure pulls with and without an admission policy, print the results and write them to the results page."""
     parser = argparse.ArgumentParser(description=main.__doc__)
     add_page_option(parser, "security.md")
-    page, today = parser.parse_args().page, datetime.datetime.now(datetime.UTC).date().isoformat()
+    page = parser.parse_args().page
+    today = datetime.datetime.now(datetime.UTC).date().isoformat()
     load_average = f"load average {os.getloadavg()[0]:.1f} before the run, {os.cpu_count()} cores"
     with tempfile.TemporaryDirectory() as directory:
         markdown = f"`python -m bench.admission`, {today}, {load_average}.\n\n{run(Path(directory))}"

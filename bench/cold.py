@@ -68,12 +68,14 @@ def measure(
         seeds = [f"{client}-{layers}-{region}-{number}" for number in range(options.pulls)]
         for seed in seeds:
             clients["eu"].call("push_layers", seed=seed, size_bytes=options.size_bytes, layers=layers)
-        cold, second = [], []
+        cold = []
+        second = []
         for seed in seeds:
             time.sleep(options.idle_seconds)
             cold.append(clients[region].call(command, seed=seed, **arguments)["seconds"])
             second.append(clients[region].call(command, seed=seed, **arguments)["seconds"])
-        transfer_seconds, median = options.size_bytes / LINK_BYTES_PER_SECOND, statistics.median(cold)
+        transfer_seconds = options.size_bytes / LINK_BYTES_PER_SECOND
+        median = statistics.median(cold)
         times = (round_trip, median, max(cold), GOAL_ROUND_TRIPS * round_trip + transfer_seconds)
         round_trips = f"**{(median - transfer_seconds) / round_trip:.1f}**"
         rows.append([client, str(layers), *map(_format_ms, times), round_trips, _format_ms(statistics.median(second))])

@@ -47,7 +47,8 @@ class Comparison:
         The interval is based on ranks, so it makes no assumption about the distribution of the noise. With fewer than
         six rounds, it is unbounded.
         """
-        ordered, count = [0.0, *sorted(ratios), math.inf], len(ratios)
+        ordered = [0.0, *sorted(ratios), math.inf]
+        count = len(ratios)
         tail_probabilities = [
             2 * sum(math.comb(count, successes) for successes in range(rank)) / 2**count
             for rank in range(count // 2 + 1)
@@ -148,7 +149,8 @@ def format_table(results: RoundResults, cases: Sequence[BenchmarkCase]) -> str:
     """Format one row per case. A case is shown as failed unless both versions completed it equally often."""
     lines = [f"{'':40}{'base':>10}{'change':>10} {'unit':7}{'ratio':>6}  {'interval':13}{'CPU time':>8}"]
     for case in cases:
-        base, change = results.select(case.name, "base"), results.select(case.name, "change")
+        base = results.select(case.name, "base")
+        change = results.select(case.name, "change")
         if not base or len(base) != len(change):
             lines.append(f"{case.name:40}failed")
             continue

@@ -37,8 +37,11 @@ from consensus.state.commands import BlobDescriptor, Command, PutManifest, Recor
 from consensus.system import clock
 
 HEADING = "Page latency"
-LARGE, LAST = "ci/builds", "zone/app"
-REPETITIONS, ROUNDS, ROUND_SECONDS = 11, 5, 5
+LARGE = "ci/builds"
+LAST = "zone/app"
+REPETITIONS = 11
+ROUNDS = 5
+ROUND_SECONDS = 5
 PAGES_PER_SECOND = 5  # Ten people who watch live pages cause about this many.
 
 ADMIN_PAGES = (
@@ -59,7 +62,8 @@ class CatalogWorkload(EventWorkload):
         for push in range(self.pushes):
             number = push // 10
             name = LARGE if push % 2 else f"team-{number % 100}/app-{number}" if number else LAST
-            repository, layer = RepositoryName(name), BlobDescriptor(_digest(b"%d" % push), 10**6 + push % 977)
+            repository = RepositoryName(name)
+            layer = BlobDescriptor(_digest(b"%d" % push), 10**6 + push % 977)
             descriptor = {
                 "mediaType": "application/octet-stream",
                 "digest": str(layer.digest),
@@ -94,11 +98,13 @@ def _browse(client: httpx.Client, paths: Iterator[str], done: threading.Event) -
 
 def _pull_rows(client: httpx.Client) -> list[str]:
     """Pull a manifest as fast as possible, in rounds that alternate between an idle and a busy console."""
-    url, paths = str(client.base_url.join(f"/v2/{LAST}/manifests/v0")), itertools.cycle(ADMIN_PAGES)
+    url = str(client.base_url.join(f"/v2/{LAST}/manifests/v0"))
+    paths = itertools.cycle(ADMIN_PAGES)
     header = f"Authorization: Bearer {client.cookies['meridian_access']}"
     results: dict[bool, list[load.LoadResult]] = {False: [], True: []}
     for is_busy in (False, True) * ROUNDS:
-        done, script = threading.Event(), load.with_uncorrected_p99(8)
+        done = threading.Event()
+        script = load.with_uncorrected_p99(8)
         with ThreadPoolExecutor() as pool:
             browsing = pool.submit(_browse, client, paths, done) if is_busy else None
             try:

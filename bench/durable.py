@@ -29,7 +29,8 @@ from consensus.system import clock
 
 HEADING = "Push latency and crash survival"
 CLIENT_BYTES_PER_SECOND = 100e6 / 8  # The client's upload rate.
-MAX_SLOWDOWN, EXTRA_ROUND_TRIPS = 1.3, 3
+MAX_SLOWDOWN = 1.3
+EXTRA_ROUND_TRIPS = 3
 COPIES = 2
 CRASH_LAYER_MB = 8
 PULL_TIMEOUT_SECONDS = 60.0  # Long enough for the other regions to elect a leader and learn where the blobs are.
@@ -70,7 +71,9 @@ def set_durability_policy(lab: Lab) -> None:
 
 def measure_pushes(lab: Lab, clients: dict[str, RegionClientProcess], size_bytes: int, count: int) -> PushTimings:
     """Push `count` images to eu, one at a time, and time each push."""
-    uploads, seconds, before = [], [], _bytes_sent_by_eu(lab)
+    uploads = []
+    seconds = []
+    before = _bytes_sent_by_eu(lab)
     for number in range(count):
         layer = {"seed": f"durable-{size_bytes}-{number}", "size_bytes": size_bytes}
         result = clients["eu"].call("push", **layer, bytes_per_second=CLIENT_BYTES_PER_SECOND)
@@ -86,7 +89,8 @@ def measure_crashes(lab: Lab, clients: dict[str, RegionClientProcess], rounds: i
     """
     survived = 0
     for number in range(rounds):
-        seed, node = f"killed-{number}", lab.nodes["eu"]
+        seed = f"killed-{number}"
+        node = lab.nodes["eu"]
         clients["eu"].call("push", seed=seed, size_bytes=CRASH_LAYER_MB * MB)
         node.kill()
         survived += all(_can_pull(clients[region], seed) for region in ("us", "ap"))
@@ -145,7 +149,8 @@ def format_section(command: str, pushes: Sequence[PushTimings], crashes: CrashSu
 
 def run(options: argparse.Namespace, directory: Path, log: Callable[[object], None]) -> str:
     """Run the measurements and return the Markdown section."""
-    pushes, crashes = [], None
+    pushes = []
+    crashes = None
     with lab_cluster("cubic", directory) as (lab, clients):
         set_durability_policy(lab)
         clients["eu"].call("push", seed="first", size_bytes=16 * MB)  # Warm up the connections between the nodes.

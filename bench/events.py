@@ -52,7 +52,9 @@ from consensus.system import clock
 from node.telemetry.logs import timestamp
 
 HEADING = "Listing latency"
-LARGE, BUSY, RARE = "ci/builds", "team/busy", "team/rare"
+LARGE = "ci/builds"
+BUSY = "team/busy"
+RARE = "team/rare"
 OTHER_REPOSITORIES = 1000
 RARE_PUSHES = 20
 MIN_EVENTS = 2000
@@ -94,7 +96,8 @@ class EventWorkload:
         seen: set[str] = set()
         for push in range(self.pushes):
             name, tag = self.target(push)
-            repository, content = RepositoryName(name), b"manifest %d" % push
+            repository = RepositoryName(name)
+            content = b"manifest %d" % push
             if name not in seen:
                 seen.add(name)
                 yield self.time_ms(push), RecordBlobs(repository, store, (_LAYER,))
@@ -113,7 +116,8 @@ class Latency:
     @property
     def row(self) -> str:
         """The row as Markdown."""
-        median, longest = statistics.median(self.seconds), max(self.seconds)
+        median = statistics.median(self.seconds)
+        longest = max(self.seconds)
         return f"| {self.label} | {self.items:,} | **{median * 1e3:.1f}** | {longest * 1e3:.1f} |"
 
 
@@ -146,7 +150,8 @@ def _entries(proposer: int, workload: EventWorkload, store: StoreId) -> Iterator
 
 def measure(client: httpx.Client, workload: EventWorkload) -> list[Latency]:
     """Time pages at the start, the middle and the end of the long listings, and then the slower operations."""
-    events, pushes = int(_get(client, "/events", after="latest")["cursor"]), workload.pushes
+    events = int(_get(client, "/events", after="latest")["cursor"])
+    pushes = workload.pushes
     pages: dict[str, tuple[str, dict[str, Any]]] = {}
     for position, cursor in (("start", 0), ("middle", events // 2), ("end", events - PAGE_SIZE)):
         pages[f"events, {position}"] = "/events", {"after": cursor}
@@ -171,7 +176,8 @@ def measure(client: httpx.Client, workload: EventWorkload) -> list[Latency]:
 
 
 def _time(label: str, repetitions: int, operation: Callable[[], int]) -> Latency:
-    items, seconds = 0, []
+    items = 0
+    seconds = []
     for _ in range(repetitions):
         started = clock.monotonic()
         items = operation()
@@ -188,10 +194,12 @@ def _count_page(client: httpx.Client, path: str, query: dict[str, Any]) -> int:
 
 
 def _count_rare_events(client: httpx.Client) -> int:
-    count, after = 0, "0"
+    count = 0
+    after = "0"
     while after:
         page = _get(client, "/events", after=after, repositories=RARE)
-        count, after = count + len(page["items"]), page["next"]
+        count = count + len(page["items"])
+        after = page["next"]
     return count
 
 

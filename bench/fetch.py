@@ -156,7 +156,8 @@ def measure_concurrent_pulls(
     clients["eu"].call("push", **layer)
     lab.set("eu", "us", both=True, loss=loss)
     root_pid = lab.nodes["us"].pids()[0]
-    idle, before = memory_bytes(root_pid), lab.counters()["eu", "us"].bytes or 0
+    idle = memory_bytes(root_pid)
+    before = lab.counters()["eu", "us"].bytes or 0
     with MemorySampler(root_pid) as memory:
         result = clients["us"].call("pull_concurrently", **layer, clients=CLIENTS)
     wan_bytes = (lab.counters()["eu", "us"].bytes or 0) - before
@@ -197,7 +198,8 @@ def measure_images(clients: dict[str, RegionClientProcess], size_bytes: int, cou
 
 def run(options: argparse.Namespace, directory: Path, log: Callable[[object], None]) -> dict[str, str]:
     """Run the measurements and return the Markdown sections, keyed by heading."""
-    layer_results, images = [], []
+    layer_results = []
+    images = []
     for congestion_control in CONGESTION_CONTROLS:
         with lab_cluster(congestion_control, directory / congestion_control) as (lab, clients):
             clients["eu"].call("serve_tcp", port=PLAIN_TCP_PORT)

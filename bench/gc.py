@@ -36,7 +36,9 @@ from consensus.system import clock
 HEADING = "Deletion rate and client latency"
 REPOSITORY = "bench/unused"
 BLOB_BYTES = 1000
-FILL_CLIENTS, CLIENTS, IMAGES = 8, 4, 40
+FILL_CLIENTS = 8
+CLIENTS = 4
+IMAGES = 40
 GRACE_SECONDS = 8.0
 BASELINE_SECONDS = 40.0
 WINDOW_SECONDS = 5.0

@@ -55,7 +55,8 @@ def _median_seconds(node: NodeProcess, writes: int) -> float:
 
 def time_pushes(node: NodeProcess, writes: int) -> list[float]:
     """Push manifests one at a time over HTTP, and return the seconds that each push took after a warm-up."""
-    seconds, headers = [], {"content-type": "application/vnd.example.bench"}
+    seconds = []
+    headers = {"content-type": "application/vnd.example.bench"}
     with node.client() as client:
         for _ in range(WARM_UP_WRITES + writes):
             started = clock.monotonic()

@@ -134,7 +134,8 @@ def _sample(
     lab: Lab, clients: dict[str, RegionClientProcess], layers: Iterator[str], seconds: float
 ) -> tuple[list[float], list[float]]:
     """Return the link's bytes per second over each window, and the clients' times to first byte."""
-    stop, busy_latencies = threading.Event(), list[float]()
+    stop = threading.Event()
+    busy_latencies = list[float]()
 
     def count_bytes() -> list[tuple[float, int]]:
         samples = [_sample_link(lab)]
@@ -223,7 +224,8 @@ def _wait_for_backlog(lab: Lab, *, mixed: bool) -> None:
     with lab.nodes["us"].api_client() as client:
         while clock.monotonic() < deadline:
             status = client.get("/replication").json().get("replication") or {}
-            backlog, repair = status.get("backlog") or {}, status.get("repair") or {}
+            backlog = status.get("backlog") or {}
+            repair = status.get("repair") or {}
             if (backlog.get("blobs") or not mixed) and repair.get("missing", 0) > repair.get("lost", 0):
                 return
             time.sleep(POLL_SECONDS)

@@ -47,7 +47,8 @@ from consensus.state.machine import StateMachine
 from consensus.system import clock
 
 HEADING = "Restart time, memory and catch-up"
-FILLED_MEMBERS, EMPTY_MEMBER = ("eu", "us"), "ap"
+FILLED_MEMBERS = ("eu", "us")
+EMPTY_MEMBER = "ap"
 ENTRIES_PER_SYNC, ENTRIES_PER_TRANSACTION = 1000, 20_000  # The number of entries per WAL sync and per transaction.
 IN_FLIGHT = 20
 BASELINE_SECONDS = 10.0
@@ -99,7 +100,8 @@ def fill(data: Path, cluster_id: str, workload: ManifestWorkload) -> None:
         segment_bytes = min(workload.keep_bytes, DEFAULT_SEGMENT_BYTES)
         storage = RaftStorage.open(data / "wal", state.applied, segment_bytes=segment_bytes)
         try:
-            term, bytes_until_checkpoint = storage.term(storage.last_index) or 0, workload.keep_bytes // 4
+            term = storage.term(storage.last_index) or 0
+            bytes_until_checkpoint = workload.keep_bytes // 4
             for batch in _batched(_entries(storage.last_index, workload.manifests), ENTRIES_PER_TRANSACTION):
                 for chunk in _batched(batch, ENTRIES_PER_SYNC):
                     for entry in chunk:

@@ -41,7 +41,8 @@ from chaos.lab.wan import best_wan_kind
 
 CONNECTIONS = 16
 TAGS = 1000
-MIN_THROUGHPUT_RATIO, MAX_P99_MS = 0.8, 20.0
+MIN_THROUGHPUT_RATIO = 0.8
+MAX_P99_MS = 20.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +160,8 @@ async def measure(
         CONNECTIONS
     )
     read = partial(load.get, connections=CONNECTIONS, seconds=seconds, extra_script=paths)
-    results, history = [], RequestHistory()
+    results = []
+    history = RequestHistory()
     async with AsyncExitStack() as stack:
         await cluster.start()
         stack.push_async_callback(cluster.close)
@@ -167,8 +169,10 @@ async def measure(
         await seed_tags(region_clients, tags)
         await wait_until_settled(cluster, region_clients)
         for region, node in cluster.nodes.items():
-            without_pushes, with_pushes = list[LoadResult](), list[LoadResult]()
-            cpu_meter, cpu_samples = CpuUsageMeter(cluster.nodes, region), (list[Cores](), list[Cores]())
+            without_pushes = list[LoadResult]()
+            with_pushes = list[LoadResult]()
+            cpu_meter = CpuUsageMeter(cluster.nodes, region)
+            cpu_samples = (list[Cores](), list[Cores]())
             history.responses.clear()
             with _dedicated_core(node.pids_of("gateway")) if config.own_core else nullcontext():
                 for number in range(2 * rounds):

@@ -33,8 +33,12 @@ from consensus.state.view import StateReader
 from consensus.system import clock
 
 HEADING = "Matching after an update"
-NAMES, VERSIONS, PACKAGES_PER_IMAGE, COMMON_NAMES = 4000, 5, 200, 500
-FIRST_RECORDS, ADDED_RECORDS = 20_000, 500
+NAMES = 4000
+VERSIONS = 5
+PACKAGES_PER_IMAGE = 200
+COMMON_NAMES = 500
+FIRST_RECORDS = 20_000
+ADDED_RECORDS = 500
 HIGH = [{"type": "CVSS_V3", "score": "CVSS:3.1/AV:N/AC:L/PR:N/UI:N/S:U/C:H/I:N/A:N"}]
 
 
@@ -42,12 +46,15 @@ class ScannedWorkload(EventWorkload):
     """Ten scanned images for each repository. Half of an image's packages are among the common ones."""
 
     def commands(self, store: StoreId) -> Iterator[tuple[int, Command]]:
-        rng, half = Random(0), PACKAGES_PER_IMAGE // 2
+        rng = Random(0)
+        half = PACKAGES_PER_IMAGE // 2
         for push in range(self.pushes):
-            repository, layer = RepositoryName(f"team/app-{push // 10}"), BlobDescriptor(_digest(b"%d" % push), 1000)
+            repository = RepositoryName(f"team/app-{push // 10}")
+            layer = BlobDescriptor(_digest(b"%d" % push), 1000)
             descriptor = {"mediaType": "application/octet-stream", "digest": str(layer.digest), "size": 1000}
             content = json.dumps({"schemaVersion": 2, "config": descriptor, "layers": [descriptor]}).encode()
-            facts, job = parse_manifest(content, OCI_MANIFEST).facts, Job(JobKind.SCAN, repository, _digest(content))
+            facts = parse_manifest(content, OCI_MANIFEST).facts
+            job = Job(JobKind.SCAN, repository, _digest(content))
             names = rng.sample(range(COMMON_NAMES), half) + rng.sample(range(COMMON_NAMES, NAMES), half)
             packages = tuple(f"pkg:pypi/package-{name}@1.{rng.randrange(VERSIONS)}" for name in names)
             for command in (
@@ -86,7 +93,8 @@ def _count(node: NodeProcess, rows: str) -> int:
 
 def run(directory: Path, images: int) -> str:
     """Fill a node in `directory`, measure it, and return the results as Markdown."""
-    node, reported = NodeProcess(directory, {"node.gateways": 1}), "events WHERE type = 'vulnerability.found'"
+    node = NodeProcess(directory, {"node.gateways": 1})
+    reported = "events WHERE type = 'vulnerability.found'"
     try:
         node.start_and_wait()
         node.stop()

@@ -79,13 +79,16 @@ class StoreUnderTest:
             LoadFailed: the repair did not finish within `TIMEOUT_SECONDS`.
         """
         damage()
-        started, blobs = clock.monotonic(), self.count_damaged()
+        started = clock.monotonic()
+        blobs = self.count_damaged()
         while self.count_damaged():
             if clock.monotonic() > started + TIMEOUT_SECONDS:
                 raise LoadFailed(f"{description}: {self.count_damaged()} blobs were not repaired in time")
             time.sleep(POLL_SECONDS)
-        seconds, status = clock.monotonic() - started, self.node.api("/replication").raise_for_status().json()
-        quarantined, repaired = status["scrub"]["corrupt_blobs"], status["replication"]["repair"]["repaired"]
+        seconds = clock.monotonic() - started
+        status = self.node.api("/replication").raise_for_status().json()
+        quarantined = status["scrub"]["corrupt_blobs"]
+        repaired = status["replication"]["repair"]["repaired"]
         reported = f"{quarantined} quarantined, {repaired} repaired"
         return RepairResult(description, blobs, seconds, reported)
 
@@ -93,7 +96,8 @@ class StoreUnderTest:
 def flip_bits(blobs: Path) -> None:
     """Flip one bit in some blobs without changing their size or timestamps, and make a scrub due."""
     for file in sorted((blobs / "sha256").glob("*/*"))[::CORRUPT_ONE_IN]:
-        stat, content = file.stat(), bytearray(file.read_bytes())
+        stat = file.stat()
+        content = bytearray(file.read_bytes())
         content[len(content) // 2] ^= 4
         file.chmod(0o600)
         file.write_bytes(content)
@@ -117,7 +121,8 @@ def measure(lab: Lab, clients: dict[str, RegionClientProcess], images: int, back
         if number == images // 2:
             shutil.copytree(lab.nodes["us"].data_dir / "blobs", backup)
         clients["us"].call("push", seed=f"healed-{number}", size_bytes=MB)
-    store, copies = StoreUnderTest(lab), lab.nodes["eu"].data_dir / "blobs" / "sha256"
+    store = StoreUnderTest(lab)
+    copies = lab.nodes["eu"].data_dir / "blobs" / "sha256"
     while not store.names <= {file.name for file in copies.glob("*/*")}:
         time.sleep(POLL_SECONDS)
 

@@ -26,7 +26,8 @@ from consensus.system import clock
 from node.features.retention.api import MAX_ROWS
 
 HEADING = "Preview and run"
-ROUNDS, ROUND_SECONDS = 3, 8
+ROUNDS = 3
+ROUND_SECONDS = 8
 POLICY = {"repositories": ["**"], "keep_last": 2, "keep_pulled_within_seconds": 1, "interval_seconds": 0}
 
 
@@ -44,9 +45,11 @@ def _keep_previewing(node: NodeProcess, done: threading.Event) -> list[float]:
 def _pull_rows(node: NodeProcess) -> list[str]:
     """Pull a manifest as fast as possible, in rounds that alternate between no previews and continuous previews."""
     url = f"http://{node.setting('listen.address')}/v2/{LAST}/manifests/v0"
-    results, previews = {False: list[load.LoadResult](), True: list[load.LoadResult]()}, list[float]()
+    results = {False: list[load.LoadResult](), True: list[load.LoadResult]()}
+    previews = list[float]()
     for is_busy in (False, True) * ROUNDS:
-        done, script = threading.Event(), load.with_uncorrected_p99(8)
+        done = threading.Event()
+        script = load.with_uncorrected_p99(8)
         with ThreadPoolExecutor() as pool:
             previewing = pool.submit(_keep_previewing, node, done) if is_busy else None
             try:

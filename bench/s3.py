@@ -88,7 +88,8 @@ def timed(action: Callable[[], None]) -> float:
 def run_round(number: int, size_bytes: int, node: RunningServer, cli: AwsCli, directory: Path) -> list[TransferTiming]:
     """Push and pull one blob with both the node and the CLI. They take turns at going first."""
     content = SyntheticBlob.create(f"bucket-{number}-{os.getpid()}", size_bytes)
-    file, downloaded = directory / "file", directory / "back"
+    file = directory / "file"
+    downloaded = directory / "back"
     with file.open("wb") as output:
         for block in content.blocks():
             output.write(block)
@@ -152,7 +153,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5, help="number of rounds")
     add_page_option(parser, "s3.md")
     options = parser.parse_args()
-    size_bytes, load_average = options.megabytes * 10**6, os.getloadavg()[0]
+    size_bytes = options.megabytes * 10**6
+    load_average = os.getloadavg()[0]
     work_dir = Path("build/bench").absolute()
     work_dir.mkdir(parents=True, exist_ok=True)
     rounds.require_space(work_dir, (3 * options.rounds + 3) * size_bytes)

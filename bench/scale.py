@@ -97,7 +97,8 @@ async def _fill_directly(cluster: ProcessCluster, manifests: int) -> None:
 
 async def _push(cluster: ProcessCluster, images: range) -> Figures:
     """Push images through the metadata servers of all nodes. An image takes two writes: its blobs and its manifest."""
-    remaining, latencies = iter(images), list[float]()
+    remaining = iter(images)
+    latencies = list[float]()
     async with AsyncExitStack() as stack:
         writers = {}
         for name, node in cluster.nodes.items():  # Like a gateway, a proposer retries while the leader changes.
@@ -113,7 +114,8 @@ async def _push(cluster: ProcessCluster, images: range) -> Figures:
                     await writers[name].propose(command)
                     latencies.append(clock.monotonic() - sent_at)
 
-        started, names = clock.monotonic(), list(writers)
+        started = clock.monotonic()
+        names = list(writers)
         in_flight = IN_FLIGHT if len(names) <= MAX_NODES_PER_CORE * (os.cpu_count() or 1) else len(names)
         await asyncio.gather(*(push(names[number % len(names)]) for number in range(in_flight)))
         rate = len(latencies) / (clock.monotonic() - started)
@@ -164,7 +166,8 @@ async def _idle_cpu(processes: dict[str, list[int]], seconds: float) -> Figures:
 
 async def _catch_up(cluster: ProcessCluster, manifests: int) -> Figures:
     """Add a learner, and measure the time from its start until it is ready."""
-    node, started = cluster.add("new", "learner"), clock.monotonic()
+    node = cluster.add("new", "learner")
+    started = clock.monotonic()
     node.start()
     await node.wait_ready(CATCH_UP_TIMEOUT_SECONDS)
     seconds = clock.monotonic() - started
@@ -181,7 +184,8 @@ async def measure(
     """Start the cluster, fill it, and return all figures. `seconds` is the duration of the timed measurements."""
     await cluster.start()
     idle = await _idle_cpu(_processes(cluster, etcd), seconds / 2)
-    empty, direct = _sizes(cluster, etcd), max(0, manifests - logged)
+    empty = _sizes(cluster, etcd)
+    direct = max(0, manifests - logged)
     if direct:
         await _fill_directly(cluster, direct)
     figures = await _push(cluster, range(direct, manifests))
@@ -202,7 +206,8 @@ async def run_case(engine: str, case: str, *, logged: int, seconds: float) -> Fi
     """Measure a case, which has the form NODESxMANIFESTS, in a temporary directory."""
     nodes, manifests = map(int, case.split("x"))
     learners = [f"edge{number}" for number in range(nodes - len(REGION_NAMES))]
-    started, load_average = clock.monotonic(), os.getloadavg()[0]
+    started = clock.monotonic()
+    load_average = os.getloadavg()[0]
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="meridian-scale-")))
         etcd = stack.enter_context(EtcdCluster(directory, flags=ETCD_FLAGS)) if engine == "etcd" else None

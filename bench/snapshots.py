@@ -41,7 +41,8 @@ STORE = StoreId("0" * 32)
 def commands(image: int) -> Iterator[Command]:
     """Yield the commands that push one image: five base layers shared with many images, and five of its own."""
     repository = RepositoryName(f"team-{image % 20}/app-{image % 500}")
-    base, own = image % 500, 1000 + image
+    base = image % 500
+    own = 1000 + image
     layers = [BlobDescriptor(_digest(f"layer {owner} {n}"), 10**6 + n) for owner in (base, own) for n in range(5)]
     yield RecordBlobs(repository, STORE, tuple(layers))
     content = f"manifest {image} ".encode() * 120
@@ -175,7 +176,8 @@ def _timed(call: Callable[[], object]) -> float:
 
 def _format_latencies(times: list[float]) -> str:
     ordered = sorted(times) or [0.0]
-    median, p99 = ordered[len(ordered) // 2], ordered[len(ordered) * 99 // 100]
+    median = ordered[len(ordered) // 2]
+    p99 = ordered[len(ordered) * 99 // 100]
     return f"median {median * 1e3:.0f}, p99 {p99 * 1e3:.0f}, longest {ordered[-1] * 1e3:.0f} ms"
 
 

@@ -197,7 +197,8 @@ async def measure_stability(cluster: ProcessCluster, minutes: float) -> AsyncIte
     """Check for spurious elections in a healthy cluster, first while idle and then under steady load."""
     async with open_writers(cluster) as region_writers:
         for scenario in ("idle", "100 writes in flight"):
-            started, before = clock.monotonic(), await _term(cluster)
+            started = clock.monotonic()
+            before = await _term(cluster)
             writes = 0
             if scenario == "idle":
                 await asyncio.sleep(60 * minutes)
@@ -290,7 +291,9 @@ async def run(options: argparse.Namespace, directory: Path) -> str:
     with wan_cluster(directory, in_lab=options.lab) as cluster:
         try:
             await cluster.start()
-            latencies, throughputs, stabilities = [], [], []
+            latencies = []
+            throughputs = []
+            stabilities = []
             async for latency in measure_latency(cluster, options.count):
                 print(f"{latency.region} with leader {latency.leader}: {latency.median * 1e3:.1f} ms", flush=True)
                 latencies.append(latency)

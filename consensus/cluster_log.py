@@ -72,7 +72,8 @@ class _RaftTransport:
 
     def __init__(self, transport: Transport) -> None:
         self.callbacks: tuple[ReceiveCallback, LinkCallback] | None = None
-        self.send, self.round_trip_seconds = transport.send, transport.round_trip_seconds
+        self.send = transport.send
+        self.round_trip_seconds = transport.round_trip_seconds
 
     def start(self, receive: ReceiveCallback, on_link_change: LinkCallback) -> None:
         self.callbacks = receive, on_link_change
@@ -91,7 +92,9 @@ class ClusterLog:
     def __init__(
         self, settings: ClusterLogSettings, transport: Transport, applied: int, membership: Membership | None
     ) -> None:
-        self._settings, self._transport, self._loop = settings, transport, asyncio.get_running_loop()
+        self._settings = settings
+        self._transport = transport
+        self._loop = asyncio.get_running_loop()
         self._raft_transport = _RaftTransport(transport)
         self._position = applied  # The last index that the replica has been given.
         self._committed = membership  # Written on the Raft thread, before the entries that changed it are delivered.
@@ -160,7 +163,8 @@ class ClusterLog:
     @property
     def status(self) -> LogStatus:
         """The current status of the engine in use, and of a migration."""
-        status, target = self._engine.status, self._cut_over or (self._committed.etcd if self._committed else None)
+        status = self._engine.status
+        target = self._cut_over or (self._committed.etcd if self._committed else None)
         if isinstance(self._engine, EtcdLog):  # Earlier entries come from the Raft log on disk or from a snapshot.
             return replace(status, first_index=min(status.first_index, self._position + 1))
         if target is None:
@@ -206,7 +210,8 @@ class ClusterLog:
 
     async def apply_snapshot(self, base: tuple[int, int], membership: Membership | None = None) -> None:
         """Continue the log from a newly installed snapshot (see `SnapshotTarget.apply_snapshot`)."""
-        self._position, self._needs_snapshot = max(self._position, base[0]), False
+        self._position = max(self._position, base[0])
+        self._needs_snapshot = False
         await self._call_raft(lambda raft: raft.apply_snapshot(base, membership))
         self._changed.notify()
 
@@ -272,7 +277,8 @@ class ClusterLog:
     async def _leave_raft(self, raft: RaftLog) -> EtcdLog:
         """Take part in migrations until one is cut over, and then change engines."""
         async with asyncio.TaskGroup() as tasks:
-            attempt, running = "", []
+            attempt = ""
+            running = []
             while (cut_over := self._cut_over) is None:
                 if (target := self._committed.etcd if self._committed else None) and target.id != attempt:
                     attempt = target.id
@@ -384,7 +390,8 @@ class ClusterLog:
         self._call_soon(self._changed.notify)
 
     def _receive(self, peer: str, message: Message) -> None:
-        kind, callbacks = str(message.get("type")), self._raft_transport.callbacks
+        kind = str(message.get("type"))
+        callbacks = self._raft_transport.callbacks
         if callbacks and kind not in _ETCD_MESSAGES:
             callbacks[0](peer, message)
         elif kind in _ETCD_MESSAGES | _DISCOVERY_MESSAGES and self._message_slots.acquire(blocking=False):
@@ -396,7 +403,8 @@ class ClusterLog:
             self._engine.links.receive(peer, message)
         elif message["type"] == "use_etcd" and self._cut_over is None:
             with suppress(InvalidCommand, KeyError, TypeError):
-                membership, own = Membership.decode(message["membership"]), self._settings.identity.member
+                membership = Membership.decode(message["membership"])
+                own = self._settings.identity.member
                 if membership.uses_etcd and any(each.id == own.id for each in membership.members):
                     self._told = membership
                     self._changed.notify()

@@ -45,7 +45,8 @@ if TYPE_CHECKING:
     from node.resources.kinds import ResourceKind
 
 POLL_SECONDS = 0.25  # The interval between checks of the leadership, and between checks for new events.
-MIN_RESTART_SECONDS, MAX_RESTART_SECONDS = 1.0, 60.0
+MIN_RESTART_SECONDS = 1.0
+MAX_RESTART_SECONDS = 60.0
 EVENT_BATCH_SIZE = 100
 IDLE_SAVE_SECONDS = 5.0  # The interval between saves of a cursor that has only passed events of other types.
 
@@ -146,7 +147,8 @@ class ControllerContext:
         The cursor is saved in the log after each batch, so the controller continues there after a failure or on another
         member. A new controller starts at the oldest event that has not been trimmed.
         """
-        saved, saved_at = await self.read(lambda txn: controller_cursor(txn, self.name)), float("-inf")
+        saved = await self.read(lambda txn: controller_cursor(txn, self.name))
+        saved_at = float("-inf")
         cursor = saved
         while True:
             try:
@@ -159,7 +161,8 @@ class ControllerContext:
             cursor = batch.cursor
             if cursor != saved and (batch.events or clock.monotonic() - saved_at > IDLE_SAVE_SECONDS):
                 await self.propose(SaveCursor(self.name, cursor))
-                saved, saved_at = cursor, clock.monotonic()
+                saved = cursor
+                saved_at = clock.monotonic()
             if not batch.more:
                 await asyncio.sleep(POLL_SECONDS)
 

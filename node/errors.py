@@ -273,7 +273,8 @@ class TooManyPendingBlobs(RuleViolated):
 
 
 def _describe_tag_rule(violation: Violation, rules: Rules | None) -> str:
-    tag, name = f"tag {violation.repository}:{violation.tag}", violation.rule
+    tag = f"tag {violation.repository}:{violation.tag}"
+    name = violation.rule
     if violation.kind == "move":
         return f"{tag} is immutable: ImmutabilityRule {name} forbids moving it. Use a new tag."
     if violation.kind == "delete":
@@ -394,7 +395,8 @@ class ManagementError(RegistryError):
 class InvalidRequest(ManagementError):
     """The request is malformed, or contradicts the cluster's configuration."""
 
-    status, code = 400, "INVALID"
+    status = 400
+    code = "INVALID"
 
 
 class MemberUnknown(InvalidRequest):
@@ -409,19 +411,22 @@ class MemberUnknown(InvalidRequest):
 class NotLocal(ManagementError):
     """Authentication is off, and the request does not come directly from this machine."""
 
-    status, code = 403, "DENIED"
+    status = 403
+    code = "DENIED"
 
 
 class NotFound(ManagementError):
     """The subject of the request does not exist."""
 
-    status, code = 404, "UNKNOWN"
+    status = 404
+    code = "UNKNOWN"
 
 
 class Conflict(ManagementError):
     """The state does not allow the request, or has changed since the client read it. Nothing was changed."""
 
-    status, code = 409, "CONFLICT"
+    status = 409
+    code = "CONFLICT"
 
 
 class ChainBroken(Conflict):
@@ -431,46 +436,54 @@ class ChainBroken(Conflict):
 class Gone(ManagementError):
     """The request needs events that have been trimmed."""
 
-    status, code = 410, "EXPIRED"
+    status = 410
+    code = "EXPIRED"
 
 
 class TooLarge(ManagementError):
     """The request, or the change that it would make, exceeds a size limit."""
 
-    status, code = 413, "TOO_LARGE"
+    status = 413
+    code = "TOO_LARGE"
 
 
 class UnsupportedBody(ManagementError):
     """The request body is not declared as JSON."""
 
-    status, code = 415, "INVALID"
+    status = 415
+    code = "INVALID"
 
 
 class TooManyRequests(ManagementError):
     """The gateway is serving its maximum number of management requests or streams."""
 
-    status, code = 429, "TOOMANYREQUESTS"
+    status = 429
+    code = "TOOMANYREQUESTS"
 
 
 class ProviderUnavailable(ManagementError):
     """An identity provider cannot be reached, or its response cannot be used."""
 
-    status, code = 503, "UNAVAILABLE"
+    status = 503
+    code = "UNAVAILABLE"
 
 
 class MemberUnreachable(ManagementError):
     """The member that the request names does not respond."""
 
-    status, code = 503, "UNAVAILABLE"
+    status = 503
+    code = "UNAVAILABLE"
 
 
 class NotDurable(ManagementError):
     """The blobs are not yet in as many regions as a durability rule requires. Nothing was changed."""
 
-    status, code = 503, "UNAVAILABLE"
+    status = 503
+    code = "UNAVAILABLE"
 
 
 class SecretUnavailable(ManagementError):
     """A secret cannot be encrypted or decrypted now."""
 
-    status, code = 503, "UNAVAILABLE"
+    status = 503
+    code = "UNAVAILABLE"

@@ -118,7 +118,8 @@ class Outbound:
         """
         from aiohttp import ClientTimeout
 
-        deadline, headers = asyncio.get_running_loop().time() + seconds, {"Accept-Encoding": "identity", **conditions}
+        deadline = asyncio.get_running_loop().time() + seconds
+        headers = {"Accept-Encoding": "identity", **conditions}
         timeout = ClientTimeout(connect=MAX_SILENCE_SECONDS, sock_read=MAX_SILENCE_SECONDS)
         with suppress(TimeoutError), translated_errors(), path.open("wb") as file:
             for _ in range(MAX_REDIRECTS + 1):
@@ -192,7 +193,8 @@ class OutboundSession:
 
     async def close(self) -> None:
         """Close the connection. A later request opens another."""
-        client, self._client = self._client, None
+        client = self._client
+        self._client = None
         if client:
             await client.close()
 
@@ -220,7 +222,8 @@ def _limited_protocol(body_bytes: int | None) -> Any:
         def data_received(self, data: bytes) -> None:
             if body_bytes is None and self._payload is not None and not self._payload.is_eof():
                 self._received_bytes -= len(data)
-            remaining, self._received_bytes = max_bytes - self._received_bytes, self._received_bytes + len(data)
+            remaining = max_bytes - self._received_bytes
+            self._received_bytes = self._received_bytes + len(data)
             super().data_received(data[: max(remaining, 0)])
             if len(data) > remaining and self.transport:
                 self.transport.abort()

@@ -97,7 +97,8 @@ class Pieces:
                 f"of which {self._verified[piece]} are verified"
             )
         self.received_bytes += received_end - self.received_end(piece)
-        self._received[piece], self._verified[piece] = received_end - start, verified_end - start
+        self._received[piece] = received_end - start
+        self._verified[piece] = verified_end - start
 
     def drop_unverified(self, piece: int) -> None:
         """Discard the piece's unverified bytes."""

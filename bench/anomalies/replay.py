@@ -50,10 +50,13 @@ def replay(trace: Trace, detector: ActivityDetector) -> Iterator[tuple[int, Alar
     """Yield each alarm with its time."""
     tags = defaultdict[tuple[str, str], list[Event]](list)
     for interval, group in groupby([*trace.history, *trace.records], lambda each: _time_ms(each) // INTERVAL_MS):
-        now_ms, records, alarms = (interval + 1) * INTERVAL_MS, [*group], list[Alarm]()
+        now_ms = (interval + 1) * INTERVAL_MS
+        records = [*group]
+        alarms = list[Alarm]()
         for each in records:
             if each.type.startswith("tag.") and RELEASE_TAG.fullmatch(each.tag):
-                origin, subject = (each.principal, each.address, each.region), (each.repository, each.tag)
+                origin = (each.principal, each.address, each.region)
+                subject = (each.repository, each.tag)
                 event = Event(
                     0, 0, _time_ms(each), each.type, *origin, *subject, each.digest, each.previous, "", "", b""
                 )
@@ -68,7 +71,8 @@ def replay(trace: Trace, detector: ActivityDetector) -> Iterator[tuple[int, Alar
 def evaluate(trace: Trace, learning_ms: int = WEEK_MS) -> Evaluation:
     """Replay a trace with a new detector."""
     detector = ActivityDetector({}, learning_ms)
-    delays, false_alarms = dict[Attack, float | None].fromkeys(trace.attacks), []
+    delays = dict[Attack, float | None].fromkeys(trace.attacks)
+    false_alarms = []
     for time_ms, alarm in replay(trace, detector):
         own = (each for each in trace.attacks if each.principal == alarm[1])
         attacks = [each for each in own if each.start_ms <= time_ms <= each.end_ms + 2 * INTERVAL_MS]
@@ -76,7 +80,8 @@ def evaluate(trace: Trace, learning_ms: int = WEEK_MS) -> Evaluation:
         for attack in attacks:
             if attack.kind == alarm[0] and delays[attack] is None:
                 delays[attack] = (time_ms - attack.start_ms) / 1000
-    start_ms, end_ms = START_MS + learning_ms, START_MS + trace.days * DAY_MS
+    start_ms = START_MS + learning_ms
+    end_ms = START_MS + trace.days * DAY_MS
     observed_ms = sum(end_ms - max(start_ms, each.first_ms) for each in detector.profiles.values())
     return Evaluation(delays, false_alarms, (end_ms - start_ms) / DAY_MS, observed_ms / DAY_MS)
 
@@ -88,7 +93,8 @@ def format_results(results: Sequence[Evaluation]) -> str:
         key=lambda each: (SIGNALS.index(each[0].kind), each[0].is_subtle, each[0].variant),
     )
     false = Counter(signal for each in results for signal, _, _ in each.false_alarms)
-    principal_days, days = sum(each.principal_days for each in results), sum(each.days for each in results)
+    principal_days = sum(each.principal_days for each in results)
+    days = sum(each.days for each in results)
     lines = ["| kind | plain attacks detected | subtle attacks detected | false alarms | per principal and day |"]
     lines.append("| --- | ---: | ---: | ---: | ---: |")
     for kind in (*SIGNALS, "all"):

@@ -18,7 +18,9 @@ import msgspec
 from node.telemetry.audit import AuditRecord
 from node.telemetry.logs import timestamp
 
-MINUTE, HOUR, DAY = 60.0, 3600.0, 86_400.0
+MINUTE = 60.0
+HOUR = 3600.0
+DAY = 86_400.0
 START_MS = 1_767_571_200_000  # Midnight UTC at the start of Monday, January 5, 2026.
 UTC_OFFSETS = {"eu": 1, "us": -6, "ap": 8}
 REGIONS = tuple(UTC_OFFSETS)
@@ -81,7 +83,8 @@ class _Generator:
     def emit(self, time: float, client: _Client, type_: str, repository: str = "", tag: str = "") -> None:
         region = "us" if client.region == "eu" and self.outage[0] <= time < self.outage[1] else client.region
         address = client.network.format(self.rng.randrange(2, 250))
-        member, text = f"{region}-1", timestamp(START_MS + int(1000 * time))
+        member = f"{region}-1"
+        text = timestamp(START_MS + int(1000 * time))
         self.rows.append((time, AuditRecord(text, type_, client.name, address, region, member, repository, tag)))
 
     def pull(self, time: float, client: _Client, repositories: Sequence[str], seconds: float) -> None:
@@ -94,7 +97,8 @@ class _Generator:
 
     def delete(self, time: float, client: _Client, repositories: Sequence[str], count: int, seconds: float) -> None:
         for _ in range(count):
-            at, repository = time + self.rng.random() * seconds, self.rng.choice(repositories)
+            at = time + self.rng.random() * seconds
+            repository = self.rng.choice(repositories)
             self.emit(at, client, "tag.deleted", repository, f"sha-{self.rng.getrandbits(28):07x}")
             self.emit(at + 0.001, client, "manifest.deleted", repository)
 
@@ -133,12 +137,15 @@ class _Generator:
 
 def _ci_robot(g: _Generator, number: int, first_day: int) -> None:
     """Builds, merge queues, a nightly job and releases. Every fifth robot runs on a hosted service's many networks."""
-    rng, home = g.rng, g.join("ci", f"robot:ci-{number}", number, 10, first_day)
-    own, pools = PRODUCTS[home.team], [g.public_network() for _ in range(12 if number % 5 == 4 else 0)]
+    rng = g.rng
+    home = g.join("ci", f"robot:ci-{number}", number, 10, first_day)
+    own = PRODUCTS[home.team]
+    pools = [g.public_network() for _ in range(12 if number % 5 == 4 else 0)]
     for time in g.times(home.region, rng.uniform(5, 25), first_day):
         client = home.at(g.nearby(pools[min(int(rng.expovariate(0.35)), 11)])) if pools else home
         for _ in range(rng.randrange(5, 30) if rng.random() < 0.03 else 1):
-            at, repository = time + rng.uniform(0, 5 * MINUTE), own[min(int(rng.expovariate(0.2)), 23)]
+            at = time + rng.uniform(0, 5 * MINUTE)
+            repository = own[min(int(rng.expovariate(0.2)), 23)]
             g.emit(at, client, "login.succeeded")
             g.pull(at, client, [*rng.sample(BASE_IMAGES, 2), repository], MINUTE)
             g.emit(at + 200, client, "blob.pushed", repository)
@@ -157,8 +164,11 @@ def _ci_robot(g: _Generator, number: int, first_day: int) -> None:
 
 def _releases(g: _Generator, client: _Client, repository: str, time: float) -> None:
     """Each release also moves the tags of its minor and major version. A few are pushed again, mostly soon."""
-    rng, minor, patch = g.rng, 0, 0
-    prefix, suffix = rng.choice(("", "v")), rng.choice(("", "", "", "-alpine"))
+    rng = g.rng
+    minor = 0
+    patch = 0
+    prefix = rng.choice(("", "v"))
+    suffix = rng.choice(("", "", "", "-alpine"))
     while (time := time + rng.expovariate(1 / (9 * DAY))) < g.days * DAY:
         minor, patch = (minor + 1, 0) if rng.random() < 0.25 else (minor, patch + 1)
         release = f"{prefix}1.{minor}.{patch}{suffix}"
@@ -172,8 +182,10 @@ def _releases(g: _Generator, client: _Client, repository: str, time: float) -> N
 
 def _cluster(g: _Generator, number: int, first_day: int) -> None:
     """The nodes of one cluster share a credential. An upgrade of the cluster pulls everything again."""
-    rng, home = g.rng, g.join("cluster", f"robot:cluster-{number}", number, 20, first_day)
-    deployed, subnets = rng.sample(REPOSITORIES, rng.randrange(8, 70)), [home.network, g.nearby(home.network)]
+    rng = g.rng
+    home = g.join("cluster", f"robot:cluster-{number}", number, 20, first_day)
+    deployed = rng.sample(REPOSITORIES, rng.randrange(8, 70))
+    subnets = [home.network, g.nearby(home.network)]
     for time in g.times(home.region, 20, first_day, at_night=0.5):
         g.pull(time, home.at(rng.choice(subnets)), [rng.choice(deployed)] * rng.randrange(1, 8), 2 * MINUTE)
         if (chance := rng.random()) < 0.05:  # A node joins, sometimes in a new subnet.
@@ -189,17 +201,22 @@ def _cluster(g: _Generator, number: int, first_day: int) -> None:
 
 def _developer(g: _Generator, number: int, first_day: int) -> None:
     """Work in the office, at home with a changing address, sometimes in a cafe, and for some on one trip."""
-    rng, office = g.rng, g.join("developer", f"user:dev-{number}", number, 30, first_day)
-    own, homes, remote = PRODUCTS[office.team], [g.public_network()], rng.choice((0.1, 0.4, 0.6, 1.0))
+    rng = g.rng
+    office = g.join("developer", f"user:dev-{number}", number, 30, first_day)
+    own = PRODUCTS[office.team]
+    homes = [g.public_network()]
+    remote = rng.choice((0.1, 0.4, 0.6, 1.0))
     trip = rng.randrange(g.days) if rng.random() < g.days / 150 else -10
-    away, places = office.at(g.public_network(), rng.choice(REGIONS)), []
+    away = office.at(g.public_network(), rng.choice(REGIONS))
+    places = []
     for day in range(g.days):
         chance = rng.random()
         homes.append(g.public_network() if chance < 0.01 else g.nearby(homes[-1]) if chance < 0.15 else homes[-1])
         usual = office.at(homes[-1]) if rng.random() < remote else office
         places.append(away if trip <= day < trip + 4 else office.at(g.public_network()) if chance > 0.98 else usual)
     for time in g.times(office.region, rng.uniform(0.5, 6), first_day):
-        client, chance = places[int(time // DAY)], rng.random()
+        client = places[int(time // DAY)]
+        chance = rng.random()
         g.emit(time, client, "login.succeeded")
         g.pull(time, client, rng.sample([*own, *BASE_IMAGES], rng.randrange(1, 4)), MINUTE)
         if chance < 0.03:
@@ -279,8 +296,10 @@ _VOLUMES = {  # The number of repositories, images or requests, and the duration
 
 def _attack(g: _Generator, kind: str, variant: str, is_subtle: bool, group: str) -> None:
     """Add an attack after the first 30 % of the trace. Unless it is about a place, it comes from the usual one."""
-    rng, (count, seconds) = g.rng, _VOLUMES.get(variant, (4, 20 * MINUTE))
-    time, client = rng.uniform(0.3 * g.days * DAY, g.days * DAY - seconds), rng.choice(g.groups[group])
+    rng = g.rng
+    (count, seconds) = _VOLUMES.get(variant, (4, 20 * MINUTE))
+    time = rng.uniform(0.3 * g.days * DAY, g.days * DAY - seconds)
+    client = rng.choice(g.groups[group])
     if kind == "mass-pull":
         g.pull(time, client, rng.sample(REPOSITORIES, count), seconds)
     elif kind == "mass-delete":
@@ -311,7 +330,8 @@ def _with_digests(records: Sequence[AuditRecord]) -> Iterator[AuditRecord]:
         if not record.type.startswith("tag."):
             yield record
             continue
-        key, digest = (record.repository, record.tag), f"sha256:{number:064x}"
+        key = (record.repository, record.tag)
+        digest = f"sha256:{number:064x}"
         if record.type == "tag.set":
             yield msgspec.structs.replace(record, digest=digest, previous=targets.get(key, ""))
             targets[key] = digest
@@ -331,5 +351,6 @@ def generate(seed: int, days: int = 30) -> Trace:
     for variant in _VARIANTS * 2:
         _attack(g, *variant)
     rows = sorted((row for row in g.rows if row[0] < days * DAY), key=lambda row: row[0])
-    records, older = [*_with_digests([record for _, record in rows])], sum(time < 0 for time, _ in rows)
+    records = [*_with_digests([record for _, record in rows])]
+    older = sum(time < 0 for time, _ in rows)
     return Trace(records[:older], records[older:], sorted(g.attacks, key=lambda each: each.start_ms), days)

@@ -24,7 +24,8 @@ BLOB_SIZES = (4 * KB, 200 * KB, MB, 100 * MB, 1000 * MB)
 # The duration of a load, by response size. Loads with smaller responses run for 1 second.
 DURATION_BY_SIZE = {100 * MB: 2.0, 1000 * MB: 4.0}
 TLS = "TLS"  # The first word in the name of every case that uses TLS and a token.
-TLS_CLIENTS, TLS_SECONDS = 16, 3.0
+TLS_CLIENTS = 16
+TLS_SECONDS = 3.0
 
 
 @dataclass(frozen=True)
@@ -169,7 +170,8 @@ def blob_cases() -> Iterator[BenchmarkCase]:
 
 def blob_case(size_bytes: int, length_bytes: int, clients: int) -> BenchmarkCase:
     """Return a case that reads a whole blob, or ranges of it if `length_bytes` is smaller."""
-    is_whole_blob, seconds = length_bytes == size_bytes, DURATION_BY_SIZE.get(length_bytes, 1.0)
+    is_whole_blob = length_bytes == size_bytes
+    seconds = DURATION_BY_SIZE.get(length_bytes, 1.0)
     name_prefix = "" if is_whole_blob else f"{format_size(length_bytes)} range of a "
     ranges = "" if is_whole_blob else load.random_ranges(size_bytes, length_bytes)
     # For large responses, one wrk thread cannot read as fast as any of the servers can send.

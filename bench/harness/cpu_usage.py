@@ -48,9 +48,11 @@ class CpuUsageMeter:
 
         A child process is counted only if it has exited by the end of the block.
         """
-        started, before = clock.monotonic(), self._cpu_seconds()
+        started = clock.monotonic()
+        before = self._cpu_seconds()
         yield
-        seconds, after = clock.monotonic() - started, self._cpu_seconds()
+        seconds = clock.monotonic() - started
+        after = self._cpu_seconds()
         cores = {category: (after[category] - before[category]) / seconds for category in after}
         samples.append(cores | {OTHER: (os.cpu_count() or 1) - sum(cores.values())})
 

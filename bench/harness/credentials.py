@@ -37,7 +37,8 @@ def write_keys(directory: Path) -> str:
     """
     options = "-x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=bench -out tls.crt -keyout tls.key"
     subprocess.run(["openssl", "req", *options.split()], cwd=directory, check=True, capture_output=True)
-    key, now = RSAKey.generate_key(2048, {"kid": "bench"}), clock.wall_ms() // 1000
+    key = RSAKey.generate_key(2048, {"kid": "bench"})
+    now = clock.wall_ms() // 1000
     (directory / "jwks.json").write_text(json.dumps({"keys": [key.as_dict(private=False)]}))
     access = [{"type": "repository", "name": REPOSITORY, "actions": ["pull", "push"]}]
     claims = {"iss": "bench", "aud": "bench", "sub": _ROBOT, "nbf": now, "exp": now + TOKEN_SECONDS, "access": access}

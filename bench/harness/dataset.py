@@ -21,8 +21,10 @@ from chaos.harness.images import (
     write_layout_index,
 )
 
-REPOSITORY, TAG = credentials.REPOSITORY, "v1"
-TAGS_REPOSITORY, TAG_COUNT = "bench/tags", 10_000
+REPOSITORY = credentials.REPOSITORY
+TAG = "v1"
+TAGS_REPOSITORY = "bench/tags"
+TAG_COUNT = 10_000
 TAGGING_CLIENTS = 16
 
 
@@ -66,7 +68,8 @@ def store_tags(server: RunningServer) -> None:
 
     For servers that store OCI image layouts, write the layout directly, because pushing each tag would take minutes.
     """
-    tags, layers = [f"v{number:05}" for number in range(TAG_COUNT)], [blob(4 * KB)]
+    tags = [f"v{number:05}" for number in range(TAG_COUNT)]
+    layers = [blob(4 * KB)]
     if server.product.uses_oci_layout:
         write_layout(server.directory / "data" / TAGS_REPOSITORY, layers, tags)
         return

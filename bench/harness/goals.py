@@ -69,7 +69,8 @@ def cost(rounds: Sequence[Measurement], unit: str = "MB/s") -> float:
 
 def ratio(results: RoundResults, goal: Goal) -> float | None:
     """Return Meridian's result divided by the other registry's, or None if either was not measured."""
-    ours, theirs = results.select(goal.case, MERIDIAN_NAME), results.select(goal.case, goal.against)
+    ours = results.select(goal.case, MERIDIAN_NAME)
+    theirs = results.select(goal.case, goal.against)
     metric = cost if goal.cost else median_speed
     return metric(ours) / metric(theirs) if ours and theirs else None
 

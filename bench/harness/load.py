@@ -20,7 +20,8 @@ from urllib.parse import urlsplit
 from bench.harness.servers import RunningServer, program, unverified_tls
 from consensus.system import clock
 
-KB, MB = 1000, 1_000_000
+KB = 1000
+MB = 1_000_000
 BLOCK_BYTES = 1 << 20
 RANDOM_BLOCK = hashlib.shake_256(b"bench").digest(BLOCK_BYTES)
 # An OpenSSL configuration that makes wrk offer the cipher that clients written in Go choose, so that every server uses
@@ -135,13 +136,15 @@ def get(
         LoadFailed: wrk could not run, or a response was broken or had a status of 400 or above.
     """
     with tempfile.TemporaryDirectory() as directory:
-        script, tls_config = Path(directory, "script.lua"), Path(directory, "openssl.cnf")
+        script = Path(directory, "script.lua")
+        tls_config = Path(directory, "openssl.cnf")
         script.write_text(SUMMARY_SCRIPT + extra_script)
         tls_config.write_text(WRK_TLS_CONFIG)
         options = [f"-t{min(threads, connections)}", f"-c{connections}", f"-d{max(1, round(seconds))}s"]
         options += ["--timeout=30s", "-s", str(script)]
         options += [part for header in headers for part in ("-H", header)]
-        command, environment = [program("wrk"), *options, url], {**os.environ, "OPENSSL_CONF": str(tls_config)}
+        command = [program("wrk"), *options, url]
+        environment = {**os.environ, "OPENSSL_CONF": str(tls_config)}
         process = subprocess.run(
             command, env=environment, capture_output=True, text=True, timeout=seconds + 90, check=False
         )
@@ -290,7 +293,8 @@ def put_manifest(connection: HTTPConnection, repository: str, tag: str, manifest
 
 def list_tag_pages(connection: HTTPConnection, path: str) -> tuple[list[str], int]:
     """Follow a paginated tag list, and return the path of each page and the total number of tags."""
-    paths, tags = [path], 0
+    paths = [path]
+    tags = 0
     while True:
         connection.request("GET", paths[-1])
         response = connection.getresponse()
@@ -312,7 +316,8 @@ def download(connection: HTTPConnection, repository: str, content: SyntheticBlob
     """
     connection.request("GET", f"/v2/{repository}/blobs/{content.digest}")
     response = connection.getresponse()
-    buffer, received = bytearray(min(BLOCK_BYTES, content.size_bytes + 1)), 0
+    buffer = bytearray(min(BLOCK_BYTES, content.size_bytes + 1))
+    received = 0
     while count := response.readinto(buffer):
         received += count
     if response.status != 200 or received != content.size_bytes:

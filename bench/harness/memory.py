@@ -59,7 +59,8 @@ def measure(server: RunningServer, pulled: SyntheticBlob, pushed: list[Synthetic
     idle = memory_bytes(server.pid)
     with closing(load.connect(server.address)) as connection:
         load.upload(connection, REPOSITORY, pulled)
-    before, started = cpu_seconds(server.pid), clock.monotonic()
+    before = cpu_seconds(server.pid)
+    started = clock.monotonic()
 
     def pull(connection: HTTPConnection, content: SyntheticBlob) -> None:
         load.download(connection, REPOSITORY, content)

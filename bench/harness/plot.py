@@ -11,9 +11,13 @@ from bench.harness.goals import GOALS, MERIDIAN_NAME, median_speed
 from bench.harness.rounds import RoundResults
 
 COLUMNS, COLUMN_WIDTH, MARGIN = 2, 440, 20  # All sizes are in pixels.
-LINE_HEIGHT, HEADING_HEIGHT, GAP = 18, 24, 14
+LINE_HEIGHT = 18
+HEADING_HEIGHT = 24
+GAP = 14
 LABEL_WIDTH, VALUE_WIDTH = 110, 70  # The space to the left and right of the bars.
-MERIDIAN_COLOR, COLOR, FILE_SERVER_COLOR = "#d9480f", "#748ffc", "#ced4da"
+MERIDIAN_COLOR = "#d9480f"
+COLOR = "#748ffc"
+FILE_SERVER_COLOR = "#ced4da"
 
 
 def render_svg(results: RoundResults, cases: Sequence[BenchmarkCase]) -> str:
@@ -27,7 +31,8 @@ def render_svg(results: RoundResults, cases: Sequence[BenchmarkCase]) -> str:
     svg = Element("svg", {"xmlns": "http://www.w3.org/2000/svg", **size, **font})
     SubElement(svg, "rect", width="100%", height="100%", fill="white")
     for number, case in enumerate(shown):
-        left, top = MARGIN + number % COLUMNS * COLUMN_WIDTH, MARGIN + number // COLUMNS * height
+        left = MARGIN + number % COLUMNS * COLUMN_WIDTH
+        top = MARGIN + number // COLUMNS * height
         group = SubElement(svg, "g", transform=f"translate({left} {top})")
         _draw_group(
             group,
@@ -42,7 +47,8 @@ def _draw_group(group: Element, case: BenchmarkCase, values: dict[str, float]) -
     _draw_text(group, 0, HEADING_HEIGHT // 2, f"{case.name}, {case.unit}", weight="bold")
     max_bar_width = COLUMN_WIDTH - MARGIN - LABEL_WIDTH - VALUE_WIDTH
     for number, (name, value) in enumerate(values.items()):
-        top, length = HEADING_HEIGHT + number * LINE_HEIGHT, max_bar_width * value / max(values.values())
+        top = HEADING_HEIGHT + number * LINE_HEIGHT
+        length = max_bar_width * value / max(values.values())
         color = {MERIDIAN_NAME: MERIDIAN_COLOR, "nginx": FILE_SERVER_COLOR}.get(name, COLOR)
         bar = {
             "x": str(LABEL_WIDTH),

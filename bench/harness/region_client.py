@@ -48,7 +48,8 @@ class ThrottledBlob(SyntheticBlob):
 
     def blocks(self) -> Iterator[memoryview]:
         """Yield the content in small blocks, sleeping as needed to stay within the rate."""
-        started, sent = clock.monotonic(), 0
+        started = clock.monotonic()
+        sent = 0
         for block in super().blocks():
             for start in range(0, len(block), THROTTLE_CHUNK_BYTES):
                 part = block[start : start + THROTTLE_CHUNK_BYTES]
@@ -154,7 +155,8 @@ def read(repository: str, tags: int, rate: float, seconds: float, seed: str) -> 
 
     Each tag is a random number below `tags`. At most `rate` requests are sent per second.
     """
-    rng, times = Random(seed), []
+    rng = Random(seed)
+    times = []
     with contextlib.closing(_connect()) as connection:
         run_started = clock.monotonic()
         while (started := clock.monotonic()) < run_started + seconds:
@@ -255,7 +257,8 @@ def _read_blob(connection: HTTPConnection, digest: str, started: float) -> float
     response = connection.getresponse()
     if response.status != 200:
         raise load.LoadFailed(f"GET of blob {digest} failed with status {response.status}: {response.read()[:500]!r}")
-    hasher, first_byte_seconds = hashlib.sha256(), 0.0
+    hasher = hashlib.sha256()
+    first_byte_seconds = 0.0
     while block := response.read1(BLOCK_BYTES):
         first_byte_seconds = first_byte_seconds or clock.monotonic() - started
         hasher.update(block)

@@ -55,7 +55,8 @@ class Machine:
         processor = next((line.partition(":")[2].strip() for line in lines if line.startswith("model name")), "unknown")
         memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
         cores = os.cpu_count() or 1
-        kernel, python = platform.release(), platform.python_version()
+        kernel = platform.release()
+        python = platform.python_version()
         return cls(processor, cores, memory, kernel, python, disk_bytes_second, load_average)
 
 
@@ -108,7 +109,8 @@ def format_page(report: ComparisonReport, name: str = PAGE) -> str:
 
 
 def _introduction(report: ComparisonReport, page: str) -> str:
-    machine, kinds = report.machine, {case.has_tls for case in report.cases}
+    machine = report.machine
+    kinds = {case.has_tls for case in report.cases}
     expected = TLS_PRODUCTS if kinds == {True} else PRODUCTS
     facts = [
         f"{machine.processor}, {machine.cores} cores, {machine.memory_bytes / GB:.0f} GB of memory",

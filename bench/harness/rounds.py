@@ -104,6 +104,7 @@ def scratch_directory(work_dir: Path) -> Iterator[Path]:
 
 def require_space(work_dir: Path, needed_bytes: int) -> None:
     """Exit unless the disk has room for `needed_bytes` plus a safety margin."""
-    needed, free = needed_bytes + SPARE_BYTES, shutil.disk_usage(work_dir).free
+    needed = needed_bytes + SPARE_BYTES
+    free = shutil.disk_usage(work_dir).free
     if free < needed:
         sys.exit(f"not enough disk space in {work_dir}: {free / 1e9:.0f} GB free, {needed / 1e9:.0f} GB needed")

@@ -34,7 +34,8 @@ class SeaweedServer:
 def seaweed_server(directory: Path, *, port: int = 0) -> Iterator[SeaweedServer]:
     """Run a SeaweedFS server that stores its data in `directory` until the context exits."""
     directory.mkdir(parents=True, exist_ok=True)
-    access_key, secret_key = "meridian", entropy.token_bytes(16).hex()
+    access_key = "meridian"
+    secret_key = entropy.token_bytes(16).hex()
     actions = ["Admin", "Read", "Write", "List", "Tagging"]
     identity = {
         "name": "tests",

@@ -248,10 +248,8 @@ def program(name: str) -> str:
 
 def version(product: ServerSpec) -> str:
     """Return the version that the program prints, or "unknown" if its output contains none."""
-    command, environment = (
-        [program(product.program), *product.version_arg.split()],
-        {**os.environ, **product.environment},
-    )
+    command = [program(product.program), *product.version_arg.split()]
+    environment = {**os.environ, **product.environment}
     process = subprocess.run(
         command, env=environment, capture_output=True, text=True, timeout=START_SECONDS, check=False
     )
@@ -267,7 +265,8 @@ def start(product: ServerSpec, directory: Path) -> Iterator[RunningServer]:
         ServerMissing: the program is not installed.
         ServerFailed: the server did not start, or exited early.
     """
-    executable, environment = program(product.program), {**os.environ, **product.environment}
+    executable = program(product.program)
+    environment = {**os.environ, **product.environment}
     directory = directory.absolute()
     port, admin = free_ports(2)
 
@@ -286,7 +285,8 @@ def start(product: ServerSpec, directory: Path) -> Iterator[RunningServer]:
 def unverified_tls() -> ssl.SSLContext:
     """Return a client context that accepts the servers' self-signed certificates."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     return context
 
 

@@ -74,7 +74,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3, help="number of rounds")
     add_page_option(parser, "import.md")
     options = parser.parse_args()
-    (tags, layer_bytes), work_dir = CASES[options.case], Path("build/bench").absolute()
+    (tags, layer_bytes) = CASES[options.case]
+    work_dir = Path("build/bench").absolute()
     work_dir.mkdir(parents=True, exist_ok=True)
     seconds: dict[str, list[float]] = {tool: [] for tool in TOOLS}
     with rounds.scratch_directory(work_dir) as directory, servers.start(servers.DOCKER_REGISTRY, directory) as source:

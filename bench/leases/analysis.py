@@ -123,7 +123,8 @@ def worst_windows(timestamps: Sequence[float], count: int, length: float) -> lis
             best[windows_left][index] = max(
                 best[windows_left][index + 1], next_index[index] - index + best[windows_left - 1][next_index[index]]
             )
-    starts, index = [], 0
+    starts = []
+    index = 0
     for windows_left in range(count, 0, -1):
         while index < total and best[windows_left][index] == best[windows_left][index + 1]:
             index += 1

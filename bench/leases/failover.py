@@ -117,7 +117,8 @@ class FailoverResults:
         for victim in ("follower", "leader"):
             if not (crashes := [crash for crash in self.crashes if crash.victim == victim]):
                 continue
-            reads, delays = [crash.slowest_read for crash in crashes], [crash.delay for crash in crashes]
+            reads = [crash.slowest_read for crash in crashes]
+            delays = [crash.delay for crash in crashes]
             failed_reads = sum(len(crash.failed_reads) for crash in crashes)
             failed_writes = sum(len(crash.failed_writes) for crash in crashes)
             lines.append(

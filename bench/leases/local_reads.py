@@ -299,7 +299,8 @@ def push_loads(pushers: Sequence[RecordingClient], tags: Sequence[str], rate: fl
 async def _compare_traffic(
     cluster: Lab, readers: Mapping[str, RegionClientProcess], scale: BenchmarkScale, rate: float
 ) -> TrafficComparison:
-    with_reads, without_reads = [], []
+    with_reads = []
+    without_reads = []
     for _ in range(max(2, scale.intervals) * (2 if rate else 1)):  # Pushes add noise, so take twice as many samples.
         without_reads.append(await _measure_interval(cluster, {}, scale))
         with_reads.append(await _measure_interval(cluster, readers, scale))
@@ -311,7 +312,9 @@ async def _measure_interval(
     cluster: Lab, readers: Mapping[str, RegionClientProcess], scale: BenchmarkScale
 ) -> TrafficSample:
     arguments = {"repository": REPOSITORY, "tags": scale.tags, "rate": READ_RATE, "seconds": scale.seconds}
-    wan_count, non_lease_reads, started = _wan_count(cluster), await _non_lease_reads(cluster), monotonic()
+    wan_count = _wan_count(cluster)
+    non_lease_reads = await _non_lease_reads(cluster)
+    started = monotonic()
     results = await asyncio.gather(
         asyncio.sleep(scale.seconds),
         *(asyncio.to_thread(reader.call, "read", seed=name, **arguments) for name, reader in readers.items()),

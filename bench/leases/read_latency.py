@@ -28,7 +28,8 @@ from bench.leases.local_reads import PUSH_RATE, READ_RATE, push_loads
 from chaos.lab.cluster import Lab
 from consensus.system.clock import monotonic
 
-MAX_P50_RATIO, MAX_P99_RATIO = 1.25, 2.0
+MAX_P50_RATIO = 1.25
+MAX_P99_RATIO = 2.0
 MAX_ROUND_TRIPS = 3
 HOT_INTERVALS = 6
 HOT_READ_RATE = 50.0  # Reads per second in each region.
@@ -189,7 +190,8 @@ async def measure_hot_tag(cluster: Lab, scale: BenchmarkScale, log: Log) -> HotT
     async with open_clients(cluster, history) as region_clients:
         await seed_tags(region_clients, [_HOT_TAG])
         await wait_until_settled(cluster, region_clients)
-        started, stop = monotonic(), asyncio.Event()
+        started = monotonic()
+        stop = asyncio.Event()
         async with asyncio.TaskGroup() as group:
             for client in region_clients.values():
                 group.create_task(_overwrite(client, stop))

@@ -44,13 +44,16 @@ MAX_WINDOWS = 4
 MAX_P99_RATIO = 2.0
 
 _CHANGING_TAGS = 10
-_STALL_SECONDS, _STALL_PERIOD = 2.0, 6.0
-_PARTITION_SECONDS, _PARTITION_PERIOD = 3.0, 6.0
+_STALL_SECONDS = 2.0
+_STALL_PERIOD = 6.0
+_PARTITION_SECONDS = 3.0
+_PARTITION_PERIOD = 6.0
 _PADDING_BYTES = 16_000  # Padding in bytes for each manifest, so that applying it writes at least four database pages.
 # The delay of each write to the state files. With it, the member applies less than a tenth of the new entries.
 _WRITE_DELAY = 0.04
 # The fallback without FUSE: the metadata server runs for only a tenth of the time.
-_PAUSE_PERIOD, _PAUSE_SECONDS = 0.5, 0.45
+_PAUSE_PERIOD = 0.5
+_PAUSE_SECONDS = 0.45
 _POLL_SECONDS = 5.0
 _STATUS_TIMEOUT_SECONDS = 15.0
 _INDEX_TIMEOUT_SECONDS = 30.0
@@ -169,10 +172,12 @@ async def _measure(
     disk: LossyMount | None,
 ) -> FaultResult:
     others = [client for name, client in region_clients.items() if name != SLOW_REGION]
-    tags, rng = [f"{number}" for number in range(_CHANGING_TAGS)], Random(6)
+    tags = [f"{number}" for number in range(_CHANGING_TAGS)]
+    rng = Random(6)
     await seed_tags(region_clients, tags)
     await wait_until_settled(cluster, region_clients)
-    history, leader = others[0].history, await cluster.leader()
+    history = others[0].history
+    leader = await cluster.leader()
     history.responses.clear()
 
     def push_action(client: RecordingClient) -> Action:
@@ -181,10 +186,12 @@ async def _measure(
     description, fault = _make_fault(cluster, kind, disk)
     async with background_load(*((WRITE_RATE / len(others), push_action(client)) for client in others)):
         await asyncio.sleep(60 * min(BASELINE_MINUTES, minutes))
-        before, started = await _log_indexes(cluster, leader), monotonic()
+        before = await _log_indexes(cluster, leader)
+        started = monotonic()
         async with fault, _collect_reasons(cluster, leader) as reasons:
             await asyncio.sleep(60 * minutes)
-            ended, after = monotonic(), await _log_indexes(cluster, leader)
+            ended = monotonic()
+            after = await _log_indexes(cluster, leader)
     written = max(1, after[0] - before[0])
     baseline = [response for response in history.responses if response.ended < started]
     during_fault = history.between(started, ended, regions=[client.region for client in others])

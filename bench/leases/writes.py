@@ -15,7 +15,8 @@ from bench.leases.clients import RecordingClient, open_clients, wait_until_settl
 from chaos.lab.cluster import Lab
 from consensus.system.clock import monotonic
 
-LARGE_BATCH, SMALL_BATCH = 10, 2
+LARGE_BATCH = 10
+SMALL_BATCH = 2
 MAX_BATCH_RATIO = 2.0
 
 _MIN_BATCHES = 3

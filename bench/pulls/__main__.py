@@ -46,7 +46,8 @@ def format_section(
     trace: Trace, results: Mapping[str, TotalsByPattern], other_seeds: Sequence[Mapping[str, TotalsByPattern]]
 ) -> str:
     """Format the results as a Markdown section, without its heading."""
-    pulls, regions = _total(results["pull-only"]).pulls, len(trace.parameters.regions)
+    pulls = _total(results["pull-only"]).pulls
+    regions = len(trace.parameters.regions)
     lines = [
         f"`python -m bench.pulls` replays {len(trace.images):,} pushes and {pulls:,} pulls over "
         f"{trace.parameters.days} days in {regions} regions. [bench/pulls](../pulls/README.md) describes the trace, "

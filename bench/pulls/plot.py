@@ -39,7 +39,8 @@ def render_svg(results: Mapping[str, Mapping[PullPattern, ReplayTotals]]) -> str
             },
         )
     for number, (pattern, color) in enumerate(COLORS.items()):
-        left, top = MARGIN + number * (WIDTH - 2 * MARGIN) / len(COLORS), MARGIN + len(panels) * panel_height
+        left = MARGIN + number * (WIDTH - 2 * MARGIN) / len(COLORS)
+        top = MARGIN + len(panels) * panel_height
         SubElement(svg, "rect", x=f"{left:.1f}", y=str(top - 10), width="12", height="12", fill=color)
         _draw_text(svg, left + 17, top, pattern)
     ElementTree.indent(svg)
@@ -49,7 +50,8 @@ def render_svg(results: Mapping[str, Mapping[PullPattern, ReplayTotals]]) -> str
 def _draw_bars(group: Element, results: Mapping[str, Mapping[PullPattern, float]]) -> None:
     scale = (WIDTH - 2 * MARGIN - LABEL_WIDTH - VALUE_WIDTH) / max(sum(parts.values()) for parts in results.values())
     for number, (name, parts) in enumerate(results.items()):
-        top, left = GAP - 8 + number * LINE_HEIGHT, float(LABEL_WIDTH)
+        top = GAP - 8 + number * LINE_HEIGHT
+        left = float(LABEL_WIDTH)
         for pattern in PullPattern:
             width = parts.get(pattern, 0) * scale
             bar = {"x": f"{left:.1f}", "y": str(top), "width": f"{width:.1f}", "height": str(LINE_HEIGHT - 4)}

@@ -75,7 +75,8 @@ class SimulatedRegion:
         Return the number of bytes that were not already queued or in flight, and the client's wait in seconds.
         """
         self._advance(now)
-        moved, until = 0, now
+        moved = 0
+        until = now
         for blob in blobs:
             if blob not in self._complete_at:
                 remaining = self._prefetch_queue.pop(blob, None)
@@ -88,7 +89,8 @@ class SimulatedRegion:
 
     def _advance(self, now: float) -> None:
         """Advance the clock, and let prefetches progress while no client pull occupies the link."""
-        at, self._now = max(self._now, self._busy_until), max(now, self._now)
+        at = max(self._now, self._busy_until)
+        self._now = max(now, self._now)
         while self._prefetch_queue and at < now:
             blob, remaining = next(iter(self._prefetch_queue.items()))
             done = at + remaining / self._rate
@@ -126,7 +128,8 @@ class PushToAllStrategy(PlacementStrategy):
         self._prefetches: list[Prefetch] = []
 
     def due(self, until_ms: int) -> Iterable[Prefetch]:
-        prefetches, self._prefetches = self._prefetches, []
+        prefetches = self._prefetches
+        self._prefetches = []
         return prefetches
 
     def observe(self, event: TraceEvent) -> None:
@@ -221,7 +224,8 @@ class Replay:
         return dict(self._totals)
 
     def _pull(self, event: TraceEvent, blobs: Sequence[int]) -> None:
-        now, store = event.at_ms / 1000, self._stores[event.region]
+        now = event.at_ms / 1000
+        store = self._stores[event.region]
         missing = [blob for blob in blobs if not store.has(blob, now)]
         moved, waited = store.pull(missing, now, self._round_trip(event.region, missing, now)) if missing else (0, 0.0)
         self._count(event.image, ReplayTotals(moved, 1, bool(missing), waited))

@@ -166,11 +166,13 @@ class RepositoryGenerator:
 
     def pushes(self, layers: BlobPool, images: list[TraceImage]) -> list[TracePush]:
         """Generate all pushes to the repository, and append their images to `images`."""
-        params, rng = self._params, self._rng
+        params = self._params
+        rng = self._rng
         per_day = min(rng.lognormal(params.pushes_per_day, params.pushes_sigma), params.max_pushes_per_day)
         peak_rate = per_day / DAY / self._mean_activity
         times = [at for at in rng.poisson_times(peak_rate, 0, params.days * DAY) if rng.chance(self._activity(at))]
-        base, medians = rng.randint(0, params.base_images - 1), layers.medians(rng, rng.randint(*params.own_layers))
+        base = rng.randint(0, params.base_images - 1)
+        medians = layers.medians(rng, rng.randint(*params.own_layers))
         own_layers = [layers.new_blob(rng, median, 0.1) for median in medians]
         pushes = []
         for number, (at, until) in enumerate(pairwise([*times, params.days * DAY])):
@@ -187,7 +189,8 @@ class RepositoryGenerator:
 
     def events(self, pushes: Sequence[TracePush]) -> Iterator[tuple[float, str, str, int]]:
         """Yield the repository's events as (time, kind, region, image)."""
-        rng, params = self._rng, self._params
+        rng = self._rng
+        params = self._params
         for push in pushes:
             yield push.at, "push", self.home, push.image
         # Maps each region to the time of its first pull and its number of hosts.
@@ -249,7 +252,8 @@ class RepositoryGenerator:
         self, pushes: Sequence[TracePush], regions: Sequence[str]
     ) -> Iterator[tuple[float, str, int, int]]:
         """Roll each deployed image out to one region after another, until a newer image is pushed."""
-        params, rng = self._params, self._rng
+        params = self._params
+        rng = self._rng
         for push in pushes:
             if not rng.chance(params.deployed_fraction):
                 continue
@@ -288,7 +292,9 @@ class RepositoryGenerator:
 
 def generate_trace(parameters: TraceParameters = PARAMETERS) -> Trace:
     """Generate the trace for these parameters."""
-    layers, images, patterns = BlobPool(parameters), list[TraceImage](), dict[str, PullPattern]()
+    layers = BlobPool(parameters)
+    images = list[TraceImage]()
+    patterns = dict[str, PullPattern]()
     events = list[TraceEvent]()
     for number in range(1, parameters.repositories + 1):
         repository = RepositoryGenerator(number, parameters)

@@ -48,7 +48,8 @@ def shrink_counterexample(
 def _shortest_failing_prefix(steps: Sequence[StepT], check: CheckSteps[StepT]) -> list[StepT]:
     """Return the shortest prefix that is not linearizable. Steps that are still running at its end are relaxed."""
     ends = sorted({step.until for step in steps if step.until < math.inf})
-    low, high = 0, len(ends) - 1
+    low = 0
+    high = len(ends) - 1
     while low < high:
         middle = (low + high) // 2
         if check(_prefix_until(steps, ends[middle])) is Verdict.INVALID:
@@ -81,7 +82,8 @@ def _relax_groups(steps: list[StepT], check: CheckSteps[StepT], attempts: int) -
             relaxed = [relaxed_step for step in group if (relaxed_step := step.relaxed()) is not None]
             candidate = [*steps[:position], *relaxed, *steps[position + size :]]
             if check(candidate) is Verdict.INVALID:
-                steps, position = candidate, position + len(relaxed)
+                steps = candidate
+                position = position + len(relaxed)
             else:
                 position += size
         size //= 2

@@ -83,7 +83,8 @@ def _page_step(operation: Operation, bits: Mapping[str, int]) -> ListStep | None
 
 
 def _tag_step(operation: Operation, bits: Mapping[str, int], tag_by_digest: Mapping[str, str]) -> ListStep | None:
-    since, until = operation.since, operation.until
+    since = operation.since
+    until = operation.until
     if operation.kind == "manifest":
         bit = bits.get(tag_by_digest.get(operation.name, ""), 0)
         may_remove_tag = operation.verb == "delete" and not operation.is_not_found and bit

@@ -22,7 +22,8 @@ Kind = Literal["tag", "manifest", "blob", "tags"]
 Verb = Literal["put", "delete", "get", "list"]
 
 _OK_STATUSES = frozenset({200, 201, 202})
-_NOT_FOUND, _PRECONDITION_FAILED = 404, 412
+_NOT_FOUND = 404
+_PRECONDITION_FAILED = 412
 
 
 class InvalidHistory(Exception):

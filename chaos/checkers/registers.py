@@ -151,7 +151,8 @@ def _relaxed_guard(operation: Operation) -> StateGuard:
 
 def _response_guard(operation: Operation) -> StateGuard:
     """Return the states in which the operation could have received its response."""
-    value, if_match = operation.value, operation.if_match
+    value = operation.value
+    if_match = operation.if_match
     if operation.kind == "manifest":
         return StateGuard(frozenset({operation.name})) if operation.is_not_found else ANY_STATE
     if operation.is_not_found:

@@ -143,7 +143,8 @@ class _Search(Generic[StateT, StepT]):
                 low, taken = _take(low, taken, position)
 
     def _enabled(self, low: int, taken: int) -> tuple[list[int], float]:
-        enabled, horizon = [], math.inf
+        enabled = []
+        horizon = math.inf
         for position in range(low, len(self._steps)):
             step = self._steps[position]
             if step.since > horizon:

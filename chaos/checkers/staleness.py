@@ -106,7 +106,8 @@ def _first_disagreement(subject: str, reads: list[Operation], written: dict[str,
                     detail,
                     (last_read_by_value[operation.response_digest], previous, operation),
                 )
-            older, newer = written.get(operation.response_digest or ""), written.get(previous.response_digest or "")
+            older = written.get(operation.response_digest or "")
+            newer = written.get(previous.response_digest or "")
             if older is not None and newer is not None and older.until < newer.start:
                 detail = "the later index has the older value"
                 return Finding("inconsistent-prefix", subject, detail, (older, newer, previous, operation))

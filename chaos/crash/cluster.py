@@ -158,7 +158,8 @@ class _OutageTest:
                 for name, client in clients.items():
                     client.cluster = clients.values()
                     seed = f"{self._plan.seed}-{number}-{name}"
-                    count, pause = self._plan.clients, self._plan.pause_seconds
+                    count = self._plan.clients
+                    pause = self._plan.pause_seconds
                     group.create_task(run_workload(client, seed=seed, count=count, pause_seconds=pause))
                 try:
                     yield clients

@@ -140,7 +140,8 @@ async def _read(client: RecordingClient, key: RegisterKey, send_head: bool) -> O
     head_status = (head or response).status_code
     if response.status_code != 200:
         return ObservedRead(response.status_code, head_status)
-    body, media_type = response.content, response.headers["content-type"]
+    body = response.content
+    media_type = response.headers["content-type"]
     digest = images.digest_of(body)
     references = images.references(media_type, body) if key.kind != "blob" else ()
     references += (("manifest", digest),) if key.kind == "tag" else ()

@@ -150,7 +150,8 @@ class _CrashTest:
             self._mount.crash(survival_probability=self._plan.survival_probability, seed=self._rng.getrandbits(32))
 
     def _inject_disk_faults(self) -> None:
-        delay, enospc_probability = self._plan.fsync_delay_seconds, self._plan.enospc_probability
+        delay = self._plan.fsync_delay_seconds
+        enospc_probability = self._plan.enospc_probability
         faults = [Fault(each, delay_seconds=delay) for each in ("fsync", "fsyncdir") if delay]
         faults += [
             Fault(each, "ENOSPC", probability=enospc_probability) for each in ("write", "create") if enospc_probability

@@ -246,7 +246,8 @@ class WorkloadClient:
     async def push_and_delete_manifest(self, repository: str) -> None:
         """Push a manifest under a unique tag and then delete it by digest, which must remove both atomically."""
         self._unique_tags += 1
-        tag, manifest = f"own-{self._name}-{self._unique_tags}"[:128], await self._new_image(repository)
+        tag = f"own-{self._name}-{self._unique_tags}"[:128]
+        manifest = await self._new_image(repository)
         await self._put(repository, tag, manifest)
         keys = [RegisterKey("tag", repository, tag), RegisterKey("manifest", repository, manifest.digest)]
         writes = [(key, self._begin(key, None)) for key in keys]
@@ -260,7 +261,8 @@ class WorkloadClient:
 
         A value that no order of the known writes can explain is recorded as an unexpected response.
         """
-        key, started = RegisterKey("tag", repository, self._rng.choice(TAGS)), monotonic()
+        key = RegisterKey("tag", repository, self._rng.choice(TAGS))
+        started = monotonic()
         url = f"/v2/{repository}/manifests/{key.name}"
         response = await self._client.request("GET", url, {200, 404}, headers={"accept": images.ANY_MANIFEST})
         digest = images.digest_of(response.content) if response.status_code == 200 else None

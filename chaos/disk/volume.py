@@ -205,7 +205,8 @@ class Volume:
         Raises:
             OSError: EEXIST, or EPERM if `existing` is a directory.
         """
-        node, (directory, name) = self.find(existing), self._resolve_entry(path)
+        node = self.find(existing)
+        (directory, name) = self._resolve_entry(path)
         if name in directory.entries:
             raise _error(errno.EEXIST, path)
         if isinstance(node, DirectoryInode):
@@ -232,7 +233,9 @@ class Volume:
 
     def rename(self, old: str, new: str) -> None:
         """Rename `old` to `new` atomically, replacing an existing file or empty directory."""
-        node, source, target = self.find(old), self._resolve_entry(old), self._resolve_entry(new)
+        node = self.find(old)
+        source = self._resolve_entry(old)
+        target = self._resolve_entry(new)
         replaced = target[0].entries.get(target[1])
         if replaced is node:
             return

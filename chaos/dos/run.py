@@ -74,7 +74,8 @@ def _attack_node(attack: Attack, node: NodeProcess, hold_seconds: float) -> Atta
         attack.prepare(Attackers(node.address))
     sleep(SETTLE_SECONDS)
     processes = node.pids()
-    idle_bytes, idle_descriptors = memory_bytes(processes[0]), count_descriptors(processes[0])
+    idle_bytes = memory_bytes(processes[0])
+    idle_descriptors = count_descriptors(processes[0])
     with Bystander(node.address) as bystander, MemorySampler(processes[0]) as sampler, ExitStack() as stack:
         sustain = attack.start(Attackers(node.address), attack.count, stack)
         _call_every_second(sustain, hold_seconds)

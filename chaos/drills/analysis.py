@@ -153,10 +153,12 @@ def split_outage(outage: ClientOutage, phases: Sequence[str], ends: Mapping[str,
 
     A phase that did not end within the outage was not needed for the recovery, and gets no time.
     """
-    shares, cursor = {}, outage.start
+    shares = {}
+    cursor = outage.start
     for phase in phases:
         end = ends[phase] if cursor < ends.get(phase, math.inf) <= outage.end else cursor
-        shares[phase], cursor = round(end - cursor, 2), end
+        shares[phase] = round(end - cursor, 2)
+        cursor = end
     return shares | {"other": round(outage.end - cursor, 2)}
 
 
@@ -175,7 +177,9 @@ def _fault_result(run: RunRecord, fault: FaultRecord, until: float) -> FaultResu
     end = min(fault.end, until)
     moves = {client: [time for time, _ in each if fault.start <= time <= end] for client, each in run.moves.items()}
     moved_at = {client: times[0] for client, times in moves.items() if times}
-    rto, failback, latest = dict[ProbeKind, Recovery](), dict[ProbeKind, float](), end
+    rto = dict[ProbeKind, Recovery]()
+    failback = dict[ProbeKind, float]()
+    latest = end
     for kind in KINDS:
         attempts = [each for each in run.attempts if each.kind == kind]
         outages = [each for client in run.moves for each in find_outages(attempts, client, fault.start, until)]
@@ -183,7 +187,8 @@ def _fault_result(run: RunRecord, fault: FaultRecord, until: float) -> FaultResu
         rto[kind] = Recovery()
         if worst := max((each for each in outages if each.start < end), key=lambda o: o.end - o.start, default=None):
             ends = _milestones(fault, worst.end) | {"dns": moved_at.get(worst.client, math.inf)}
-            phases, latest = split_outage(worst, PHASES[kind], ends), max(latest, worst.end)
+            phases = split_outage(worst, PHASES[kind], ends)
+            latest = max(latest, worst.end)
             rto[kind] = Recovery(round(worst.end - worst.start, 2), worst.client, phases)
     milestones = _milestones(fault, latest) | ({"dns": max(moved_at.values())} if moved_at else {})
     return FaultResult(
@@ -199,7 +204,8 @@ def _fault_result(run: RunRecord, fault: FaultRecord, until: float) -> FaultResu
 
 
 def _recovery_point(run: RunRecord) -> RecoveryPoint:
-    missing, seconds = dict[CanaryImage, str](), 0.0
+    missing = dict[CanaryImage, str]()
+    seconds = 0.0
     checks = [(fault.start, fault.missing) for fault in run.faults]
     for start, found in [*checks, (checks[-1][0] if checks else run.end, run.lost)]:
         # A push can be acknowledged while the fault is being injected, and must not count as no loss.
@@ -223,7 +229,8 @@ def analyze(drill: Drill, run: RunRecord, started: str, target: dict[str, str]) 
     """Measure a run and judge it. It passes if it had no errors, met every objective, and was linearizable."""
     ends = [*(each.start for each in run.faults[1:]), run.end]
     faults = [_fault_result(run, fault, until) for fault, until in zip(run.faults, ends, strict=False)]
-    rpo, errors = _recovery_point(run), Counter(each.error for each in run.attempts if each.error)
+    rpo = _recovery_point(run)
+    errors = Counter(each.error for each in run.attempts if each.error)
     rto = {kind: max((each.rto[kind].seconds for each in faults), default=0.0) for kind in KINDS}
     failback = max((each.failback_seconds for each in faults if each.failback_seconds is not None), default=None)
     error_rate = errors.total() / max(1, len(run.attempts))

@@ -56,7 +56,8 @@ def _draw_requests(panel: Axes, run: RunRecord, client: str) -> None:
         step = len(attempts) // MAX_POINTS + 1
         groups = (attempts[first : first + step] for first in range(0, len(attempts), step))
         shown = [max(group, key=lambda each: each.end - each.start) for group in groups]
-        times, durations = [each.start - run.start for each in shown], [max(1e-3, a.end - a.start) for a in shown]
+        times = [each.start - run.start for each in shown]
+        durations = [max(1e-3, a.end - a.start) for a in shown]
         panel.plot(times, durations, marker, color=color, markersize=4, label=label)
     panel.set(yscale="log", ylim=(7e-4, 400), ylabel=f"client {client}")
     panel.set_yticks([0.001, 0.01, 0.1, 1, 10], ["1 ms", "10 ms", "100 ms", "1 s", "10 s"])
@@ -66,9 +67,11 @@ def _draw_requests(panel: Axes, run: RunRecord, client: str) -> None:
 
 def _draw_regions(panel: Axes, run: RunRecord, client: str, colors: dict[str, str]) -> None:
     """Draw a band that shows the region to which the client was sent."""
-    moves, length = run.moves[client], run.end - run.start
+    moves = run.moves[client]
+    length = run.end - run.start
     for (time, region), until in zip(moves, [*(time for time, _ in moves[1:]), run.end], strict=True):
-        start, end = max(0, time - run.start), min(length, until - run.start)
+        start = max(0, time - run.start)
+        end = min(length, until - run.start)
         if start < end:
             panel.axvspan(start, end, 0.87, 1, color=colors[region], linewidth=0)
             label = f"sent to {region}" if end - start > length / 10 else region if end - start > length / 30 else ""

@@ -147,7 +147,8 @@ def _open_target(kind: str | None, work: Path | None, server: str | None, ca: st
     from chaos.drills.targets import LabTarget, LiveOptions, LocalTarget, Target
     from node.local.cluster import LocalCluster
 
-    cluster, is_named = LocalCluster.from_environment(environment()), server or environment().get("MERIDIAN_SERVER")
+    cluster = LocalCluster.from_environment(environment())
+    is_named = server or environment().get("MERIDIAN_SERVER")
     is_running = any(each.supervisor_pid() for each in cluster.directories())
     kind = kind or ("lab" if work else "local" if is_running and not is_named else "live")
     if (kind != "live" and (server or any(live.values()))) or (work and kind != "lab"):

@@ -33,7 +33,8 @@ async def prepare_fault(step: Step, target: Target, prober: Prober, undo: AsyncE
 
     Where the cluster applies the fault, it also ends it by itself after `seconds`.
     """
-    fault, region = step.fault, step.regions[0]
+    fault = step.fault
+    region = step.regions[0]
 
     async def inject() -> None:
         match fault.action:
@@ -76,7 +77,8 @@ async def _take_down(
 
 
 async def _drain(target: Target, region: str, undo: AsyncExitStack, seconds: float) -> None:
-    request, deadline = RegionRequest(region=region), monotonic() + DRAIN_SECONDS
+    request = RegionRequest(region=region)
+    deadline = monotonic() + DRAIN_SECONDS
 
     async def undrain() -> None:
         if (await target.call(get_drain, request)).ends_by_itself:  # Otherwise an operator has drained the region.
@@ -95,7 +97,8 @@ async def _prepare_restore(target: Target, region: str, prober: Prober, undo: As
     """Take a backup. The fault moves the clients to a standalone node that is restored from it, beside the cluster."""
     directory = Path(undo.enter_context(tempfile.TemporaryDirectory(prefix="meridian-drill-")))
     config_file, prefix = target.node_of(region)
-    config, meridian = load(config_file, {}), partial(run_meridian, prefix=prefix)
+    config = load(config_file, {})
+    meridian = partial(run_meridian, prefix=prefix)
     await meridian("backup", "create", directory / "backup", "--config", config_file)
     host = split_address(config.listen.address)[0]
     settings = {"node.region": region, "node.gateways": 1, "auth.mode": config.auth.mode}

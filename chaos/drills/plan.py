@@ -76,7 +76,8 @@ async def make_plan(drill: Drill, target: Target, repository: str) -> DrillPlan:
             f"the drill {drill.name} does not apply to this cluster: its log is in etcd, which keeps its quorum when "
             "nodes are killed. Run it in a lab that was started with `meridian lab up --engine etcd`."
         )
-    status, regions = await target.call(get_cluster_status, ApiRequest()), await target.call(list_regions, ApiRequest())
+    status = await target.call(get_cluster_status, ApiRequest())
+    regions = await target.call(list_regions, ApiRequest())
     if target.kind == "live" and any(each.auth_mode != "none" for each in status.members):
         await _require_permissions(drill, target, repository)
     if faults := (await target.call(list_faults, ApiRequest())).faults:
@@ -136,7 +137,8 @@ def select_regions(selector: str, status: ClusterStatus, probed: Collection[str]
     rows = sorted(status.members, key=lambda each: (each.role != "leader", not each.voter, each.region))
     leader, *others = dict.fromkeys(each.region for each in rows)
     if selector == "majority":
-        voters, regions = [each.region for each in rows if each.voter], [leader]
+        voters = [each.region for each in rows if each.voter]
+        regions = [leader]
         while 2 * sum(each not in regions for each in voters) > len(voters):
             regions.append(others.pop(0))
         return [tuple(regions)]
@@ -150,7 +152,8 @@ def select_regions(selector: str, status: ClusterStatus, probed: Collection[str]
 
 def check_step(step: Step, status: ClusterStatus, blobs: BlobSafety) -> list[str]:
     """Return the warnings about a step. Raises ClusterNotReady if the cluster would not survive it."""
-    action, name = step.fault.action, " and ".join(step.regions)
+    action = step.fault.action
+    name = " and ".join(step.regions)
     if action == "restore":
         return []
     if not status.survives_region_loss.keys() - {*step.regions}:

@@ -45,7 +45,8 @@ class ProbeFailed(Exception):
 
     def __init__(self, message: str, status: int = 0, *, was_sent: bool = True) -> None:
         super().__init__(message)
-        self.status, self.was_sent = status, was_sent
+        self.status = status
+        self.was_sent = was_sent
 
 
 class Attempt(NamedTuple):
@@ -185,7 +186,10 @@ class Prober:
             await asyncio.sleep(INTERVAL_SECONDS[kind])
 
     async def _attempt(self, client: RoutedClient, kind: ProbeKind, route: Route) -> None:
-        name, start, error, is_stale = client.site.name, monotonic(), "", False
+        name = client.site.name
+        start = monotonic()
+        error = ""
+        is_stale = False
         try:
             is_stale = await (self._pull if kind == "pull" else self._push)(client, route)
             self.last_success[name, kind] = monotonic()
@@ -209,10 +213,12 @@ class Prober:
         self._readers.discard((client.site.name, route))
 
     async def _push(self, client: RoutedClient, route: Route) -> bool:
-        layer, tag = os.urandom(self._layer_bytes), f"probe-{next(self._numbers)}"
+        layer = os.urandom(self._layer_bytes)
+        tag = f"probe-{next(self._numbers)}"
         manifest = build_manifest(descriptor_of(_CONFIG, CANARY_TYPE), [blob := descriptor_of(layer, PLAIN_LAYER)])
         await self._send(client, route, "POST", f"blobs/uploads/?digest={blob['digest']}", layer)
-        path, writer = f"manifests/{digest_of(manifest)}?tag={tag}", (client.site.name, route)
+        path = f"manifests/{digest_of(manifest)}?tag={tag}"
+        writer = (client.site.name, route)
         if writer in self._writers:  # Many concurrent writes would make the linearizability check too slow.
             await self._send(client, route, "PUT", path, manifest)
         else:
@@ -255,10 +261,12 @@ class Prober:
         request = partial(client.request, route, method, f"/v2/{self.repository}/{path}", headers=headers, data=body)
         try:
             async with asyncio.timeout(TIMEOUT_SECONDS), request() as response:
-                content, status = await response.read(), response.status
+                content = await response.read()
+                status = response.status
                 if method == "GET" and status == 307:  # An object store gets neither the credentials nor the host name.
                     async with client.session.get(URL(response.headers.get("location", ""), encoded=True)) as stored:
-                        content, status = await stored.read(), stored.status
+                        content = await stored.read()
+                        status = stored.status
         except TimeoutError as error:
             raise ProbeFailed(f"no response within {TIMEOUT_SECONDS:g} s") from error
         except aiohttp.ClientConnectorError as error:

@@ -93,7 +93,8 @@ def write_reports(report: DrillReport, run: RunRecord, directory: Path) -> None:
     Raises:
         OSError: a file cannot be written.
     """
-    chart, archive = timeline_svg(report, run), directory / "runs"
+    chart = timeline_svg(report, run)
+    archive = directory / "runs"
     archive.mkdir(parents=True, exist_ok=True)
     contents = {
         "json": msgspec.json.format(msgspec.json.encode(report)).decode() + "\n",

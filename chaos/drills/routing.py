@@ -171,7 +171,8 @@ def _query(site: ClientSite, host: str) -> list[str]:
         resolver = dns.resolver.Resolver(configure=not site.nameserver)
         if site.nameserver:
             server = urlsplit(f"//{site.nameserver}")
-            resolver.nameservers, resolver.port = [socket.gethostbyname(server.hostname or "")], server.port or 53
+            resolver.nameservers = [socket.gethostbyname(server.hostname or "")]
+            resolver.port = server.port or 53
         if site.subnet:
             network = ipaddress.ip_network(site.subnet)
             resolver.use_edns(options=[dns.edns.ECSOption(str(network.network_address), network.prefixlen)])

@@ -75,7 +75,8 @@ async def remove_canaries(target: Target, prober: Prober, *, idle_seconds: float
 
 
 async def _list_manifests(target: Target, repository: str, has_type: Callable[[str], bool]) -> list[ManifestSummary]:
-    found, after = list[ManifestSummary](), ""
+    found = list[ManifestSummary]()
+    after = ""
     while True:
         try:
             query = ManifestQuery(repository=repository, after=after, limit=MAX_PAGE_SIZE)
@@ -93,7 +94,10 @@ class DrillRunner:
     """One run of a drill. `announce` is called with a phrase at the start of each phase."""
 
     def __init__(self, plan: DrillPlan, target: Target, prober: Prober, announce: Announce) -> None:
-        self._plan, self._target, self._prober, self._announce = plan, target, prober, announce
+        self._plan = plan
+        self._target = target
+        self._prober = prober
+        self._announce = announce
         self._record = RunRecord(monotonic())
         self._homes = [client.route.region for client in prober.clients]
         self._scenario: asyncio.Task[None] | None = None
@@ -113,7 +117,8 @@ class DrillRunner:
         Raises:
             ClusterNotReady: the first push or pull failed, or another drill is running.
         """
-        record, prober = self._record, self._prober
+        record = self._record
+        prober = self._prober
         if await _list_manifests(self._target, prober.repository, CANARY_TYPE.__ne__):
             raise ClusterNotReady(f"{prober.repository} has images that no drill has pushed: use another --repository")
         try:
@@ -159,9 +164,13 @@ class DrillRunner:
                 await self._run_step(step)
 
     async def _run_step(self, step: Step) -> None:
-        target, prober, is_restore = self._target, self._prober, step.fault.action == "restore"
+        target = self._target
+        prober = self._prober
+        is_restore = step.fault.action == "restore"
         pushes = len(prober.images) + step.fault.seconds * len(prober.clients) / INTERVAL_SECONDS["push"]
-        verify_seconds, undo, fault = verification_seconds(pushes, self._plan.drill.layer_bytes), AsyncExitStack(), None
+        verify_seconds = verification_seconds(pushes, self._plan.drill.layer_bytes)
+        undo = AsyncExitStack()
+        fault = None
         try:
             expiry = step.fault.seconds + verify_seconds + EXPIRY_MARGIN_SECONDS
             inject = await prepare_fault(step, target, prober, undo, expiry)
@@ -186,7 +195,8 @@ class DrillRunner:
                 self._announce("reverting the fault")
             with self._recording_errors("the fault may still be in effect: "):
                 await undo.aclose()
-            self._is_reverting, target.avoid = False, ()
+            self._is_reverting = False
+            target.avoid = ()
         if not is_restore and not self._record.errors:
             await self._wait_for_failback(fault)
             await self._read_transitions(fault)
@@ -245,8 +255,10 @@ class DrillRunner:
         self._record.end = min(self._record.end, monotonic())
 
     async def _check(self) -> None:
-        record, prober = self._record, self._prober
-        record.attempts, record.acknowledged_pushes = prober.attempts, len(prober.images)
+        record = self._record
+        prober = self._prober
+        record.attempts = prober.attempts
+        record.acknowledged_pushes = len(prober.images)
         record.moves = {client.site.name: list(client.moves) for client in prober.clients}
         if not record.errors and prober.is_recording_history:
             record.lost = await self._verify(verification_seconds(len(prober.images), self._plan.drill.layer_bytes), ())

@@ -99,11 +99,9 @@ class _Terminal:
 
 async def run_drill(plan: DrillPlan, target: Target, repository: str, directory: Path) -> DrillReport:
     """Run a drill with progress on standard error, and write its reports. A signal aborts it, with a cleanup."""
-    console, started_at, started = (
-        Console(file=cast("TextIO", _Terminal(sys.stderr))),
-        monotonic(),
-        timestamp(wall_ms()),
-    )
+    console = Console(file=cast("TextIO", _Terminal(sys.stderr)))
+    started_at = monotonic()
+    started = timestamp(wall_ms())
 
     def announce(phrase: str) -> None:
         console.out(f"{monotonic() - started_at:6.1f} s  {phrase}", highlight=False)

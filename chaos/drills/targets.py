@@ -92,7 +92,8 @@ class Target:
 
     def locate_clients(self, regions: RegionList) -> list[ClientSite]:
         """Return the sites of the probe clients, and remember the regions' addresses. Raises InvalidDrill."""
-        options, routes = self._options, self._routes(regions)
+        options = self._options
+        routes = self._routes(regions)
         if unknown := {*options.subnets, *options.urls} - {each.region for each in regions.regions}:
             raise InvalidDrill(f"the cluster has no region {', '.join(sorted(unknown))}")
         plaintext = [each for each in routes if each.url.startswith("http:") and self.name.startswith("https:")]
@@ -149,7 +150,8 @@ class LocalTarget(Target):
             raise ClusterNotReady(f"no local cluster is running in {cluster.data}. Start one with `make up`.")
         password = (ADMIN, secret) if (secret := cluster.admin_password()) else None
         super().__init__(ApiClient(running[0].url(), password=password))
-        self.name, self._cluster = str(cluster.data), cluster
+        self.name = str(cluster.data)
+        self._cluster = cluster
         self.has_external_etcd = bool(load(running[0].config_file, {}).etcd.endpoints)
         self._environments: dict[str, dict[str, str]] = {}
         sockets = {each.name: runtime_directory(load(each.config_file, {})) / API_SOCKET for each in running}
@@ -206,7 +208,8 @@ class LabTarget(Target):
     kind = "lab"
 
     def __init__(self, directory: LabDirectory) -> None:
-        self._directory, self._record = directory, directory.require_running()
+        self._directory = directory
+        self._record = directory.require_running()
         if not self._record.ready:
             raise ClusterNotReady(f"the lab in {directory.path} is still starting")
         sockets = {name: f"unix://{each.api_socket}" for name, each in self._record.regions.items()}

@@ -131,7 +131,8 @@ class ProcessCluster:
         async with asyncio.TaskGroup() as group:
             for name in names or self.nodes:
                 group.create_task(self.nodes[name].wait_ready(READY_TIMEOUT_SECONDS))
-        deadline, is_complete = monotonic() + READY_TIMEOUT_SECONDS, set(names or self.nodes) == set(self.nodes)
+        deadline = monotonic() + READY_TIMEOUT_SECONDS
+        is_complete = set(names or self.nodes) == set(self.nodes)
         while is_complete and not all(node.is_upgraded() for node in self.nodes.values()):
             if monotonic() > deadline:
                 raise NodeNotReady(f"the cluster version was not raised: {self.log_tails()}")
@@ -271,7 +272,8 @@ def loopback_cluster(  # noqa: PLR0913
 
         def create_node(name: str) -> NodeProcess:
             listening[name] = listening.get(name) or _free_listeners()
-            directory, peers = work_dir / name, {}
+            directory = work_dir / name
+            peers = {}
             for other in listening:
                 through_relay = zip(relayed, cluster.relay.addresses.get((name, other), ()), strict=False)
                 peers[other] = list((listening[other] | dict(through_relay)).values())
@@ -283,7 +285,8 @@ def loopback_cluster(  # noqa: PLR0913
             data_dir = cluster.mounts[name].directory / "data" if lossy else None
             return NodeProcess(directory, {**membership, **own, **settings}, data_dir=data_dir, prefix=prefix)
 
-        cluster.create_node, cluster.ca_files = create_node, authority.files
+        cluster.create_node = create_node
+        cluster.ca_files = authority.files
         cluster.nodes.update({name: create_node(name) for name in names})
         for node in cluster.nodes.values():
             others = [other for other in cluster.nodes.values() if other is not node]

@@ -145,7 +145,8 @@ class NodeProcess:
             NodeNotReady: the node exited, or was not ready within `seconds`.
         """
         assert self.process is not None
-        deadline, is_member = monotonic() + seconds, "cluster.members" in self._settings
+        deadline = monotonic() + seconds
+        is_member = "cluster.members" in self._settings
         async with httpx.AsyncClient(timeout=5.0, trust_env=False, verify=NO_TLS) as client:
             while monotonic() < deadline:
                 if self.process.poll() is not None:

@@ -151,7 +151,8 @@ def draw_faults(rng: Random, seconds: float, regions: Iterable[str], kinds: Iter
                 break
             target = LEADER if rng.random() < 0.4 else rng.choice(names)
             kind = rng.choice(group)
-            strength, other = rng.random(), rng.choice(names)
+            strength = rng.random()
+            other = rng.choice(names)
             faults.append(
                 NemesisFault(
                     kind,

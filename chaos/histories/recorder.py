@@ -167,7 +167,8 @@ def _blob_digests(manifest: images.ManifestBytes) -> list[str]:
 
 def _response_fields(request_fields: Mapping[str, Any], response: httpx.Response) -> dict[str, Any]:
     """Convert a response to fields of an `Operation`."""
-    status, headers = response.status_code, response.headers
+    status = response.status_code
+    headers = response.headers
     fields: dict[str, Any] = {"status": status}
     if "meridian-stale" in headers:
         fields["stale"] = float(headers["meridian-stale"])

@@ -107,7 +107,8 @@ async def run(plan: HistoryPlan, work_dir: Path) -> HistoryReport:
 
 
 def _uses_faulty_disks(plan: HistoryPlan, rng: Random) -> bool:
-    disk_faults, other_faults = set(plan.fault_kinds) & set(DISK_FAULTS), set(plan.fault_kinds) - set(DISK_FAULTS)
+    disk_faults = set(plan.fault_kinds) & set(DISK_FAULTS)
+    other_faults = set(plan.fault_kinds) - set(DISK_FAULTS)
     return (
         bool(disk_faults)
         and not fuse_unavailable_reason()
@@ -153,7 +154,8 @@ class _Run:
     async def _warm_up(self) -> None:
         """Wait until a write completes. The first leader must wait out any leases from earlier terms."""
         async with self._client("first") as client:
-            region, repository = self._regions[0], self._plan.workload.repositories[0]
+            region = self._regions[0]
+            repository = self._plan.workload.repositories[0]
             await self._retry_until_complete(
                 region, "the first write", partial(client.push, region, repository, b"first")
             )

@@ -107,7 +107,8 @@ class HistoryWorker:
         names, weights = zip(*allowed, strict=True)
         while not stop.is_set():
             (action,) = self._rng.choices(names, weights)
-            repository, tag = self._rng.choice(self._workload.repositories), self._rng.choice(self._workload.tags)
+            repository = self._rng.choice(self._workload.repositories)
+            tag = self._rng.choice(self._workload.tags)
             try:
                 await self._actions[action](repository, tag)
             except RequestNotSent:
@@ -177,7 +178,8 @@ class HistoryWorker:
 
     async def list_all(self, repository: str, _: str) -> None:
         """List all tags page by page, choosing a region for each page."""
-        after, limit = "", self._rng.choice(_PAGE_SIZES)
+        after = ""
+        limit = self._rng.choice(_PAGE_SIZES)
         for _page in self._workload.tags:
             page = await self._client.list(self._choose_region(), repository, after=after, limit=limit)
             if not page.has_more:

@@ -90,7 +90,8 @@ class EtcdWan:
 
     def _apply(self, pairs: Iterable[Pair]) -> None:
         for pair in pairs:
-            link, (cut, delay_ms) = self._links[pair], self._impairments.get(pair, (False, 0.0))
+            link = self._links[pair]
+            (cut, delay_ms) = self._impairments.get(pair, (False, 0.0))
             self.sites.shape([pair], replace(link, cut=link.cut or cut, delay_ms=link.delay_ms + delay_ms))
 
 
@@ -109,7 +110,8 @@ class LabEtcd(EtcdCluster):
             "--strict-reconfig-check=false",  # A wiped member can then be replaced just after another has restarted.
         ]
         super().__init__(work_dir, 0, flags=flags)
-        self.regions, self.wan = topology.regions, wan
+        self.regions = topology.regions
+        self.wan = wan
         self._wiped: set[int] = set()
         for site in map(etcd_site, self.regions):
             ports = wan.sites.endpoints[site]

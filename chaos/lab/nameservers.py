@@ -112,7 +112,8 @@ class Nameservers:
         query = dns.message.make_query(GLOBAL_NAME, "A", options=[dns.edns.ECSOption(address, 32)])
         with contextlib.suppress(dns.exception.DNSException, OSError):
             response = await dns.asyncquery.udp(query, address, timeout=1.0)
-            log, url = self._log(region), f"http://{GLOBAL_NAME}:{REGISTRY_PORT}/healthz!"
+            log = self._log(region)
+            url = f"http://{GLOBAL_NAME}:{REGISTRY_PORT}/healthz!"
             is_checked = all(f" {each} UP for URL {url}" in log for each in self.addresses.values())
             return is_checked and [str(record) for each in response.answer for record in each] == [address]
         return False

@@ -32,7 +32,9 @@ from chaos.lab.errors import NamespacesUnavailable
 from chaos.lab.topology import CongestionControl
 
 _CLONE_NEWNET = 0x40000000
-_TUNSETIFF, _IFF_TUN, _IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
+_TUNSETIFF = 0x400454CA
+_IFF_TUN = 0x0001
+_IFF_NO_PI = 0x1000
 _TUN = Path("/dev/net/tun")
 _TOOLS = ("ip", "nsenter")
 _MAX_LABS = 254

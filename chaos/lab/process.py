@@ -61,7 +61,8 @@ async def serve(
     assert task is not None
     for signum in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(signum, task.cancel)
-    lab_id, no_dns = token_hex(16), dns_unavailable_reason(kind)
+    lab_id = token_hex(16)
+    no_dns = dns_unavailable_reason(kind)
     settings = LabSettings(default_copies=ClusterConfig().default_copies, dns=not no_dns, engine=engine)
     with (
         contextlib.suppress(asyncio.CancelledError),
@@ -87,7 +88,8 @@ async def serve(
 
 
 def _region_record(cluster: Lab, name: str) -> RegionRecord:
-    endpoints, node = cluster.wan.endpoints[name], cluster.nodes[name]
+    endpoints = cluster.wan.endpoints[name]
+    node = cluster.nodes[name]
     return RegionRecord(
         endpoints.registry,
         endpoints.admin,

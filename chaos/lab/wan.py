@@ -21,7 +21,10 @@ from chaos.lab.namespaces import Namespace, Namespaces, namespaces_unavailable_r
 from chaos.lab.topology import LinkSettings, Pair, Topology
 from chaos.network.control import Links, LinkShape
 
-REGISTRY_PORT, ADMIN_PORT, RAFT_PORT, PEER_API_PORT = 5000, 5100, 5200, 5300
+REGISTRY_PORT = 5000
+ADMIN_PORT = 5100
+RAFT_PORT = 5200
+PEER_API_PORT = 5300
 
 WanKind = Literal["namespaces", "loopback"]
 PeerAddresses = tuple[str, str]  # The HOST:PORT of a node's metadata server (Raft) and of its gateways (peer API).

@@ -87,7 +87,8 @@ class _Run:
     # Changes
 
     async def _grow_to_three(self) -> None:
-        us, ap = self._cluster.add("us"), self._cluster.add("ap")
+        us = self._cluster.add("us")
+        ap = self._cluster.add("ap")
         async with self._load():
             await self._wait_for_writes()
             async with self._change("add us"):
@@ -170,7 +171,8 @@ class _Run:
     @contextlib.asynccontextmanager
     async def _load(self) -> AsyncIterator[None]:
         """Run clients against the current nodes while the block runs."""
-        stop, names = asyncio.Event(), list(self._cluster.nodes)
+        stop = asyncio.Event()
+        names = list(self._cluster.nodes)
         async with contextlib.AsyncExitStack() as stack, asyncio.TaskGroup() as group:
             for number in range(_CLIENTS):
                 worker = HistoryWorker(

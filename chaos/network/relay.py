@@ -67,7 +67,8 @@ class RelayLink:
 
     def configure(self, cut: CutKind, **shape: float) -> None:
         """Apply a new cut and shape, and abort or resume the link's streams accordingly."""
-        healed, self.cut = self.cut and not cut, cut
+        healed = self.cut and not cut
+        self.cut = cut
         for name, value in shape.items():
             setattr(self, name, value)
         for stream in list(self.streams):
@@ -197,7 +198,9 @@ class _AcceptedEndpoint(_Endpoint):
 
     def __init__(self, forward: RelayLink, reverse: RelayLink, target: str) -> None:
         super().__init__()
-        self._forward, self._reverse, self._target = forward, reverse, target
+        self._forward = forward
+        self._reverse = reverse
+        self._target = target
         self._dial_task: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

@@ -18,7 +18,8 @@ from node.features.backup.streams import stream_of
 
 _CONTENT = b"content" * 500
 _MANIFEST = build_manifest(descriptor_of(_CONTENT), [])
-_APP, _TAG = RepositoryName("app"), Tag("v1")
+_APP = RepositoryName("app")
+_TAG = Tag("v1")
 
 
 class BackupDirectoryScenario:
@@ -65,7 +66,8 @@ class LayoutScenario:
 
     def run(self, directory: Path, ack: RecordAck) -> None:
         """Export the image."""
-        digest, parsed = Digest.parse(digest_of(_MANIFEST)), parse_manifest(_MANIFEST, OCI_MANIFEST)
+        digest = Digest.parse(digest_of(_MANIFEST))
+        parsed = parse_manifest(_MANIFEST, OCI_MANIFEST)
         with writing_layout(directory / "layout") as layout:
             asyncio.run(layout.put_blob(_APP, Digest.parse(digest_of(_CONTENT)), len(_CONTENT), stream_of(_CONTENT)))
             asyncio.run(layout.put_manifest(_APP, RemoteManifest(digest, _MANIFEST, parsed), _TAG))

@@ -118,7 +118,8 @@ async def run_without_fsync(
     shutil.rmtree(work_dir, ignore_errors=True)
     _copy_source(source_root, copy, removal)
     power_cut_failure = _run_power_cuts(copy, source_root, removal.path if removal else "")
-    kills, crash_failure = 0, ""
+    kills = 0
+    crash_failure = ""
     for number, attempt in enumerate(_ATTEMPTS if both or not power_cut_failure else (), start=1):
         plan = replace(attempt, seed=number, source_root=copy)
         report = await run_crash_test(plan, work_dir / f"attempt-{number}", echo)

@@ -27,7 +27,8 @@ class MemberIdentityScenario:
 
     def run(self, directory: Path, ack: RecordAck) -> None:
         """Start as a member does, and renew the fingerprint twice."""
-        identity, fingerprint = load_identity(directory / "wal"), Fingerprint(directory / "wal")
+        identity = load_identity(directory / "wal")
+        fingerprint = Fingerprint(directory / "wal")
         Wal.open(directory / "wal").close()
         fingerprint.check()
         ack((identity.id,))

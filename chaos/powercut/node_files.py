@@ -131,7 +131,8 @@ class TornWalScenario(WalScenario):
             path = next((directory / "wal").glob("*.log"))
         with path.open("r+b") as file:
             salt = segments.read_salt(file, path, 1)
-            first, second = self._payload(b"act 0"), b"act 1" * 100
+            first = self._payload(b"act 0")
+            second = b"act 1" * 100
             head = segments.encode_record_header(2, second, durable=segments.HEADER_BYTES, salt=salt)
             file.seek(segments.HEADER_BYTES)
             file.write(bytes(segments.RECORD_HEADER_BYTES + len(first)) + head + second)
@@ -373,7 +374,9 @@ class DownloadScenario(BlobScenario):
         asyncio.run(self._fetch(directory, self._TEXT, "after", ack))
 
     async def _fetch(self, directory: Path, text: str, incarnation: str, ack: RecordAck) -> None:
-        content, digest, parts = _content(text), _digest(text), PartHasher()
+        content = _content(text)
+        digest = _digest(text)
+        parts = PartHasher()
         parts.update(content)
         with closing(self._store(directory)) as store:
             downloads = FilesystemDownloads.open(directory / "downloads", store, incarnation=incarnation)

@@ -97,7 +97,8 @@ class LogTruncationScenario:
         min_length = 0
         for kind, index, *payload in acks:
             if kind == "entry":
-                expected[index], min_length = payload[0], index
+                expected[index] = payload[0]
+                min_length = index
                 truncated.discard(payload[0])
             elif kind == "in doubt":
                 min_length = index

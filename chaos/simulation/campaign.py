@@ -59,7 +59,8 @@ def run(
     the scenario, unless they are given.
     """
     if removed in RULES:
-        engine, scenario = engine or RULES[removed].engine, scenario or RULES[removed].scenario
+        engine = engine or RULES[removed].engine
+        scenario = scenario or RULES[removed].scenario
     if leases is None and removed is not None:
         leases = removed in RULES
     if membership is None and removed is not None:

@@ -62,7 +62,8 @@ class RaftChecker:
         If the message claims that the member stores an entry, `claimed_entries` maps the index of that entry to its
         term.
         """
-        kind, term = message["type"], message["term"]
+        kind = message["type"]
+        term = message["term"]
         if kind == "response_vote":
             self._record_vote(member, term, receiver)
         elif kind == "request_vote":
@@ -114,7 +115,8 @@ class RaftChecker:
             raise InvariantViolation(
                 "at most one leader per term", f"{leader} and {member} are both leader in term {term}"
             )
-        node, membership = self.members.node(member), self.members.membership_at(last)
+        node = self.members.node(member)
+        membership = self.members.membership_at(last)
         if node not in self.members.voters(membership):
             raise InvariantViolation("leaders are voters", f"{member} became leader in term {term}")
         voters = {node, *(voter for voter, candidate in self._votes.get(term, {}).items() if candidate == member)}
@@ -154,7 +156,8 @@ class RaftChecker:
                     "acknowledged entries are not truncated",
                     f"{member} truncated its log after {last} in term {term}, but had acknowledged {ack.index}",
                 )
-            ack.index, ack.entry_term = last, -1
+            ack.index = last
+            ack.entry_term = -1
 
     def check_recovered_entries(
         self, member: str, recovered: set[EntryId], maybe_on_disk: set[EntryId]

@@ -126,7 +126,8 @@ def _measure(seed: int, engine: str, regions: int, voters: int, write_rates: lis
 
 
 def _run_campaign(first_seed: int, seeds: int, jobs: int, progress: CampaignProgress, **options: object) -> bool:
-    started_at, done = monotonic(), progress.done
+    started_at = monotonic()
+    done = progress.done
     skipped = done
     sums = dict.fromkeys((*_COUNTERS, *_TOTALS), 0.0)
     for outcome in run_seeds(first_seed + done, seeds - done, jobs, **options):

@@ -67,7 +67,8 @@ class EtcdStore:
 
     def migrate(self) -> None:
         """Stop Raft, and continue its log in a term above that of every node."""
-        checker, machines = self._world.checker, self._world.machines.values()
+        checker = self._world.checker
+        machines = self._world.machines.values()
         self._world.trace.add(self._world.now, "migrates", checker.highest_committed)
         for index in range(1, checker.highest_committed + 1):
             known = checker.committed.get(index)
@@ -225,7 +226,8 @@ class EtcdMachine(Machine):
     def take_over(self) -> None:
         """Try to become the leader, whether or not the current one is alive."""
         if (session := self._session) is not None:
-            term, started_at = session.term, self.boottime()
+            term = session.term
+            started_at = self.boottime()
             self._request(lambda: self.store.take_over(self.name, term), lambda won: self._on_takeover(won, started_at))
 
     def install_snapshot_from(self, source: Machine) -> None:
@@ -243,10 +245,12 @@ class EtcdMachine(Machine):
             return
         if self.hooks:
             self.hooks.before_step()
-        inbox, session.inbox = session.inbox, []
+        inbox = session.inbox
+        session.inbox = []
         for handle in inbox:
             handle()
-        waiters, session.waiters = session.waiters, []
+        waiters = session.waiters
+        session.waiters = []
         for index, resume in waiters:
             if index <= session.commit:
                 resume()
@@ -296,7 +300,8 @@ class EtcdMachine(Machine):
         session = self._session
         if session is not None and won is not None and won.term >= session.term:
             self._learn(won)
-            session.won, session.next_request_at = won, 0.0
+            session.won = won
+            session.next_request_at = 0.0
             self._on_barrier(won, won.term, started_at)
 
     def _on_watch(self, revision: Revision) -> None:
@@ -310,7 +315,8 @@ class EtcdMachine(Machine):
         session = self._session
         assert session is not None
         if revision.term > session.term:
-            session.term, session.leader = revision.term, revision.leader
+            session.term = revision.term
+            session.leader = revision.leader
             session.won = session.confirmed_at = None
         elif revision.term == session.term and revision.leader is None:
             session.leader = None

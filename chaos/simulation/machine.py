@@ -124,7 +124,8 @@ class Machine:
         self._world = world
         self.faults_stopped = False
         self._idle_interval = plan.idle_intervals[plan.names.index(name)]
-        self.clock_rate, self._boot_time = plan.clock_rates[plan.names.index(name)], -131.0 * plan.names.index(name)
+        self.clock_rate = plan.clock_rates[plan.names.index(name)]
+        self._boot_time = -131.0 * plan.names.index(name)
         self._rng = Random(f"machine/{plan.seed}/{name}")
         self._upgrade_at = world.now + plan.upgrade_seconds
         self._links: set[str] | None = None
@@ -205,12 +206,14 @@ class Machine:
         Raises:
             InvariantViolation: the process cannot start, or it recovered the wrong entries.
         """
-        plan, self.incarnation = self._world.plan, self.incarnation + 1
+        plan = self._world.plan
+        self.incarnation = self.incarnation + 1
         try:
             if self.pending_crashes:
                 self.arm_crash(self.pending_crashes.popleft())
             self.replica.open()
-            directory, applied = self.volume.root / "log", self.replica.applied
+            directory = self.volume.root / "log"
+            applied = self.replica.applied
             identity, membership = self._load_identity(), self.replica.membership()
             storage = MonitoredStorage.open(directory, applied, membership=membership, segment_bytes=plan.segment_bytes)
             try:
@@ -242,11 +245,13 @@ class Machine:
             stored = load_identity(self.volume.root / "log")
         except OSError as error:
             raise LogUnavailable(str(error)) from error
-        role, bootstrap = plan.roles[plan.names.index(self.name)], "" if plan.static_names else plan.names[0]
+        role = plan.roles[plan.names.index(self.name)]
+        bootstrap = "" if plan.static_names else plan.names[0]
         return RaftIdentity(Member(self.name, stored.id), stored.is_static, role, bootstrap)
 
     def _start_member(self, storage: MonitoredStorage, identity: RaftIdentity | None) -> None:
-        plan, applied = self._world.plan, self.replica.applied
+        plan = self._world.plan
+        applied = self.replica.applied
         is_upgraded = identity is not None and identity.is_static
         core = RaftCore(
             self.name,
@@ -262,20 +267,27 @@ class Machine:
         if identity:
             core.cluster_version = lambda: MEMBERSHIP_VERSION - (self._world.now < self._upgrade_at)
             self._world.checker.members.on_start(self.name, identity.member.id)
-        first, last = storage.first_index, storage.last_index
+        first = storage.first_index
+        last = storage.last_index
         acked_index = self._world.checker.acked_index(self.name)
         self._world.checker.check_restart(self.name, first, last, {acked_index: storage.term(acked_index)})
         self._world.checker.on_term(self.name, core.term)
         self.applier.on_start(core.commit)
-        self._last_ack_at, self._inbox, self._leadership = {}, [], (0, 0.0)
-        self._last_leader_contact, self._is_transfer = float("-inf"), {}
+        self._last_ack_at = {}
+        self._inbox = []
+        self._leadership = (0, 0.0)
+        self._last_leader_contact = float("-inf")
+        self._is_transfer = {}
         first_request_id = self.incarnation * _REQUEST_IDS_PER_INCARNATION
         self.member = RaftNode(core, lambda _: None, first_request_id=first_request_id)
         self.observer.on_start(core, storage)
         self._on_started()
 
     def _on_started(self) -> None:
-        self._calls, self._pending_callbacks, self._ready_results, self.paused_until = deque(), {}, [], 0.0
+        self._calls = deque()
+        self._pending_callbacks = {}
+        self._ready_results = []
+        self.paused_until = 0.0
         if self.hooks:
             self.hooks.on_start()
         self._next_step = float("inf")
@@ -283,8 +295,10 @@ class Machine:
 
     def arm_crash(self, trigger: CrashTrigger) -> None:
         """Make the process crash when `trigger` fires. An empty trigger cancels the previous one."""
-        self._crash_trigger, self._messages_left = trigger, trigger.messages
-        self.volume.syncs_until_crash, self.volume.crash_keeps_power = trigger.syncs, not trigger.power_lost
+        self._crash_trigger = trigger
+        self._messages_left = trigger.messages
+        self.volume.syncs_until_crash = trigger.syncs
+        self.volume.crash_keeps_power = not trigger.power_lost
         self.volume.crash_on_overwrite = trigger.on_overwrite
         self.volume.crash_on_removal = trigger.on_removal
 
@@ -301,12 +315,14 @@ class Machine:
         self.replica.close(power_lost=power_lost)
         if power_lost:
             self.volume.lose_power(self._world.plan.torn_write_probability)
-            self._boot_time, self.suspended_seconds = self._world.now, 0.0
+            self._boot_time = self._world.now
+            self.suspended_seconds = 0.0
         self._world.trace.add(self._world.now, "stops", self.name, "power lost" if power_lost else "killed")
         self._fail_pending_calls()
 
     def _fail_pending_calls(self) -> None:
-        pending_callbacks, self._pending_callbacks = self._pending_callbacks, {}
+        pending_callbacks = self._pending_callbacks
+        self._pending_callbacks = {}
         for callback in pending_callbacks.values():
             callback(LogUnavailable("the member crashed"))
 
@@ -394,7 +410,8 @@ class Machine:
             self._world.trace.add(self._world.now, "fails", self.name, type(error).__name__)
             self._world.crash(self.name, power_lost=self._rng.random() < 0.7)
         if self.member is not None:
-            busy, self.volume.busy_seconds = self.volume.busy_seconds, 0.0
+            busy = self.volume.busy_seconds
+            self.volume.busy_seconds = 0.0
             self.paused_until = max(self.paused_until, self._world.now + busy)
             self._wake(0.0001 if self.member.has_work else self._idle_seconds(self.member.core))
 
@@ -413,7 +430,8 @@ class Machine:
     def _step(self) -> None:
         member = self.member
         assert member is not None
-        messages, self._inbox = self._inbox, []
+        messages = self._inbox
+        self._inbox = []
         if self.hooks:
             self.hooks.before_step()
         previous_entry = self.observer.last_entry
@@ -438,7 +456,8 @@ class Machine:
         self.install_snapshot(member)
 
     def _finish_step(self) -> None:
-        ready_results, self._ready_results = self._ready_results, []
+        ready_results = self._ready_results
+        self._ready_results = []
         for callback, result in ready_results:
             callback(result)
         if self.hooks:

@@ -22,7 +22,9 @@ from chaos.simulation.scenarios import SCENARIOS, Scenario
 
 # In units of the maximum election timeout: the time allowed to elect a leader and commit, how long one follower is then
 # partitioned, and how long after the start of that partition the leader must still be the same.
-_ELECTION_TIMEOUTS, _PARTITION_TIMEOUTS, _STABILITY_TIMEOUTS = 5.0, 2.5, 4.0
+_ELECTION_TIMEOUTS = 5.0
+_PARTITION_TIMEOUTS = 2.5
+_STABILITY_TIMEOUTS = 4.0
 RECOVERY_TIMEOUTS = _ELECTION_TIMEOUTS + _STABILITY_TIMEOUTS + 0.1
 
 
@@ -236,7 +238,9 @@ class Nemesis:
         self._driver.reset()
         for machine in world.machines.values():
             volume = machine.volume
-            volume.full, volume.max_sync_seconds, volume.syncs_until_error = False, 0.0, 0
+            volume.full = False
+            volume.max_sync_seconds = 0.0
+            volume.syncs_until_error = 0
             machine.arm_crash(CrashTrigger())
             machine.pending_crashes.clear()
             machine.faults_stopped = True

@@ -17,7 +17,9 @@ from chaos.simulation.plan import MessageFaults, SimulationPlan
 from consensus.transport.port import Message
 
 _HISTORY_SIZE = 200  # The number of messages per link that are kept for replay.
-_LOSS_PROBABILITY, _REPLAY_PROBABILITY, _DELAY_PROBABILITY = 0.02, 0.02, 0.05
+_LOSS_PROBABILITY = 0.02
+_REPLAY_PROBABILITY = 0.02
+_DELAY_PROBABILITY = 0.05
 _DEFAULT_FAULTS = MessageFaults(_LOSS_PROBABILITY, 0.0, 0.0)
 
 _FREQUENT_TYPES = {"append_entries", "next_node_idx", "propose", "proposed", "read", "read_at", "hello", "join"}

@@ -37,8 +37,11 @@ class LogObserver:
 
     def on_start(self, core: RaftCore, storage: MonitoredStorage) -> None:
         """Start observing the log of a new process."""
-        self._core, self.commit, self._installing_snapshot = core, core.commit, False
-        self._terms, self._terms_start = [], storage.first_index
+        self._core = core
+        self.commit = core.commit
+        self._installing_snapshot = False
+        self._terms = []
+        self._terms_start = storage.first_index
         if storage.is_snapshot_base(storage.first_index):
             self._terms = [storage.term(storage.first_index) or 0]
         self.observe_log()
@@ -76,8 +79,10 @@ class LogObserver:
     def observe_log(self) -> None:
         """Report the entries that were appended or truncated since the last call."""
         assert self._core is not None
-        core, terms = self._core, self._terms
-        storage, start = core.storage, self._terms_start
+        core = self._core
+        terms = self._terms
+        storage = core.storage
+        start = self._terms_start
         matched_index = min(storage.last_index, start + len(terms) - 1)
         while (
             matched_index >= max(start, storage.first_index)
@@ -118,7 +123,8 @@ class LogObserver:
         if self._installing_snapshot:
             if base < storage.last_index:
                 self._world.checker.on_truncate(self._name, base, self._core.term)
-            self._terms, self._terms_start = [term], base
+            self._terms = [term]
+            self._terms_start = base
 
     def after_snapshot_install(self, base: int) -> None:
         """Record that the snapshot has been installed."""

@@ -182,7 +182,8 @@ def draw(
     on etcd. The engine "etcd", or a lease `scenario`, implies leases and fixed members.
     """
     if engine == ETCD or scenario:
-        leases, membership = True, False
+        leases = True
+        membership = False
     plan = _draw(seed, members)
     if leases or (leases is None and seed % 4 == 0):
         plan = _with_leases(plan, members, scenario)

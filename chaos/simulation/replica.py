@@ -106,7 +106,8 @@ class CounterReplica:
 
     def install(self, snapshot: SnapshotData) -> None:
         """Take the applied index and the membership from a snapshot."""
-        self.applied, self._membership = snapshot.applied, snapshot.content
+        self.applied = snapshot.applied
+        self._membership = snapshot.content
         self.checkpoint()
 
     def wipe(self) -> None:
@@ -135,7 +136,8 @@ class DatabaseReplica:
 
     def open(self) -> None:
         """Open the database and load its applied index."""
-        self._state, self._applied_state = StateMachine.open(self._directory, CLUSTER), None
+        self._state = StateMachine.open(self._directory, CLUSTER)
+        self._applied_state = None
         self.applied = self._state.applied
 
     def apply(self, entries: Sequence[Entry], _: int) -> list[CommandResult]:
@@ -159,7 +161,8 @@ class DatabaseReplica:
     @property
     def applied_state(self) -> AppliedState:
         """The progress of the state machine, as `Replica.applied_state` reports it."""
-        cached, state = self._applied_state, self.state
+        cached = self._applied_state
+        state = self.state
         if cached is None or (cached.applied, cached.durable) != (self.applied, self.durable):
             roster = frozenset(state.lease_holders()), state.lease_holders_mod_index()
             cached = AppliedState(self.applied, state.generation, self.durable, *roster, state.membership())

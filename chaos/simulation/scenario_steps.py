@@ -43,7 +43,8 @@ class ScenarioWorld(Protocol):
 
 def request_read_index(world: ScenarioWorld, machine: Machine) -> None:
     """Request a read index from a member, and pass the result to the checker."""
-    checker, min_index = world.checker, world.checker.highest_acknowledged
+    checker = world.checker
+    min_index = world.checker.highest_acknowledged
 
     def on_result(result: int | LogError) -> None:
         if isinstance(result, int):
@@ -131,7 +132,8 @@ class ScenarioDriver:
 
     def heal(self) -> None:
         """Heal all cuts that the scenario made."""
-        cuts, self._cuts = self._cuts, []
+        cuts = self._cuts
+        self._cuts = []
         for pair in cuts:
             self.world.network.heal(*pair)
 
@@ -167,6 +169,7 @@ class ScenarioDriver:
         """Heal the cuts, remove the drop filter, and resume paused processes."""
         self.heal()
         self.set_drop_filter(None)
-        paused, self._paused = self._paused, []
+        paused = self._paused
+        self._paused = []
         for machine in paused:
             machine.resume()

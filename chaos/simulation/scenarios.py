@@ -25,7 +25,8 @@ def figure_eight(driver: ScenarioDriver) -> Generator[float, None, None]:
     if old is None:
         return
     others = driver.others(old)
-    initial_index, old_term = last_index(old), term(old)
+    initial_index = last_index(old)
+    old_term = term(old)
     driver.cut([old], others)  # The leader now writes entries that are not replicated.
     if not (
         yield from driver.wait_until(
@@ -62,7 +63,8 @@ def two_leaders(driver: ScenarioDriver) -> Generator[float, None, None]:
     if first is None:
         return
     slow, *others = driver.others(first)
-    initial_index, first_term = last_index(first), term(first)
+    initial_index = last_index(first)
+    first_term = term(first)
     driver.pause(slow)
     driver.cut([first], others)
     yield from driver.wait_until(lambda: last_index(first) > initial_index, timing.check_quorum_timeout * 0.8)
@@ -87,7 +89,9 @@ def stale_round(driver: ScenarioDriver) -> Generator[float, None, None]:
     first = yield from driver.wait_for_leader()
     if first is None or first.member is None:
         return
-    core, others, first_term = first.member.core, driver.others(first), term(first)
+    core = first.member.core
+    others = driver.others(first)
+    first_term = term(first)
     initial_round = core.round
     yield from driver.wait_until(lambda: core.round > initial_round, 2 * timing.heartbeat)
     driver.pause(first)
@@ -143,7 +147,9 @@ def interrupted_truncation(driver: ScenarioDriver) -> Generator[float, None, Non
     old = yield from driver.wait_for_leader()
     if old is None:
         return
-    others, initial_index, old_term = driver.others(old), last_index(old), term(old)
+    others = driver.others(old)
+    initial_index = last_index(old)
+    old_term = term(old)
     driver.cut([old], others)
     target_index = initial_index + driver.rng.randint(1, 12)
     yield from driver.wait_until(lambda: last_index(old) >= target_index, timing.check_quorum_timeout)

@@ -43,13 +43,15 @@ class SnapshotInstaller:
 
     def fetch_if_needed(self, member: RaftNode) -> None:
         """Start fetching a snapshot if the Raft node needs one."""
-        sender, incarnation = member.core.snapshot_source, self._machine.incarnation
+        sender = member.core.snapshot_source
+        incarnation = self._machine.incarnation
         if sender is not None and self._fetching_incarnation != incarnation:
             self._fetching_incarnation = incarnation
             self._later(lambda: self._fetch(sender, incarnation))
 
     def _fetch(self, sender: str, incarnation: int) -> None:
-        source, replica = self._world.machines[sender], self._world.machines[sender].replica
+        source = self._world.machines[sender]
+        replica = self._world.machines[sender].replica
         pairs = ((sender, self._machine.name), (self._machine.name, sender))
         if self._fetching_incarnation == incarnation:
             self._fetching_incarnation = 0
@@ -63,11 +65,13 @@ class SnapshotInstaller:
         self._later(lambda: self._machine.enqueue(lambda member: self._install(member, snapshot, incarnation)))
 
     def _install(self, member: RaftNode, snapshot: SnapshotData, incarnation: int) -> None:
-        machine, replica = self._machine, self._machine.replica
+        machine = self._machine
+        replica = self._machine.replica
         if self._fetching_incarnation != incarnation or machine.incarnation != incarnation:
             return
         self._fetching_incarnation = 0
-        base, term = snapshot.applied, snapshot.term
+        base = snapshot.applied
+        term = snapshot.term
         if base <= replica.applied or machine.volume.full:
             return
         self._world.trace.add(self._world.now, "snapshot", machine.name, replica.applied, base)

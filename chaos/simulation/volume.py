@@ -132,7 +132,8 @@ class SimulatedVolume:
         """Close all pinned file descriptors."""
         for pin in self._pinned_fds.values():
             os.close(pin)
-        self._pinned_fds, self._synced_contents = {}, {}
+        self._pinned_fds = {}
+        self._synced_contents = {}
 
     @contextmanager
     def size_limited(self) -> Iterator[None]:
@@ -207,7 +208,8 @@ class SimulatedVolume:
 
         Each has its synced or, randomly, its current state.
         """
-        synced, current = self._synced_entries.get(path, {}), self._current_entries(path)
+        synced = self._synced_entries.get(path, {})
+        current = self._current_entries(path)
         inodes = {}
         for name in sorted({*synced, *current}):
             chosen = current if is_torn and self._rng.random() < 0.5 else synced
@@ -249,7 +251,8 @@ class SimulatedDisks:
     @contextmanager
     def installed(self) -> Iterator[None]:
         """Redirect the production code's fsyncs to the volumes. An fsync outside all volumes does nothing."""
-        originals, self._ftruncate = (disk.sync_data, disk.sync_file, disk.sync_directory), os.ftruncate
+        originals = (disk.sync_data, disk.sync_file, disk.sync_directory)
+        self._ftruncate = os.ftruncate
         disk.sync_data = disk.sync_file = self._sync_file
         disk.sync_directory = self._sync_directory
         os.ftruncate = self._truncate

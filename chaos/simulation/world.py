@@ -250,7 +250,8 @@ class SimulationWorld:
 
     def _run_with_operator(self) -> bool:
         """Run the fault phase, then wait until all nodes are members. Return False if wipes destroyed the quorum."""
-        operator, checker = Operator(self), self.checker
+        operator = Operator(self)
+        checker = self.checker
         self.run_until(_START_TIME + self.plan.active_seconds)
         operator.stop()
         commit_index = checker.highest_committed
@@ -349,7 +350,8 @@ class SimulationWorld:
         self.schedule(self._rng.expovariate(1 / self.plan.compaction_interval), "trim", self._compact_logs)
 
     def _check_final_state(self) -> None:
-        logs, hashes = {}, {}
+        logs = {}
+        hashes = {}
         for machine in self.machines.values():
             entries = self._etcd.entries if self._etcd else _committed_entries(machine)
             logs[machine.name] = {entry[1]: entry for entry in entries}
@@ -437,10 +439,12 @@ def _simulated_environment(world: SimulationWorld) -> Iterator[None]:
     rng = Random(f"entropy/{world.plan.seed}")
     originals = entropy.token_bytes, clock.monotonic, storage._CACHE_BYTES, leader._BATCH_ENTRIES
     logger = logging.getLogger("consensus")
-    handler, propagate = _DroppedMessageHandler(world), logger.propagate
+    handler = _DroppedMessageHandler(world)
+    propagate = logger.propagate
     entropy.token_bytes = lambda count: rng.randbytes(count)
     clock.monotonic = lambda: world.now
-    storage._CACHE_BYTES, leader._BATCH_ENTRIES = world.plan.cache_bytes, world.plan.batch_entries
+    storage._CACHE_BYTES = world.plan.cache_bytes
+    leader._BATCH_ENTRIES = world.plan.batch_entries
     use_clock(lambda: world.now)
     logger.addHandler(handler)
     logger.propagate = False

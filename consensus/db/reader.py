@@ -52,7 +52,8 @@ class DatabaseReader:
         if not _is_current(self._current_file):
             current_file, opened = _open(self._directory)
             self.close()
-            self._current_file, self._opened = current_file, opened
+            self._current_file = current_file
+            self._opened = opened
         return self._opened.connection
 
     def version(self) -> tuple[object, int]:

@@ -108,7 +108,8 @@ def describe(path: Path, term: int) -> SnapshotMeta:
     """
     with closing(files.open_immutable(path)) as connection:
         meta = files.read_meta(connection)
-    size_bytes, chunks = 0, []
+    size_bytes = 0
+    chunks = []
     for chunk in _chunks(path):
         size_bytes += len(chunk)
         chunks.append(hashlib.sha256(chunk).digest())

@@ -68,7 +68,8 @@ class EtcdConnection:
 
     async def open(self, seconds: float = CALL_SECONDS) -> None:
         """Read the credentials, and log in if there is a user name and etcd has authentication turned on."""
-        access, (scheme, _, address) = self._access, self.endpoint.partition("://")
+        access = self._access
+        (scheme, _, address) = self.endpoint.partition("://")
         try:
             paths = access.ca, access.key, access.certificate, access.password_file
             ca, key, certificate, password = await asyncio.to_thread(_read_files, paths)
@@ -92,7 +93,8 @@ class EtcdConnection:
 
     async def close(self) -> None:
         """Close the channel. Calls in progress fail."""
-        channel, self._channel = self._channel, None
+        channel = self._channel
+        self._channel = None
         if channel:
             await channel.close(None)
 

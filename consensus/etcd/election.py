@@ -58,7 +58,9 @@ class EtcdElection:
     ) -> None:
         self.can_lead = True
         self.changed = Broadcast()
-        self._follower, self._view, self._keys = follower, follower.view, follower.keys
+        self._follower = follower
+        self._view = follower.view
+        self._keys = follower.keys
         self._writer = writer
         self._links = links
         self._transitions = transitions
@@ -103,9 +105,12 @@ class EtcdElection:
         """React to a change of the view or the connection."""
         if self._follower.problem and self._view.revisions:
             self._interrupted_term = self._view.term.number
-        previous, self._followed = self._followed, (self._view.term.number, self.leader)
+        previous = self._followed
+        self._followed = (self._view.term.number, self.leader)
         if previous != self._followed:
-            now_ms, old, new = clock.wall_ms(), previous[1], self._followed[1]
+            now_ms = clock.wall_ms()
+            old = previous[1]
+            new = self._followed[1]
             self._transitions.extend([Transition(now_ms, "leader_lost", old)] if old else [])
             self._transitions.extend([Transition(now_ms, "leader_elected", new)] if new else [])
             self._wake.set()
@@ -129,10 +134,12 @@ class EtcdElection:
             self.resign()
 
     async def _wait_until_needed(self) -> None:
-        since, situation = 0.0, None
+        since = 0.0
+        situation = None
         while True:
             self.on_change()
-            delay, now = self._delay_seconds(), clock.monotonic()
+            delay = self._delay_seconds()
+            now = clock.monotonic()
             if situation != (situation := (self._view.term.number, delay is None, self.leader)):
                 since = now
             if delay is not None and now >= since + delay:
@@ -144,7 +151,8 @@ class EtcdElection:
 
     def _delay_seconds(self) -> float | None:
         """Return how long the present situation must last before this member takes over, or None if it should not."""
-        member, view = self._links.local_member, self._view
+        member = self._links.local_member
+        view = self._view
         if member is None or not self.can_lead or self._follower.problem:
             return None
         if self._requested_term == view.term.number:
@@ -160,8 +168,11 @@ class EtcdElection:
         return 0.0 if has_majority else MINORITY_DELAY_SECONDS
 
     async def _campaign(self) -> None:
-        keys, view, self._requested_term = self._keys, self._view, 0
-        unchanged, number = changed_at(keys("term"), view.revisions["term"]), view.term.number + 1
+        keys = self._keys
+        view = self._view
+        self._requested_term = 0
+        unchanged = changed_at(keys("term"), view.revisions["term"])
+        number = view.term.number + 1
         self._lease = await self._follower.connection.grant_lease(TTL_SECONDS)
         self._nonce = entropy.token_bytes(8).hex()
         term = msgspec.json.encode(Term(number, self._links.local_name, self._nonce))
@@ -182,11 +193,13 @@ class EtcdElection:
             await asyncio.sleep(started_at + CONFIRM_SECONDS - clock.boottime())
 
     async def _renew(self) -> None:
-        keys, is_own_term = self._keys, changed_at(self._keys("term"), self._view.revisions["term"])
+        keys = self._keys
+        is_own_term = changed_at(self._keys("term"), self._view.revisions["term"])
         while True:
             started_at = clock.monotonic()
             with suppress(LogError):
-                connection, reach = self._follower.connection, self._links.reach
+                connection = self._follower.connection
+                reach = self._links.reach
                 await connection.renew_lease(self._lease, self._follower.timeout_seconds)
                 if reach != self._view.leader_reach:
                     await connection.write([is_own_term], [put(keys("leader"), b"%d" % reach, self._lease)])

@@ -45,7 +45,8 @@ class EtcdLog:
         self._is_closed = False
         self._failed_trim: tuple[int, int] | None = None  # The arguments of `compact`.
         self._log = ThrottledLogger(_logger)
-        follower.on_change, links.on_take_over = self._on_change, self.election.take_over
+        follower.on_change = self._on_change
+        links.on_take_over = self.election.take_over
         links.update()
         self._task = asyncio.create_task(self._run(), name="etcd")
 
@@ -96,7 +97,8 @@ class EtcdLog:
     async def change_membership(self, membership: Membership) -> int:
         """Append the next version of the membership (see `MembershipLog.change_membership`). It needs no leader."""
         self._check_member()
-        view, key = self.view, self._follower.keys("members")
+        view = self.view
+        key = self._follower.keys("members")
         if membership.version != view.membership.version + 1 or not view.revisions:
             raise LogUnavailable(self._follower.problem or "another membership change is in progress; try again")
         if reason := change_refusal(view.membership.members, membership):
@@ -106,7 +108,8 @@ class EtcdLog:
         old, new = (each.get(self.election.leader or "") for each in (view.membership, membership))
         if old and (new is None or old.voter > new.voter):
             raise MembershipRefused(f"{old.name} is the leader: move the leadership to another voter first")
-        payload, unchanged = membership.encode(), changed_at(key, view.revisions["members"])
+        payload = membership.encode()
+        unchanged = changed_at(key, view.revisions["members"])
         return (await self._writer.write("m", [payload], [unchanged], [put(key, payload)])).last_index
 
     @property
@@ -137,7 +140,9 @@ class EtcdLog:
     @property
     def status(self) -> LogStatus:
         """The current status. Without etcd, or without a link to the leader, this member counts as having no quorum."""
-        view, election, member = self.view, self.election, self.links.local_member
+        view = self.view
+        election = self.election
+        member = self.links.local_member
         problem = self._follower.problem or self._writer.problem
         if not self._follower.is_reachable:
             problem = problem or "etcd is unavailable: it has not answered for several seconds"
@@ -194,9 +199,11 @@ class EtcdLog:
 
     async def _tend_members(self) -> None:
         """Report to the leader, or as the leader, make the membership changes that need no operator."""
-        reported_at, had_quorum = 0.0, True
+        reported_at = 0.0
+        had_quorum = True
         while True:
-            now, leader = clock.monotonic(), self.election.leader
+            now = clock.monotonic()
+            leader = self.election.leader
             if leader in {None, self.links.local_name} or leader in self.links.connected:
                 self._leader_linked_at = now
             if had_quorum != (had_quorum := self.status.quorum):

@@ -106,7 +106,9 @@ class LogFollower:
         Raises:
             LogUnavailable: etcd did not answer, or the watch has stalled. The connection is then replaced.
         """
-        connection, started_at, seen = self.connection, clock.monotonic(), self.view.revisions["head"]
+        connection = self.connection
+        started_at = clock.monotonic()
+        seen = self.view.revisions["head"]
         try:
             if (revision := await self._read_head(connection)) < seen:
                 raise LogUnavailable(f"etcd at {connection.endpoint} has gone back in time")  # noqa: TRY301
@@ -133,7 +135,8 @@ class LogFollower:
         size = reads = 0
         for batch in self.view.after(after, _MAX_READS):
             keys = self.keys.chunks(batch.name, batch.size_bytes) or [self.keys(f"log/{batch.name}")]
-            size, reads = size + batch.size_bytes, reads + len(keys)
+            size = size + batch.size_bytes
+            reads = reads + len(keys)
             if wanted and (
                 size > MAX_BATCH_BYTES or reads > _MAX_READS or batch.last_index > after + MAX_BATCH_ENTRIES
             ):
@@ -158,7 +161,8 @@ class LogFollower:
 
         async def attempt() -> None:
             nonlocal failure
-            started_at, request = clock.monotonic(), api.RangeRequest(key=self.keys("head"))
+            started_at = clock.monotonic()
+            request = api.RangeRequest(key=self.keys("head"))
             try:
                 _, (reply,) = await connection.read([request], unused_key=self.keys("-"))
             except LogError as error:
@@ -182,7 +186,8 @@ class LogFollower:
 
     def _disconnect(self, connection: EtcdConnection, problem: str) -> None:
         if self._connection is connection or not problem.endswith("was closed"):  # Keep the cause of the closing.
-            self._connection, self.problem = None, problem
+            self._connection = None
+            self.problem = problem
             self._log.warning("etcd_unavailable", connection.endpoint, endpoint=connection.endpoint, reason=problem)
 
     def _notify(self) -> None:
@@ -205,7 +210,8 @@ class LogFollower:
         async def keep_trying(endpoint: str, delay_seconds: float) -> None:
             while True:
                 await asyncio.sleep(delay_seconds)
-                connection, delay_seconds = EtcdConnection(self._access, endpoint), 2 * _RETRY_SECONDS
+                connection = EtcdConnection(self._access, endpoint)
+                delay_seconds = 2 * _RETRY_SECONDS
                 async with AsyncExitStack() as stack:
                     stack.push_async_callback(connection.close)
                     with self._reporting_failure(connection):
@@ -237,7 +243,9 @@ class LogFollower:
         self.view.load(state, await self._list_batches(connection, revision))
         if self.view.commit < self.applied:
             await self._stop_log(connection, self.applied)
-        self._connection, self.problem, self._answered_at = connection, "", clock.monotonic()
+        self._connection = connection
+        self.problem = ""
+        self._answered_at = clock.monotonic()
         _logger.info("etcd_connected", extra={"endpoint": connection.endpoint, "commit": self.view.commit})
         self._notify()
         # Not a TaskGroup: it drops a cancellation that coincides with a failure, and `run` would then never end.
@@ -282,7 +290,8 @@ class LogFollower:
 
     async def _read_checked_state(self, connection: EtcdConnection) -> tuple[int, dict[str, api.KeyValue]]:
         """Return the current revision and the keys in _STATE_KEYS, if the log continues the one that this node saw."""
-        last, target = self.view.last, self.view.membership.etcd
+        last = self.view.last
+        target = self.view.membership.etcd
         names = (*_STATE_KEYS, f"log/{last.name if last else ''}")
         revision, state = await self._read(connection, names)
         if "floor" not in state and last is None and target and self.applied <= target.index:
@@ -295,7 +304,8 @@ class LogFollower:
             )
         if "stopped" in state:
             raise LogUnavailable(state["stopped"].value.decode(errors="replace"))
-        found, floor = state.pop(names[-1], None), msgspec.json.decode(state["floor"].value, type=Floor)
+        found = state.pop(names[-1], None)
+        floor = msgspec.json.decode(state["floor"].value, type=Floor)
         if last and last.last_index >= floor.index:
             stored_at = floor.revision if last.last_index == floor.index else found and found.mod_revision
             if stored_at != last.revision:
@@ -320,7 +330,8 @@ class LogFollower:
 
     async def _create_log(self, connection: EtcdConnection) -> None:
         """Start the log after the cut-over entry. This succeeds once, and only in the etcd that all members reached."""
-        keys, membership = self.keys, self.view.membership
+        keys = self.keys
+        membership = self.view.membership
         assert membership.etcd
         await connection.write(
             [changed_at(keys("floor"), 0), *(exists(keys(f"ready/{each.id}")) for each in membership.members)],

@@ -70,7 +70,8 @@ class LogBatch(NamedTuple):
 
     def decode(self, value: bytes) -> list[Entry]:
         """Decode the value of the batch's key, or its joined chunks."""
-        kind, payloads = self.name.split("-")[2], msgspec.msgpack.decode(value, type=list[bytes])
+        kind = self.name.split("-")[2]
+        payloads = msgspec.msgpack.decode(value, type=list[bytes])
         return [Entry(index, each, kind == "n", kind == "m") for index, each in enumerate(payloads, self.first_index)]
 
 

@@ -77,10 +77,12 @@ class MemberLinks:
 
     def update(self) -> None:
         """Open and close links after a change of the view. Learners need links only to the voters and the leader."""
-        membership, leader = self._view.membership, self._view.term.leader
+        membership = self._view.membership
+        leader = self._view.term.leader
         if self._published and self._published[0] is membership and self._published[1] == leader:
             return
-        self._published, self._changed_at = (membership, leader), clock.monotonic()
+        self._published = (membership, leader)
+        self._changed_at = clock.monotonic()
         local = self.local_member
         needs_all = leader == self.local_name or (local is not None and local.voter)
         links = {each.name: each for each in membership.members if needs_all or each.voter or each.name == leader}
@@ -121,7 +123,8 @@ class MemberLinks:
         return None
 
     def _on_hello(self, peer: str, message: Message) -> None:
-        hello, is_forwarded = msgspec.convert(message["hello"], Hello), message["type"] == "join"
+        hello = msgspec.convert(message["hello"], Hello)
+        is_forwarded = message["type"] == "join"
         if hello.is_empty and (is_forwarded or hello.member.name == peer):
             cutoff = clock.monotonic() - _MAX_HELLO_AGE_SECONDS
             self._hellos = {key: each for key, each in self._hellos.items() if each[1] > cutoff}
@@ -132,14 +135,16 @@ class MemberLinks:
 
     def _wanted_changes(self, membership: Membership) -> Iterator[tuple[str, Membership | str]]:
         """Yield the name of each node that needs a change, with that change or the reason why it must wait."""
-        now, version = clock.monotonic(), max(self.cluster_version(), ETCD_VERSION)
+        now = clock.monotonic()
+        version = max(self.cluster_version(), ETCD_VERSION)
         for member in membership.members:
             if member.promote and (member.id in self._heard_at or member.id == self._local_id):
                 yield member.name, membership.with_member(replace(member, voter=True, promote=False))
         for hello in [
             hello for hello, received_at in self._hellos.values() if now - received_at < _MAX_HELLO_AGE_SECONDS
         ]:
-            name, existing = hello.member.name, membership.get(hello.member.name)
+            name = hello.member.name
+            existing = membership.get(hello.member.name)
             if membership.is_removed(hello.member.id) or (existing and existing.id == hello.member.id):
                 continue
             if hello.max_cluster_version < version:

@@ -59,7 +59,9 @@ class EtcdView:
         retained = sorted(each for each in log if each[0] > floor.revision)
         self._check_count(floor.version + len(retained), state["head"])
         seen = self.last.revision if self.last else 0
-        self.floor, self.batches, self.leader_reach = floor, [], None
+        self.floor = floor
+        self.batches = []
+        self.leader_reach = None
         for revision, name in retained:
             self._add(name, revision, is_new=revision > seen)
         for name, each in state.items():

@@ -41,7 +41,9 @@ class LogWriter:
     """The writer of one node. `run` must be running."""
 
     def __init__(self, follower: LogFollower) -> None:
-        self._follower, self._keys, self._view = follower, follower.keys, follower.view
+        self._follower = follower
+        self._keys = follower.keys
+        self._view = follower.view
         self._view.on_batch = self._on_batch
         self._queue: deque[_Append] = deque()
         self._has_work = asyncio.Event()
@@ -116,7 +118,9 @@ class LogWriter:
         Raises:
             LogError: etcd is unavailable or full.
         """
-        keys, view, connection = self._keys, self._view, self._follower.connection
+        keys = self._keys
+        view = self._view
+        connection = self._follower.connection
         await connection.write([exists(keys("head"))], [put(keys(f"checkpoints/{member_id}"), b"%d" % durable)])
         start, end = keys.under("checkpoints")
         reply = await connection.get(api.RangeRequest(key=start, range_end=end))
@@ -125,7 +129,8 @@ class LogWriter:
         count = trimmable(view.batches, indexes[(len(indexes) - 1) // 2], min(keep_bytes, MAX_KEEP_BYTES))
         if not count:
             return
-        trimmed, last = view.batches[:count], view.batches[count - 1]
+        trimmed = view.batches[:count]
+        last = view.batches[count - 1]
         floor = Floor(last.last_index, last.revision, view.floor.version + count)
         limit = min([f"{floor.index:019}", *(each.name for each in view.batches[count:])])
         unchanged = changed_at(keys("floor"), view.revisions["floor"])
@@ -143,7 +148,8 @@ class LogWriter:
     async def _commit(
         self, name: str, value: bytes, conditions: Sequence[api.Compare], operations: Sequence[api.RequestOp]
     ) -> None:
-        keys, connection = self._keys, self._follower.connection
+        keys = self._keys
+        connection = self._follower.connection
         is_usable = [exists(keys("head")), changed_at(keys("stopped"), 0)]
         chunks = keys.chunks(name, len(value))
         for number, key in enumerate(chunks):
@@ -192,7 +198,8 @@ class LogWriter:
 
 def trimmable(batches: Sequence[LogBatch], upto: int, keep_bytes: int) -> int:
     """Return how many of the oldest batches end at or before `upto`, and are not among the newest `keep_bytes`."""
-    count, kept_bytes = len(batches), 0
+    count = len(batches)
+    kept_bytes = 0
     while count and (
         batches[count - 1].last_index > upto or (kept_bytes < keep_bytes and len(batches) - count < MAX_KEEP_BATCHES)
     ):

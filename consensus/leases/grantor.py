@@ -172,7 +172,9 @@ class Grantor:
     def on_request(self, now: float, request: LeaseRequest) -> LeaseGrant:
         """Handle a lease request and return the reply: a lease, or the reason for denying it."""
         self._expire_leases(now)
-        lease_seconds, reason, must_release = None, self._ignore_reason(request), False
+        lease_seconds = None
+        reason = self._ignore_reason(request)
+        must_release = False
         if not reason:
             member = self._record_request(now, request)
             reason = self._denial_reason(now, request, member)
@@ -181,7 +183,8 @@ class Grantor:
                 reason = "not caught up" if lease_seconds is None else ""
             member.reason = reason
             must_release = member.lease_until > now and self._is_suspended(now, request.node)
-        stable_index, commit = self.stable_index(now) or 0, self._leader_proof.commit if self._leader_proof else 0
+        stable_index = self.stable_index(now) or 0
+        commit = self._leader_proof.commit if self._leader_proof else 0
         others_applied = self.others_applied(now, request.node)
         return LeaseGrant(
             self.term,
@@ -240,7 +243,8 @@ class Grantor:
         That requires that the node has no lease and cannot get one from any grantor. The latter holds once the removal
         precedes a leadership confirmation, because it then precedes the first entry of every later leader.
         """
-        stable_index, roster = self.stable_index(now), self._roster
+        stable_index = self.stable_index(now)
+        roster = self._roster
         if stable_index is None or roster is None or node in roster.names or not self._is_roster_confirmed():
             return False
         return stable_index >= roster.mod_index and not self._holds_lease(now, node)
@@ -298,7 +302,9 @@ class Grantor:
         if member is None or member.incarnation != request.incarnation:
             member = self._members[request.node] = _MemberState(request.incarnation)
         was_stalled = self._is_stalled(now, member)
-        member.nonce, member.requested_at, member.round_trip = request.nonce, now, request.round_trip
+        member.nonce = request.nonce
+        member.requested_at = now
+        member.round_trip = request.round_trip
         member.wants_lease = request.wants_lease
         member.applied = max(member.applied, request.applied)
         if member.lease_until > now:
@@ -404,7 +410,8 @@ class Grantor:
 
         It must include all additions by earlier leaders, and the leases of removed nodes must have expired.
         """
-        roster, leader_proof = self._roster, self._leader_proof
+        roster = self._roster
+        leader_proof = self._leader_proof
         if roster is None or leader_proof is None or self._applied < leader_proof.term_start_index:
             return False
         return now >= roster.since + self._wait_seconds
@@ -480,7 +487,8 @@ class Grantor:
             if 0 < member.lease_until <= now:
                 if self._is_blocking(now, member) and now - member.lease_until < _EXPIRY_PENALTY_WINDOW_SECONDS:
                     self._penalty(node).penalize(now)
-                member.lease_until, member.reason = 0.0, "lease expired without renewal"
+                member.lease_until = 0.0
+                member.reason = "lease expired without renewal"
                 self.on_expired(node)
 
     def _is_blocking(self, now: float, member: _MemberState) -> bool:

@@ -164,4 +164,5 @@ class LeaseHolder:
 
     def _record_confirmation(self, time: float, applied: int) -> None:
         if time > self.last_confirmed_at:
-            self.last_confirmed_at, self.confirmed_index = time, applied
+            self.last_confirmed_at = time
+            self.confirmed_index = applied

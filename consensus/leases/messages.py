@@ -128,7 +128,8 @@ class RenewalFilter:
 
     def should_send(self, now: float, request: LeaseRequest, grant: LeaseGrant) -> bool:
         """Return whether `grant` should be sent in reply to `request`. If so, record it as sent."""
-        previous, self._last_request[request.node] = self._last_request.get(request.node), request
+        previous = self._last_request.get(request.node)
+        self._last_request[request.node] = request
         is_report = previous is not None and request.nonce == previous.nonce + 1 and request.applied > previous.applied
         if is_report and self._only_renews(now, grant, *self._last_sent[request.node]):
             return False

@@ -67,7 +67,8 @@ class TickLoop:
         if self._timer is None or fire_at < self._timer_at - _TIMER_RESOLUTION_SECONDS:
             if self._timer:
                 self._timer.cancel()
-            self._timer, self._timer_at = loop.call_at(fire_at, self._on_timer), fire_at
+            self._timer = loop.call_at(fire_at, self._on_timer)
+            self._timer_at = fire_at
 
     def _on_timer(self) -> None:
         self._timer = None
@@ -212,7 +213,8 @@ class LeaseService:
     @property
     def report(self) -> LeaseServiceReport:
         """The current lease state of this node."""
-        now, grantor = clock.boottime(), self._ticker.grantor
+        now = clock.boottime()
+        grantor = self._ticker.grantor
         members = {self._local_name, *self._authenticator.peers}
         return LeaseServiceReport(
             now,
@@ -346,17 +348,20 @@ class LeaseService:
 
     async def _save_last_confirmed_loop(self) -> None:
         """Save the last confirmation to disk periodically, for use if the node restarts without a quorum."""
-        saved_at, warned = self._holder.last_confirmed_at, False
+        saved_at = self._holder.last_confirmed_at
+        warned = False
         while True:
             await asyncio.sleep(SAVE_INTERVAL_SECONDS)
-            confirmed_at, confirmed_index = self._holder.last_confirmed_at, self._holder.confirmed_index
+            confirmed_at = self._holder.last_confirmed_at
+            confirmed_index = self._holder.confirmed_index
             if confirmed_at == saved_at:
                 continue
             try:
                 await asyncio.to_thread(
                     self._last_confirmed_file.write, confirmed_at, confirmed_index, clock.boottime(), clock.wall_ms()
                 )
-                saved_at, warned = confirmed_at, False
+                saved_at = confirmed_at
+                warned = False
             except OSError as error:
                 if not warned:
                     log.warning("last_confirmed_save_failed", extra={"reason": str(error)})

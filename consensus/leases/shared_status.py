@@ -123,13 +123,15 @@ class LeaseStatusReader:
         return self._cached_status
 
     def _parse_newest(self, content: bytes) -> LeaseStatus | None:
-        newest_sequence, newest_slot = 0, None
+        newest_sequence = 0
+        newest_slot = None
         for start in (0, _SLOT_BYTES):
             slot = content[start : start + _BODY_BYTES + _CHECKSUM.size]
             magic, version, boot, sequence = _HEADER.unpack_from(slot)
             is_compatible = magic == _MAGIC and version == _VERSION and self._is_current_boot(boot)
             if is_compatible and sequence > newest_sequence and self._has_valid_checksum(slot):
-                newest_sequence, newest_slot = sequence, slot
+                newest_sequence = sequence
+                newest_slot = slot
         return LeaseStatus(*_FIELDS.unpack_from(newest_slot, _HEADER.size)) if newest_slot is not None else None
 
     def _is_current_boot(self, boot: bytes) -> bool:

@@ -51,7 +51,8 @@ class LeaseRequestInbox:
     def take(self) -> list[LeaseRequest]:
         """Remove and return all stored requests."""
         with self._lock:
-            requests, self._requests = list(self._requests.values()), {}
+            requests = list(self._requests.values())
+            self._requests = {}
         return requests
 
 
@@ -130,7 +131,8 @@ class LeaseClient:
 
     async def _run_connection(self, leader: str) -> bool:
         """Open a stream to the leader and run it until it ends. Return whether it was ever established."""
-        connected, channel = False, self._connect(leader)
+        connected = False
+        channel = self._connect(leader)
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS) as self._timeout:
                 self._message_ready.clear()

@@ -95,7 +95,8 @@ class LeaseTicker:
         io: TickerIo,
         last_confirmed: tuple[float, int],
     ) -> None:
-        self._local_name, self._incarnation = local_name, incarnation
+        self._local_name = local_name
+        self._incarnation = incarnation
         self._replica = replica
         self._log = log
         self._io = io
@@ -153,7 +154,9 @@ class LeaseTicker:
 
     def tick(self) -> float:
         """Run one tick, and return the time at which the next one is due."""
-        now, state, status = self._io.boottime(), self._replica.applied_state, self._log.status
+        now = self._io.boottime()
+        state = self._replica.applied_state
+        status = self._log.status
         if state.holders_mod_index != self._roster.mod_index:
             self._roster = Roster(state.holders, state.holders_mod_index, now)
         if status.term > self.holder.term:
@@ -181,7 +184,8 @@ class LeaseTicker:
             self._next_request_at = min(self._next_request_at, requested_at + REPORT_INTERVAL_SECONDS)
         if now < self._next_request_at:
             return None
-        self._last_request, self._next_request_at = (now, state.applied), now + REQUEST_INTERVAL_SECONDS
+        self._last_request = (now, state.applied)
+        self._next_request_at = now + REQUEST_INTERVAL_SECONDS
         return self.holder.next_request(now, state.applied, term)
 
     def _run_grantor(self, now: float, state: AppliedState, own_request: LeaseRequest | None) -> None:

@@ -64,7 +64,8 @@ def resume_truncations(directory: Path) -> Sequence[Path]:
     for marker in sorted(directory.iterdir()):
         if match := _MARKER_PATTERN.fullmatch(marker.name):
             markers.append(marker)
-            path, end = directory / match[1], int(match[2])
+            path = directory / match[1]
+            end = int(match[2])
             if path.exists() and path.stat().st_size > end:
                 os.truncate(path, end)
     return markers
@@ -119,7 +120,8 @@ def read_salt(file: BinaryIO, path: Path, first_index: int) -> int:
     """
     file.seek(0)
     content = file.read(HEADER_BYTES)
-    body, checksum = content[: -_U32.size], content[-_U32.size :]
+    body = content[: -_U32.size]
+    checksum = content[-_U32.size :]
     if len(content) < HEADER_BYTES or _U32.pack(zlib.crc32(body)) != checksum:
         raise LogCorrupt(corruption_message(path, 0, "the segment header is corrupt"))
     magic, version, index, salt, _ = _HEADER.unpack(content)

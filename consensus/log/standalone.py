@@ -155,7 +155,8 @@ class StandaloneLog:
 
     def _write_loop(self) -> None:
         while batch := self._next_batch():
-            first_index, error = 0, None
+            first_index = 0
+            error = None
             try:
                 first_index = self._write(batch)
             except LogError as exc:

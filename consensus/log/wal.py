@@ -156,7 +156,8 @@ class Wal:
             LogCorrupt: the log was corrupted after it was opened.
             LogUnavailable: the disk failed.
         """
-        log_end, current_segments = self._last_index, self._segments
+        log_end = self._last_index
+        current_segments = self._segments
         if after + 1 < current_segments[0].first_index:
             raise LogCompacted(
                 f"cannot read the entries after {after}: the log is compacted up to "
@@ -376,13 +377,16 @@ def _read_batch(segment: _Segment, after: int, last_index: int) -> tuple[Entry, 
 
 
 def _truncated_segment(segment: _Segment, last_index: int) -> _Segment:
-    end, last_read = segments.HEADER_BYTES, segment.first_index - 1
+    end = segments.HEADER_BYTES
+    last_read = segment.first_index - 1
     with segment.path.open("rb", buffering=_READ_BUFFER_BYTES) as file:
         for offset, index, payload in segments.read_records(file, segment.salt, segment.offset_before(last_index + 1)):
             if index > last_index:
-                last_read, end = index - 1, offset
+                last_read = index - 1
+                end = offset
                 break
-            last_read, end = index, offset + segments.RECORD_HEADER_BYTES + len(payload)
+            last_read = index
+            end = offset + segments.RECORD_HEADER_BYTES + len(payload)
     if last_read != last_index:
         raise LogCorrupt(
             segments.corruption_message(segment.path, end, f"the entries up to {last_index} cannot be read back")

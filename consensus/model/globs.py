@@ -69,7 +69,9 @@ class _Automaton:
             state <<= 1
 
     def matches(self, name: str) -> bool:
-        states, slash, any_character = self._start, self._entered_by["/"], self._entered_by["?"]
+        states = self._start
+        slash = self._entered_by["/"]
+        any_character = self._entered_by["?"]
         for character in f"/{name}":
             if character == "/":
                 states = (states << 1 | (states & self._skips) << 2) & slash | states & self._loops_on_slash

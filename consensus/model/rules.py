@@ -22,9 +22,12 @@ from consensus.model.spec import ResourceSpec
 RULES_VERSION = 7  # The cluster version that introduces these kinds.
 DIGEST_TAG_VERSION = 11  # Before this cluster version, all tags of the form sha256-<hex> are exempt from rules.
 COSIGN_SUFFIXES = (".sig", ".att", ".sbom")
-IMMUTABILITY_KIND, NAMING_KIND, QUOTA_KIND = "ImmutabilityRule", "TagNamingRule", "Quota"
+IMMUTABILITY_KIND = "ImmutabilityRule"
+NAMING_KIND = "TagNamingRule"
+QUOTA_KIND = "Quota"
 RULE_KINDS = (IMMUTABILITY_KIND, NAMING_KIND, QUOTA_KIND)
-PIN_KIND, RETENTION_KIND = "Pin", "RetentionPolicy"
+PIN_KIND = "Pin"
+RETENTION_KIND = "RetentionPolicy"
 
 RepositoryGlobs = Annotated[
     tuple[globs.RepositoryGlob, ...], Meta(min_length=1, max_length=64, description="Repository globs.")

@@ -117,7 +117,8 @@ class Admission(Leader, Discovery):
             if member.promote and self._has_caught_up(member.name):
                 yield member.name, membership.with_member(replace(member, voter=True, promote=False))
         for hello in self._empty_nodes():
-            name, member_id = hello.member.name, hello.member.id
+            name = hello.member.name
+            member_id = hello.member.id
             existing = membership.get(name)
             if membership.is_removed(member_id) or (existing and existing.id == member_id):
                 continue
@@ -180,12 +181,15 @@ class Admission(Leader, Discovery):
 
 def new_member(membership: Membership, hello: Hello) -> Member:
     """Return the learner that an empty node becomes."""
-    described, previous = hello.member, membership.last_removed(hello.member.name)
+    described = hello.member
+    previous = membership.last_removed(hello.member.name)
     addresses = described.raft_address, described.peer_address
     voters = sum(each.voter or each.promote for each in membership.members)
-    promote, lease = hello.role == "voter" or (hello.role == "auto" and voters < DEFAULT_VOTERS), True
+    promote = hello.role == "voter" or (hello.role == "auto" and voters < DEFAULT_VOTERS)
+    lease = True
     if previous and previous.replaced:
-        promote, lease = previous.member.voter or previous.member.promote, previous.member.lease
+        promote = previous.member.voter or previous.member.promote
+        lease = previous.member.lease
     moved = previous is not None and (
         previous.member.moved or addresses != (previous.member.raft_address, previous.member.peer_address)
     )

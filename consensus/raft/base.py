@@ -239,7 +239,8 @@ class RaftBase(SyncObjAdapter):
 
     def random_election_timeout(self) -> float:
         """Return a random time between the minimum and the maximum election timeout, in seconds."""
-        minimum, maximum = self._timing.election_min, self._timing.election_max
+        minimum = self._timing.election_min
+        maximum = self._timing.election_max
         return minimum + (maximum - minimum) * self._random_fraction()
 
 

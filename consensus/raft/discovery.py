@@ -135,7 +135,8 @@ class Discovery(RaftBase):
         return self.membership is None or hello.cluster_id in {"", self.membership.cluster_id}
 
     def _send_hello(self, peer: str) -> None:
-        identity, membership = self.identity, self.membership
+        identity = self.identity
+        membership = self.membership
         if not identity.member.id:
             return
         hello = Hello(

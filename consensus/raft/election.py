@@ -98,7 +98,8 @@ class Election(RaftBase):
         This happens at most once per term and loss of the leader. If two members request pre-votes from each other, the
         one with the newer log goes first. If the logs are equal, the one whose name sorts first does.
         """
-        leaderless_period, deadline = (self.term, self._last_leader_contact), self.election_deadline
+        leaderless_period = (self.term, self._last_leader_contact)
+        deadline = self.election_deadline
         if leaderless_period != self._last_deferral and (
             has_newer_log or deadline >= now() or node.id < self.local_name
         ):

@@ -343,7 +343,8 @@ class RaftLog:
     async def _renew_fingerprint(self) -> None:
         assert self._fingerprint
         core = self._node.core
-        ids, known = {member.id for member in core.peers.values()}, dict(core.positions)
+        ids = {member.id for member in core.peers.values()}
+        known = dict(core.positions)
         positions: dict[str, Position] = {key: position for key, position in known.items() if key in ids}
         try:
             await asyncio.to_thread(self._fingerprint.renew, positions)
@@ -388,7 +389,8 @@ class RaftLog:
             self._on_leadership_change(None, quorum=False)
 
     def _on_leadership_change(self, leader_proof: LeaderProof | None, *, quorum: bool) -> None:
-        self._leader_proof, self._quorum = leader_proof, quorum
+        self._leader_proof = leader_proof
+        self._quorum = quorum
         _notify_watchers(self._leadership_watchers)
 
     # Methods that run on the Raft thread (`_on_link_change` runs on any thread)
@@ -414,7 +416,8 @@ class RaftLog:
     def _step(self) -> None:
         self._wait_for_work()
         inbox_drained_at = now()
-        previous_step_at, self._last_step_at = self._last_step_at, clock.monotonic()
+        previous_step_at = self._last_step_at
+        self._last_step_at = clock.monotonic()
         if (elapsed := self._last_step_at - previous_step_at) > _PAUSE_THRESHOLD_SECONDS:
             self._node.core.on_pause(elapsed)
         if not self._node.has_work:  # While the node has a backlog, leave messages in the bounded inbox.
@@ -442,7 +445,8 @@ class RaftLog:
 
     def _take_operations(self) -> list[Callable[[], None]]:
         with self._operations_lock:
-            operations, self._operations = self._operations, []
+            operations = self._operations
+            self._operations = []
         return operations
 
     def _shut_down(self, failure: LogError) -> None:
@@ -474,9 +478,12 @@ class RaftLog:
             self._on_members(*members)
 
     def _publish_transitions(self) -> None:
-        previous, self._followed = self._followed, (self._node.core.term, self._node.core.followed_leader)
+        previous = self._followed
+        self._followed = (self._node.core.term, self._node.core.followed_leader)
         if previous != self._followed:
-            time_ms, old, new = clock.wall_ms(), previous[1], self._followed[1]
+            time_ms = clock.wall_ms()
+            old = previous[1]
+            new = self._followed[1]
             changes = [Transition(time_ms, "leader_lost", old)] if old else []
             changes += [Transition(time_ms, "leader_elected", new)] if new else []
             with contextlib.suppress(RuntimeError):

@@ -111,7 +111,8 @@ class Follower(RaftBase):
             )
 
     def _become_follower(self, node: Node, term: int) -> None:
-        self._last_leader_contact, self._has_timed_out = now(), False
+        self._last_leader_contact = now()
+        self._has_timed_out = False
         if term > self.term:
             self.is_transfer_target = False
             self.set_term(term, None)
@@ -121,7 +122,8 @@ class Follower(RaftBase):
         self.set_role(RaftRole.FOLLOWER)
 
     def _append_entries(self, node: Node, message: Message, entries: list[RaftEntry]) -> None:
-        prev_index, prev_term = message["prevLogIdx"], message["prevLogTerm"]
+        prev_index = message["prevLogIdx"]
+        prev_term = message["prevLogTerm"]
         if any(index != prev_index + offset for offset, (_, index, _) in enumerate(entries, start=1)):
             raise ValueError("the entries do not have consecutive indexes")
         if prev_index > self.commit and self.storage.term(prev_index) != prev_term:

@@ -86,7 +86,8 @@ class HardState:
 
 def _decode(path: Path, content: bytes) -> HardStateData:
     start = len(_MAGIC) + _CHECKSUM_BYTES
-    checksum, body = content[len(_MAGIC) : start], content[start:]
+    checksum = content[len(_MAGIC) : start]
+    body = content[start:]
     if content[: len(_MAGIC)] == _MAGIC and zlib.crc32(body).to_bytes(_CHECKSUM_BYTES, "little") == checksum:
         # Treat an intact file in another version's format as corrupt.
         with contextlib.suppress(ValueError, TypeError, msgpack.UnpackException):

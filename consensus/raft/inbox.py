@@ -107,7 +107,8 @@ def _estimate_size(value: Any) -> int:
 
     The transport has already limited its nesting depth.
     """
-    size, stack = 0, [value]
+    size = 0
+    stack = [value]
     while stack:
         match stack.pop():
             case bytes() | str() as text:

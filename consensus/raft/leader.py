@@ -107,7 +107,8 @@ class Leader(RaftBase):
 
     def add_membership(self, membership: Membership) -> tuple[int, int]:
         """Append a membership entry without any checks, start using it, and return its (index, term)."""
-        terms, previous = self.membership.terms if self.membership else (), self.peers
+        terms = self.membership.terms if self.membership else ()
+        previous = self.peers
         if not terms or terms[-1].term != self.term:
             start = TermStart(self.storage.last_index + 1, self.term, int(self._random_fraction() * 2**52))
             terms = (*terms, start)[-MAX_TERMS:]
@@ -180,7 +181,8 @@ class Leader(RaftBase):
         self._acked_round[node.id] = max(self._acked_round.get(node.id, 0), min(message["round"], self.round))
         self._prune_round_starts()
         self.last_response_at[node] = now()
-        next_indexes, match_indexes = self.next_indexes, self.match_indexes
+        next_indexes = self.next_indexes
+        match_indexes = self.match_indexes
         if message["success"]:
             match_indexes[node] = max(match_indexes[node], message["next_node_idx"] - 1)
             next_indexes[node] = max(next_indexes[node], message["next_node_idx"])
@@ -194,7 +196,8 @@ class Leader(RaftBase):
 
     def _reset_progress(self, peer: str, next_index: int) -> None:
         node = Node(peer)
-        self.next_indexes[node], self.match_indexes[node] = next_index, 0
+        self.next_indexes[node] = next_index
+        self.match_indexes[node] = 0
         self.last_response_at[node] = now()
         self._acked_round.pop(peer, None)
         self._reset_at.pop(peer, None)

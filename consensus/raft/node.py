@@ -268,7 +268,8 @@ class RaftNode:
                 _logger.warning("raft_message_dropped", extra={"peer": peer, "reason": repr(error)})
 
     def _on_propose(self, peer: str, message: Message) -> None:
-        request_id, payload = int(message["request"]), message["payload"]
+        request_id = int(message["request"])
+        payload = message["payload"]
         reply: Message = {"type": "proposed", "term": self.core.term, "request": request_id, "index": 0}
         if type(payload) is not bytes:
             raise ValueError("the proposal's payload is not a byte string")
@@ -346,7 +347,8 @@ class RaftNode:
 
         This scans all pending requests, so it does so only after a leader change or when a deadline has passed.
         """
-        leader, current_time = self.core.leader, now()
+        leader = self.core.leader
+        current_time = now()
         if leader != self._last_known_leader:
             self._last_known_leader = leader
             self._fail_matching(
@@ -365,14 +367,16 @@ class RaftNode:
             waiter.done(index if waiter.term == term else overwritten)
 
     def _complete_reads(self) -> None:
-        core, current_time = self.core, now()
+        core = self.core
+        current_time = now()
         remaining: list[_PendingRead] = []
         for read in self._reads:
             if not core.is_leader or read.deadline <= current_time:
                 read.done(LogUnavailable("this member is no longer the leader, or cannot confirm it"))
                 continue
             if read.index is None and core.has_committed_in_term:
-                read.round, read.index = core.round + 1, core.commit
+                read.round = core.round + 1
+                read.index = core.commit
             if read.index is not None and core.is_round_confirmed(read.round, read.requester):
                 read.done(read.index)
             else:

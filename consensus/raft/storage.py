@@ -20,7 +20,9 @@ from consensus.log.wal import DEFAULT_SEGMENT_BYTES, Wal
 from consensus.model.members import Membership
 from consensus.raft.hardstate import HardState
 
-REGULAR, NO_OP, MEMBERSHIP = b"\x00", b"\x01", b"\x02"
+REGULAR = b"\x00"
+NO_OP = b"\x01"
+MEMBERSHIP = b"\x02"
 KINDS = (REGULAR, NO_OP, MEMBERSHIP)
 MAX_COMMAND_BYTES = 1 + MAX_PAYLOAD_BYTES
 
@@ -203,7 +205,10 @@ class RaftStorage:
             LogFull: the disk is full.
             LogUnavailable: the log has failed permanently.
         """
-        self._recent, self._recent_bytes, self._unsynced, self._term_starts = [], 0, 0, []
+        self._recent = []
+        self._recent_bytes = 0
+        self._unsynced = 0
+        self._term_starts = []
         self._memberships = [(base, membership)]
         _reset_to_snapshot(self.wal, base, term)
         self._load_recent()
@@ -313,8 +318,11 @@ class RaftStorage:
 
     def _load_recent(self) -> None:
         """Load the last entry, if there is one, into the cache, and find the first index of each term."""
-        self._recent, self._recent_bytes, self._unsynced = [], 0, 0
-        first_index, last_index = self.wal.first_index, self.wal.last_index
+        self._recent = []
+        self._recent_bytes = 0
+        self._unsynced = 0
+        first_index = self.wal.first_index
+        last_index = self.wal.last_index
         if first_index <= last_index:
             (newest,) = self._read(last_index, last_index + 1)
             oldest = self._read(first_index, first_index + 1)[0][2]

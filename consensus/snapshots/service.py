@@ -36,7 +36,8 @@ STREAM_SECONDS = 30.0  # Deadline per stream. It ends a stalled transfer, and a 
 
 _MAX_REQUEST_BYTES = 4096
 _SAME_SENDER_ATTEMPTS = 3  # Retry first, because another sender has a different snapshot and progress would be lost.
-_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 0.05, 2.0
+_MIN_BACKOFF_SECONDS = 0.05
+_MAX_BACKOFF_SECONDS = 2.0
 
 StreamStatus = Literal["ok", "none", "busy", "refused", "invalid"]
 
@@ -165,7 +166,9 @@ class SnapshotFetcher:
         if self._partial.applied <= self._after:
             self._partial.discard()
         deadline = clock.monotonic() + seconds
-        sender, stalled_attempts, reason = 0, 0, "no sender"
+        sender = 0
+        stalled_attempts = 0
+        reason = "no sender"
         while not self._partial.complete:
             remaining = deadline - clock.monotonic()
             if remaining <= 0 or not senders:

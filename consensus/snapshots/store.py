@@ -21,7 +21,8 @@ from consensus.errors import SnapshotDamaged, SnapshotFull, SnapshotUnavailable,
 from consensus.state.machine import StateMachine
 from consensus.system import disk
 
-DATABASE_SUFFIX, META_SUFFIX = ".sqlite", ".meta"
+DATABASE_SUFFIX = ".sqlite"
+META_SUFFIX = ".meta"
 
 DISK_FULL_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _UNFINISHED = "unfinished.sqlite"

@@ -147,7 +147,8 @@ def _add_location(ctx: ApplyContext, name: StoreId, blobs: list[int], known: lis
 def _linked_blobs(ctx: ApplyContext, command: RecordBlobs) -> tuple[BlobDescriptor, ...]:
     """Return the command's blobs that are already linked to the repository."""
     query = "SELECT digest FROM blobs CROSS JOIN links ON repository = ? AND blob = id WHERE digest IN"
-    repository_id, digests = find_repository(ctx, command.repository), [blob.digest.packed for blob in command.blobs]
+    repository_id = find_repository(ctx, command.repository)
+    digests = [blob.digest.packed for blob in command.blobs]
     linked_digests = {digest for (digest,) in select_in(ctx.connection, query, (repository_id,), digests)}
     return tuple(blob for blob in command.blobs if blob.digest.packed in linked_digests)
 

@@ -46,7 +46,8 @@ def get_membership(txn: ReadTxn) -> Membership | None:
 
 def apply_membership(ctx: ApplyContext, payload: bytes) -> CommandResult:
     """Store the membership in a membership entry, and record an event for each member that has changed."""
-    old, new = stored_membership(ctx.connection), Membership.decode(payload)
+    old = stored_membership(ctx.connection)
+    new = Membership.decode(payload)
     ctx.proposed_ms, ctx.actor, ctx.region = min(new.time_ms, MAX_TIME_MS), Actor(new.actor), ""
     row = (MEMBERSHIP_KIND, "cluster", payload, ctx.index, "", ctx.proposed_ms, new.actor)
     ctx.write("INSERT OR REPLACE INTO resources VALUES (?, ?, ?, ?, ?, ?, ?)", *row)

@@ -129,7 +129,8 @@ def split_manifest(command: PutManifest) -> tuple[Command, ...]:
     followed by the `PutManifest` without content. If that is still too large, it is staged as well, which needs cluster
     version 3. The result of the last command is the result of the push.
     """
-    content, without_content = command.content or b"", replace(command, content=None)
+    content = command.content or b""
+    without_content = replace(command, content=None)
     encoded = _encode(without_content, _MAX_STAGED_BYTES)
     if not content or len(encoded) + len(content) + _CONTENT_HEADER_BYTES <= MAX_COMMAND_BYTES:
         return (command,)

@@ -50,7 +50,8 @@ class ApplyContext:
     def compiled(self, kinds: tuple[str, ...], build: Callable[[ResourceRows], T]) -> T:
         """Return `build` applied to all resources of the given kinds. It is cached until one of them changes."""
         changes = select_in(self.connection, "SELECT mod_index FROM resource_kinds WHERE kind IN", (), kinds)
-        mod_index, cached = max((index for (index,) in changes), default=0), self._cache.get((kinds, build))
+        mod_index = max((index for (index,) in changes), default=0)
+        cached = self._cache.get((kinds, build))
         if cached is None or cached[0] != mod_index:
             rows = select_in(self.connection, "SELECT kind, name, spec FROM resources WHERE kind IN", (), kinds)
             cached = self._cache[kinds, build] = mod_index, build([*rows])

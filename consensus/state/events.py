@@ -130,7 +130,8 @@ def record(
 ) -> None:
     """Append an event for a change that the current command has made."""
     last_cursor, _, last_hash = last_event(ctx)
-    cursor, time_ms = last_cursor + 1, event_time(ctx)
+    cursor = last_cursor + 1
+    time_ms = event_time(ctx)
     head = (cursor, ctx.index, time_ms, event_type.value, ctx.actor.name, ctx.actor.address, ctx.region)
     head_fields = (*head, str(repository), tag)
     event_hash = chain_hash(last_hash, (*head_fields, digest or "", previous or "", resource, detail))
@@ -169,7 +170,8 @@ def read_events(
         CursorExpired: some of the events that follow `after` have been trimmed.
         CursorUnknown: `after` is beyond the newest event.
     """
-    oldest, latest = anchor(txn).cursor, latest_cursor(txn)
+    oldest = anchor(txn).cursor
+    latest = latest_cursor(txn)
     after = oldest if after is None else after
     if after < oldest:
         raise CursorExpired(f"cursor {after} has expired: the events up to cursor {oldest} have been trimmed")
@@ -203,8 +205,10 @@ def recent_events(
     The filters are those of `read_events`, and an optional actor. Up to 10 * MAX_SCANNED rows are examined, which is
     too slow for an event loop. The next value is None if no older event remains.
     """
-    oldest, latest = anchor(txn).cursor, latest_cursor(txn)
-    upto, selected = latest if before is None else min(before - 1, latest), list[int]()
+    oldest = anchor(txn).cursor
+    latest = latest_cursor(txn)
+    upto = latest if before is None else min(before - 1, latest)
+    selected = list[int]()
     filters = (globs.literal_prefix(repositories), globs.literal_prefix(types), actor)
     is_wanted = cache(lambda name: is_visible(name) and _matches(repositories, name))
     for _ in range(10):

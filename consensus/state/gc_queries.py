@@ -124,7 +124,8 @@ def grace_seconds(txn: ReadTxn, keep_seconds: float) -> float:
 def unlinked_and_unknown_blobs(txn: ReadTxn, digests: Sequence[Digest]) -> tuple[list[Digest], list[Digest]]:
     """Return the digests that are linked to no repository, and the digests that the state does not know at all."""
     packed = {digest.packed: digest for digest in digests}
-    keys, linked = [*packed], dict[bytes, int]()
+    keys = [*packed]
+    linked = dict[bytes, int]()
     for statement, parameters in in_chunks(queries.ARE_LINKED, (), keys):
         linked.update(txn.query(statement, *parameters))
     return [packed[key] for key in keys if linked.get(key) == 0], [packed[key] for key in keys if key not in linked]

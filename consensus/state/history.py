@@ -89,7 +89,8 @@ def plan_restore(
     stack: list[Digest | manifests.ManifestRows] = [digest]
     examined = 0
     while stack:
-        item, examined = stack.pop(), examined + 1
+        item = stack.pop()
+        examined = examined + 1
         if not isinstance(item, Digest):  # Its children have been handled.
             restores.append(item)
         elif (repository, item) not in visited and (repository, item) not in seen:
@@ -234,7 +235,8 @@ def expire_manifests(ctx: ApplyContext, command: ExpireManifests) -> CommandResu
     )
     if ctx.cluster_version >= RULES_VERSION:
         ctx.write(_EXPIRE_REMOVED_TAGS, command.before_ms, EXPIRE_TAGS_BATCH_SIZE)
-    changes_before, attachments = ctx.connection.total_changes, 0
+    changes_before = ctx.connection.total_changes
+    attachments = 0
     for content, repository in ctx.rows(query, command.before_ms, EXPIRE_BATCH_SIZE):
         if ctx.cluster_version >= 3 and ctx.connection.total_changes - changes_before >= MAX_EXPIRED_ROWS:
             break

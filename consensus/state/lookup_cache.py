@@ -52,7 +52,8 @@ class LookupCache(Generic[R, T]):
         lookup: Callable[[ReadTxn, RepositoryName, R], T | None],
         is_volatile: Callable[[T], bool] = lambda _: False,
     ) -> None:
-        self._is_volatile, self._volatile = is_volatile, set[_Key]()
+        self._is_volatile = is_volatile
+        self._volatile = set[_Key]()
         self._reader = reader
         self._lookup = lookup
         self._version: tuple[object, int] = (None, 0)

@@ -309,7 +309,9 @@ class StateMachine:
     ) -> tuple[list[CommandResult], VersionUnsupported | None]:
         """Apply entries up to a `CheckState`, or up to one that this build does not support, and return its error."""
         log_hash = LogHash(self._connection)
-        results, index, unsupported = [], self._meta.applied, None
+        results = []
+        index = self._meta.applied
+        unsupported = None
         for entry in entries:
             if entry.index <= index:
                 raise ValueError(f"entry {entry.index} is out of order: its index must be greater than {index}")
@@ -355,10 +357,14 @@ def _decode_entry(entry: Entry, cluster_version: int) -> Envelope[Command]:
 
 
 def _apply_envelope(ctx: ApplyContext, envelope: Envelope[Command]) -> CommandResult:
-    log_time_ms, command = envelope.time_ms, envelope.command
+    log_time_ms = envelope.time_ms
+    command = envelope.command
     if ctx.now_ms:
         log_time_ms = max(ctx.now_ms, min(log_time_ms, ctx.now_ms + MAX_TIME_STEP_MS))
-    ctx.now_ms, ctx.proposed_ms, ctx.actor, ctx.region = log_time_ms, envelope.time_ms, envelope.actor, envelope.region
+    ctx.now_ms = log_time_ms
+    ctx.proposed_ms = envelope.time_ms
+    ctx.actor = envelope.actor
+    ctx.region = envelope.region
     if isinstance(command, commands.RegisterProposer):
         return sessions.register(ctx.connection, ctx.index, ctx.now_ms, command.name)
     result = sessions.check_request(ctx.connection, ctx.index, ctx.now_ms, envelope)

@@ -125,7 +125,8 @@ def _drop_oldest(ctx: ApplyContext) -> None:
     while total > MAX_STAGED_BYTES or count > MAX_STAGED_PARTS:
         entry, size = ctx.row("SELECT entry, length(content) FROM staged ORDER BY entry LIMIT 1")
         ctx.write("DELETE FROM staged WHERE entry = ?", entry)
-        total, count = total - size, count - 1
+        total = total - size
+        count = count - 1
 
 
 class ManifestRows(NamedTuple):

@@ -116,7 +116,9 @@ def tags_of_ancestors(connection: sqlite3.Connection, repository: int | None, di
     Returns None if no tag was found within MAX_REFERENCES.
     """
     tags: list[Tag] = []
-    pending, seen, remaining = [digest.packed], set[int](), MAX_REFERENCES
+    pending = [digest.packed]
+    seen = set[int]()
+    remaining = MAX_REFERENCES
     while pending:
         parents = connection.execute(_PARENTS, (repository, pending.pop(), remaining + 1)).fetchall()
         for content, packed in parents:
@@ -140,7 +142,8 @@ def missing_descendants(
     The result is empty if none is missing, and None if there are more than MAX_REFERENCES references to check.
     """
     seen = {content for (content,) in select_in(connection, _INDEXES, (repository,), [c.packed for c in children])}
-    pending, remaining = sorted(seen), MAX_REFERENCES
+    pending = sorted(seen)
+    remaining = MAX_REFERENCES
     while pending:
         rows = connection.execute(_CHILDREN, (repository, pending.pop())).fetchall()
         if missing := [Digest.from_bytes(child) for child, content, _ in rows if content is None]:

@@ -40,7 +40,8 @@ def check_request(
 
     Returns None if the command should be applied now. Otherwise returns its stored result or a rejection.
     """
-    proposer, sequence = envelope.proposer, envelope.sequence
+    proposer = envelope.proposer
+    sequence = envelope.sequence
     row = connection.execute(
         "SELECT acknowledged, result FROM proposers LEFT JOIN results ON proposer = id AND sequence = ? WHERE id = ?",
         (sequence, proposer),

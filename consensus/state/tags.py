@@ -15,7 +15,8 @@ from consensus.state.events import EventType
 from consensus.state.rules.tag_rules import ChangedTag, check_digest_tag
 
 # The marks of a change by the mirror of another registry, in its event and in the actor of the tag, which outlives it.
-MIRRORED_DETAIL, MIRRORED_SUFFIX = "mirrored", " (mirrored)"
+MIRRORED_DETAIL = "mirrored"
+MIRRORED_SUFFIX = " (mirrored)"
 
 _FIND = "SELECT name, digest, mod_index FROM tags CROSS JOIN contents ON id = content WHERE repository = ? AND name IN"
 # With VALUES, SQLite knows that the statement writes one row, and does not open a statement journal.
@@ -108,7 +109,8 @@ def write_tag(
             events.record(ctx, EventType.MANIFEST_PUSHED, repository[1], digest=target, detail=detail)
             return ctx.index
         return tag.mod_index
-    (repository_id, name), time_ms = repository, events.event_time(ctx)
+    (repository_id, name) = repository
+    time_ms = events.event_time(ctx)
     change: TagChange = "delete" if target is None else "move" if tag.digest else "create"
     is_checked = ctx.enforces_tag_rules and not is_exempt
     if is_checked and (violation := check_tag(ctx, name.value, tag.name, change, target)):

@@ -14,7 +14,9 @@ from collections.abc import Sequence
 
 from consensus.state.context import ApplyContext
 
-TAG, MANIFEST, LINK = 1, 2, 3
+TAG = 1
+MANIFEST = 2
+LINK = 3
 
 _BATCH_SIZE = 500  # Tombstones compacted per call, which takes a few milliseconds.
 

@@ -173,9 +173,13 @@ class ReadTxn:
         """Resolve a tag or digest to a manifest in the repository, or return None."""
         key: str | bytes
         if isinstance(reference, Tag):
-            query, kind, key = queries.BY_TAG, tombstones.TAG, reference.value
+            query = queries.BY_TAG
+            kind = tombstones.TAG
+            key = reference.value
         else:
-            query, kind, key = queries.BY_DIGEST, tombstones.MANIFEST, reference.packed
+            query = queries.BY_DIGEST
+            kind = tombstones.MANIFEST
+            key = reference.packed
         row = self._row(query, repository.value, key)
         if row is None:
             self._observe_missing(repository, kind, key)
@@ -364,7 +368,8 @@ class ReadTxn:
         if self.cluster_version >= RULES_VERSION and self._row(queries.IS_DELETED, repository.value, subject.packed):
             self.observe(self._read_meta().catalog_mod_index)  # It is at least the index of the upgrade to version 7.
             return []
-        referrers, size_bytes = list[Referrer](), 0
+        referrers = list[Referrer]()
+        size_bytes = 0
         with closing(self._connection.execute(query, values)) as rows:
             for digest, *fields in rows:
                 referrers.append(Referrer(Digest.from_bytes(digest), *fields))
@@ -436,7 +441,8 @@ class ReadTxn:
         The result is cached until one of those resources changes, so `build` must be pure, and must be the same object
         in every call.
         """
-        mod_index, cached = self.kind_mod_index(*kinds), self._compiled.get((kinds, build))
+        mod_index = self.kind_mod_index(*kinds)
+        cached = self._compiled.get((kinds, build))
         if cached is None or cached[0] != mod_index:
             cached = self._compiled[kinds, build] = mod_index, build(self.rows_in(queries.RESOURCE_SPECS, kinds))
         result: T = cached[1]

@@ -11,7 +11,8 @@ from pathlib import Path
 
 WRITEBACK_CHUNK_BYTES = 4 * 1024 * 1024  # How much of a large file to write between calls to `writeback`.
 
-_AT_FDCWD, _STATX_BTIME = -100, 0x800
+_AT_FDCWD = -100
+_STATX_BTIME = 0x800
 _STATX = struct.Struct("=I76xqI")  # The fields stx_mask and stx_btime of struct statx.
 
 
@@ -24,7 +25,8 @@ def write_all(descriptor: int, content: bytes, offset: int) -> None:
     remaining = memoryview(content)
     while remaining:
         written = os.pwrite(descriptor, remaining, offset)
-        remaining, offset = remaining[written:], offset + written
+        remaining = remaining[written:]
+        offset = offset + written
 
 
 def sync_data(descriptor: int) -> None:
@@ -76,7 +78,8 @@ def file_identity(path: Path) -> tuple[int, int]:
 
     The time is 0 if the system does not report it (see statx(2)). Raises OSError on failure.
     """
-    inode, result = path.stat().st_ino, ctypes.create_string_buffer(256)
+    inode = path.stat().st_ino
+    result = ctypes.create_string_buffer(256)
     statx = getattr(ctypes.CDLL(None), "statx", None)
     if statx is None or statx(_AT_FDCWD, bytes(path), 0, _STATX_BTIME, result) != 0:
         return inode, 0

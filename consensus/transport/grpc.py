@@ -244,7 +244,8 @@ class GrpcTransport:
     def _channel_arguments(
         self, peer: str, max_receive_bytes: int
     ) -> tuple[str, grpc.ChannelCredentials, list[tuple[str, Any]]]:
-        credentials, name = self.credentials, dns_name(peer, self.authenticator.cluster_id)
+        credentials = self.credentials
+        name = dns_name(peer, self.authenticator.cluster_id)
         tls = grpc.ssl_channel_credentials(credentials.ca, credentials.key, credentials.certificate)
         options = [("grpc.max_receive_message_length", max_receive_bytes), ("grpc.ssl_target_name_override", name)]
         return self._addresses.get(peer, _NO_ADDRESS), tls, [*_CHANNEL_OPTIONS, *options]
@@ -270,7 +271,8 @@ def _listen(server: grpc.Server, address: str, credentials: Callable[[], TlsCred
         # gRPC calls this before each handshake, and None keeps its TLS context. Replacing the context every time
         # crashes the process when many connections arrive at once.
         nonlocal served
-        previous, served = served, credentials()
+        previous = served
+        served = credentials()
         return None if served == previous else configuration(served)
 
     tls = grpc.dynamic_ssl_server_credentials(

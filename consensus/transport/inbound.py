@@ -159,7 +159,8 @@ class PeerStream:
                 raise StreamRejected(RejectReason.TOO_MANY_STREAMS, "this peer has too many open streams")
             self._stream_count += 1
             self._newest = handshake.order_key
-            previous, self._owner = self._owner, context
+            previous = self._owner
+            self._owner = context
         if previous is not None:
             cancel: Callable[[], object] = previous.cancel
             cancel()

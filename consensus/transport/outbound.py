@@ -116,7 +116,8 @@ class _Attempt:
         if self._needs_ping():
             self._ping_count += 1
             self._pings_in_flight.append((self._ping_count, clock.monotonic(), self._ping_due))
-            self._ping_due, self._bytes_since_ping = False, 0
+            self._ping_due = False
+            self._bytes_since_ping = 0
             return heartbeat_frame(self._ping_count)
         _, frame = self._queue.popleft()
         self._queued_bytes -= len(frame)
@@ -213,7 +214,8 @@ class OutboundLink:
 
     def tick(self, now: float) -> None:
         """Send a heartbeat if one is due, and end the stream if the peer has stopped replying."""
-        attempt, heartbeat = self._attempt, self._config.heartbeat_seconds
+        attempt = self._attempt
+        heartbeat = self._config.heartbeat_seconds
         if now - attempt.last_reply_at > heartbeat * (DEAD_HEARTBEATS if attempt.up else CONNECT_TIMEOUT_HEARTBEATS):
             attempt.timed_out = True
             self._mark_down(attempt)
@@ -310,6 +312,7 @@ class OutboundLink:
         if code == REMOVED_STATUS.name:
             self._config.on_removed(f"{self._config.peer} reports that {detail}")
         if attempt.timed_out:
-            code, detail = "TIMEOUT", "the peer did not reply in time"
+            code = "TIMEOUT"
+            detail = "the peer did not reply in time"
         if not self._closed.is_set():
             self._throttled_log.warning("raft_link_ended", code, peer=self._config.peer, status=code, detail=detail)

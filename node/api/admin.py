@@ -135,7 +135,8 @@ class Health:
         with suppress(OSError):
             results["metadata"] = f"stopped: {self.launch.unsupported_file.read_text('utf-8')}"
         if alarm := read_alarm(self.launch.config.data):
-            results["metadata"], results["cluster"] = "halted", alarm.message
+            results["metadata"] = "halted"
+            results["cluster"] = alarm.message
         informational = {"store": self._check_store()}
         if self.store_guard and (refusal := self.store_guard.explain()):
             results["store"] = informational["store"] = refusal

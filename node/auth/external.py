@@ -79,18 +79,21 @@ class ExternalLogins:
         """Check a workload's own token, and return the login and the token's subject."""
         if name not in state.workloads:
             raise InvalidCredentials("there is no WorkloadIdentity with this name")
-        rule, account = await self._spec(state.workloads[name]), state.accounts[f"workload:{name}"]
+        rule = await self._spec(state.workloads[name])
+        account = state.accounts[f"workload:{name}"]
         subject, expires = await self.oidc.verify_workload(rule, token)
         return Login(account.name, next(iter(account.credentials)), expires_ms=1000 * expires), subject
 
     async def record(self, state: AccessState, provider: str, identity: ExternalIdentity) -> Login:
         """Bring the user's record up to date, and return the login."""
-        name, groups = f"{provider}/{identity.username}", sorted(set(identity.groups))
+        name = f"{provider}/{identity.username}"
+        groups = sorted(set(identity.groups))
         if not _USERNAME.fullmatch(identity.username) or len(groups) > MAX_GROUPS:
             raise InvalidCredentials(
                 f"a user name must be ASCII without spaces or colons, and a user can have at most {MAX_GROUPS} groups"
             )
-        account, now_ms = state.accounts.get(f"user:{name}"), clock.cluster_ms()
+        account = state.accounts.get(f"user:{name}")
+        now_ms = clock.cluster_ms()
         fields = {"subject": identity.subject, "groups": groups, "checked_ms": now_ms}
         credential = account.credential("external") if account else None
 
@@ -156,7 +159,8 @@ class ExternalLogins:
                 await update(lambda spec: spec and {**spec, "checked_ms": 0})
 
     async def _spec(self, stored: StoredResource) -> Any:
-        kind, spec = _KINDS[stored.kind], msgspec.json.decode(stored.spec)
+        kind = _KINDS[stored.kind]
+        spec = msgspec.json.decode(stored.spec)
         for name in spec.keys() & kind.secret_fields:
             spec[name] = await self._keyring.decrypt(spec[name], kind.secret_purpose(stored.name, name))
         return msgspec.convert(spec, kind.spec_type)

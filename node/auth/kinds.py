@@ -129,7 +129,8 @@ async def review_bindings(review: Review) -> None:
         roles[name] = frozenset(map(Action, msgspec.json.decode(spec, type=Role).actions))
     before = set(review.before)
     for row in (row for row in review.after if row[0] == "RoleBinding"):
-        binding, subject = msgspec.json.decode(row[2], type=RoleBinding), f"RoleBinding {row[1]}"
+        binding = msgspec.json.decode(row[2], type=RoleBinding)
+        subject = f"RoleBinding {row[1]}"
         if binding.role not in roles:
             known = ", ".join(BUILT_IN_ROLES)
             raise ValueError(f"{subject} needs the role {binding.role}, which would not exist (built in: {known})")

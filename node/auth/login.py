@@ -109,7 +109,8 @@ class Logins:
         """
 
         async def check() -> tuple[Login, str]:
-            provider, oidc = await self.external.oidc_provider(state, name), self.external.oidc
+            provider = await self.external.oidc_provider(state, name)
+            oidc = self.external.oidc
             redeem = oidc.redeem_device if "device_code" in grant else oidc.redeem_code
             return await self.external.record(state, name, await redeem(provider, **grant)), "OIDC"
 
@@ -131,7 +132,9 @@ class Logins:
         Raises:
             SecretUnavailable: the signing key cannot be created or decrypted now.
         """
-        now_ms, login, account = clock.cluster_ms(), principal.login, principal.account
+        now_ms = clock.cluster_ms()
+        login = principal.login
+        account = principal.account
         key = await self._active_key(principal.state)
         if account and not login.session:
             login = login._replace(session=new_id(), expires_ms=self._session_end(principal, now_ms))

@@ -64,7 +64,8 @@ class PasswordThrottle:
             InvalidCredentials: `verify` raised it.
             RateLimited: the client has failed too often, or the gateway is checking too many passwords.
         """
-        started_at, attempt = clock.monotonic(), f"{username}:{password}".encode()
+        started_at = clock.monotonic()
+        attempt = f"{username}:{password}".encode()
         queue = self._queues.setdefault(_pair(username, address), _Queue())
         async with queue.lock:
             if seconds := self._delay(username, address):
@@ -72,7 +73,9 @@ class PasswordThrottle:
             if queue.login and queue.finished_at > started_at and hmac.compare_digest(queue.attempt, attempt):
                 return queue.login
             login = await self._verify(_pair(username, address), f"address {client_key(address)}", verify)
-            queue.attempt, queue.login, queue.finished_at = attempt, login, clock.monotonic()
+            queue.attempt = attempt
+            queue.login = login
+            queue.finished_at = clock.monotonic()
             return login
 
     async def _verify(self, pair: str, address_key: str, verify: Callable[[], Awaitable[Login]]) -> Login:
@@ -82,7 +85,8 @@ class PasswordThrottle:
         self._checks += 1
         # The address is charged in advance, so that parallel guesses count. That excludes a known pair, because its
         # address may have no allowance left to charge, and the refund would then pay for another guess.
-        advance, failures = int(not is_known), 0
+        advance = int(not is_known)
+        failures = 0
         self._throttle.charge(address_key, ADDRESS_FAILURES, advance)
         try:
             login = await verify()

@@ -56,11 +56,15 @@ class Principal(Caller):
     def __init__(
         self, state: AccessState, login: Login, scope: TokenScope | None = None, *, has_credentials: bool = True
     ) -> None:
-        self.name, self.has_credentials = login.principal, has_credentials
-        self.state, self.login, self.scope = state, login, scope
+        self.name = login.principal
+        self.has_credentials = has_credentials
+        self.state = state
+        self.login = login
+        self.scope = scope
         self.account = account = state.accounts.get(login.principal)
         self.credential = credential = account.credentials.get(login.credential) if account else None
-        self.expires_ms, self._limits = login.expires_ms, list[Rule]()
+        self.expires_ms = login.expires_ms
+        self._limits = list[Rule]()
         if self.name != ANONYMOUS:
             if not account or not credential or account.spec.get("disabled"):
                 raise InvalidCredentials("the credentials have been revoked. Log in again.")
@@ -111,7 +115,8 @@ class Principal(Caller):
         if self.allows(Action.MANAGE):
             return ""
         if kind == ROBOT.name:
-            needed, repositories = REPOSITORY_ACTIONS, msgspec.convert(spec, ROBOT.spec_type).repositories
+            needed = REPOSITORY_ACTIONS
+            repositories = msgspec.convert(spec, ROBOT.spec_type).repositories
             if ALL_REPOSITORIES in repositories:  # Such a robot could be given cluster-wide actions.
                 return "the robot must be confined to your repositories; add --repository (spec.repositories)"
         elif kind != ROLE_BINDING.name:
@@ -121,7 +126,8 @@ class Principal(Caller):
         elif spec["role"] not in self.state.policy.roles:
             return f"the role {spec['role']} does not exist (built in: {', '.join(BUILT_IN_ROLES)})"
         else:
-            needed, repositories = self.state.policy.roles[spec["role"]] | {Action.GRANT}, spec["repositories"]
+            needed = self.state.policy.roles[spec["role"]] | {Action.GRANT}
+            repositories = spec["repositories"]
         for glob in repositories:
             if missing := sorted(action for action in needed if not self.allows(action, glob)):
                 return f"you can give only access that you have, and you lack {', '.join(missing)} on {glob}"

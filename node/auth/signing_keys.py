@@ -53,7 +53,9 @@ async def rotate(
     """
     if await read(lambda txn: txn.cluster_version) < SINCE:
         raise SecretUnavailable(f"tokens need cluster version {SINCE}; see `meridian cluster version`")
-    key, key_id, now_ms = ec.generate_private_key(ec.SECP256R1()), new_id(), clock.cluster_ms()
+    key = ec.generate_private_key(ec.SECP256R1())
+    key_id = new_id()
+    now_ms = clock.cluster_ms()
     private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()
     public = key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
     created = SigningKey(public, now_ms, await keyring.encrypt(private, PURPOSE))

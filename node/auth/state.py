@@ -158,7 +158,8 @@ class StateCache:
         return list(self._accounts[kind].values())
 
     def _cached(self, txn: ReadTxn, kinds: tuple[str, ...], build: Callable[[], T]) -> T:
-        version, cached = (txn.generation, txn.kind_mod_index(*kinds)), self._parts.get(kinds)
+        version = (txn.generation, txn.kind_mod_index(*kinds))
+        cached = self._parts.get(kinds)
         if cached is None or cached[0] != version:
             cached = self._parts[kinds] = version, build()
         result: T = cached[1]

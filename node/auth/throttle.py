@@ -17,7 +17,8 @@ from typing import NamedTuple
 
 from consensus.system import clock
 
-SETS, WAYS = 1 << 16, 4
+SETS = 1 << 16
+WAYS = 4
 _SLOT = struct.Struct("Qd")  # A part of the key's hash, and the time on the monotonic clock.
 _SET = struct.Struct("Qd" * WAYS)
 
@@ -57,7 +58,8 @@ class Throttle:
         position, tag = struct.unpack("QQ", digest.digest())
         start = position % SETS * _SET.size
         values = _SET.unpack_from(self._table, start)
-        tags, times = values[::2], values[1::2]
+        tags = values[::2]
+        times = values[1::2]
         way = tags.index(tag) if tag in tags else times.index(min(times))
         return start + way * _SLOT.size, tag, times[way] if tag in tags else 0.0
 

@@ -28,7 +28,8 @@ from node.http.errors import MalformedRequest
 ISSUER = "meridian"
 ACCESS, REFRESH = "meridian", "meridian-refresh"  # The audiences.
 MAX_TOKEN_BYTES = 16 * 1024
-MAX_SCOPES, MAX_SCOPE_CHARACTERS = 64, 4096
+MAX_SCOPES = 64
+MAX_SCOPE_CHARACTERS = 4096
 MAX_CLOCK_SKEW_SECONDS = 60
 
 _ALGORITHM = "ES256"
@@ -47,7 +48,8 @@ class AccessEntry(msgspec.Struct, frozen=True):
         return f"{self.type}:{self.name}:{','.join(self.actions)}"
 
 
-CATALOG, API = AccessEntry("registry", "catalog", ("*",)), AccessEntry("registry", "api", ("*",))
+CATALOG = AccessEntry("registry", "catalog", ("*",))
+API = AccessEntry("registry", "api", ("*",))
 
 
 class _Claims(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -93,7 +95,8 @@ def grant(principal: Principal, requested: Iterable[AccessEntry]) -> tuple[Acces
 
 def encode(key_id: str, private_pem: str, audience: str, login: Login, access: tuple[AccessEntry, ...] = ()) -> str:
     """Return a token that expires together with `login`."""
-    now, expires = clock.cluster_ms() // 1000, login.expires_ms // 1000
+    now = clock.cluster_ms() // 1000
+    expires = login.expires_ms // 1000
     session = (login.credential, login.session, login.provider_token)
     claims = msgspec.to_builtins(_Claims(ISSUER, audience, login.principal, expires, now, now, access, *session))
     return jwt.encode({"alg": _ALGORITHM, "kid": key_id}, claims, _key(private_pem), algorithms=[_ALGORITHM])

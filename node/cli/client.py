@@ -100,8 +100,12 @@ class ApiClient:
     ) -> None:
         import httpx
 
-        self.server, self.ca = server_url(server), ca
-        self.config, self.password, self.login, self.socket = config, password, login, socket
+        self.server = server_url(server)
+        self.ca = ca
+        self.config = config
+        self.password = password
+        self.login = login
+        self.socket = socket
         self.timeout = REQUEST_TIMEOUT_SECONDS
         self.linearizable = False
         self._is_stale = False
@@ -154,7 +158,8 @@ class ApiClient:
             raise ApiError(ErrorDetail(code="UNKNOWN", message=f'{self.server} has no logins: its auth.mode is "none"'))
         self._check(response, is_login=grant_type != "refresh_token")
         tokens = self.decode(response.content, _Tokens)
-        self.login.access_token, self.login.refresh_token = tokens.access_token, tokens.refresh_token
+        self.login.access_token = tokens.access_token
+        self.login.refresh_token = tokens.refresh_token
         self.login.refresh_ms = clock.wall_ms() + 900 * tokens.expires_in  # After 90% of its lifetime.
 
     def _renew(self, login: SavedLogin) -> None:
@@ -274,7 +279,8 @@ class ApiClient:
             problems = (ErrorDetail(code=code, message=status),)
         with contextlib.suppress(*DECODE_ERRORS):
             problems = msgspec.json.decode(response.read(), type=ErrorResponse).errors or problems
-        code, message = problems[0].code, problems[0].message.partition(". Log in")[0].rstrip(".")
+        code = problems[0].code
+        message = problems[0].message.partition(". Log in")[0].rstrip(".")
         if response.status_code == 401 and not is_login:
             advice = f"Run `meridian login {self.login.name if self.login else self.server}`"
             advice = "Check the password, or $MERIDIAN_PASSWORD" if self.password else advice
@@ -334,7 +340,8 @@ def connect(ctx: click.Context) -> ApiClient:
 
 def open_client(server: str | None = None, ca: str | None = None, path: Path | None = None) -> ApiClient:
     """Create a client with the server and the credentials that `meridian auth --help` lists, in that order."""
-    password, config = _password_from_environment(), None
+    password = _password_from_environment()
+    config = None
     server = _chosen_server(path) if server is None else server
     if server is None:
         config = load_config(path)
@@ -401,7 +408,8 @@ def _local_admin(url: str) -> tuple[tuple[str, str], str] | None:
     region = _local_regions().get(_as_address(url)) if is_local_url(url) else None
     if not (region and region.supervisor_pid()):
         return None
-    password, socket = LocalCluster(region.path.parent, ()).admin_password(), _socket_url(load(region.config_file, {}))
+    password = LocalCluster(region.path.parent, ()).admin_password()
+    socket = _socket_url(load(region.config_file, {}))
     return ((ADMIN, password), socket) if password and socket else None
 
 

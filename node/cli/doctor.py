@@ -128,7 +128,8 @@ def _check_certificates(config: Config) -> Iterator[Finding]:
 
 def _measure_disk(data: Path) -> DiskFacts:
     """Measure the file system of `data`, or of the directory in which it would be created."""
-    directory, samples = next(each for each in (data.resolve(), *data.resolve().parents) if each.exists()), []
+    directory = next(each for each in (data.resolve(), *data.resolve().parents) if each.exists())
+    samples = []
     with tempfile.TemporaryFile(dir=directory) as file:
         for number in range(SYNC_SAMPLES):
             disk.write_all(file.fileno(), bytes(4096), 4096 * number)

@@ -96,7 +96,9 @@ class _Reader:
     def __init__(self) -> None:
         self.documents: list[SourceDocument] = []
         self.errors: list[str] = []
-        self._file, self._is_json, self._size_bytes = "", False, 0
+        self._file = ""
+        self._is_json = False
+        self._size_bytes = 0
 
     def read(self, file: str, content: bytes) -> None:
         self._file = file
@@ -198,7 +200,8 @@ _CONSTRUCTOR = yaml.constructor.SafeConstructor()
 
 def _scalar(node: yaml.Node, tag: str, *, is_json: bool) -> object:
     """Convert a scalar node. Raises ValueError if the node is anything else, or JSON cannot express its value."""
-    text_tags, other_tags = ("str", "timestamp", "value"), ("null", "bool", "int", "float")
+    text_tags = ("str", "timestamp", "value")
+    other_tags = ("null", "bool", "int", "float")
     if not isinstance(node, yaml.ScalarNode) or tag not in (*text_tags, *other_tags):
         raise ValueError(f"unsupported tag {node.tag.replace(_TAG, '!!')[:80]!r}")
     if is_json and tag == "str" and not node.style:
@@ -218,7 +221,8 @@ def _scalar(node: yaml.Node, tag: str, *, is_json: bool) -> object:
 
 def _line_of(node: yaml.Node, field: str) -> int:
     """Return the line of the key or list item at `field`, or of the nearest enclosing one that exists."""
-    line, rest = node.start_mark.line, field if field.startswith("[") else f".{field}"
+    line = node.start_mark.line
+    rest = field if field.startswith("[") else f".{field}"
     while not isinstance(node, yaml.ScalarNode):
         if isinstance(node, yaml.MappingNode):
             steps = [(f".{key.value}", key, child) for key, child in node.value if isinstance(key, yaml.ScalarNode)]
@@ -228,7 +232,8 @@ def _line_of(node: yaml.Node, field: str) -> int:
         if not matching:
             break
         text, start, node = max(matching, key=lambda step: len(step[0]))  # A key may contain a dot.
-        line, rest = start.start_mark.line, rest.removeprefix(text)
+        line = start.start_mark.line
+        rest = rest.removeprefix(text)
     return line + 1
 
 

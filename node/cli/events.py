@@ -16,7 +16,8 @@ from node.cli.output import warn
 from node.features.history.events import HEARTBEAT_SECONDS, EventQuery, EventRecord, list_events
 from node.schemas.api import MAX_PAGE_SIZE
 
-MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.1, 5.0
+MIN_BACKOFF_SECONDS = 0.1
+MAX_BACKOFF_SECONDS = 5.0
 
 
 @click.command("events")
@@ -66,19 +67,22 @@ def follow_events(client: ApiClient, query: EventQuery) -> Iterator[EventRecord 
         ApiError: the server returned an error that a retry cannot fix.
     """
     client.timeout = 4 * HEARTBEAT_SECONDS
-    has_responded, backoff = False, MIN_BACKOFF_SECONDS
+    has_responded = False
+    backoff = MIN_BACKOFF_SECONDS
     while True:
         reason = "the node ended the event stream"
         try:
             for message in client.stream(list_events, query):
-                has_responded, backoff = True, MIN_BACKOFF_SECONDS
+                has_responded = True
+                backoff = MIN_BACKOFF_SECONDS
                 yield client.decode(message[b"data"], EventRecord) if b"data" in message else None
                 if b"id" in message:
                     query = msgspec.structs.replace(query, after=message[b"id"].decode("ascii", "replace"))
         except (ApiUnavailable, RequestFailed) as error:
             if not has_responded and isinstance(error, RequestFailed):
                 raise
-            has_responded, reason = True, error.message
+            has_responded = True
+            reason = error.message
         if backoff == MIN_BACKOFF_SECONDS:
             warn(f"{reason}; reconnecting")
         time.sleep(backoff)

@@ -127,7 +127,8 @@ def start(region: str) -> None:
 
     with _local_cluster(region) as cluster:
         login_required = access.is_login_required(environment())
-        members, target = LocalMembership.load_or_create(cluster), cluster.region(region)
+        members = LocalMembership.load_or_create(cluster)
+        target = cluster.region(region)
         if (first := members.standalone_region) and first != target:
             members.start(first, environment())
             print_line(f"region {first.name}: started as the first member of the cluster, with its data")
@@ -184,7 +185,8 @@ def status(as_json: bool) -> None:
 
 def _row(region: LocalRegion, *, is_removed: bool) -> dict[str, object]:
     pid = region.directory.supervisor_pid()
-    state, ready = "stopped", False
+    state = "stopped"
+    ready = False
     if pid is not None:
         code, checks = region.probe()
         ready = code == 200

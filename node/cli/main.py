@@ -20,7 +20,9 @@ import click
 from consensus.errors import ConsensusError
 from node.config.loader import ConfigError, environment, load
 
-EXIT_FAILED, EXIT_USAGE, EXIT_INTERRUPTED = 1, 2, 130
+EXIT_FAILED = 1
+EXIT_USAGE = 2
+EXIT_INTERRUPTED = 130
 ENTRY_POINTS = "meridian.commands"
 _LAZY = {
     "admission": "node.cli.security.admission:admission",

@@ -123,14 +123,16 @@ def _prefetch_line(stats: PullStatsReport) -> str:
 
 
 def _limit_line(limit: BandwidthLimit) -> str:
-    sources, targets = ", ".join(limit.sources) or "anywhere", ", ".join(limit.targets) or "anywhere"
+    sources = ", ".join(limit.sources) or "anywhere"
+    targets = ", ".join(limit.targets) or "anywhere"
     hours = " from {:02}:00 to {:02}:00 UTC".format(*limit.hours) if limit.hours else ""
     classes = f" for {', '.join(limit.classes)}" if limit.classes else ""
     return f"at most {format_size(limit.bytes_per_second)}/s{classes} from {sources} to {targets}{hours}"
 
 
 def _durability_line(durability: DurabilityRule) -> str:
-    patterns, seconds = " ".join(durability.repositories), format_duration(durability.deadline_seconds)
+    patterns = " ".join(durability.repositories)
+    seconds = format_duration(durability.deadline_seconds)
     return f"pushes to {patterns} wait up to {seconds} for copies in {durability.copies} regions"
 
 

@@ -50,7 +50,8 @@ def member_row(status: MemberStatus) -> dict[str, object]:
 
 def store_lines(status: MemberStatus) -> Iterator[str]:
     """Yield lines that describe current and past problems with a member's store."""
-    scrub, repair = status.scrub, status.replication.repair if status.replication else None
+    scrub = status.scrub
+    repair = status.replication.repair if status.replication else None
     if scrub and scrub.corrupt:
         last = scrub.corrupt[0]
         yield (
@@ -151,7 +152,8 @@ def render_statuses(statuses: Sequence[MemberStatus]) -> RenderableType:
         parts.append(Text(summary(status), style=style))
         bars = Table.grid(padding=(0, 2))
         for each in _transfers(status.replication):
-            total, done = max(1, each.size_bytes), each.received_bytes if each.size_bytes else 1
+            total = max(1, each.size_bytes)
+            done = each.received_bytes if each.size_bytes else 1
             bars.add_row(
                 Text(f"  {each.digest[:SHORT_DIGEST_LENGTH]}"),
                 ProgressBar(total=total, completed=done, width=30),

@@ -120,7 +120,8 @@ def get(client: ApiClient, kind: str | None, name: str | None, output: str, as_j
             items = [*client.items(api.list_resources, api.ResourcesQuery(kind=kind))]
         else:
             items = [client.call(api.get_resource, api.ResourceQuery(kind=kind, name=name))]
-        columns, rows = ["kind", "name", "owner", "version", "updated", "updated by"], [*map(row_of, items)]
+        columns = ["kind", "name", "owner", "version", "updated", "updated by"]
+        rows = [*map(row_of, items)]
     if as_json or output == "json":
         show_json(items if name is None else items[0])
     elif output == "yaml":

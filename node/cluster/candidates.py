@@ -26,7 +26,8 @@ def candidates(
     This member ranks first, followed by the regions in which the policy places the repository's images. The `drained`
     regions rank last. Within a group, nearer members rank first.
     """
-    denied, likely = denied_regions(policy, repository), likely_regions(policy, repository)
+    denied = denied_regions(policy, repository)
+    likely = likely_regions(policy, repository)
 
     def exclusion_reason(region: str) -> str:
         if region in denied:
@@ -54,7 +55,8 @@ def recipients(
     drained: Container[str] = (),
 ) -> tuple[str, ...]:
     """Return the other members that will probably have to store copies of a push to `repository`."""
-    rule, chosen = durability_of(policy, repository), dict[str, str]()
+    rule = durability_of(policy, repository)
+    chosen = dict[str, str]()
     ranked = candidates(local, known_members, policy, repository, drained)
     for each, exclusion in sorted(ranked, key=lambda ranked: (ranked[0].is_unreachable, ranked[0].rank)):
         if rule and not exclusion and len(chosen) < rule.copies:

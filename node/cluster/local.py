@@ -52,7 +52,8 @@ PLAN_SECONDS = 15.0
 PLAN_BATCH_SIZE = 256  # The number of manifests scanned per batch.
 MAX_PLAN_BLOBS = 250_000
 STREAM_CHUNK_BYTES = 1024 * 1024
-FETCH_POLL_SECONDS, FETCH_STALL_SECONDS = 0.2, 10.0
+FETCH_POLL_SECONDS = 0.2
+FETCH_STALL_SECONDS = 10.0
 STANDALONE_REASON = "this node is not a member of a cluster"
 UNRESPONSIVE_REASON = "the member's replicator is not responding"
 
@@ -218,7 +219,8 @@ class LocalMember:
         Raises:
             StoreError: the store failed.
         """
-        remaining, stored = iter(sizes.items()), set[Digest]()
+        remaining = iter(sizes.items())
+        stored = set[Digest]()
 
         async def worker() -> None:
             for digest, size_bytes in remaining:
@@ -251,7 +253,8 @@ class LocalMember:
         scan = PolicyScan(policy, self.region, self._blobs.probably_contains)
         sizes: dict[Digest, int] = {}
         sizes_by_repository: defaultdict[str, list[int]] = defaultdict(list)
-        deadline, max_index = clock.monotonic() + PLAN_SECONDS, await self.read(lambda txn: txn.applied)
+        deadline = clock.monotonic() + PLAN_SECONDS
+        max_index = await self.read(lambda txn: txn.applied)
         with suppress(TimeoutError):  # After a timeout, each blob is checked individually.
             async with asyncio.timeout(PLAN_SECONDS / 2):
                 await self._blobs.refresh_listing()
@@ -285,7 +288,8 @@ class LocalMember:
 
     async def received_bytes(self, digests: Collection[Digest]) -> int:
         """Return the number of bytes received so far for those of the blobs that are being fetched."""
-        report, names = await self._report(), set(map(str, digests))
+        report = await self._report()
+        names = set(map(str, digests))
         return sum(each.received_bytes for each in report.transfers if each.digest in names) if report else 0
 
     async def other_members(self) -> dict[str, MemberReport]:
@@ -354,10 +358,12 @@ class LocalMember:
         Raises:
             BlobNotFound: nothing has arrived for FETCH_STALL_SECONDS, or a blob cannot be fetched to this region.
         """
-        progress, deadline = (-1, 0), 0.0
+        progress = (-1, 0)
+        deadline = 0.0
         while missing := [*{*digests} - {*await self._present(digests)}]:
             if (current := (len(missing), await self.received_bytes(missing))) != progress:
-                progress, deadline = current, clock.monotonic() + FETCH_STALL_SECONDS
+                progress = current
+                deadline = clock.monotonic() + FETCH_STALL_SECONDS
             reply = await self.request_fetch(missing)
             if clock.monotonic() > deadline or reply.unknown or reply.denied or not self._replicator:
                 raise BlobNotFound(f"blob {missing[0]} could not be fetched to member {self.member}")
@@ -384,7 +390,8 @@ class LocalMember:
         return report
 
     async def _present(self, digests: Sequence[Digest]) -> list[Digest]:
-        remaining, present = iter(digests), set[Digest]()
+        remaining = iter(digests)
+        present = set[Digest]()
 
         async def worker() -> None:
             for digest in remaining:

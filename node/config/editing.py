@@ -37,7 +37,8 @@ def update_file(path: Path, settings: Mapping[str, Any], *, dry_run: bool = Fals
         if value is not None and effective[section][key] != value:
             raise ConfigError(f"{traced.origins[name]} overrides {name}, which must be {value!r}: unset the variable")
     if not dry_run:
-        target, before = path.resolve(), path.stat()
+        target = path.resolve()
+        before = path.stat()
         atomic_file.put(target, text.encode(), mode=before.st_mode & 0o777)
         with contextlib.suppress(PermissionError):
             os.chown(target, before.st_uid, before.st_gid)

@@ -178,7 +178,8 @@ def _environment_overrides(environ: Mapping[str, str]) -> Iterator[tuple[str, st
             continue
         if not is_valid_string(text):
             raise ConfigError(f"{name}: expected a UTF-8 string, got {text!r}")
-        section, key = match[1].lower(), match[2].lower()
+        section = match[1].lower()
+        key = match[2].lower()
         takes_list = is_list(key_types(kind).get(key))
         value = [item.strip() for item in text.split(",") if item.strip()] if takes_list else text
         yield section, key, _convert(name, kind, key, value, strict=False), name
@@ -211,7 +212,9 @@ def check(config: Config) -> None:
     Raises:
         ConfigError: a constraint is violated.
     """
-    listen, limits, supervisor = config.listen, config.limits, config.supervisor
+    listen = config.listen
+    limits = config.limits
+    supervisor = config.supervisor
     addresses = {key: getattr(listen, key) for key in ("address", "admin", "raft", "peer_api")}
     for key, address in addresses.items():
         if split_address(address)[1] > 65535:
@@ -334,7 +337,8 @@ def check_etcd(config: Config) -> None:
 def unreachable_listeners(config: Config) -> Iterator[tuple[str, str]]:
     """Yield the problem and its remedy for each member listener that is on loopback although its address is not."""
     for key, addresses in (("raft", config.cluster.addresses), ("peer_api", config.cluster.peer_api_addresses)):
-        bound, public = getattr(config.listen, key), addresses.get(config.node.name)
+        bound = getattr(config.listen, key)
+        public = addresses.get(config.node.name)
         if public and is_loopback(bound) and not is_loopback(public):
             yield (
                 f"listen.{key} is the loopback address {bound}, but other members connect to {public}",
@@ -348,7 +352,8 @@ def check_exposure(config: Config) -> None:
     Raises:
         ConfigError: an address is reachable remotely, and the key that allows this is not set.
     """
-    listen, is_open = config.listen, config.auth.mode == "none"
+    listen = config.listen
+    is_open = config.auth.mode == "none"
     if is_open and listen.allow_unauthenticated:
         return
     if not is_loopback(listen.address):

@@ -24,7 +24,8 @@ MemberAddress = Annotated[str, Meta(pattern=_MEMBER)]
 Positive = Annotated[int, Meta(ge=1)]
 Seconds = Annotated[float, Meta(gt=0, le=31_536_000)]
 MAX_SESSION_SECONDS = 90 * 86400
-MIN_PASSWORD_CHARACTERS, MAX_PASSWORD_CHARACTERS = 12, 1024
+MIN_PASSWORD_CHARACTERS = 12
+MAX_PASSWORD_CHARACTERS = 1024
 
 
 class NodeConfig(Section, frozen=True):

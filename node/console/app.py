@@ -105,12 +105,15 @@ def with_console(app: ASGIApp, config: Config, observer: http.Observer) -> ASGIA
 
 
 async def _serve(app: ASGIApp, config: Config, observer: http.Observer, record: http.Request) -> None:
-    started_at, request = clock.monotonic(), Request({**record.scope})
-    external_url, origin = config.http.external_url.rstrip("/"), record.base_url
+    started_at = clock.monotonic()
+    request = Request({**record.scope})
+    external_url = config.http.external_url.rstrip("/")
+    origin = record.base_url
     if external_url and external_url.partition("://")[2] == origin.partition("://")[2]:
         origin = external_url  # The scheme can differ if a proxy that is not trusted terminates TLS.
     api = ConsoleClient(app, record.scope, record.request_id)
-    view, record.route = View(request, config, origin, api, BrowserSession(request, origin)), "console"
+    view = View(request, config, origin, api, BrowserSession(request, origin))
+    record.route = "console"
     observer.request_started()
     try:
         with suppress(ClientClosedRequest):
@@ -170,7 +173,9 @@ async def _run(view: View, record: http.Request, pages: dict[str, ConsolePage]) 
 
 async def _identify(view: View) -> None:
     """Set the user's identity, and renew the access token if necessary. Raise Refusal with 401 if there is no login."""
-    session, api, has_access_token = view.session, view.api, bool(view.session.access_token)
+    session = view.session
+    api = view.api
+    has_access_token = bool(view.session.access_token)
     try:
         if view.config.auth.mode != "none":
             if has_access_token:

@@ -44,7 +44,8 @@ class ConsoleClient:
     def __init__(self, app: ASGIApp, scope: Scope, request_id: str) -> None:
         self.authorization = ""
         self.stale_seconds: int | None = None
-        self._app, self._scope = app, scope
+        self._app = app
+        self._scope = scope
         self._headers = [each for each in scope["headers"] if each[0].startswith(_PASSED_HEADERS)]
         self._headers.append((b"x-request-id", request_id.encode()))
 
@@ -54,7 +55,8 @@ class ConsoleClient:
         Raises:
             InvalidName: the request's repository is malformed.
         """
-        fields, path = msgspec.to_builtins(request), operation.path
+        fields = msgspec.to_builtins(request)
+        path = operation.path
         for name in operation.path_parameters:
             value = fields.pop(name)
             if name == "repository":
@@ -80,7 +82,8 @@ class ConsoleClient:
         headers += [(b"authorization", self.authorization.encode())] if self.authorization else []
         target = {"path": path, "raw_path": quote(path).encode(), "query_string": query.encode()}
         scope = {**self._scope, **target, "method": method, "headers": headers}
-        incoming, sent = asyncio.Queue[Message](), list[Message]()
+        incoming = asyncio.Queue[Message]()
+        sent = list[Message]()
         incoming.put_nowait({"type": "http.request", "body": body})
 
         async def send(message: Message) -> None:
@@ -88,7 +91,8 @@ class ConsoleClient:
 
         # A task of its own keeps the context variables of this request apart from those of the others.
         await asyncio.ensure_future(self._app(scope, incoming.get, send))
-        start, content = sent[0], b"".join(each.get("body", b"") for each in sent[1:])
+        start = sent[0]
+        content = b"".join(each.get("body", b"") for each in sent[1:])
         if age := dict(start["headers"]).get(b"meridian-stale"):
             self.stale_seconds = max(int(age), self.stale_seconds or 0)
         if start["status"] >= 400:

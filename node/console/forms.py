@@ -38,7 +38,8 @@ def fields_of(schema: Mapping[str, Any], spec: Mapping[str, Any]) -> list[FormFi
     for name, outer in schema["properties"].items():
         variants = [each for each in outer.get("anyOf", [outer]) if each.get("type") != "null"]
         inner = {**outer, **(variants[0] if len(variants) == 1 else {})}
-        items, value = inner.get("items") or {}, spec.get(name, inner.get("default"))
+        items = inner.get("items") or {}
+        value = spec.get(name, inner.get("default"))
         control = _control(inner, items, value)
         fields.append(
             FormField(
@@ -80,7 +81,8 @@ def spec_from(fields: list[FormField], form: Mapping[str, str], current: Mapping
 def _nested_fields(schema: Mapping[str, Any], types: Mapping[str, Any], path: str = "") -> Iterator[tuple[str, str]]:
     target = types.get((schema.get("items") or schema).get("$ref", "").rpartition("/")[2], {})
     for name, each in target.get("properties", {}).items() if path.count(".") < 2 else ():
-        key, choices = path + name + "[]" * (each.get("type") == "array"), ", ".join(map(str, each.get("enum", ())))
+        key = path + name + "[]" * (each.get("type") == "array")
+        choices = ", ".join(map(str, each.get("enum", ())))
         yield key, each.get("description", "") + (choices and f" One of: {choices}.")
         yield from _nested_fields(each, types, f"{key}.")
 

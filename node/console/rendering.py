@@ -45,7 +45,8 @@ def relative_time(time: str) -> str:
 
 def pull_command(image: Any, host: str, repository: str, reference: str) -> str:
     """Return the command that pulls an `ImageSummary` by a tag or digest, with the client that suits its kind."""
-    name, is_digest = f"{host}/{repository}", ":" in reference
+    name = f"{host}/{repository}"
+    is_digest = ":" in reference
     if image.kind == "chart":
         return f"helm pull oci://{name}{'@' if is_digest else ' --version '}{reference.replace('_', '+')}"
     client = "docker" if image.kind == "image" else "oras"

@@ -26,7 +26,8 @@ class BrowserSession:
     """The cookies of one request, and the changes to them. `origin` is the scheme and host that the browser uses."""
 
     def __init__(self, request: Request, origin: str) -> None:
-        self._request, self._origin = request, origin
+        self._request = request
+        self._origin = origin
         self._is_secure = origin.startswith("https:")
         # Browsers accept this prefix only from the host itself, so another subdomain cannot plant such a cookie.
         self._prefix = "__Host-meridian_" if self._is_secure else "meridian_"

@@ -80,8 +80,11 @@ class BulkCopy:
     def __init__(
         self, copier: ImageCopier, *, prefix: str, tags: tuple[str, ...], workers: int, reset_times: bool = False
     ) -> None:
-        self.copier, self.progress = copier, dict[Phase, tuple[int, int]]()
-        self._prefix, self._tag_globs, self._workers = prefix, tags, workers
+        self.copier = copier
+        self.progress = dict[Phase, tuple[int, int]]()
+        self._prefix = prefix
+        self._tag_globs = tags
+        self._workers = workers
         self._images: list[_Item] = []
         self._tags: dict[_Item, TagCopy] = {}  # These and the following items have the names of the target.
         self._manifests: set[tuple[RepositoryName, Digest]] = set()
@@ -108,7 +111,8 @@ class BulkCopy:
     async def _run_phase(
         self, phase: Phase, items: Collection[_Item], handle: Callable[[_Item], Awaitable[None]]
     ) -> None:
-        pending, self.progress[phase] = iter(items), (0, len(items))
+        pending = iter(items)
+        self.progress[phase] = (0, len(items))
 
         async def work() -> None:
             while self._outages < MAX_CONSECUTIVE_OUTAGES and (item := next(pending, None)):
@@ -123,7 +127,8 @@ class BulkCopy:
         await run_all(work() for _ in range(self._workers))
 
     async def _list(self, required: Collection[RepositoryName], item: _Item) -> None:
-        source, repository = self.copier.source, item[0]
+        source = self.copier.source
+        repository = item[0]
         references: list[Reference] = [*await self.copier.source_tags(repository)]
         references += source.untagged(repository) if isinstance(source, LayoutReader) else []
         if not references and repository in required:
@@ -179,7 +184,8 @@ class BulkCopy:
         self._verified[item] = found
 
     def _report(self, repositories: int) -> CopyReport:
-        actions, totals = Counter(str(each.action) for each in self._tags.values()), self.copier.totals
+        actions = Counter(str(each.action) for each in self._tags.values())
+        totals = self.copier.totals
         return CopyReport(
             dry_run=self.copier.dry_run,
             repositories=repositories,

@@ -98,7 +98,8 @@ class RegistryClient:
             if response.status == 404:
                 return None
             content = await self.session.read(response, MAX_MANIFEST_BYTES)
-        declared, content_type = response.headers.get("Docker-Content-Digest"), response.headers.get("Content-Type")
+        declared = response.headers.get("Docker-Content-Digest")
+        content_type = response.headers.get("Content-Type")
         try:
             parsed = parse_manifest(content, parse_media_type(content_type) if content_type else "")
             expected = reference if isinstance(reference, Digest) else Digest.parse(declared) if declared else None
@@ -177,9 +178,12 @@ class RegistryClient:
         """Add the declared size to `sizes`, yield b"", and then yield the content."""
         from aiohttp import ClientPayloadError
 
-        path, offset = f"/v2/{repository}/blobs/{digest}", 0
+        path = f"/v2/{repository}/blobs/{digest}"
+        offset = 0
         for remaining in reversed(range(MAX_RESUMPTIONS + 1)):
-            start, headers, response = offset, {"Range": f"bytes={offset}-"} if sizes else {}, None
+            start = offset
+            headers = {"Range": f"bytes={offset}-"} if sizes else {}
+            response = None
             try:
                 async with self.session.request("GET", path, pull_scope(repository), headers=headers) as response:
                     await self.session.require(response, 200, *([206] if sizes else []))

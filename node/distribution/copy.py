@@ -25,7 +25,8 @@ from node.distribution.session import RemoteError
 
 MAX_DEPTH = 16  # Of indexes within indexes, and of referrers of referrers.
 MAX_MANIFESTS, MAX_MANIFESTS_BYTES = 10_000, 64 * 1024 * 1024  # Of one image with its descendants and referrers.
-BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.5, 120.0
+BACKOFF_SECONDS = 0.5
+MAX_BACKOFF_SECONDS = 120.0
 
 Side = Literal["source", "target"]
 T = TypeVar("T")
@@ -95,8 +96,10 @@ class CopyError(Exception):
 
     def __init__(self, side: Side, error: RemoteError) -> None:
         super().__init__(f"the {side} {error}")
-        self.side, self.status = side, error.status
-        self.retry_seconds, self.is_transient = error.retry_seconds, error.is_transient
+        self.side = side
+        self.status = error.status
+        self.retry_seconds = error.retry_seconds
+        self.is_transient = error.is_transient
 
 
 class TagCopy(NamedTuple):
@@ -149,9 +152,13 @@ class ImageCopier:
         keep_tags: bool = False,
         dry_run: bool = False,
     ) -> None:
-        self.source, self.target, self.totals = source, target, CopyTotals()
-        self.keep_tags, self.dry_run = keep_tags, dry_run
-        self._attempts, self._slots = attempts, asyncio.Semaphore(concurrency)
+        self.source = source
+        self.target = target
+        self.totals = CopyTotals()
+        self.keep_tags = keep_tags
+        self.dry_run = dry_run
+        self._attempts = attempts
+        self._slots = asyncio.Semaphore(concurrency)
         self._locks = WeakValueDictionary[object, asyncio.Lock]()
         self._tags: dict[RepositoryName, frozenset[Tag]] = {}
         self._blobs: set[tuple[RepositoryName, Digest]] = set()
@@ -311,7 +318,8 @@ class ImageCopier:
             self._mount_from[digest] = image.target
 
     async def _transfer(self, image: ImageCopy, digest: Digest, size_bytes: int) -> None:
-        download, mount_from = _Download(self.source, self.totals), self._mount_from.get(digest)
+        download = _Download(self.source, self.totals)
+        mount_from = self._mount_from.get(digest)
         if self.dry_run:
             self.totals.bytes += 0 if mount_from else size_bytes
         else:
@@ -343,7 +351,8 @@ class _Download:
 
     async def chunks(self, repository: RepositoryName, digest: Digest, size_bytes: int) -> AsyncGenerator[bytes]:
         """Yield a blob. The last chunk is held back until the content is verified, so no target can commit it."""
-        hasher, held = hashlib.new(digest.algorithm), b""
+        hasher = hashlib.new(digest.algorithm)
+        held = b""
         try:
             _, chunks = await self.source.blob(repository, digest)
             async with aclosing(chunks):

@@ -29,10 +29,12 @@ from node.distribution.client import RemoteManifest
 from node.distribution.session import RemoteError
 from node.distribution.tag_times import RecordedTag, format_time, parse_time
 
-MAX_INDEX_BYTES, CHUNK_BYTES = 256 * 1024 * 1024, 1024 * 1024
+MAX_INDEX_BYTES = 256 * 1024 * 1024
+CHUNK_BYTES = 1024 * 1024
 UNNAMED = RepositoryName("")  # The repository of the entries that name none.
 
-_NAME, _FULL_NAME = "org.opencontainers.image.ref.name", "io.containerd.image.name"
+_NAME = "org.opencontainers.image.ref.name"
+_FULL_NAME = "io.containerd.image.name"
 _REPOSITORY = "io.meridian.repository"
 _TAG_TIME = "io.meridian.tag.time"
 _HOST = re.compile(r"^([^/]*[.:][^/]*|localhost)/")
@@ -123,7 +125,8 @@ class LayoutReader:
 
     def _add(self, fields: dict[str, Any], *, replace: bool = True) -> None:
         entry = msgspec.convert(fields, _Entry)
-        digest, (repository, tag) = Digest.parse(entry.digest), _parse_name(entry.annotations or {})
+        digest = Digest.parse(entry.digest)
+        (repository, tag) = _parse_name(entry.annotations or {})
         if not replace and self._references[repository].get(tag or digest, digest) != digest:
             raise RemoteError(f"has two different images with the name {repository}:{tag} in index.json")
         self._entries[repository, tag or digest] = fields
@@ -193,7 +196,8 @@ class LayoutWriter(LayoutReader):
         mount_from: RepositoryName | None = None,
     ) -> None:
         """See `ImageTarget.put_blob`."""
-        path, temporary = self._path(_blob_name(digest)), self._path(f"{digest.hex}.{id(chunks)}.new")
+        path = self._path(_blob_name(digest))
+        temporary = self._path(f"{digest.hex}.{id(chunks)}.new")
         with _translated_errors(f"write {_blob_name(digest)}"):
             try:
                 with temporary.open("xb") as file:

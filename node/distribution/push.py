@@ -54,11 +54,13 @@ class RegistryWriter(RegistryClient):
         mount_from: RepositoryName | None = None,
     ) -> None:
         """See `ImageTarget.put_blob`."""
-        path, scope = f"/v2/{repository}/blobs/uploads/", _push_scope(repository)
+        path = f"/v2/{repository}/blobs/uploads/"
+        scope = _push_scope(repository)
         is_small = size_bytes <= MAX_BUFFERED_BYTES
         headers = {"Content-Type": "application/octet-stream", "Content-Length": str(size_bytes)}
         if mount_from:
-            path, scope = f"{path}?mount={digest}&from={mount_from}", f"{scope} {pull_scope(mount_from)}"
+            path = f"{path}?mount={digest}&from={mount_from}"
+            scope = f"{scope} {pull_scope(mount_from)}"
         elif is_small and self._single_post:
             await self._write("POST", f"{path}?digest={digest}", scope, headers, await _join(chunks))
             return
@@ -125,7 +127,8 @@ class RegistryWriter(RegistryClient):
         if subject is None or manifest.digest in (await self.referrers(repository, subject) or ()):
             return
         async with self._locks.setdefault((repository, subject), asyncio.Lock()):
-            tag, index = referrers_tag(subject), {"schemaVersion": 2, "mediaType": OCI_INDEX}
+            tag = referrers_tag(subject)
+            index = {"schemaVersion": 2, "mediaType": OCI_INDEX}
             entries: list[object] = []
             if current := await self.manifest(repository, tag):
                 if current.media_type != OCI_INDEX:
@@ -141,7 +144,8 @@ class RegistryWriter(RegistryClient):
         self, method: str, target: str, scope: str, headers: Mapping[str, str], body: bytes | AsyncIterator[bytes]
     ) -> Mapping[str, str]:
         """Send a body, and return the headers of the 201 response. A registry that stops reading causes a timeout."""
-        seconds, now = 4 * self.session.spec.timeout_seconds, asyncio.get_running_loop().time
+        seconds = 4 * self.session.spec.timeout_seconds
+        now = asyncio.get_running_loop().time
 
         async def watched(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
             timeout.reschedule(None)  # The source has its own timeout.

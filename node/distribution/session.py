@@ -46,7 +46,8 @@ class RemoteError(Exception):
 
     def __init__(self, reason: str, status: int = 0, retry_seconds: int = 0, *, is_transient: bool = False) -> None:
         super().__init__(reason)
-        self.status, self.retry_seconds = status, retry_seconds
+        self.status = status
+        self.retry_seconds = retry_seconds
         self.is_transient = is_transient or status in (408, 429, 500, 502, 503, 504)
 
 
@@ -69,7 +70,8 @@ class RegistrySession:
     """The connections and tokens for one registry. `http` must not decompress bodies, and the caller closes it."""
 
     def __init__(self, http: aiohttp.ClientSession, spec: RemoteRegistry, headers: Mapping[str, str] = {}) -> None:
-        self.spec, self.url = spec, URL(spec.api_url)
+        self.spec = spec
+        self.url = URL(spec.api_url)
         self._http = http
         self._headers = {"User-Agent": f"meridian/{RELEASE}", "Accept-Encoding": "identity", **headers}
         self._challenge: dict[str, str] | None = None  # The parameters of the last challenge, and its "scheme".
@@ -95,7 +97,8 @@ class RegistrySession:
             RemoteError: the login or the exchange failed. Errors in reading the response are translated too.
         """
         with self._translated_errors():
-            url, rejected = self.url.join(URL(target, encoded=True)), None
+            url = self.url.join(URL(target, encoded=True))
+            rejected = None
             for _ in range(MAX_REDIRECTS + 2):
                 is_own = (url.scheme, url.host, url.port) == (self.url.scheme, self.url.host, self.url.port)
                 authorization = await self._authorize(scope, rejected) if is_own else ""
@@ -143,7 +146,8 @@ class RegistrySession:
 
         if url.scheme not in ("https", self.url.scheme):
             raise RemoteError("refers to a URL without TLS")
-        seconds, headers = self.spec.timeout_seconds, {**self._headers, **headers}
+        seconds = self.spec.timeout_seconds
+        headers = {**self._headers, **headers}
         timeout = ClientTimeout(sock_connect=seconds, sock_read=seconds)
         async with asyncio.timeout(None if body else 1.1 * seconds):  # Headers that arrive slowly get no extra time.
             return await self._http.request(
@@ -178,7 +182,8 @@ class RegistrySession:
         return known.header
 
     async def _log_in(self, challenge: Mapping[str, str], scope: str) -> _Authorization:
-        spec, now = self.spec, clock.monotonic()
+        spec = self.spec
+        now = clock.monotonic()
         basic = base64.b64encode(f"{spec.username}:{spec.password}".encode()).decode() if spec.username else ""
         basic = await _ecr_token(spec) if spec.ecr_region else basic
         if challenge["scheme"] == "basic":

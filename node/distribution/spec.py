@@ -92,6 +92,7 @@ class RemoteRegistry(ResourceSpec, frozen=True, kw_only=True):
 
     def trusts_token_service(self, realm: str) -> bool:
         """Return whether the credentials may be sent to a token URL that the registry has named."""
-        target, own = urlsplit(realm), urlsplit(self.api_url)
+        target = urlsplit(realm)
+        own = urlsplit(self.api_url)
         trusted = {own.hostname, _KNOWN_TOKEN_HOSTS.get(own.netloc), *self.token_hosts} - {None}
         return target.scheme in ("https", own.scheme) and not trusted.isdisjoint((target.hostname, target.netloc))

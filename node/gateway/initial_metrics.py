@@ -33,7 +33,8 @@ _S3_OPERATIONS = (
 
 def initial_series() -> dict[Any, Iterable[tuple[str, ...]]]:
     """Return the label values with which each metric starts. Every labelled counter and histogram must be listed."""
-    all_metrics, controllers = metrics(), [(each.name,) for each in CONTROLLERS]
+    all_metrics = metrics()
+    controllers = [(each.name,) for each in CONTROLLERS]
     endpoints = [(method, route.name) for route in _CLIENT_ROUTES for method in route.endpoints]
     commands = [str(each.__struct_config__.tag) for each in Command.__subclasses__()]
     return {

@@ -101,7 +101,8 @@ async def serve(launch: ProcessSpec) -> None:
     config = apply_store_limits(launch.config)
     launch = msgspec.structs.replace(launch, config=config)
     tls = load_tls_context(config.listen)
-    stopping, superseded = asyncio.Event(), asyncio.Event()
+    stopping = asyncio.Event()
+    superseded = asyncio.Event()
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, stopping.set)
     loop.add_signal_handler(SUPERSEDED_SIGNAL, superseded.set)
@@ -143,7 +144,8 @@ async def _start_servers(
     launch: ProcessSpec, opened: _Opened, observer: RequestObserver, tls: Reloading[ssl.SSLContext] | None
 ) -> list[HttpServer]:
     """Start serving the registry address, the node's Unix socket and, on a member, the peer API."""
-    config, upload_proxy = launch.config, opened.cluster.upload_proxy if opened.cluster else None
+    config = launch.config
+    upload_proxy = opened.cluster.upload_proxy if opened.cluster else None
     create_registry_app = partial(
         create_app,
         opened.registry,
@@ -252,7 +254,8 @@ def _control_access(
     launch: ProcessSpec, services: Services, consistency: Consistency, stack: AsyncExitStack, identity: NodeIdentity
 ) -> tuple[Services, AccessControl]:
     """Add audit and authentication to both APIs, as far as they are configured, and the recording of pulls."""
-    config, issue_token = launch.config, None
+    config = launch.config
+    issue_token = None
     services = replace(services, audit=stack.enter_context(open_auditor(config, launch.name)))
     if config.auth.mode != "none":
         from node.gateway.auth_wiring import with_authentication
@@ -276,7 +279,9 @@ def _management_services(
     *,
     registry: Registry,
 ) -> Services:
-    config, read, (local, cluster, members) = health.launch.config, consistency.read, member
+    config = health.launch.config
+    read = consistency.read
+    (local, cluster, members) = member
     keyring = Keyring(KeyFiles(config), read, proposer, cluster)
     return Services(
         config=config,

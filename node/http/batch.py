@@ -27,6 +27,7 @@ class Batch:
             self._run()
 
     def _run(self) -> None:
-        jobs, self._jobs = self._jobs, []
+        jobs = self._jobs
+        self._jobs = []
         for job in jobs:
             job()

@@ -239,7 +239,8 @@ class HttpConnection(asyncio.BufferedProtocol):
         """Serve the request on the fast path, or queue it for the application (httptools callback)."""
         assert self._head
         self._parser_progressed = True
-        head, parser = self._head, self._parser
+        head = self._head
+        parser = self._parser
         method = parser.get_method()
         if parser.should_upgrade():
             if method == b"CONNECT":

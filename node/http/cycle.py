@@ -124,7 +124,8 @@ class RequestCycle:
 
     def on_client_eof(self) -> bool:
         """Handle the client's half-close. Return whether the request is complete and can still get a response."""
-        self.keep_alive, self._probes_left = False, MAX_PROBES
+        self.keep_alive = False
+        self._probes_left = MAX_PROBES
         if not self.request_complete:
             self.fail()
         return self.request_complete
@@ -221,7 +222,8 @@ class RequestCycle:
             return
         if kind != "http.response.body" or not (self._head or self.response_started) or self.response_complete:
             raise RuntimeError(f"unexpected ASGI message {kind} at this stage of the response")
-        body, more = message.get("body", b""), message.get("more_body", False)
+        body = message.get("body", b"")
+        more = message.get("more_body", False)
         self._write_body(body, more=more)
         if not more:
             self.response_complete = True
@@ -245,7 +247,8 @@ class RequestCycle:
         """
         if count > self._remaining:
             raise RuntimeError("the response body length does not match Content-Length")
-        connection, stop = self._connection, offset + count
+        connection = self._connection
+        stop = offset + count
         # `wait_drained` now waits for an empty buffer. With a limit of 0, a TLS transport would pause even when empty.
         connection.transport.set_write_buffer_limits(1)
         while offset < stop:
@@ -296,7 +299,8 @@ class RequestCycle:
         )
 
     def _write_body(self, body: bytes, *, more: bool) -> None:
-        head, self._head = self._head, b""
+        head = self._head
+        self._head = b""
         if self._chunked:
             body = (b"%x\r\n%b\r\n" % (len(body), body) if body else b"") + (b"" if more else b"0\r\n\r\n")
         elif self.scope["method"] == "HEAD":

@@ -18,11 +18,13 @@ from node.config.addresses import parse_ip
 MAX_HEADER_BYTES = 16 * 1024  # Version 2 can carry extensions, which are skipped.
 
 _POLL_SECONDS = 0.02
-_V1_SIGNATURE, _V2_SIGNATURE = b"PROXY ", b"\r\n\r\n\0\r\nQUIT\n"
+_V1_SIGNATURE = b"PROXY "
+_V2_SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
 _V1_MAX_BYTES = 107
 _V1_LINE = re.compile(rb"PROXY (?:UNKNOWN.*|TCP[46] ([0-9a-fA-F:.]+) [0-9a-fA-F:.]+ ([0-9]{1,5}) [0-9]{1,5})")
 _V2_FIXED = struct.Struct("!12xBBH")  # The version and command, the address family, and the length of the rest.
-_V2_LOCAL, _V2_PROXY = 0x20, 0x21
+_V2_LOCAL = 0x20
+_V2_PROXY = 0x21
 _V2_SOURCES = {0x11: struct.Struct("!4s4xH2x"), 0x21: struct.Struct("!16s16xH2x")}  # TCP over IPv4 and IPv6.
 
 
@@ -53,7 +55,8 @@ async def read_proxy_header(connection: socket) -> ProxyHeader:
         ValueError: the header is malformed.
         OSError: the connection failed or was closed.
     """
-    loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    is_readable = asyncio.Event()
     loop.add_reader(connection.fileno(), is_readable.set)
     try:
         await is_readable.wait()

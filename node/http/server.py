@@ -73,7 +73,8 @@ MAX_SWEEP_SECONDS = 1.0
 IDLE_GRACE_SECONDS = 1.0  # While draining, a request may already be in transit on an idle connection.
 DRAIN_SWEEP_SECONDS = 0.05
 TLS_SHUTDOWN_SECONDS = 5.0
-MAX_ANONYMOUS_CONNECTIONS, MAX_ANONYMOUS_CONNECTIONS_PER_CLIENT = 64, 8
+MAX_ANONYMOUS_CONNECTIONS = 64
+MAX_ANONYMOUS_CONNECTIONS_PER_CLIENT = 8
 ANONYMOUS_SECONDS = 30.0  # The lifetime of a connection to `anonymous_app`.
 ACCEPT_BATCH_DIVISOR = 8  # Each wake-up accepts this fraction (1/n) of the queued connections.
 

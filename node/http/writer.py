@@ -73,7 +73,8 @@ class SocketWriter:
 
     def flush(self) -> None:
         """Pass the data of `write` to the transport, which buffers what the socket does not accept immediately."""
-        content, self._pending = self._pending, b""
+        content = self._pending
+        self._pending = b""
         if content and not self._transport.is_closing():
             self._transport.write(content)
 
@@ -103,7 +104,8 @@ class SocketWriter:
         while offset < stop and not self._transport.is_closing():
             piece = read_file(file, min(TLS_PIECE_BYTES, stop - offset), offset)
             self._transport.writelines((head, piece) if head else (piece,))
-            head, offset = b"", offset + len(piece)
+            head = b""
+            offset = offset + len(piece)
 
     def close(self) -> None:
         """Close the connection after sending all buffered data, or leave that to a later call of `is_stalled`.
@@ -119,7 +121,8 @@ class SocketWriter:
     def resume(self) -> None:
         """Wake waiting writers, because the transport has space again or the client has disconnected."""
         self.is_full = False
-        waiter, self._drain_waiter = self._drain_waiter, None
+        waiter = self._drain_waiter
+        self._drain_waiter = None
         if waiter is not None and not waiter.done():
             waiter.set_result(None)
 
@@ -140,7 +143,8 @@ class SocketWriter:
         self.unsent_bytes = self._transport.get_write_buffer_size() or self._is_close_deferred * TLS_PIECE_BYTES
         acknowledged = self._acknowledged_bytes() if self.unsent_bytes else self._acknowledged
         if not self.unsent_bytes or acknowledged != self._acknowledged:
-            self._acknowledged, self._progress_at = acknowledged, now
+            self._acknowledged = acknowledged
+            self._progress_at = now
         return now - self._progress_at > seconds
 
     def send_file(self, file: int, offset: int, count: int) -> int:

@@ -140,13 +140,16 @@ def main() -> None:
     """Run the call that the command line names, and write the file `result` or `error` beside the request."""
     from node.inspection.model import CALLS
 
-    target, memory_bytes, file_bytes = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
+    target = sys.argv[1]
+    memory_bytes = int(sys.argv[2])
+    file_bytes = int(sys.argv[3])
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     os.nice(NICENESS)
     for limit, value in ((resource.RLIMIT_DATA, memory_bytes), (resource.RLIMIT_FSIZE, file_bytes)):
         resource.setrlimit(limit, (value, value))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    directory, (module, _, name) = Path.cwd().parent, target.partition(":")
+    directory = Path.cwd().parent
+    (module, _, name) = target.partition(":")
     try:
         request = msgspec.msgpack.decode((directory / "request").read_bytes(), type=CALLS[target].request_type)
         result = getattr(importlib.import_module(f"node.inspection.{module}"), name)(request, sys.stdin.buffer)

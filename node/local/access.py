@@ -136,7 +136,8 @@ def _send(
     **arguments: Any,
 ) -> httpx.Response:
     """Send an idempotent request, and repeat it for as long as the region is unavailable."""
-    deadline, problem = clock.monotonic() + SETUP_SECONDS, "no response"
+    deadline = clock.monotonic() + SETUP_SECONDS
+    problem = "no response"
     while clock.monotonic() < deadline:
         with contextlib.suppress(httpx.TransportError):
             response = client.request(method, url, **arguments)

@@ -70,17 +70,20 @@ def _push_and_pull(regions: Sequence[LocalRegion], password: str, echo: Echo) ->
                 _push(client, image, [TAG], set())
             else:
                 _pull(client, image)
-        verb, milliseconds = "Pushed" if region is regions[0] else "Pulled", 1000 * (clock.monotonic() - started_at)
+        verb = "Pushed" if region is regions[0] else "Pulled"
+        milliseconds = 1000 * (clock.monotonic() - started_at)
         echo(f"{verb} {region.address}/{REPOSITORY}:{TAG} in region {region.name} ({milliseconds:.0f} ms)")
     echo(f"Every region returned the same image, {image.digest}")
 
 
 def _push_samples(regions: Sequence[LocalRegion], password: str, echo: Echo) -> None:
     """Push each sample repository to one of the regions. A complete repository is skipped, so its tags do not move."""
-    repositories, added = sample_repositories(), 0
+    repositories = sample_repositories()
+    added = 0
     for (name, pushes), region in zip(repositories.items(), itertools.cycle(regions)):
         with _connect(region, name, password) as client:
-            last, uploaded = pushes[-1][0], set[str]()
+            last = pushes[-1][0]
+            uploaded = set[str]()
             if client.head(f"manifests/{last.digest}", headers={"Accept": last.media_type}).is_success:
                 continue
             for manifest, tags in pushes:
@@ -91,7 +94,8 @@ def _push_samples(regions: Sequence[LocalRegion], password: str, echo: Echo) -> 
 
 def _apply_samples(cluster: LocalCluster, region: LocalRegion, region_names: Sequence[str], echo: Echo) -> None:
     """Apply the sample resources as `admin`. The images are useful without them, so a refusal is only a warning."""
-    resources, password = sample_resources(region_names), cluster.admin_password()
+    resources = sample_resources(region_names)
+    password = cluster.admin_password()
     try:
         with _connect(region, REPOSITORY, password) as client:
             body = {"resources": resources, "owner": "demo"}

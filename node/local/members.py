@@ -96,7 +96,8 @@ class LocalMembership:
         Raises:
             LocalClusterError, OSError: the certificate could not be issued, or the data could not be changed.
         """
-        membership, is_standalone = latest_membership(self.cluster), region == self.standalone_region
+        membership = latest_membership(self.cluster)
+        is_standalone = region == self.standalone_region
         was_member = bool(membership and not membership.get(region.member) and membership.last_removed(region.member))
         if (is_standalone or was_member) and region.directory.path.is_dir():
             stop([region.directory])

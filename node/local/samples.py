@@ -120,7 +120,8 @@ def _image(
 
 def _service(name: str, description: str, version: str, architecture: str = "amd64") -> BuiltManifest:
     """Build a Python service. All of its versions share the layers of the base image and of the dependencies."""
-    entrypoint, arguments = ["python3", "-m", name], ["--port", "8080"]
+    entrypoint = ["python3", "-m", name]
+    arguments = ["--port", "8080"]
     dependencies = {"usr/lib/python3/dist-packages/native.so": _filler(f"{name} {architecture}", 300)}
     packages = {"demo-http": "2.1.0", "demo-templates": "1.4.0" if name == "web" else "1.4.2"}
     status = "".join(f"Package: {n}\nStatus: install ok installed\nVersion: {v}\n\n" for n, v in packages.items())
@@ -155,7 +156,8 @@ def _releases(name: str, description: str, *versions: str) -> list[Push]:
 
 def _multi_platform(version: str) -> BuiltManifest:
     """Build an index as BuildKit does: the images, followed by an attestation manifest for each of them."""
-    description, unknown = "The order API of the sample shop.", {"architecture": "unknown", "os": "unknown"}
+    description = "The order API of the sample shop."
+    unknown = {"architecture": "unknown", "os": "unknown"}
     images = {each: _service("api", description, version, each) for each in ("amd64", "arm64")}
     children: list[tuple[BuiltManifest, Mapping[str, object]]] = [
         (image, {"platform": {"architecture": architecture, "os": "linux"}}) for architecture, image in images.items()

@@ -140,7 +140,8 @@ def _metadata_jobs(
     guard: StoreGuard,
 ) -> tuple[dict[str, Work], dict[str, Work]]:
     """Return the jobs that start at once and those that need the store, keyed by the purpose that is shown in logs."""
-    config, state = launch.config, launch.config.data / "state"
+    config = launch.config
+    state = launch.config.data / "state"
     others = open_member_view(config, stack)
     peers, replicator = _open_clients(launch, others, stack)
     local = LocalMember(

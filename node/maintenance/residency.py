@@ -105,7 +105,8 @@ class ResidencyEnforcer:
 
     async def _remove(self, read_state: BackgroundReader, digests: list[Digest]) -> int:
         """Delete those of `digests` that are denied here and have enough copies. Return their number."""
-        started, store = clock.monotonic(), self._blobs.store_id
+        started = clock.monotonic()
+        store = self._blobs.store_id
         min_age_seconds = await read_state(partial(grace_seconds, keep_seconds=self._min_age_seconds))
         before = age_cutoff(self._jumps, min_age_seconds)
         # Query the store only for these, because requests may cost money.
@@ -139,7 +140,8 @@ class ResidencyEnforcer:
         space.
         """
         copies, eligible = await self._copy_targets(policy, _representative_repository(blobs))
-        regions_by_blob, fetch_targets = {digest: set[str]() for digest in blobs}, list[str]()
+        regions_by_blob = {digest: set[str]() for digest in blobs}
+        fetch_targets = list[str]()
         for member, region in eligible:
             requested = {
                 digest: blobs[digest]
@@ -191,7 +193,8 @@ class ResidencyEnforcer:
             return None
         if response.denied or response.store_id == self._blobs.store_id:
             return None
-        store, names = StoreId(response.store_id), {*response.stored}
+        store = StoreId(response.store_id)
+        names = {*response.stored}
         confirmed = [digest for digest in blobs if str(digest) in names]
         located = await read_state(lambda txn: txn.blobs_in_store(store, confirmed))
         new_locations = defaultdict[RepositoryName, list[BlobDescriptor]](list)
@@ -214,7 +217,8 @@ def _group_by_requirements(digests: Sequence[Digest], txn: ReadTxn) -> tuple[Rep
 
     There are few groups, however many repositories the blobs belong to.
     """
-    policy, groups = txn.policy().policy, defaultdict[object, dict[Digest, _Blob]](dict)
+    policy = txn.policy().policy
+    groups = defaultdict[object, dict[Digest, _Blob]](dict)
     for digest in digests:
         if facts := txn.blob_metadata(digest):
             names = txn.repositories_with(digest, MAX_REPOSITORIES)

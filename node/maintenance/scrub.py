@@ -183,7 +183,8 @@ class Scrub:
         Raises:
             OSError: reading failed.
         """
-        hasher, offset = hashlib.new(algorithm), 0
+        hasher = hashlib.new(algorithm)
+        offset = 0
         while count := self._read(descriptor, offset):
             hasher.update(memoryview(self._buffer)[:count])
             offset += count

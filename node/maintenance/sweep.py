@@ -25,7 +25,9 @@ async def sweep(digests: AsyncIterator[Digest], remove: Remove) -> int:
     Raises:
         StoreError: the store is unavailable, or more than a few blobs failed.
     """
-    removed, batch, errors = 0, list[Digest](), list[StoreError]()
+    removed = 0
+    batch = list[Digest]()
+    errors = list[StoreError]()
     async for digest in digests:
         batch.append(digest)
         if len(batch) == BATCH_SIZE:

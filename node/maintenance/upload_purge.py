@@ -62,7 +62,8 @@ async def _purge(uploads: UploadStore, limits: LimitsConfig, steady_seconds: flo
     A shorter idle time applies when the node's limit or a client's limit on open uploads is reached. File times prove
     only that an upload has been idle for up to `steady_seconds`, the time since the clock last jumped.
     """
-    idle_seconds, count = limits.upload_idle_seconds, await uploads.count()
+    idle_seconds = limits.upload_idle_seconds
+    count = await uploads.count()
     owners_at_limit = [owner for owner, open_uploads in count.items() if open_uploads >= limits.uploads_per_client]
     if count.total() >= limits.uploads:
         owners_at_limit = [""]

@@ -129,7 +129,8 @@ def _open_standalone(config: Config) -> LogEngine:
 
 def configured_member(config: Config, member_id: str) -> Member:
     """Return this node's description of itself, from its configuration."""
-    name, cluster = config.node.name, config.cluster
+    name = config.node.name
+    cluster = config.cluster
     return Member(name, member_id, config.node.region, cluster.addresses[name], cluster.peer_api_addresses[name])
 
 
@@ -167,7 +168,9 @@ def _open_member(config: Config, identity: NodeIdentity, link_delay: LinkDelay) 
     from consensus.snapshots.sync import SnapshotSync  # Imported here so that standalone nodes do not load them.
     from consensus.transport.grpc import DeferredHandlers
 
-    handlers, stored, etcd = DeferredHandlers(), load_identity(config.data / "wal"), config.etcd
+    handlers = DeferredHandlers()
+    stored = load_identity(config.data / "wal")
+    etcd = config.etcd
     incarnation = next_incarnation(config.data / "incarnation")
     # A node that has set an earlier log aside knows that its cluster exists.
     bootstrap = "" if (config.data / PREVIOUS_DIRECTORY).exists() else config.cluster.bootstrap
@@ -189,7 +192,8 @@ def _open_member(config: Config, identity: NodeIdentity, link_delay: LinkDelay) 
     except BaseException:
         transport.close()
         raise
-    snapshots, free_bytes = config.data / "snapshots", config.storage.min_free_bytes
+    snapshots = config.data / "snapshots"
+    free_bytes = config.storage.min_free_bytes
     snapshot_sync = SnapshotSync.open(
         cluster_log, snapshots, identity.cluster_id, transport.channel, free_bytes=free_bytes
     )

@@ -39,7 +39,8 @@ DURABLE_WAIT_SECONDS = 2.5  # How long a stale read waits for the metadata serve
 
 _STABLE_POLL_SECONDS = 0.001  # Interval between checks of the lease status while reads wait for the stable index.
 _POLL_SECONDS = 0.05  # Interval between checks while a read waits for a read index or for its age to be known.
-_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 0.02, 0.25
+_MIN_BACKOFF_SECONDS = 0.02
+_MAX_BACKOFF_SECONDS = 0.25
 
 _NO_LEADER_MESSAGE = "this region has no quorum: no leader has been reachable recently"
 
@@ -250,7 +251,8 @@ class LeaseReader(Generic[S]):
         raise self._reject("the connection to the leader was lost repeatedly during the read")
 
     async def _read_with_read_index(self, query: Callable[[S], T]) -> T:
-        started_at, limit = clock.boottime(), _new_wait_limit()
+        started_at = clock.boottime()
+        limit = _new_wait_limit()
         index = await self._wait_for_read_index(limit)
         read_index_seconds = clock.boottime() - started_at
         result = self._run_query(query)
@@ -260,7 +262,8 @@ class LeaseReader(Generic[S]):
 
     def _run_query(self, query: Callable[[S], T]) -> _QueryResult[T]:
         """Run `query` in one transaction. A "not found" error is captured and treated like any other result."""
-        value, query_error = None, None
+        value = None
+        query_error = None
         with self._state_reader.snapshot() as txn:
             try:
                 value = query(txn)
@@ -270,7 +273,8 @@ class LeaseReader(Generic[S]):
 
     async def _wait_for_read_index(self, limit: _WaitLimit) -> int:
         if (options := read_options.get()) and options.read_index:
-            index, options.read_index = options.read_index, 0
+            index = options.read_index
+            options.read_index = 0
             return index
         pending = asyncio.ensure_future(self._coalescer.join())
         try:
@@ -368,7 +372,8 @@ def _new_wait_limit() -> _WaitLimit:
 
     A read that does not accept stale results waits long enough for an election to finish.
     """
-    now, options = clock.boottime(), read_options.get()
+    now = clock.boottime()
+    options = read_options.get()
     if options is None or not options.never_stale:
         return _WaitLimit(now + READ_TIMEOUT_SECONDS, read_rules.PARTITIONED_SECONDS)
     return _WaitLimit(
@@ -402,7 +407,8 @@ class _StableIndexWatcher:
 
     async def _poll(self) -> None:
         while self._waiters:
-            status, now = self._lease_status(), clock.boottime()
+            status = self._lease_status()
+            now = clock.boottime()
             stable, no_leader_seconds = (
                 (status.stable, read_rules.seconds_without_leader(status, now)) if status is not None else (-1, 0.0)
             )

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 DISCONNECTED_SECONDS = 2.0  # Detecting that a connection is silent takes 2 s more.
 LEADERLESS_SECONDS = 15.0  # Long enough for two rounds of an election with round trips of 220 ms.
-MIN_HOLD_SECONDS, MAX_HOLD_SECONDS = 3.0, 24.0
+MIN_HOLD_SECONDS = 3.0
+MAX_HOLD_SECONDS = 24.0
 RELAPSE_SECONDS = 60.0  # A failure within this time of a recovery doubles the hold.
 
 NO_QUORUM = "no quorum, or this node has not caught up with the leader"

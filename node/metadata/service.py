@@ -251,7 +251,8 @@ class MetadataService:
         return ""
 
     def _publish_status(self, reason: str) -> None:
-        status, caught_up = self._replica.status, self.caught_up
+        status = self._replica.status
+        caught_up = self.caught_up
         gauges = self._metrics
         gauges.applied.set(self._replica.applied)
         gauges.cluster_version.set(self._replica.cluster_version)
@@ -268,7 +269,8 @@ class MetadataService:
             log.info("metadata_status", extra=fields | ({} if caught_up else {"reason": reason}))
 
     async def _sync_once(self) -> int:
-        started_at, requested_at = clock.monotonic(), clock.boottime()
+        started_at = clock.monotonic()
+        requested_at = clock.boottime()
         try:
             async with asyncio.timeout(self._sync_seconds), self._quorum.required():
                 index = await self._replica.sync()

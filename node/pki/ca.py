@@ -41,8 +41,10 @@ CA_VALIDITY_DAYS = 3650
 MEMBER_VALIDITY_DAYS = 730
 RENEWED_VALIDITY_DAYS = 90  # For the certificates that the cluster issues and renews.
 RENEW_BEFORE = timedelta(days=RENEWED_VALIDITY_DAYS // 2)
-CA_CERTIFICATE, CA_KEY = "ca.crt", "ca.key"
-CERTIFICATE, KEY = "node.crt", "node.key"
+CA_CERTIFICATE = "ca.crt"
+CA_KEY = "ca.key"
+CERTIFICATE = "node.crt"
+KEY = "node.key"
 
 _SKEW = timedelta(minutes=5)  # Backdate certificates so that a node whose clock is behind accepts them.
 _CA_START = datetime(1970, 1, 2, tzinfo=UTC)  # A CA that is created under a fast clock is valid after its correction.
@@ -84,7 +86,8 @@ class CertificateAuthority:
     @classmethod
     def create(cls, cluster_id: str = "", key: ec.EllipticCurvePrivateKey | None = None) -> Self:
         """Create a CA that is valid for ten years, by default with a new cluster id and a new key."""
-        cluster_id, key = cluster_id or entropy.token_bytes(16).hex(), key or generate_key()
+        cluster_id = cluster_id or entropy.token_bytes(16).hex()
+        key = key or generate_key()
         # During a rotation, two CAs are trusted. TLS libraries look them up by name, so their names must differ.
         key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest[:4].hex()
         name = _name(f"Meridian cluster authority {key_id}", cluster_id)

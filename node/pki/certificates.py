@@ -73,7 +73,8 @@ class MemberCertificate:
 
     def problem(self, member: str, cluster_id: str) -> str:
         """Return the reason why other members would reject the certificate, or "" if they would accept it."""
-        leaf, expected = self.chain[0], dns_name(member, cluster_id)
+        leaf = self.chain[0]
+        expected = dns_name(member, cluster_id)
         names = [
             name
             for extension in leaf.extensions

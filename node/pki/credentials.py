@@ -37,7 +37,8 @@ class CredentialPaths(NamedTuple):
 
 def credential_paths(config: Config) -> CredentialPaths:
     """Return the files that this member uses now."""
-    directory, cluster = config.data / TLS_DIRECTORY, config.cluster
+    directory = config.data / TLS_DIRECTORY
+    cluster = config.cluster
     ca = directory / TRUSTED_FILE
     if cluster.ca and not ca.exists():
         ca = Path(cluster.ca)

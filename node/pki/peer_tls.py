@@ -40,7 +40,8 @@ def client_context(config: Config) -> Reloading[ssl.SSLContext]:
 
 def _reloading(config: Config, protocol: int, verify_mode: ssl.VerifyMode) -> Reloading[ssl.SSLContext]:
     def load() -> ssl.SSLContext:
-        context, paths = ssl.SSLContext(protocol), credential_paths(config)
+        context = ssl.SSLContext(protocol)
+        paths = credential_paths(config)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.verify_mode = verify_mode
         context.set_alpn_protocols(["http/1.1"])
@@ -64,7 +65,8 @@ class PeerVerifier:
 
     def __call__(self, certificate: Mapping[str, Any]) -> bool:
         """Return whether to accept a verified certificate, given in `getpeercert` format. Logs rejections."""
-        members, clusters = _subject_values(certificate, "commonName"), _subject_values(certificate, "organizationName")
+        members = _subject_values(certificate, "commonName")
+        clusters = _subject_values(certificate, "organizationName")
         is_member = clusters == [self._cluster_id] and len(members) == 1 and members[0] in self._peers
         if is_member and not self._is_revoked(members[0], ssl.cert_time_to_seconds(certificate["notBefore"])):
             return True

@@ -35,7 +35,9 @@ class Reloading(Generic[T]):
         check: Callable[[T], None] = lambda _: None,
         initial: T | None = None,
     ) -> None:
-        self._paths, self._load, self._check = paths, load, check
+        self._paths = paths
+        self._load = load
+        self._check = check
         self._version = self._read_version()
         self._value = load() if initial is None else initial
         self._retry_at = float("inf") if initial is None else 0.0

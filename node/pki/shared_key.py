@@ -35,7 +35,8 @@ def update_certificate(config: Config) -> None:
         TlsConfigError: see `load_authorities`.
         OSError: the certificate could not be stored.
     """
-    authorities, own = load_authorities(config), None
+    authorities = load_authorities(config)
+    own = None
     with suppress(TlsConfigError):
         own = read_certificate(config)
     if own and _is_current(own, authorities) and not own.problem(config.node.name, config.cluster.id):

@@ -23,7 +23,8 @@ from node.storage.base import require_not_erased
 from node.telemetry.audit import no_audit
 from replication.stores import BlobStore, StoreError, UploadStore
 
-EMPTY_TYPE, EMPTY_CONTENT = "application/vnd.oci.empty.v1+json", b"{}"
+EMPTY_TYPE = "application/vnd.oci.empty.v1+json"
+EMPTY_CONTENT = b"{}"
 
 _REQUESTER = Requester(Purpose.OWN_ARTIFACT, SystemCaller("artifacts"), no_audit)
 
@@ -77,7 +78,8 @@ class ArtifactWriter:
         config = descriptor(EMPTY_TYPE, await self.put_blob(repository, EMPTY_CONTENT), len(EMPTY_CONTENT))
         head = {"schemaVersion": 2, "mediaType": OCI_MANIFEST, "artifactType": artifact_type}
         content = msgspec.json.encode({**head, "config": config, "layers": layers, **fields})
-        digest, facts = _digest_of(content), parse_manifest(content, OCI_MANIFEST).facts
+        digest = _digest_of(content)
+        facts = parse_manifest(content, OCI_MANIFEST).facts
         tags = (tag,) if tag else ()
         await propose(self._proposer, PutManifest(repository, digest, len(content), content, facts, tags))
         return digest

@@ -186,7 +186,8 @@ class ManifestPusher:
         is_small = len(parsed.sizes) + len(parsed.optional) <= _LOOKUP_BATCH
         lookup = await (self._look_up if is_small else self._look_up_in_batches)(repository, parsed, tag, sparse)
         location_commands: Sequence[RecordBlobs] = ()
-        previous_targets, is_late = list[Digest | None](), False
+        previous_targets = list[Digest | None]()
+        is_late = False
         if lookup.policy:
             previous_targets = await self._consistency.read(partial(_require_condition, repository, push, digest))
             blobs = {each: parsed.sizes.get(each, 0) for each in lookup.facts.blobs[:_LOOKUP_BATCH]}

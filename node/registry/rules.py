@@ -52,7 +52,8 @@ class Addition(NamedTuple):
 
 def check_additions(additions: Sequence[Addition], txn: ReadTxn) -> None:
     """Raise RuleViolated if a rule or a quota forbids making all of the additions together."""
-    rules, new_tags = txn.rules(), Counter[str]()
+    rules = txn.rules()
+    new_tags = Counter[str]()
     new_content = defaultdict[str, dict[tuple[object, Digest], int]](dict)  # By quota.
     for repository, tags, manifests, blobs, _, copies in additions:
         sources = {digest: source.value for source, digest in copies}
@@ -80,7 +81,8 @@ def check_additions(additions: Sequence[Addition], txn: ReadTxn) -> None:
 
 async def check_tags_deletable(views: StateReader, repository: RepositoryName, digest: Digest, batch: int) -> None:
     """Raise RuleViolated if a rule protects any tag of a manifest. The local state must be up to date."""
-    rules, after = views.read(ReadTxn.rules), ""
+    rules = views.read(ReadTxn.rules)
+    after = ""
     while rules.immutability.of(repository.value) and (
         rows := views.read(lambda txn: txn.query(_NEXT_TAGS, repository.value, digest.packed, after, batch))  # noqa: B023
     ):

@@ -152,7 +152,8 @@ class Registry:
         self._remote = remote
         self._config = config.registry
         self._gc_grace_seconds = config.gc.grace_seconds
-        self._name, self._region = config.node.name, config.node.region
+        self._name = config.node.name
+        self._region = config.node.region
         self._manifest_cache = ManifestCache(config.limits.manifest_cache_bytes)
         self.checks = ContentChecks(self._region, reader_of(views), self._consistency.read, admission)
         self.mount_blob = BlobMounts(views, self._consistency, proposer, self.checks, self._is_available).mount

@@ -99,15 +99,18 @@ class BodyWriter:
             if chunk.startswith(stored):
                 matching.append(offset)
                 if offset + self.size_bytes + len(stored) == self._stored_bytes:
-                    self._start, self._offsets = offset, ()
+                    self._start = offset
+                    self._offsets = ()
                     return chunk[len(stored) :]
         if matching:
-            self._start, self._offsets = matching[0], matching
+            self._start = matching[0]
+            self._offsets = matching
             return b""
         if self._is_placed:
             raise ResentBytesDiffer
         skipped = range(self._start, self.stop)  # The body is new, although it began like the stored bytes.
-        self._start, self._offsets = self._stored_bytes, ()
+        self._start = self._stored_bytes
+        self._offsets = ()
         async for block in read_ranges(self._upload, [skipped]):
             await self._append(block)
         return chunk
@@ -200,7 +203,8 @@ async def _find_repeats(upload: Upload, bodies: list[range], numbers: list[int])
 
 async def _find_duplicates(upload: Upload, bodies: list[range], failed: list[int]) -> list[int]:
     """Return the numbers of the bodies that have the same length and beginning as an earlier one that did not fail."""
-    duplicates, seen = [], set[tuple[int, int]]()
+    duplicates = []
+    seen = set[tuple[int, int]]()
     for number in sorted({*range(len(bodies))} - {*failed}):
         body = bodies[number]
         key = len(body), hash(await upload.read(body.start, min(len(body), _MIN_READ_COST_BYTES)))

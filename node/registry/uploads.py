@@ -56,7 +56,8 @@ LOCK_WAIT_SECONDS = 5.0  # Long enough for a stalled request to release the uplo
 FINISH_WAIT_SECONDS = 30.0  # A repeated final request may also have to wait for the first one to commit the blob.
 MAX_LOCK_WAITERS = 256  # Per gateway. Further requests for a locked upload fail immediately.
 
-_MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.01, 0.25
+_MIN_POLL_SECONDS = 0.01
+_MAX_POLL_SECONDS = 0.25
 
 Mount = Callable[[Requester, RepositoryName, Digest, RepositoryName | None], Awaitable[bool]]
 
@@ -161,7 +162,8 @@ class UploadService:
         async with self._locked(repository, signed_id) as upload:
             if upload.is_committed:
                 raise UploadUnknown
-            body, is_received = self._body_writer(repository, upload, signed_id, span), False
+            body = self._body_writer(repository, upload, signed_id, span)
+            is_received = False
             chunks = self._within_quotas(repository, None, chunks, _start(upload, signed_id, span), declared_bytes)
             try:
                 await self._receive(repository, upload, chunks, span, body=body)
@@ -305,7 +307,8 @@ class UploadService:
 
     async def _lock(self, upload_id: str, wait_seconds: float) -> Upload:
         """Lock an upload. A retry often arrives before the node has noticed that the first attempt has failed."""
-        deadline, pause = clock.monotonic() + wait_seconds, _MIN_POLL_SECONDS
+        deadline = clock.monotonic() + wait_seconds
+        pause = _MIN_POLL_SECONDS
         while True:
             try:
                 return await self._sessions.resume(upload_id)

@@ -50,7 +50,8 @@ class BacklogEstimator:
 
         `complete` is true if the backlog contains every blob that is required and missing.
         """
-        self._fetched_bytes, self._complete = backlog.fetched_bytes, complete
+        self._fetched_bytes = backlog.fetched_bytes
+        self._complete = complete
         if complete:
             self._count_needed.clear()
         elif (
@@ -82,7 +83,8 @@ class BacklogEstimator:
                     await self._invalidated.wait()
 
     async def _count(self, update: BackgroundReader) -> None:
-        fetched_before, missing_bytes = self._fetched_bytes, 0
+        fetched_before = self._fetched_bytes
+        missing_bytes = 0
         after: int | None = 0
         await self._blobs.refresh_listing()
         while after is not None and self._count_needed.is_set() and not self._invalidated.is_set():

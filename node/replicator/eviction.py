@@ -131,7 +131,9 @@ class CacheEvictor:
 
         Blobs that the metadata records here, or that the policy requires here, do not count as cached.
         """
-        cached_bytes, oldest, errors = 0, list[CachedBlob](), list[str]()
+        cached_bytes = 0
+        oldest = list[CachedBlob]()
+        errors = list[str]()
         for shard in range(SHARDS):
             started_at = clock.monotonic()
             try:
@@ -160,7 +162,8 @@ class CacheEvictor:
         min_age_seconds = await read(partial(grace_seconds, keep_seconds=self._min_age_seconds))
         for start in range(0, len(candidates), BATCH_SIZE):
             cutoff = age_cutoff(self._jumps, min_age_seconds + clock.monotonic() - scanned_at)
-            selected, selected_bytes = list[Digest](), 0
+            selected = list[Digest]()
+            selected_bytes = 0
             for candidate in await self._evictable(read, candidates[start : start + BATCH_SIZE]):
                 if removed_bytes + selected_bytes < excess_bytes:
                     selected.append(candidate.digest)
@@ -171,7 +174,8 @@ class CacheEvictor:
             ):  # The policy changed in the meantime.
                 self._on_required_evicted()
             metrics.metrics().policy.evicted_bytes.inc(size_bytes)
-            removed, removed_bytes = removed + len(selected), removed_bytes + size_bytes
+            removed = removed + len(selected)
+            removed_bytes = removed_bytes + size_bytes
             if removed_bytes >= excess_bytes:
                 break
         if removed_bytes:

@@ -180,7 +180,9 @@ class InventoryIndex:
 
     async def poll_member(self, member: str, peers: GossipPeers) -> None:
         """Poll the member's inventory until cancelled."""
-        delay, gauge, last_error = POLL_SECONDS, metrics.metrics().peer_cached_blobs.labels(member), ""
+        delay = POLL_SECONDS
+        gauge = metrics.metrics().peer_cached_blobs.labels(member)
+        last_error = ""
         count = partial(self._inventory.count, member)
         with suppress(sqlite3.Error):  # Start with the entries that were received before this process started.
             gauge.set(await self._run(count))
@@ -189,7 +191,8 @@ class InventoryIndex:
                 more = await self._fetch_page(member, peers)
                 gauge.set(await self._run(count))
                 interval = POLL_SECONDS * max(1, len(peers.directory.members) / POLLS_PER_INTERVAL)
-                delay, last_error = NEXT_PAGE_SECONDS if more else interval, ""
+                delay = NEXT_PAGE_SECONDS if more else interval
+                last_error = ""
             except (PeerError, sqlite3.Error) as error:
                 delay = min(2 * max(delay, POLL_SECONDS), MAX_BACKOFF_SECONDS)
                 if not isinstance(error, PeerUnreachable) and str(error) != last_error:

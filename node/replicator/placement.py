@@ -177,16 +177,15 @@ class PlacementController:
         new_limit, old_limit = (MAX_BACKLOG_ENTRIES, self._backlog.backfill_capacity) if is_maintainer else (0, 0)
         result = await read(partial(self._scan, self._cursor, new_limit=new_limit, old_limit=old_limit))
         if result.cursor.version != self._cursor.version:
-            self._backlog, self._is_scanned, self._rescan_at = (
-                Backlog(),
-                False,
-                started_at + POLICY_CHANGE_RESCAN_SECONDS,
-            )
+            self._backlog = Backlog()
+            self._is_scanned = False
+            self._rescan_at = started_at + POLICY_CHANGE_RESCAN_SECONDS
             self._slo_tracker.set_policy(result.policy)
             self._estimator.reset()
             self._ready.clear()
             self._max_listing_age = MAX_LISTING_AGE_SECONDS  # Blobs that the old policy removed may be required again.
-        is_finished, self._cursor = result.cursor == self._cursor, result.cursor
+        is_finished = result.cursor == self._cursor
+        self._cursor = result.cursor
         self._update_slos(result, caught_up_ms)
         if result.fetches:  # They may be more urgent than the queued fetches.
             self._backlog.requeue(request.digest for request in self._ready)
@@ -250,7 +249,8 @@ class PlacementController:
         A scan is due every hour, and whenever a blob is known to have been missed. One is also due soon after a policy
         change, because blobs that were being deleted at that moment may have appeared to be present.
         """
-        now, is_finished = clock.monotonic(), not self._cursor.oldest
+        now = clock.monotonic()
+        is_finished = not self._cursor.oldest
         needs_rescan = self._backlog.take_rescan_request() or self._rescan_requested
         is_due = is_finished and now >= self._rescan_at
         self._is_scanned = (self._is_scanned or is_finished) and not needs_rescan
@@ -275,7 +275,9 @@ class PlacementController:
         if active.version != cursor.version:  # Pushes since the last step still count as new.
             newest = cursor.newest or txn.applied
             # Plan nothing until the store listing has been refreshed.
-            cursor, new_limit, old_limit = ScanCursor(active.version, newest, newest), 0, 0
+            cursor = ScanCursor(active.version, newest, newest)
+            new_limit = 0
+            old_limit = 0
         pushes: list[tuple[RegionRequirement, list[PlannedFetch]]] = []
         scan = PolicyScan(
             active.policy,

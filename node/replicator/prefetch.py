@@ -103,7 +103,8 @@ class Prefetcher:
         started_ms = clock.wall_ms()
         self._enabled = bool(policy.prefetch) and self._region not in policy.pull_only
         if not self._enabled or self._index is None:
-            self._index, self._read_at_ms = applied, started_ms
+            self._index = applied
+            self._read_at_ms = started_ms
             return []
         self._index, events = await read(partial(read_tag_events, after=self._index, since_ms=self._read_at_ms))
         self._read_at_ms = started_ms
@@ -144,7 +145,8 @@ class Prefetcher:
             log.warning("pull_model_reset", extra={"reason": str(error)})
             return
         if 0 <= clock.wall_ms() - saved.read_at_ms <= MAX_DOWNTIME_MS:
-            self._index, self._read_at_ms = saved.index, saved.read_at_ms
+            self._index = saved.index
+            self._read_at_ms = saved.read_at_ms
 
     def _missing_blobs(self, due: Iterable[ScheduledPrefetch], txn: ReadTxn) -> list[list[PlannedFetch]]:
         """Return the missing blobs of each image, under the policy in this transaction.

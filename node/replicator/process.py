@@ -70,7 +70,8 @@ async def run_replicator(
         StoreError, OSError: a directory or the socket could not be opened.
     """
     config = spec.config
-    region, state_dir = config.node.region, config.data / "state"
+    region = config.node.region
+    state_dir = config.data / "state"
     async with AsyncExitStack() as stack:
         peers = create_peer_client(config, open_member_view(config, stack))
         stack.push_async_callback(peers.close)
@@ -120,7 +121,8 @@ def _open_staging(
     spec: ProcessSpec, blobs: NodeStore, locations: BlobLocations
 ) -> tuple[FilesystemUploads, FilesystemDownloads]:
     """Open the directories for mirrored uploads and for partial downloads. Blocks."""
-    config, mirrors_dir = spec.config, spec.config.data / UPLOAD_MIRRORS_DIRECTORY
+    config = spec.config
+    mirrors_dir = spec.config.data / UPLOAD_MIRRORS_DIRECTORY
     uploads = FilesystemUploads.open(mirrors_dir, blobs, incarnation=spec.incarnation)
     downloads = FilesystemDownloads.open(
         config.data / DOWNLOADS_DIRECTORY,
@@ -183,7 +185,9 @@ class _ReadTracker:
 
 async def _maintenance_loop(fetcher: Fetcher, downloads: DownloadStore, upload_mirror: UploadMirror) -> None:
     """Start queued transfers, update metrics, and remove expired downloads and mirrors, until cancelled."""
-    cleaned_at, misses, mirrored_bytes = float("-inf"), 0, 0
+    cleaned_at = float("-inf")
+    misses = 0
+    mirrored_bytes = 0
     while True:
         fetcher.start_background()
         misses, previous = fetcher.sample(), misses

@@ -81,7 +81,8 @@ class Repairer:
     async def _scan_loop(self, on_work: Callable[[], None], read: BackgroundReader) -> None:
         await asyncio.sleep(STARTUP_DELAY_SECONDS)
         while True:
-            started_at, waited = clock.monotonic(), 0.0
+            started_at = clock.monotonic()
+            waited = 0.0
             if await self._blobs.is_maintainer():
                 await self._blobs.refresh_listing()
                 waited = await self._scan(on_work, read)
@@ -96,7 +97,9 @@ class Repairer:
         Return the seconds spent waiting for room in the queue, which can be days while a whole store is refilled.
         """
         after: int | None = 0
-        missing, lost, waited = 0, 0, 0.0
+        missing = 0
+        lost = 0
+        waited = 0.0
         lost_digests: list[str] = []
         while after is not None:
             started_at = clock.monotonic()
@@ -130,7 +133,8 @@ class Repairer:
 
     async def _count_unknown(self, read: BackgroundReader) -> int:
         """Return the number of stored blobs that the metadata does not contain."""
-        unknown, batch = 0, list[Digest]()
+        unknown = 0
+        batch = list[Digest]()
         async for digest in self._blobs.digests():
             batch.append(digest)
             if len(batch) == BATCH_SIZE:

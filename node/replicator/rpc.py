@@ -136,7 +136,8 @@ class _Service:
         self, blob_request: BlobRequest, start: int, stop: int
     ) -> AsyncGenerator[tuple[object, ...], None]:
         subscription = self._fetcher.subscribe(blob_request, start, stop)
-        transfer, id_sent = subscription.transfer, False
+        transfer = subscription.transfer
+        id_sent = False
         try:
             async for limit in subscription.updates():
                 if id_sent or transfer.download is None:
@@ -164,7 +165,8 @@ class _Service:
         return True
 
     async def _locate_mirror(self, upload: tuple[str, str, str]) -> str:
-        mirror, remote = self._upload_mirror, RemoteUpload(*upload)
+        mirror = self._upload_mirror
+        remote = RemoteUpload(*upload)
         return mirror.local_upload_id(remote) if mirror and mirror.start(remote) else ""
 
     async def _record_reads(self, *reads: tuple[str, bytes]) -> bool:
@@ -281,7 +283,8 @@ class ReplicatorClient:
             async with aclosing(responses):
                 return bool(unpack(await anext(responses))[0])
 
-        task, failed_checks = asyncio.get_running_loop().create_task(acquire()), 0
+        task = asyncio.get_running_loop().create_task(acquire())
+        failed_checks = 0
         try:
             while failed_checks < MAX_FAILED_CHECKS:
                 if (await asyncio.wait({task}, timeout=STATUS_TIMEOUT_SECONDS))[0]:

@@ -135,7 +135,8 @@ class ResourceService:
         problems: list[Problem] = []
         for position, given in enumerate(request.resources):
             document = msgspec.structs.replace(given, owner=given.owner or request.owner)
-            key, entry = (document.kind, document.name), partial(_Wanted, document, path=path.format(position))
+            key = (document.kind, document.name)
+            entry = partial(_Wanted, document, path=path.format(position))
             try:
                 if key in wanted:
                     problems.append(entry(None).problem("the request contains this resource twice", "name"))
@@ -188,7 +189,8 @@ class ResourceService:
         kinds = {*self.kinds} if prune_owner is not None else self._with_related({kind for kind, _ in wanted})
         plan = await self._read(partial(_read_kinds, kinds))
         for key, entry in wanted.items():
-            stored, expected = plan.current.get(key), entry.document.version
+            stored = plan.current.get(key)
+            expected = entry.document.version
             self._authorize(caller, entry, stored)
             if entry.spec is None and stored is None:
                 raise NotFound(f"{key[0]} {key[1]} not found")
@@ -211,7 +213,8 @@ class ResourceService:
     def _authorize(self, caller: Caller, entry: _Wanted, stored: StoredResource | None) -> None:
         if caller.allows(Action.MANAGE):
             return
-        kind, name = entry.document.kind, entry.document.name
+        kind = entry.document.kind
+        name = entry.document.name
         reason = "" if entry.spec is None else caller.why_not_manage(kind, entry.spec)
         # The reason must not describe a stored resource, which the caller may not see.
         is_own = stored and caller.may_manage(kind, self.kinds[kind].without_secrets(stored.spec))
@@ -221,7 +224,8 @@ class ResourceService:
             raise Forbidden(f"access denied: {caller.name} may not change {kind} {name}: {reason}")
 
     def _add(self, plan: _Plan, key: _Key, spec: bytes | None, owner: str, changed: tuple[str, ...] = ()) -> None:
-        (kind, name), stored = key, plan.current.get(key)
+        (kind, name) = key
+        stored = plan.current.get(key)
         before = self.to_document(stored) if stored else None
         if stored and (stored.spec, stored.owner) == (spec, owner):
             plan.changes.append(ResourceChange(kind=kind, name=name, action="unchanged", before=before, after=before))
@@ -242,7 +246,8 @@ class ResourceService:
         """
         if entry.spec is None:
             return None, ()
-        kind, spec = self.kinds[entry.document.kind], entry.spec
+        kind = self.kinds[entry.document.kind]
+        spec = entry.spec
         old = msgspec.json.decode(stored.spec) if stored else {}
         sealed = {name: value for name, value in spec.items() if name not in kind.secret_fields}
         for name in kind.secret_fields:
@@ -270,7 +275,8 @@ class ResourceService:
         reviews = []
         kinds = (self.kinds[name] for name, _ in plan.writes)
         for function, related in {kind.review: kind.related for kind in kinds if kind.review}.items():
-            before, after = plan.rows(related, changed=False), plan.rows(related, changed=True)
+            before = plan.rows(related, changed=False)
+            after = plan.rows(related, changed=True)
             is_delegated = not caller.allows(Action.MANAGE)
             reviews.append(Review(before, after, dry_run, self._local, self._cluster, is_delegated=is_delegated))
             try:

@@ -74,7 +74,8 @@ def explain(error: msgspec.ValidationError, schema: Mapping[str, Any]) -> Proble
     """
     located = _LOCATION.fullmatch(str(error))
     assert located
-    message, path = located[1], (located[2] or "")[:300]
+    message = located[1]
+    path = (located[2] or "")[:300]
     fields = schema.get("properties", {})
     if match := _FIELD_ERROR.fullmatch(message):
         name = match[2][:80]

@@ -17,7 +17,8 @@ from consensus.system.directories import make_directory
 
 PREVIOUS_DIRECTORY = "previous"
 
-_STAGING, _COMMITTED = "next.partial", "next"
+_STAGING = "next.partial"
+_COMMITTED = "next"
 _PLAN = "PLAN"  # The directory for the old entries, followed by their names. It is removed once they have moved.
 
 

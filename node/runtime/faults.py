@@ -46,7 +46,8 @@ class FaultFile:
 
     def active(self) -> Fault | None:
         """Return the fault that is in effect. This reads the file at most once in CACHE_SECONDS."""
-        now, (cached_until, fault) = clock.boottime(), self._cache
+        now = clock.boottime()
+        (cached_until, fault) = self._cache
         if now >= cached_until:
             fault = self.read()
             self._cache = now + CACHE_SECONDS, fault

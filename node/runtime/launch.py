@@ -29,7 +29,9 @@ METRICS_DIRECTORY = "metrics"
 # Sent to a gateway that has been replaced by a reload. It stops as on SIGTERM, but the node keeps running.
 SUPERSEDED_SIGNAL = signal.SIGUSR1
 # The reports that a process writes to its `ready_descriptor`. FAILED is the last one, and the reason follows it.
-STARTED, READY, FAILED = b"0", b"1", b"!"
+STARTED = b"0"
+READY = b"1"
+FAILED = b"!"
 MAX_REPORT_BYTES = 2048
 
 

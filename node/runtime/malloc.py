@@ -15,7 +15,8 @@ from typing import BinaryIO
 CHECK_INTERVAL_SECONDS = 0.5
 TRIM_THRESHOLD_BYTES = 8 * 1024 * 1024  # Growth since the last trim that justifies the milliseconds that a trim takes.
 # From malloc.h. Setting either one disables the dynamic adjustment of both.
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
 _MMAP_THRESHOLD_BYTES = 2 * 1024 * 1024
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 

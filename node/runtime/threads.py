@@ -13,7 +13,8 @@ T = TypeVar("T")
 
 async def wait_for_result(future: Future[T]) -> T:
     """Wait for `future` and return its result. If the caller is cancelled, the job still runs to completion."""
-    loop, done = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    done = asyncio.Event()
 
     def notify(_: Future[T]) -> None:
         with suppress(RuntimeError):  # If the loop is closed, there is no waiter left to wake.

@@ -92,7 +92,8 @@ class LeaseReport(msgspec.Struct, frozen=True, kw_only=True):
 
 def lease_report(report: LeaseServiceReport, log_problem: str = "") -> LeaseReport:
     """Convert the lease service's report to its JSON form, with times relative to `report.now`."""
-    status, now = report.lease_status, report.now
+    status = report.lease_status
+    now = report.now
     remaining = max(0.0, status.lease_until - now)
     return LeaseReport(
         leader=report.leader,

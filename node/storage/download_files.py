@@ -161,7 +161,8 @@ class LockedDownload:
             view = memoryview(chunk)
             while view:
                 count = os.pwrite(self._data, view, offset)
-                view, offset = view[count:], offset + count
+                view = view[count:]
+                offset = offset + count
 
     def append(self, piece: int, reached: int, chunk: bytes, position: int) -> tuple[int, int, bool]:
         """Write `chunk` at `reached`, the end of the piece's received bytes, and verify the new bytes.
@@ -174,14 +175,17 @@ class LockedDownload:
             StoreFull: the disk is full.
             StoreFailed: the disk failed.
         """
-        is_valid, start, verified = True, self.pieces.start(piece), self.pieces.verified_end(piece)
+        is_valid = True
+        start = self.pieces.start(piece)
+        verified = self.pieces.verified_end(piece)
         with disk_errors("reading a download"):
             verifier = self._verifier_at(piece, reached)
         self.write_at(reached, chunk)
         with disk_errors("writing a download"):
             if verifier:
                 is_valid = verifier.add(chunk) and all(map(verifier.add, self._read(reached + len(chunk), position)))
-                position, verified = verifier.position, verifier.verified_end
+                position = verifier.position
+                verified = verifier.verified_end
             write_entry(self._state, piece, position - start)
         if position == self.pieces.stop(piece):
             self._verifiers.pop(piece, None)
@@ -297,7 +301,8 @@ class LockedDownload:
 
         The upload hashed its parts as they were written, except for the last one.
         """
-        matching_parts, header = _count_matching_parts(upload_state, part_digests), self._header
+        matching_parts = _count_matching_parts(upload_state, part_digests)
+        header = self._header
         all_parts_match = (
             matching_parts * PART_DIGEST_BYTES == len(upload_state.parts or b"")
             and upload_state.offset <= header.size_bytes
@@ -320,7 +325,8 @@ class LockedDownload:
             else None
         )
         if restored_hash and restored_hash.algorithm == header.digest.algorithm:
-            self._hash, self._hashed_bytes = restored_hash, reached
+            self._hash = restored_hash
+            self._hashed_bytes = reached
 
     def _reopen(self) -> None:
         header = self._header
@@ -389,7 +395,8 @@ class LockedDownload:
 
 def _count_matching_parts(upload_state: UploadState, part_digests: PartDigests) -> int:
     """Return how many leading parts of an upload have the same digests as the blob's parts."""
-    parts, expected = upload_state.parts or b"", part_digests.parts
+    parts = upload_state.parts or b""
+    expected = part_digests.parts
     count = min(len(parts), len(expected)) // PART_DIGEST_BYTES
     digests = (slice(index * PART_DIGEST_BYTES, (index + 1) * PART_DIGEST_BYTES) for index in range(count))
     return next(

@@ -64,7 +64,8 @@ class FilesystemDownload:
 
         After a failed verification the piece's unverified bytes are dropped.
         """
-        begin, stop = self.spans.received_end(span), self.spans.received_end(span) + len(chunk)
+        begin = self.spans.received_end(span)
+        stop = self.spans.received_end(span) + len(chunk)
         piece = self.pieces.index_at(begin)
         if begin > self.pieces.received_end(piece):
             await self._run(partial(self._locked.write_at, begin, chunk))

@@ -125,7 +125,8 @@ class FilesystemStore(NodeStore):
 
         Directories that cannot be listed are skipped, unless there are too many of them.
         """
-        shards, errors = iter(range(SHARDS)), list[StoreFailed]()
+        shards = iter(range(SHARDS))
+        errors = list[StoreFailed]()
         while found := await threads.run(self.readers, partial(self._list_next_batch, shards, errors)):
             for digest in found:
                 yield digest
@@ -234,7 +235,8 @@ class FilesystemStore(NodeStore):
         Raises:
             StoreFailed: the disk failed.
         """
-        path, quarantine_directory = self.path(digest), self.directory / QUARANTINE_DIRECTORY
+        path = self.path(digest)
+        quarantine_directory = self.directory / QUARANTINE_DIRECTORY
         with disk_errors(f"quarantining {digest}"), self._lock_shard(path.parent):
             quarantine_directory.mkdir(mode=0o700, exist_ok=True)
             try:

@@ -343,7 +343,8 @@ class LockedUpload:
         with suppress(BlobNotFound):
             if state and state.digest and self._store.size_of(state.digest) == state.offset:
                 parts = state.parts if state.parts and valid_part_digests(state.parts, state.offset) else b""
-                self._committed, self.offset = BlobDescriptor(state.digest, state.offset, parts), state.offset
+                self._committed = BlobDescriptor(state.digest, state.offset, parts)
+                self.offset = state.offset
                 return
         self._discard_as_lost()
 

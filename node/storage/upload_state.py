@@ -58,7 +58,8 @@ class UploadState:
         The header is a CRC-32 of its remaining bytes (4 bytes), the body length (2 bytes), the msgpack body and zero
         padding. Integers are big-endian.
         """
-        digest, parts = str(self.digest) if self.digest else None, self.parts or b""
+        digest = str(self.digest) if self.digest else None
+        parts = self.parts or b""
         parts_summary = None if self.parts is None else (len(parts), _checksum(parts))
         fields = (self.incarnation, self.algorithm, self.offset, self.hexdigest, self.hash_state, digest, parts_summary)
         body: bytes = msgpack.packb((_FORMAT, *fields))
@@ -68,7 +69,8 @@ class UploadState:
     @classmethod
     def decode(cls, content: bytes) -> UploadState | None:
         """Decode a state file, or return None if `content` was not produced by `encode`."""
-        rest, trailer = content[4:_HEADER_BYTES], content[_HEADER_BYTES:]
+        rest = content[4:_HEADER_BYTES]
+        trailer = content[_HEADER_BYTES:]
         if len(content) < _HEADER_BYTES or zlib.crc32(rest) != int.from_bytes(content[:4], "big"):
             return None
         body = rest[2 : 2 + int.from_bytes(rest[:2], "big")]

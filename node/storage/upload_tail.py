@@ -46,7 +46,8 @@ class UploadTailReader(FileReader):
         The wait ends early when the upload ends, and lasts at most `wait_seconds`. The rest of an ended upload may no
         longer be useful, so only one more call makes bytes readable, at most MAX_ADVANCE_BYTES of them.
         """
-        deadline, pause = clock.monotonic() + wait_seconds, POLL_SECONDS
+        deadline = clock.monotonic() + wait_seconds
+        pause = POLL_SECONDS
         while not self._end_observed:
             self._end_observed = self.has_ended
             is_last = self._end_observed or clock.monotonic() >= deadline

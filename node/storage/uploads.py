@@ -183,8 +183,11 @@ class FilesystemUpload:
         The previous job may still be running if its caller was cancelled. The default executor is the store's writer
         pool.
         """
-        previous, chunks, size_bytes = self._last_job, self._buffer, self._buffered_bytes
-        self._buffer, self._buffered_bytes = [], 0
+        previous = self._last_job
+        chunks = self._buffer
+        size_bytes = self._buffered_bytes
+        self._buffer = []
+        self._buffered_bytes = 0
         self._uploads.buffered_bytes -= size_bytes
         self._uploads.add_queued_bytes(size_bytes)
 

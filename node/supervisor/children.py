@@ -73,7 +73,8 @@ class RestartBackoff:
         """Return the number of seconds to wait before restarting a process that ran for `ran_seconds`."""
         if ran_seconds > self._max_seconds:
             self._next_seconds = self._min_seconds
-        next_delay, self._next_seconds = self._next_seconds, min(2 * self._next_seconds, self._max_seconds)
+        next_delay = self._next_seconds
+        self._next_seconds = min(2 * self._next_seconds, self._max_seconds)
         return next_delay
 
 

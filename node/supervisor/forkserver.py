@@ -38,7 +38,8 @@ from node.runtime.majority_time import MajorityTimeFile
 START_TIMEOUT_SECONDS = 60.0  # The first start has to wait until all modules are imported.
 CLOSE_SECONDS = 5.0
 
-_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
+_PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
 _prctl = ctypes.CDLL(None, use_errno=True).prctl
 _MAX_REQUEST_BYTES = 192 * 1024  # Maximum size of a fork request; slightly below the socket's limit for one message.
 _MAX_DESCRIPTORS = 16

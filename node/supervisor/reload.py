@@ -138,7 +138,8 @@ class ReloadPlan(msgspec.Struct, frozen=True):
 
 def plan_reload(current: Config, new: Config) -> ReloadPlan:
     """Compare the running configuration with a newly loaded one, and return what the reload must do."""
-    needs_node_restart, restarts = [], {"maintenance"}
+    needs_node_restart = []
+    restarts = {"maintenance"}
     if current.s3.bucket:
         restarts |= REPLICATOR  # It reads the S3 credentials only at start-up, and their file may have changed.
     for section, keys in RESTARTS.items():

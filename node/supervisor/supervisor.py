@@ -143,7 +143,8 @@ class NodeSupervisor:
 
         Returns the reason why the start failed, or "" after a signal.
         """
-        loop, resources = asyncio.get_running_loop(), self._resources
+        loop = asyncio.get_running_loop()
+        resources = self._resources
         listeners = filter(None, (resources.registry, resources.admin, resources.api, resources.peer_api))
         self._refusers = {each: Refuser(each, is_tls=each is resources.peer_api) for each in listeners}
         self._update_refusers()
@@ -166,10 +167,12 @@ class NodeSupervisor:
         return self._start_failure
 
     async def _stop_if_start_fails(self) -> None:
-        has_data, started_at = self._resources.has_data, clock.monotonic()
+        has_data = self._resources.has_data
+        started_at = clock.monotonic()
         systemd.notify("STATUS=Starting, or waiting to join the cluster")
         while not self._stopping.is_set():
-            metadata, gateways = self._metadata.history, [gateway.history for gateway in self._gateways]
+            metadata = self._metadata.history
+            gateways = [gateway.history for gateway in self._gateways]
             if can_serve(metadata, gateways, has_data=has_data):
                 systemd.notify("READY=1", "STATUS=Serving")
                 return
@@ -296,7 +299,8 @@ class NodeSupervisor:
             return
         self._config = plan.config
         configure_logging("supervisor", self._config.telemetry)
-        old, self._gateways = self._gateways, gateways
+        old = self._gateways
+        self._gateways = gateways
         self._update_refusers()
         self._tasks.create_task(self._stop_gateways(old, SUPERSEDED_SIGNAL))
         for process in (self._metadata, *self._auxiliary.values()):

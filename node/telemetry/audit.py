@@ -136,7 +136,9 @@ class AuditLog:
     """
 
     def __init__(self, config: Config, process_name: str) -> None:
-        self._config, self._region, self._member = config, config.node.region, config.node.name
+        self._config = config
+        self._region = config.node.region
+        self._member = config.node.name
         self._metrics = metrics()
         self._buffers: defaultdict[str, list[AuditRecord]] = defaultdict(list)
         self._debounce = Debounce(self._submit)
@@ -166,7 +168,9 @@ class AuditLog:
             if self._counts[type_, principal] > MAX_RECORDS_PER_WINDOW:
                 return
             self._window.trigger()
-        time, region, member = timestamp(clock.cluster_ms()), self._region, self._member
+        time = timestamp(clock.cluster_ms())
+        region = self._region
+        member = self._member
         record = AuditRecord(time, type_, principal, address, region, member, repository, tag, digest, detail)
         self._buffers[category].append(record)
         self._debounce.trigger()
@@ -180,7 +184,8 @@ class AuditLog:
     def _end_window(self) -> None:
         for (type_, principal), count in self._counts.items():
             if count > MAX_RECORDS_PER_WINDOW:
-                time, detail = timestamp(clock.cluster_ms()), f"omitted records: {count - MAX_RECORDS_PER_WINDOW}"
+                time = timestamp(clock.cluster_ms())
+                detail = f"omitted records: {count - MAX_RECORDS_PER_WINDOW}"
                 record = AuditRecord(time, type_, principal, region=self._region, member=self._member, detail=detail)
                 self._buffers[_OF_OTHERS[type_]].append(record)
                 self._debounce.trigger()
@@ -254,9 +259,11 @@ def _append(config: Config, category: str, lines: bytes) -> int:
 
 def _current_file(config: Config, directory: Path) -> Path:
     """Return the file to append to. If it is a new one, first delete the oldest files to make room for it."""
-    files, now_ms = audit_files(directory), clock.cluster_ms()
+    files = audit_files(directory)
+    now_ms = clock.cluster_ms()
     budget = config.audit.max_bytes * CATEGORIES[directory.name]
-    file_bytes, newest_ms = budget / FILES_PER_CATEGORY, int(files[-1].stem) if files else 0
+    file_bytes = budget / FILES_PER_CATEGORY
+    newest_ms = int(files[-1].stem) if files else 0
     if files and _is_current(files[-1], now_ms) and files[-1].stat().st_size < file_bytes:
         return files[-1]
     sizes = [file.stat().st_size for file in files]

@@ -109,7 +109,8 @@ class Debounce:
     """
 
     def __init__(self, callback: Callable[[], None], seconds: float = FLUSH_SECONDS) -> None:
-        self._callback, self._seconds = callback, seconds
+        self._callback = callback
+        self._seconds = seconds
         self._timer: asyncio.TimerHandle | None = None
 
     def trigger(self) -> None:
@@ -155,7 +156,8 @@ class AccessLog:
         self._debounce.flush()
 
     def _write_out(self) -> None:
-        buffer, self._buffer = self._buffer, bytearray()
+        buffer = self._buffer
+        self._buffer = bytearray()
         try:
             with memoryview(buffer) as view:
                 written = 0

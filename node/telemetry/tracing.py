@@ -21,7 +21,8 @@ QUEUE_SPANS = 2048
 
 def end_request_span(span: tracing.Span, request: RequestRecord) -> str:
     """Export the span of a finished request, and return its trace id."""
-    span.name, span.is_request = f"{request.method} {request.route}", True
+    span.name = f"{request.method} {request.route}"
+    span.is_request = True
     span.error = str(request.status) if request.status >= 500 else ""
     span.attributes = {
         "http.request.method": request.method,
@@ -52,7 +53,8 @@ def export_spans(process: str, config: Config) -> Iterator[None]:
 
     exporter = OTLPSpanExporter(config.telemetry.otlp_endpoint.rstrip("/") + "/v1/traces", timeout=EXPORT_SECONDS)
     processor = BatchSpanProcessor(exporter, max_queue_size=QUEUE_SPANS)
-    resource, scope = Resource.create(_resource_attributes(process, config)), InstrumentationScope("meridian")
+    resource = Resource.create(_resource_attributes(process, config))
+    scope = InstrumentationScope("meridian")
 
     def context(trace_id: str, span_id: str) -> SpanContext:
         return SpanContext(int(trace_id, 16), int(span_id, 16), False, TraceFlags(TraceFlags.SAMPLED))
@@ -73,7 +75,8 @@ def export_spans(process: str, config: Config) -> Iterator[None]:
             )
         )
 
-    tracing.settings.export, tracing.settings.ratio = export, config.telemetry.trace_ratio
+    tracing.settings.export = export
+    tracing.settings.ratio = config.telemetry.trace_ratio
     try:
         yield
     finally:

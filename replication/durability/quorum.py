@@ -152,7 +152,9 @@ class WriteQuorum:
         state = self._members[member]
         state.requested.difference_update(requested)
         state.unconfirmed.update({*requested}.difference(stored))
-        state.unresponsive_since, state.reason, state.responded_at = None, reason, now
+        state.unresponsive_since = None
+        state.reason = reason
+        state.responded_at = now
         state.late_at = now + self._response_seconds  # The requests for a large image are sent one after another.
         state.stored.update({*stored} & {*requested})
         for digest in {*stored} & {*requested} & self._pending.keys():
@@ -161,7 +163,8 @@ class WriteQuorum:
             if len(regions) >= self._copies:
                 del self._pending[digest]
         if progressed or len(stored) >= len(requested):
-            state.failures, state.backoff_until = 0, now
+            state.failures = 0
+            state.backoff_until = now
         else:
             self._back_off(state, now)
 
@@ -175,12 +178,14 @@ class WriteQuorum:
         state = self._members[member]
         state.requested.difference_update(requested)
         state.unconfirmed.update(requested, state.stored)
-        revoked, state.stored = state.stored, set()
+        revoked = state.stored
+        state.stored = set()
         for digest in revoked:
             regions = _confirmed_regions(self._members.values(), digest)
             if len(regions) < self._copies:
                 self._pending[digest] = regions
-        state.reason, state.excluded = reason, excluded
+        state.reason = reason
+        state.excluded = excluded
         state.unresponsive_since = now if state.unresponsive_since is None else state.unresponsive_since
         self._back_off(state, now)
 
@@ -204,7 +209,8 @@ class WriteQuorum:
 
         A member that has not been sent a request is assumed to have the blobs that the metadata records for it.
         """
-        result, below_quorum = [], self._below_quorum(now)
+        result = []
+        below_quorum = self._below_quorum(now)
         for name, state in sorted(self._members.items()):
             region = state.candidate.region
             assumed = (

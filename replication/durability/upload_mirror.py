@@ -194,7 +194,8 @@ class UploadMirror:
                     async for chunk in chunks:
                         await upload.write(chunk)
                         self.received_bytes += len(chunk)
-                        mirror.stored_bytes, mirror.last_data_at = upload.offset, clock.monotonic()
+                        mirror.stored_bytes = upload.offset
+                        mirror.last_data_at = clock.monotonic()
                         if self.stored_bytes >= MAX_STORED_BYTES:
                             return
             except PeerUnreachable:

@@ -393,7 +393,8 @@ class Fetcher:
 
         `background` contains the running transfers that have no readers.
         """
-        preempted, planned = None, [*filter(self._planned.__contains__, background)]
+        preempted = None
+        planned = [*filter(self._planned.__contains__, background)]
         if len([*filterfalse(_needs_no_slot, background)]) >= BACKGROUND_TRANSFERS:
             return False
         if len(planned) >= MAX_BACKGROUND_TRANSFERS and (preempted := _next_to_preempt(planned)) is None:
@@ -444,8 +445,10 @@ class Fetcher:
 
     def _rebalance(self) -> None:
         """Divide the range requests among the transfers. Transfers with readers are served first."""
-        with_readers, idle = [transfer for transfer in self._transfers.values() if transfer.subscriptions], self._idle()
-        slow, fast = [*filter(_needs_no_slot, idle)], [*filterfalse(_needs_no_slot, idle)]
+        with_readers = [transfer for transfer in self._transfers.values() if transfer.subscriptions]
+        idle = self._idle()
+        slow = [*filter(_needs_no_slot, idle)]
+        fast = [*filterfalse(_needs_no_slot, idle)]
         slow = [*filterfalse(_is_small_prefetch, slow)]
         paused = (
             *fast[BACKGROUND_TRANSFERS:],
@@ -499,7 +502,8 @@ class Fetcher:
         self.start_background()
 
     def _record(self, transfer: Transfer, seconds: float) -> None:
-        failure, digest = transfer.failure, transfer.blob_request.digest
+        failure = transfer.failure
+        digest = transfer.blob_request.digest
         if failure and not transfer.suspended:
             stores = sorted(transfer.used_sources or transfer.blob_request.sources)
             fields = {"digest": str(digest), "reason": str(failure), "stores": stores}

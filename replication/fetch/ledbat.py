@@ -43,7 +43,9 @@ class LedbatWindow:
         are no evidence of spare capacity.
         """
         if wall_ms // _PERIOD_MS != self._period:
-            self.slice_bytes, self._base_latency, self._period = MIN_SLICE_BYTES, math.inf, wall_ms // _PERIOD_MS
+            self.slice_bytes = MIN_SLICE_BYTES
+            self._base_latency = math.inf
+            self._period = wall_ms // _PERIOD_MS
         latency = now - sent_at
         self._recent.append((latency, now))
         self._base_latency = min(self._base_latency, latency)

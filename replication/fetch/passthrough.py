@@ -118,7 +118,9 @@ class PartStream:
     async def _parts_from(self, store: StoreId) -> AsyncGenerator[bytes, None]:
         if store in self._not_found | self.bad_sources or self.offset == self.stop:
             return
-        verifier, buffer, budget = Verifier(self.digests, self.offset), bytearray(), _StallBudget()
+        verifier = Verifier(self.digests, self.offset)
+        buffer = bytearray()
+        budget = _StallBudget()
         try:
             async with AsyncExitStack() as stack:
                 opening = self.source.stream_blob(store, self.request.digest, self.offset, self.stop)
@@ -272,7 +274,9 @@ class PassthroughManager:
         task = asyncio.get_running_loop().create_task(passthrough.release())
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)
-        failure, digest, now = passthrough.failure, passthrough.request.digest, clock.monotonic()
+        failure = passthrough.failure
+        digest = passthrough.request.digest
+        now = clock.monotonic()
         if failure:
             fields = {"digest": str(digest), "reason": str(failure), "stores": sorted(passthrough.request.sources)}
             log.warning("passthrough_failed", extra=fields)

@@ -35,7 +35,8 @@ class Progress:
 
     def notify(self) -> None:
         """Wake the tasks that are waiting for the progress to change."""
-        changed, self.changed = self.changed, asyncio.Event()
+        changed = self.changed
+        self.changed = asyncio.Event()
         changed.set()
 
     def readable_end(self, position: int, stop: int) -> int:
@@ -72,7 +73,8 @@ class Progress:
         Raises:
             PeerError: the stream failed. The bytes received before the failure are yielded first.
         """
-        buffer, flush_at = bytearray(), 0.0
+        buffer = bytearray()
+        flush_at = 0.0
         try:
             async for chunk in chunks:
                 if (
@@ -83,7 +85,8 @@ class Progress:
                     buffer += chunk
                     continue
                 yield b"".join((buffer, chunk)) if buffer else chunk
-                buffer, flush_at = bytearray(), clock.monotonic() + COALESCE_SECONDS
+                buffer = bytearray()
+                flush_at = clock.monotonic() + COALESCE_SECONDS
         except PeerError:
             if buffer:
                 yield bytes(buffer)
@@ -112,12 +115,16 @@ class Subscription:
         Raises:
             TransferError, StoreError: the transfer failed.
         """
-        transfer, start, has_yielded = self.transfer, self.limit, False
+        transfer = self.transfer
+        start = self.limit
+        has_yielded = False
         while not transfer.verified:
             changed = transfer.changed
             limit = transfer.readable_end(self.limit, self.stop)
             if transfer.download and (limit > self.limit or not has_yielded):
-                should_throttle, has_yielded, self.limit = has_yielded, True, limit
+                should_throttle = has_yielded
+                has_yielded = True
+                self.limit = limit
                 yield limit
                 if start < limit == self.stop:
                     return

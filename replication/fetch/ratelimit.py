@@ -99,12 +99,14 @@ class Bucket:
 
     def disable(self) -> None:
         """Remove the limit, and release the current waiters."""
-        self._bytes_per_second, self._free_at = math.inf, 0.0
+        self._bytes_per_second = math.inf
+        self._free_at = 0.0
         self._wakeup.set()
 
     async def _serve(self) -> None:
         while self._prune():
-            oldest, now = self._waiters[0], clock.monotonic()
+            oldest = self._waiters[0]
+            now = clock.monotonic()
             is_starved = self._overtaken_bytes >= MAX_OVERTAKEN_FACTOR * oldest.count
             waiter = oldest if is_starved else min(self._waiters, key=lambda waiter: waiter.consumer.priority)
             borrow_seconds = BORROW_SECONDS if is_starved or waiter.consumer.priority is Priority.ON_DEMAND else 0.0

@@ -79,7 +79,8 @@ class RateWindow:
         if now - self._started_at < self._seconds:
             return False
         self.rate = self._bytes / (now - self._started_at)
-        self._started_at, self._bytes = now, 0
+        self._started_at = now
+        self._bytes = 0
         return True
 
     def recent_rate(self, now: float, min_seconds: float = 0.0) -> float:
@@ -263,7 +264,9 @@ class RangeScheduler:
         ):  # Count one failure only, even if it ends several requests.
             backoff = min(BACKOFF_SECONDS * 2**state.failures, MAX_BACKOFF_SECONDS)
             state.failures += 1
-            state.failed_at, state.backoff_until, state.bytes_since_failure = now, now + backoff, 0
+            state.failed_at = now
+            state.backoff_until = now + backoff
+            state.bytes_since_failure = 0
 
     def ban_source(self, source: StoreId) -> None:
         """Stop using a source that sent corrupt data, and invalidate its requests."""
@@ -366,7 +369,8 @@ class RangeScheduler:
 
     def _extend_retry_budget(self, count: int, now: float) -> None:
         """Extend the retry budget for `count` received bytes. The first bytes grant the full budget."""
-        deadline, max_deadline = self._retry_deadline, now + RETRY_BUDGET_SECONDS
+        deadline = self._retry_deadline
+        max_deadline = now + RETRY_BUDGET_SECONDS
         self._retry_deadline = (
             max_deadline if deadline is None else min(max(deadline, now) + count / STALL_RATE, max_deadline)
         )
@@ -437,7 +441,8 @@ class RangeScheduler:
 
     def _is_straggler(self, request: RangeRequest, now: float) -> bool:
         """Return whether one of the last requests could finish much sooner with a hedged request."""
-        rate, remaining_bytes = request.rate(now), self.pieces.stop(request.piece) - request.position
+        rate = request.rate(now)
+        remaining_bytes = self.pieces.stop(request.piece) - request.position
         if rate is None:
             return False
         if remaining_bytes > rate * TAIL_SWITCH_SECONDS and self._has_other_source(request, now):

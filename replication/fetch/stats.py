@@ -51,7 +51,8 @@ class RateMeter:
     @property
     def rate(self) -> float:
         """The average increase per second."""
-        (started_at, start_total), (now, total) = self._samples[0], self._samples[-1]
+        (started_at, start_total) = self._samples[0]
+        (now, total) = self._samples[-1]
         return (total - start_total) / (now - started_at) if now > started_at else 0.0
 
 

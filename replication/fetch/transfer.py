@@ -279,7 +279,8 @@ class Transfer(Progress):
             raise TransferCorrupt("every store that has the blob sent corrupt data", self.blob_request.digest)
         await asyncio.gather(*self._writes)
         await download.discard_part_digests()
-        self.part_digests_discarded, self.resumed_bytes = True, 0
+        self.part_digests_discarded = True
+        self.resumed_bytes = 0
         self.bad_sources.clear()
         self.used_sources.clear()
         self._unverified_sources.clear()
@@ -386,7 +387,8 @@ class Transfer(Progress):
     async def _write_chunk(
         self, download: Download, scheduler: RangeScheduler, request: RangeRequest, *, offset: int, chunk: bytes
     ) -> None:
-        pieces, piece = download.pieces, download.pieces.index_at(offset)
+        pieces = download.pieces
+        piece = download.pieces.index_at(offset)
         try:
             async with self._locks[piece]:
                 duplicate_bytes = download.spans.received_end(request.piece) - offset
@@ -445,7 +447,8 @@ class Transfer(Progress):
     async def _hash_prefix(self, download: Download) -> None:
         """Hash the contiguous prefix of the blob while the rest is downloading."""
         try:
-            hashed, size_bytes = 0, self.blob_request.size_bytes
+            hashed = 0
+            size_bytes = self.blob_request.size_bytes
             while hashed < size_bytes:
                 changed = self.changed
                 pieces = download.pieces

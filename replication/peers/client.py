@@ -179,7 +179,8 @@ class PeerClient:
             raise PeerUnreachable(f"no reachable member has store {store}")
         headers = [("range", f"bytes={start}-{stop - 1}"), (REGION_HEADER, self._region)]
         path = f"{BLOBS_PATH}/{digest}"
-        started_at, responded = clock.monotonic(), False
+        started_at = clock.monotonic()
+        responded = False
         try:
             async with self._send(member, "GET", path, headers=headers, timeout=_timeout(STALL_SECONDS)) as response:
                 responded = True

@@ -97,9 +97,13 @@ class InventoryCursor:
             PeerProtocolError: the page neither continues from this cursor nor restarts from 0.
         """
         if (page.incarnation, page.begin) == (self.incarnation, self.position):
-            compacted, round_number, synced = self.compacted, self.round, self.synced
+            compacted = self.compacted
+            round_number = self.round
+            synced = self.synced
         elif page.begin == 0:
-            compacted, round_number, synced = page.compacted, self.round + 1, False
+            compacted = page.compacted
+            round_number = self.round + 1
+            synced = False
         else:
             raise PeerProtocolError(f"the inventory page starts at {page.begin}, expected {self.position}")
         return InventoryCursor(

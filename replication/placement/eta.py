@@ -27,7 +27,8 @@ class EtaEstimator:
         `is_done` means that nothing is missing any more, and resets the estimate.
         """
         if is_done:
-            self._meter, self._last_count = RateMeter(now, fetched_bytes, seconds=RATE_WINDOW_SECONDS), None
+            self._meter = RateMeter(now, fetched_bytes, seconds=RATE_WINDOW_SECONDS)
+            self._last_count = None
         self._meter.sample(now, fetched_bytes)
         self._fetched_bytes = fetched_bytes
 

@@ -125,7 +125,8 @@ class PullModel:
 
     def record_push(self, pattern: TagPattern, digest: Digest, config: Digest, at_ms: int) -> None:
         """Record the push of an image, which replaces the previous image of its tag pattern."""
-        pushes, image = self._history.setdefault(pattern, deque()), _digest_prefix(digest)
+        pushes = self._history.setdefault(pattern, deque())
+        image = _digest_prefix(digest)
         self._history.move_to_end(pattern)
         if pushes and pushes[-1].image == image:
             return

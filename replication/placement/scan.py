@@ -98,7 +98,8 @@ class PolicyScan:
 
     def _scan_older(self, txn: ReadTxn, cursor: ScanCursor, limit: int, fetches_for: list[PlannedFetch]) -> ScanCursor:
         """Scan older manifests and append to `fetches_for`. Return the new cursor."""
-        scanned, is_present = 0, self.was_present or self.is_present
+        scanned = 0
+        is_present = self.was_present or self.is_present
         levels = sorted({rule.priority for rule in self.policy.rules if self.region in rule.regions}, reverse=True)
         while cursor.oldest and cursor.level < len(levels) and scanned < BATCH_SIZE:
             rules = tuple(rule for rule in self.policy.rules if rule.priority == levels[cursor.level])
@@ -120,7 +121,8 @@ class PolicyScan:
     def _missing_blobs(
         self, txn: ReadTxn, pushed: PushedManifest, requirement: RegionRequirement
     ) -> list[PlannedFetch]:
-        fetches_for, blobs = [], txn.image_blobs(pushed.repository, pushed.digest, MAX_BLOBS)
+        fetches_for = []
+        blobs = txn.image_blobs(pushed.repository, pushed.digest, MAX_BLOBS)
         if len(blobs) == MAX_BLOBS and self.on_truncated:
             self.on_truncated()
         for digest, size_bytes in blobs:

@@ -18,7 +18,8 @@ from consensus.model.policy import ReplicationPolicy, ReplicationRule
 from replication.reports import SloReport, SloWindowReport
 
 BUCKET_MS = 300_000
-HOUR_BUCKETS, DAY_BUCKETS = 12, 288
+HOUR_BUCKETS = 12
+DAY_BUCKETS = 288
 MAX_PENDING_IMAGES = 8192  # Beyond this number of pending images, the oldest are counted as late.
 
 
@@ -47,7 +48,8 @@ class _RuleHistory:
         """Return the report for the last `buckets` buckets, including the current partial one."""
         last = now_ms // BUCKET_MS
         counted = [(images, late) for number, images, late in self._buckets if last - buckets < number <= last]
-        images, late = sum(counts[0] for counts in counted), sum(counts[1] for counts in counted)
+        images = sum(counts[0] for counts in counted)
+        late = sum(counts[1] for counts in counted)
         burn_rate = late / images / (1 - slo) if slo and images else None
         return SloWindowReport(images=images, late=late, burn_rate=None if burn_rate is None else round(burn_rate, 3))
 

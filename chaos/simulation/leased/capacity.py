@@ -39,7 +39,10 @@ _CITIES = {  # (latitude, longitude). A cluster with more regions has several in
 _EARTH_RADIUS_KM = 6371
 _KM_PER_SECOND = 200_000 / 1.5  # Light in fiber, on a route that is half as long again as the great circle.
 _MIN_DELAY_SECONDS = 0.001
-_START_SECONDS, _SETTLE_SECONDS, _PHASE_SECONDS, _SAMPLE_SECONDS = 120.0, 5.0, 10.0, 0.05
+_START_SECONDS = 120.0
+_SETTLE_SECONDS = 5.0
+_PHASE_SECONDS = 10.0
+_SAMPLE_SECONDS = 0.05
 
 TABLE_HEADER = (
     "| writes/s | write p50 | write p99 | grantor receives/s | grantor sends/s | grantor ticks/s | lost leases "
@@ -101,7 +104,8 @@ def measure(
 
 
 def _run_load(world: SimulationWorld, leases: LeaseWorld, grantor: str, rate: float) -> LoadResult:
-    rng, latencies = Random(f"load/{world.plan.seed}/{rate}"), []
+    rng = Random(f"load/{world.plan.seed}/{rate}")
+    latencies = []
 
     def write(node: str) -> None:
         started_at = world.now
@@ -110,7 +114,8 @@ def _run_load(world: SimulationWorld, leases: LeaseWorld, grantor: str, rate: fl
     writes = round(rate * _PHASE_SECONDS)
     for _ in range(writes):
         world.schedule(_PHASE_SECONDS * rng.random(), "load", partial(write, rng.choice(world.plan.names)))
-    messages, server = leases.lease_network.messages, leases.metadata_servers[grantor]
+    messages = leases.lease_network.messages
+    server = leases.metadata_servers[grantor]
     messages.clear()
     server.ticks = 0
     remaining = dict.fromkeys(world.plan.names, math.inf)
@@ -131,7 +136,8 @@ def _run_load(world: SimulationWorld, leases: LeaseWorld, grantor: str, rate: fl
 def _plan(seed: int, engine: str, regions: int, voters: int) -> SimulationPlan:
     cities = list(_CITIES)
     places = {f"{cities[i % len(cities)]}-{1 + i // len(cities)}": cities[i % len(cities)] for i in range(regions)}
-    names, places[ETCD] = tuple(places), cities[0]
+    names = tuple(places)
+    places[ETCD] = cities[0]
     voter_delays = sorted(_delay(cities[0], city) for city in cities[:voters])
     return replace(
         draw(seed, leases=True, engine=engine),

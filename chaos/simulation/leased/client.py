@@ -72,7 +72,8 @@ class RegistryClient(LogClient):
             self.propose()
             return
         self._last_sequence = sequence = self._last_sequence + 1
-        repository, tag = RepositoryName(HOT_KEY.repository), Tag(HOT_KEY.name)
+        repository = RepositoryName(HOT_KEY.repository)
+        tag = Tag(HOT_KEY.name)
         put = self._put(repository, None, (tag,))
         self._commands[sequence] = DeleteTag(repository, tag, None) if delete else put
         self._submit(PendingProposal(self._payload(sequence), sequence, self._world.now, node, done))
@@ -98,7 +99,8 @@ class RegistryClient(LogClient):
         self._cluster.gateways[node].read(key, on_reply)
 
     def _check_reply(self, node: str, key: ReadKey, reply: ReadReply, floors: tuple[int, int]) -> None:
-        world, read_checker = self._world, self._cluster.read_checker
+        world = self._world
+        read_checker = self._cluster.read_checker
         world.trace.add(
             world.now, "read", node, key.kind, key.repository, key.name[-6:], str(reply.value)[-40:], reply.stale
         )
@@ -158,7 +160,8 @@ class RegistryClient(LogClient):
         return ReadKey("tags", repository.value)
 
     def _random_command(self) -> Command:
-        roll, repository = self._rng.random(), self._random_repository()
+        roll = self._rng.random()
+        repository = self._random_repository()
         if roll < 0.25:
             tag = self._random_tag()
             last_digest = self._last_read_digests.get((repository.value, tag.value))

@@ -65,7 +65,8 @@ class LeaseScenarioDriver:
 
     def wait_for_successor(self, old: Machine, candidates: list[Machine]) -> Generator[float, None, Machine | None]:
         """Wait until one of `candidates` has replaced `old` as leader and advanced the stable index, and return it."""
-        old_term, stable = term(old), self.stable(old)
+        old_term = term(old)
+        stable = self.stable(old)
 
         def has_successor() -> bool:
             new = current_leader(self.driver.world)
@@ -85,11 +86,13 @@ class LeaseScenarioDriver:
 
     def slow_apply(self, machine: Machine, seconds: float) -> None:
         """Make the member take `seconds` to apply each entry from now on."""
-        machine.applier.batch_seconds, machine.applier.batch_size = seconds, 1
+        machine.applier.batch_seconds = seconds
+        machine.applier.batch_size = 1
 
     def stop_applying(self, machine: Machine) -> None:
         """Make the member stop applying entries."""
-        machine.applier.batch_seconds, machine.applier.batch_size = 1.0, 0
+        machine.applier.batch_seconds = 1.0
+        machine.applier.batch_size = 0
 
     def _holders(self, leader: Machine) -> list[Machine]:
         return [machine for machine in self.driver.others(leader) if self.has_lease(machine)]

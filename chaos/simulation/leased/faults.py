@@ -35,7 +35,8 @@ def slow_apply(_: LeaseWorld, victim: Machine, rng: Random) -> Undo:
 
 def drop_lease_messages(target: LeaseWorld, victim: Machine, rng: Random) -> Undo:
     """Drop the lease messages from or to the node. The messages of the log are not affected."""
-    blocked, name = target.lease_network.blocked, victim.name
+    blocked = target.lease_network.blocked
+    name = victim.name
     peers = victim.peers if rng.random() < 0.5 else [rng.choice(victim.peers)]
     pairs = rng.choice(([(name, peer) for peer in peers], [(peer, name) for peer in peers]))
     blocked.update(pairs)

@@ -30,8 +30,11 @@ from consensus.system import clock
 from node.errors import StateUnconfirmed
 from node.metadata.lease_reads import LeaseReader, ReadMode, ReadOptions, read_options
 
-_STALL_PROBABILITY, _LONG_STALL_PROBABILITY, _OPEN_TXN_PROBABILITY = 0.2, 0.04, 0.1
-_FAST_READ_PROBABILITY, _STRICT_PROBABILITY = 0.3, 0.1
+_STALL_PROBABILITY = 0.2
+_LONG_STALL_PROBABILITY = 0.04
+_OPEN_TXN_PROBABILITY = 0.1
+_FAST_READ_PROBABILITY = 0.3
+_STRICT_PROBABILITY = 0.1
 _MAX_OPEN_TXN_SECONDS = 6.0
 _MAX_STALENESS_SECONDS = 3600.0
 _LIST_LIMIT = 1000
@@ -137,7 +140,9 @@ class SimulatedGateway:
 
         def query(txn: _Transaction) -> ReadReply | None:
             found = self._lookup(key)
-            txn.applied, txn.generation, txn.mod_index = found.applied, found.generation, found.mod_index
+            txn.applied = found.applied
+            txn.generation = found.generation
+            txn.mod_index = found.mod_index
             return found.value
 
         try:
@@ -155,9 +160,11 @@ class SimulatedGateway:
         return reply
 
     async def _stall(self, key: ReadKey) -> None:
-        before, after = self._stall_seconds(0), self._stall_seconds(1)
+        before = self._stall_seconds(0)
+        after = self._stall_seconds(1)
         if before or after:
-            status, boottime = self._lease_status(), self._boottime()
+            status = self._lease_status()
+            boottime = self._boottime()
             await asyncio.sleep(before)
             lookup = self._lookup(key)
             await asyncio.sleep(after)
@@ -175,11 +182,13 @@ class SimulatedGateway:
 
     def _run(self, callback: Callable[[], None]) -> None:
         """Run a callback of the event loop on this machine's clock."""
-        original, clock.boottime = clock.boottime, self._boottime
+        original = clock.boottime
+        clock.boottime = self._boottime
         try:
             callback()
         finally:
-            clock.boottime, self._stalled = original, None
+            clock.boottime = original
+            self._stalled = None
 
     # Inputs of a read
 

@@ -25,7 +25,8 @@ def hot_tag(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     leaseholders = yield from _wait_for_quiet_cluster(lease_driver)
     if leaseholders is None:
         return
-    (leader, holders), round_trip = leaseholders, _round_trip(lease_driver)
+    (leader, holders) = leaseholders
+    round_trip = _round_trip(lease_driver)
     for _ in range(60):
         lease_driver.client.write_on(leader.name)
         if lease_driver.has_lease(reader := lease_driver.rng.choice([leader, *holders])):
@@ -40,8 +41,11 @@ def slow_node(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     leaseholders = yield from _wait_for_quiet_cluster(lease_driver)
     if leaseholders is None:
         return
-    world, (leader, (slow, *_)) = lease_driver.driver.world, leaseholders
-    initial_term, started_at, round_trip = term(leader), world.now, _round_trip(lease_driver)
+    world = lease_driver.driver.world
+    (leader, (slow, *_)) = leaseholders
+    initial_term = term(leader)
+    started_at = world.now
+    round_trip = _round_trip(lease_driver)
     lease_driver.slow_apply(slow, lease_driver.rng.choice((0.7, 1.5, 30.0)))
     commits: deque[tuple[float, int]] = deque()
     was_suspended = False
@@ -75,8 +79,10 @@ def stalling_node(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     leaseholders = yield from _wait_for_quiet_cluster(lease_driver)
     if leaseholders is None:
         return
-    driver, (leader, (slow, *_)) = lease_driver.driver, leaseholders
-    initial_term, round_trip = term(leader), _round_trip(lease_driver)
+    driver = lease_driver.driver
+    (leader, (slow, *_)) = leaseholders
+    initial_term = term(leader)
+    round_trip = _round_trip(lease_driver)
     driver.pause(slow)
     lease_driver.client.write_on(leader.name)
     yield 3 * round_trip + 2 * allowed_lag(round_trip) + 0.3
@@ -92,7 +98,8 @@ def _wait_for_quiet_cluster(
     """Turn off the random delays of lease messages and gateways, and wait until their effects have passed."""
     lease_driver.lease_world.lease_network.delay_override = lambda *_: 0.0
     for gateway in lease_driver.lease_world.gateways.values():
-        gateway.stalls, gateway.leaves_txns_open = (0.0, 0.0), False
+        gateway.stalls = (0.0, 0.0)
+        gateway.leaves_txns_open = False
     yield from lease_driver.wait_for_holders()
     yield NEW_GRANTOR_WAIT_SECONDS
     return (yield from lease_driver.wait_for_holders())
@@ -102,7 +109,8 @@ def _expect_within(
     lease_driver: LeaseScenarioDriver, seconds: float, invariant: str, leader: Machine
 ) -> Callable[[], None]:
     """Return a function that must be called within `seconds`, unless the leader changes or the faults end."""
-    world, initial_term = lease_driver.driver.world, term(leader)
+    world = lease_driver.driver.world
+    initial_term = term(leader)
     calls: list[float] = []
 
     def check() -> None:

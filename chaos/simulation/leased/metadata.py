@@ -127,7 +127,8 @@ class SimulatedMetadataServer:
 
     def sync(self, callback: RequestCallback) -> None:
         """Get a read index and pass it to `callback` once it is applied, like `MetadataService.sync` (rule 3)."""
-        requested_at, min_index = self.machine.boottime(), self._world.checker.highest_acknowledged
+        requested_at = self.machine.boottime()
+        min_index = self._world.checker.highest_acknowledged
 
         def on_result(result: int | LogError) -> None:
             if isinstance(result, int) and self._process is not None:
@@ -177,7 +178,8 @@ class SimulatedMetadataServer:
         saved = LastConfirmedFile(self._last_confirmed_path, self._boot_id).read(machine.boottime(), self._wall_ms())
         ticker = LeaseTicker(machine.name, machine.incarnation, replica=self, log=self, io=io, last_confirmed=saved)
         self._process = _ProcessState(ticker, RosterProposer(machine))
-        self.status, self.leader_proof = machine.status, None
+        self.status = machine.status
+        self.leader_proof = None
         self._inbox.take()
 
     def before_step(self) -> None:
@@ -197,7 +199,8 @@ class SimulatedMetadataServer:
 
     def on_stop(self, *, power_lost: bool) -> None:
         """End the process. Every caller that is waiting for a result gets a failure."""
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         for _, callback in process.result_waiters if process else ():
             callback(None)
         for _, _, on_result in process.sync_waiters if process else ():
@@ -234,7 +237,8 @@ class SimulatedMetadataServer:
 
     def _handle_events(self, process: _ProcessState) -> None:
         """Deliver the received messages, and run a tick for the same reasons as `LeaseService`."""
-        messages, process.messages = process.messages, []
+        messages = process.messages
+        process.messages = []
         for sender, data in messages:
             if isinstance(message := decode(data), LeaseRequest):
                 self._inbox.put(sender, data)
@@ -274,7 +278,8 @@ class SimulatedMetadataServer:
 
     def _maintain_state(self, process: _ProcessState) -> None:
         """Do the background work: checkpoints, tombstone compaction, and saving the last confirmation."""
-        holder, now = process.ticker.holder, self.machine.boottime()
+        holder = process.ticker.holder
+        now = self.machine.boottime()
         if self._world.now >= process.checkpoint_at:
             process.checkpoint_at = float("inf")
             self.replica.checkpoint()
@@ -292,7 +297,8 @@ class SimulatedMetadataServer:
             index, requested_at, on_result = waiter
             process.ticker.on_read_index(requested_at, index)
             on_result(index)
-        waiters, process.result_waiters = process.result_waiters, []
+        waiters = process.result_waiters
+        process.result_waiters = []
         for index, callback in waiters:
             result = self.machine.applier.results.get(index)
             if result is not None and process.ticker.holder.stable >= read_rules.required_stable_index(

@@ -69,7 +69,8 @@ class ReferenceModel:
         return next((indexes[position] for position in later if values[position] == value), None)
 
     def _put(self, index: int, command: PutManifest) -> None:
-        repository, digest = command.repository.value, str(command.digest)
+        repository = command.repository.value
+        digest = str(command.digest)
         self._manifests.setdefault(repository, set()).add(digest)
         self._set(index, CATALOG, _with(self.value_at(CATALOG, index), repository))
         if self.value_at(ReadKey("tags", repository), index) is None:
@@ -83,7 +84,8 @@ class ReferenceModel:
             self._set(index, ReadKey("tag", repository, tag.value), digest)
 
     def _delete(self, index: int, command: DeleteManifest) -> None:
-        repository, digest = command.repository.value, str(command.digest)
+        repository = command.repository.value
+        digest = str(command.digest)
         for name in self.value_at(ReadKey("tags", repository), index) or ():  # type: ignore[union-attr]
             if self.value_at(ReadKey("tag", repository, name), index) == digest:
                 self._set(index, ReadKey("tag", repository, name), None)

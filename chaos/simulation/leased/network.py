@@ -37,7 +37,8 @@ class LeaseNetwork:
     def send(self, sender: str, receiver: str, message: bytes) -> None:
         """Send a message, with no guarantee of delivery."""
         rng = self._rngs[sender, receiver]
-        link, faults_stopped = self._network.links[sender, receiver], self._network.faults_stopped
+        link = self._network.links[sender, receiver]
+        faults_stopped = self._network.faults_stopped
         self.messages[sender, receiver] += 1
         delay = link.delay + (self._plan.jitter + link.extra_delay) * rng.random()
         extra_delay: float | None = 0.0

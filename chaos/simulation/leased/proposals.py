@@ -29,7 +29,8 @@ class RosterProposer:
             self._submit(Envelope(0, 0, 0, 1, RegisterProposer(f"server-{self._machine.name}")))
 
     def _submit_pending(self) -> None:
-        commands, self._pending = self._pending, []
+        commands = self._pending
+        self._pending = []
         for command in commands:
             self._last_sequence += 1
             self._submit(Envelope(self._session_id, self._last_sequence, 0, 1, command))

@@ -23,7 +23,8 @@ def paused_leader(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     leaseholders = yield from lease_driver.wait_for_holders()
     if leaseholders is None:
         return
-    driver, (old, holders) = lease_driver.driver, leaseholders
+    driver = lease_driver.driver
+    (old, holders) = leaseholders
     allies = holders[: (len(driver.others()) - 1) // 2 - 1]
     others = [machine for machine in driver.others(old) if machine not in allies]
     driver.partition([old, *allies], others)
@@ -41,7 +42,8 @@ def partitioned_leader(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     leaseholders = yield from lease_driver.wait_for_holders()
     if leaseholders is None:
         return
-    driver, (old, holders) = lease_driver.driver, leaseholders
+    driver = lease_driver.driver
+    (old, holders) = leaseholders
     allies = holders[: (len(driver.others()) - 1) // 2 - 1]
     others = [machine for machine in driver.others(old) if machine not in allies]
     driver.partition([old, *allies], others)
@@ -60,7 +62,8 @@ def deposed_leader(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     leaseholders = yield from lease_driver.wait_for_holders()
     if leaseholders is None:
         return
-    driver, (old, _) = lease_driver.driver, leaseholders
+    driver = lease_driver.driver
+    (old, _) = leaseholders
     (new, *_) = driver.others(old)
     driver.cut([new], [old])
     old.transfer_leadership(new.name)
@@ -100,7 +103,8 @@ def late_lease(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     if leaseholders is None:
         return
     leader, (late, *_) = leaseholders
-    server, gateway = lease_driver.metadata_server(late), lease_driver.lease_world.gateways[late.name]
+    server = lease_driver.metadata_server(late)
+    gateway = lease_driver.lease_world.gateways[late.name]
     server.drain()
     yield from lease_driver.driver.wait_until(lambda: not lease_driver.has_lease(late), LEASE_SECONDS)
     lease_driver.stop_applying(late)
@@ -138,7 +142,8 @@ def lagging_requester(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     yield from lease_driver.driver.wait_until(lambda: lease_driver.stable(first) > late.replica.applied, 1.0)
     server.end_drain()
     yield from lease_driver.read_on([first, late], 1.5)
-    late.applier.batch_seconds, lease_driver.lease_world.lease_network.delay_override = 0.0, None
+    late.applier.batch_seconds = 0.0
+    lease_driver.lease_world.lease_network.delay_override = None
     yield 1.0
 
 
@@ -167,7 +172,8 @@ def restarted_holder(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     leaseholders = yield from lease_driver.wait_for_holders()
     if leaseholders is None or len(leaseholders[1]) < 2:
         return
-    driver, (leader, (victim, slow, *_)) = lease_driver.driver, leaseholders
+    driver = lease_driver.driver
+    (leader, (victim, slow, *_)) = leaseholders
     yield from driver.wait_until(lambda: victim.replica.applied == lease_driver.stable(leader), 2.0)
     victim.replica.checkpoint()
     initial_index = victim.replica.applied
@@ -203,7 +209,8 @@ def removed_holder(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     leaseholders = yield from lease_driver.wait_for_holders()
     if leaseholders is None or victim not in leaseholders[1]:
         return
-    driver, (leader, _) = lease_driver.driver, leaseholders
+    driver = lease_driver.driver
+    (leader, _) = leaseholders
     others = driver.others(victim)
     driver.partition([victim], others)
     lease_driver.metadata_server(leader).remove_from_roster(victim.name)
@@ -220,7 +227,8 @@ def partitioned_restart(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     leaseholders = yield from lease_driver.wait_for_holders()
     if leaseholders is None:
         return
-    driver, (leader, (victim, *_)) = lease_driver.driver, leaseholders
+    driver = lease_driver.driver
+    (leader, (victim, *_)) = leaseholders
     driver.cut([victim], driver.others(victim))
     if lease_driver.rng.random() < 0.5:
         victim.replica.checkpoint()
@@ -272,7 +280,8 @@ def grant_to_earlier_process(lease_driver: LeaseScenarioDriver) -> ScenarioSteps
     if leaseholders is None:
         return
     leader, (victim, *_) = leaseholders
-    world, network = lease_driver.driver.world, lease_driver.lease_world.lease_network
+    world = lease_driver.driver.world
+    network = lease_driver.lease_world.lease_network
     world.crash(victim.name, power_lost=False, restart_seconds=0.02)
     network.delay_override = lambda _, receiver, __: 2.0 if receiver == victim.name else 0.0
     yield from lease_driver.read_on([leader], 1.2)

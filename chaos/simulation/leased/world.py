@@ -43,7 +43,9 @@ class _LeaseHooks:
     """The `chaos.simulation.machine.MachineHooks` that run the lease components of one member."""
 
     def __init__(self, server: SimulatedMetadataServer, gateway: SimulatedGateway) -> None:
-        self.on_start, self.before_step, self.after_step = server.on_start, server.before_step, server.after_step
+        self.on_start = server.on_start
+        self.before_step = server.before_step
+        self.after_step = server.after_step
         self._server = server
         self._gateway = gateway
 
@@ -76,7 +78,8 @@ class LeaseWorld:
                 server, directory / f"{name}.state", world, Random(f"gateway/{plan.seed}/{name}")
             )
             server.on_tick = self._check_removals
-            self.metadata_servers[name], self.gateways[name] = server, gateway
+            self.metadata_servers[name] = server
+            self.gateways[name] = gateway
             machine.hooks = _LeaseHooks(server, gateway)
 
     def on_applied(self, index: int, command: Command, result: CommandResult) -> None:
@@ -104,7 +107,8 @@ class LeaseWorld:
             server.leadership_stalled = False
             server.end_drain()
         for gateway in self.gateways.values():
-            gateway.stalls, gateway.leaves_txns_open = None, True
+            gateway.stalls = None
+            gateway.leaves_txns_open = True
 
     @property
     def members_without_lease(self) -> list[str]:
@@ -131,7 +135,8 @@ class LeaseWorld:
         if missing := self.members_without_lease:
             raise InvariantViolation("leases are granted again after faults end", f"{missing[0]} has no lease")
         for name, server in self.metadata_servers.items():
-            stable, commit = server.holder.stable if server.holder else 0, self._world.checker.highest_committed
+            stable = server.holder.stable if server.holder else 0
+            commit = self._world.checker.highest_committed
             if min(stable, server.replica.applied) < commit:
                 detail = f"{name} has stable index {stable} and applied {server.replica.applied} of {commit} entries"
                 raise InvariantViolation("all writes become stable after faults end", detail)

@@ -96,7 +96,8 @@ class MembershipChecker:
             self.changes += changed_at == index
 
     def _check_change(self, old: Membership | None, new: Membership, entry: EntryId, previous_index: int) -> None:
-        before, after = self.voters(old), self.voters(new)
+        before = self.voters(old)
+        after = self.voters(new)
         detail = f"entry {entry[0]} of term {entry[1]} changes the voters from {sorted(before)} to {sorted(after)}"
         if entry[1] not in self._committed_terms:
             raise InvariantViolation("a leader commits in its term before it changes the members", detail)

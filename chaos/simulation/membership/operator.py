@@ -84,7 +84,8 @@ class Operator:
             node.propose(self._random_change(membership), lambda _: None)
 
     def _random_change(self, old: Membership) -> Membership:
-        first, second = self._rng.choice(old.members), self._rng.choice(old.members)
+        first = self._rng.choice(old.members)
+        second = self._rng.choice(old.members)
         kind = self._rng.choices(("role", "remove", "two roles", "add voter"), (12, 2, 2, 1))[0]
         self._world.trace.add(self._world.now, "change", kind, first.name, second.name, old.version)
         if kind == "remove":
@@ -105,7 +106,9 @@ class Operator:
 
     def _strand_leader(self) -> None:
         """Move the leadership, leave the old leader connected only to the learners, and read from that side."""
-        world, leader, membership = self._world, current_leader(self._world), self._members.committed
+        world = self._world
+        leader = current_leader(self._world)
+        membership = self._members.committed
         if leader is None or membership is None or self._transfer() is None:
             return
         side = [leader.name, *(each.name for each in membership.members if not each.voter)]
@@ -121,7 +124,8 @@ class Operator:
 
     def _transfer(self) -> Machine | None:
         """Ask the leader to hand over to another voter, and return that voter."""
-        leader, membership = current_leader(self._world), self._members.committed
+        leader = current_leader(self._world)
+        membership = self._members.committed
         names = [each.name for each in membership.voters if each.name != leader.name] if leader and membership else []
         if leader is None or not names:
             return None
@@ -147,7 +151,8 @@ class Operator:
 
     def _wipe(self, name: str) -> None:
         """Wipe a node, unless all nodes could then appear empty to the first one, which would create a new cluster."""
-        first, machines = self._world.plan.names[0], self._world.machines
+        first = self._world.plan.names[0]
+        machines = self._world.machines
         with_log = {each.name for each in machines.values() if each.observer.last_entry[0] > 1 and each.name != name}
         if name == first:
             self._witnesses = with_log

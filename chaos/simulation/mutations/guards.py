@@ -97,7 +97,8 @@ def _append_of_any_term(self: RaftCore, node: Node, message: Message) -> None:
 
 
 def _ack_before_sync(self: RaftCore) -> None:
-    acks, self._acks = self._acks, []
+    acks = self._acks
+    self._acks = []
     for peer, ack in acks:
         if ack["term"] == self.term:
             self.send(peer, ack)
@@ -114,7 +115,8 @@ def _flush(core: RaftCore) -> None:
 
 
 def _send_acks_of_old_terms(self: RaftCore) -> None:
-    acks, self._acks = self._acks, []
+    acks = self._acks
+    self._acks = []
     _flush(self)
     self._advance_commit()
     for peer, ack in acks:
@@ -122,7 +124,8 @@ def _send_acks_of_old_terms(self: RaftCore) -> None:
 
 
 def _commit_before_sync(self: RaftCore) -> None:
-    acks, self._acks = self._acks, []
+    acks = self._acks
+    self._acks = []
     self._advance_commit()
     _flush(self)
     for peer, ack in acks:
@@ -131,7 +134,8 @@ def _commit_before_sync(self: RaftCore) -> None:
 
 
 def _keep_commit_on_full_disk(self: RaftCore) -> None:
-    acks, self._acks = self._acks, []
+    acks = self._acks
+    self._acks = []
     self.storage.flush()
     self._advance_commit()
     for peer, ack in acks:

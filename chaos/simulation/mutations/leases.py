@@ -47,7 +47,9 @@ class RuleMutation:
     """The `patches` that disable one rule, and the engine, scenario and seed of a run that detects them."""
 
     def __init__(self, engine: str, scenario: str, seed: int, *patches: Patch) -> None:
-        self.engine, self.scenario, self.seed = engine, scenario, seed
+        self.engine = engine
+        self.scenario = scenario
+        self.seed = seed
         self.patches = patches
 
 
@@ -84,7 +86,8 @@ def _start_with_previous_lease(self: SimulatedMetadataServer) -> None:
     previous = self.lease_status()
     _original_on_start(self)
     if previous is not None and self.holder is not None:
-        self.holder.lease_until, self.holder.term = previous.lease_until, previous.term
+        self.holder.lease_until = previous.lease_until
+        self.holder.term = previous.term
 
 
 _original_on_start = SimulatedMetadataServer.on_start

@@ -48,7 +48,8 @@ class PromotionRefused(Exception):
 
     def __init__(self, reason: ResultReason, digest: Digest) -> None:
         super().__init__(reason, digest)
-        self.reason, self.digest = reason, digest
+        self.reason = reason
+        self.digest = digest
 
 
 class CopiedManifest(NamedTuple):
@@ -164,7 +165,8 @@ def promote_images(ctx: ApplyContext, command: PromoteImages) -> CommandResult:
 
 
 def _write(ctx: ApplyContext, image: Promotion, plan: PromotionPlan) -> None:
-    repository, detail = get_or_create_repository(ctx, image.target), f"promoted from {image.source}"
+    repository = get_or_create_repository(ctx, image.target)
+    detail = f"promoted from {image.source}"
     for each in plan.manifests:
         ctx.write_many("INSERT OR IGNORE INTO links VALUES (?, ?, ?)", [(repository, b, ctx.index) for b in each.blobs])
         if manifests.write_manifest(ctx, manifests.ManifestRows(repository, *each))[1]:
@@ -183,12 +185,16 @@ class _Planner:
 
     def __init__(self, connection: sqlite3.Connection, cluster_version: int, *, sparse: bool) -> None:
         self._cluster_version = cluster_version
-        self._connection, self._sparse, self._remaining = connection, sparse, MAX_PROMOTED_ROWS
+        self._connection = connection
+        self._sparse = sparse
+        self._remaining = MAX_PROMOTED_ROWS
         self._media_types: dict[tuple[RepositoryName, Digest], str] = {}  # Those that the targets will have.
 
     def plan(self, image: Promotion, withheld: set[Digest]) -> PromotionPlan:
-        source, target = self._repository(image.source), self._repository(image.target)
-        plan, seen = PromotionPlan(), set[Digest]()
+        source = self._repository(image.source)
+        target = self._repository(image.target)
+        plan = PromotionPlan()
+        seen = set[Digest]()
         stack: list[Digest | CopiedManifest] = [image.digest]
         while stack:
             item = stack.pop()

@@ -65,7 +65,10 @@ class _Remover:
     """The removal of tags and manifests from one repository. `reason` becomes the detail of the events."""
 
     def __init__(self, ctx: ApplyContext, repository: int, name: RepositoryName, reason: str) -> None:
-        self._ctx, self._id, self._name, self._reason = ctx, repository, name, reason
+        self._ctx = ctx
+        self._id = repository
+        self._name = name
+        self._reason = reason
         self._changes_before = ctx.connection.total_changes
 
     def is_exhausted(self) -> bool:
@@ -148,7 +151,8 @@ def purge_images(ctx: ApplyContext, command: PurgeImages) -> CommandResult:
     repository = find_repository(ctx, command.repository)
     if repository is None:
         return ctx.done(0)
-    remover, blobs = _Remover(ctx, repository, command.repository, PURGE_REASON), [*command.blobs]
+    remover = _Remover(ctx, repository, command.repository, PURGE_REASON)
+    blobs = [*command.blobs]
     for step in command.steps:
         if step.tag:
             tag = remover.find_tag(step.tag, step.digest)

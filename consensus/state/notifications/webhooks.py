@@ -47,13 +47,15 @@ def record_deliveries(ctx: ApplyContext, command: RecordDeliveries) -> CommandRe
     saved, failing_since_ms, error = row
     cursor = max(saved, min(command.cursor, events.last_event(ctx)[0]))
     if cursor > saved:
-        failing_since_ms, error = 0, ""
+        failing_since_ms = 0
+        error = ""
     (number,) = ctx.row("SELECT coalesce(max(number), 0) FROM webhook_attempts WHERE webhook = ?", name)
     for attempt in command.attempts:
         number += 1
         ctx.write("INSERT INTO webhook_attempts VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", name, number, *astuple(attempt))
         if attempt.error and attempt.cursor > cursor:
-            failing_since_ms, error = failing_since_ms or attempt.time_ms, attempt.error
+            failing_since_ms = failing_since_ms or attempt.time_ms
+            error = attempt.error
     ctx.write("DELETE FROM webhook_attempts WHERE webhook = ? AND number <= ?", name, number - LOG_SIZE)
     update = "UPDATE webhooks SET (cursor, failing_since_ms, error) = (?, ?, ?) WHERE name = ?"
     ctx.write(update, cursor, failing_since_ms, error, name)

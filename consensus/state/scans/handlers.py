@@ -49,7 +49,8 @@ def assign_jobs(ctx: ApplyContext, command: AssignJobs) -> CommandResult:
 
 def finish_job(ctx: ApplyContext, command: FinishJob) -> CommandResult:
     """Store the result, unless the job has been finished already or its manifest no longer exists."""
-    job, stored = command.job, find_content(ctx, command.job.digest)
+    job = command.job
+    stored = find_content(ctx, command.job.digest)
     if ctx.write(_FINISH, *job_key(job)) and stored and command.body is not None:
         key = (stored[0], job.kind.value, job.scanner)
         ctx.write("INSERT OR REPLACE INTO job_results VALUES (?, ?, ?, ?, ?)", *key, command.body, ctx.proposed_ms)
@@ -95,5 +96,6 @@ def _set_packages(ctx: ApplyContext, content: int, urls: set[str]) -> None:
 
 def _record(ctx: ApplyContext, notices: Iterable[Notice]) -> None:
     for each in notices:
-        event_type, repository = events.EventType(each.type), each.repository or ""
+        event_type = events.EventType(each.type)
+        repository = each.repository or ""
         events.record(ctx, event_type, repository, digest=each.digest, resource=each.resource, detail=each.detail)

@@ -122,7 +122,8 @@ class ManagementApp:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve one HTTP request."""
-        started_at, request = clock.monotonic(), http.Request(scope, receive, send)
+        started_at = clock.monotonic()
+        request = http.Request(scope, receive, send)
         options = parse_read_options(request)
         logs.request_id.set(request.request_id)
         read_options.set(options)
@@ -221,7 +222,8 @@ class ManagementApp:
         With authentication, one sender can fill only half of a pool. Administrators have pools of their own, so that
         they can always revoke a sender.
         """
-        caller, limit = record.caller, MAX_STREAMS if pool == "streams" else MAX_REQUESTS
+        caller = record.caller
+        limit = MAX_STREAMS if pool == "streams" else MAX_REQUESTS
         limits = {(pool, ""): limit}
         if self._services.logins:
             sender = record.client if caller.name == ANONYMOUS else caller.name
@@ -295,28 +297,43 @@ async def _read_body(request: Request, max_bytes: int) -> dict[str, Any]:
 
 def _error_response(error: Exception) -> Response:
     """Convert an exception into a response. An unexpected one is raised again, and the server logs it."""
-    status, code, headers = 503, "UNAVAILABLE", dict[str, str]()
+    status = 503
+    code = "UNAVAILABLE"
+    headers = dict[str, str]()
     problems: tuple[Problem, ...] = (Problem(str(error)),)
     match error:
         case ManagementError():
-            status, code, problems = error.status, error.code, error.problems
+            status = error.status
+            code = error.code
+            problems = error.problems
         case ImageRefused() | RegionDenied():
-            status, code = 403, "DENIED"
+            status = 403
+            code = "DENIED"
         case RuleViolated():
-            status, code = 409, "DENIED"
+            status = 409
+            code = "DENIED"
             metrics().lifecycle.rule_refusals.labels(error.violation.kind).inc()
         case InvalidCommand() | InvalidName() | MalformedRequest():
-            status, code = InvalidRequest.status, InvalidRequest.code
+            status = InvalidRequest.status
+            code = InvalidRequest.code
         case Unauthenticated():
-            status, code = 401, "UNAUTHORIZED"
+            status = 401
+            code = "UNAUTHORIZED"
         case RateLimited():
-            status, code, headers = 429, TooManyRequests.code, {"retry-after": str(error.retry_seconds)}
+            status = 429
+            code = TooManyRequests.code
+            headers = {"retry-after": str(error.retry_seconds)}
         case AccessDenied():
-            status, code = 403, "DENIED"
+            status = 403
+            code = "DENIED"
         case HTTPException(status_code=404):
-            status, code, problems = 404, NotFound.code, (Problem(f"no such endpoint; see {PREFIX}/openapi.json"),)
+            status = 404
+            code = NotFound.code
+            problems = (Problem(f"no such endpoint; see {PREFIX}/openapi.json"),)
         case HTTPException():
-            status, code, headers = error.status_code, "UNSUPPORTED", {**(error.headers or {})}
+            status = error.status_code
+            code = "UNSUPPORTED"
+            headers = {**(error.headers or {})}
             problems = (Problem(error.detail.lower()),)
         case LogError() | OutcomeUnknown():
             problems = (Problem(f"{error}. A change may or may not have taken effect."),)

@@ -16,7 +16,8 @@ from node.resources.kinds import ResourceKind
 from node.schemas.api import ErrorResponse
 from node.schemas.resources import ResourceDocument
 
-JSON, EVENT_STREAM = "application/json", "text/event-stream"
+JSON = "application/json"
+EVENT_STREAM = "text/event-stream"
 
 _Json = dict[str, Any]
 _SECURITY_SCHEMES = {

@@ -99,7 +99,8 @@ def create_app(
     `redirect_url` returns a URL from which clients can download a blob without going through this node. `peer_match`
     replaces the public routes with those of the peer API.
     """
-    control, external_url = access_control or AccessControl(), None if peer_match else config.http.external_url
+    control = access_control or AccessControl()
+    external_url = None if peer_match else config.http.external_url
     has_cors = bool(config.http.cors_origins)
     context = Context(
         registry, control, config.limits, upload_proxy, redirect_url, health, external_url, has_cors, config.node.region
@@ -166,7 +167,8 @@ async def _respond(context: Context, match: Matcher, request: Request) -> Respon
     except (RouteUnknown, InvalidName) as error:
         redirect = _redirect_to_canonical_path(match, request) if match is routes.match else None  # Not for peers.
         return redirect or error_response(request, error)
-    reference, failure = matched.arguments[-1] if matched.arguments else "", None
+    reference = matched.arguments[-1] if matched.arguments else ""
+    failure = None
     try:
         response = await _dispatch(context, matched, request)
         access.audit_upload(context.access.audit, request, response)
@@ -200,7 +202,8 @@ async def _dispatch(context: Context, match: RouteMatch, request: Request) -> Re
     request.repository = match.repository.value if match.repository else ""
     request.allowed = match.route.endpoints
     check_consistency(request)
-    endpoint, arguments = match.route.endpoints.get(request.method), match.arguments
+    endpoint = match.route.endpoints.get(request.method)
+    arguments = match.arguments
     if request.method == "OPTIONS":
         return Response(200, ((b"allow", ", ".join((*request.allowed, "OPTIONS")).encode()),))
     if endpoint is None:

@@ -92,12 +92,14 @@ class BlobBody:
 
     async def _send(self, request: Request) -> None:
         use_sendfile = request.should_sendfile(sum(self._stops) - sum(self._starts))
-        offset, read_stop = self._starts[0], self._stop_of_nearby(0, MAX_GAP_BYTES)
+        offset = self._starts[0]
+        read_stop = self._stop_of_nearby(0, MAX_GAP_BYTES)
         for number, (start, stop) in enumerate(zip(self._starts, self._stops, strict=True)):
             if number and offset == read_stop:
                 # A pass-through fetches whole parts of the blob, and would fetch one again for each of its ranges.
                 max_gap_bytes = PART_BYTES if isinstance(self._reader, Passthrough) else MAX_GAP_BYTES
-                offset, read_stop = start, self._stop_of_nearby(number, max_gap_bytes)
+                offset = start
+                read_stop = self._stop_of_nearby(number, max_gap_bytes)
                 if self._is_remote:
                     self._reader.close()
                     self._reader = await self._open_reader(offset, read_stop)
@@ -115,7 +117,9 @@ class BlobBody:
 
     async def _send_range(self, request: Request, part: ByteRange, *, use_sendfile: bool) -> None:
         """Send one range. Only data that is in the page cache is sent with SEND_FILE."""
-        reader, offset, is_sent = self._reader, part.start, False
+        reader = self._reader
+        offset = part.start
+        is_sent = False
         file = reader if use_sendfile and isinstance(reader, FileReader) else None
         while not is_sent:
             length = min(FILE_CHUNK_BYTES, part.stop - offset)
@@ -123,7 +127,8 @@ class BlobBody:
                 message: Message = {"type": SEND_FILE, "file": file.fileno(), "offset": offset, "count": length}
             else:
                 chunk = await self._read(offset, length)
-                message, length = {"type": "http.response.body", "body": chunk}, len(chunk)
+                message = {"type": "http.response.body", "body": chunk}
+                length = len(chunk)
             offset += length
             is_sent = offset >= part.stop
             await request.send({**message, "more_body": not is_sent or bool(self._boundary)})

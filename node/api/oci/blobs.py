@@ -69,7 +69,8 @@ async def _find_blob(
     context: Context, request: Request, repository: RepositoryName, digest: Digest
 ) -> BlobView | UnstoredBlob:
     """Look up a blob, and fetch it from the repository's upstream if it is missing."""
-    find, upstreams = partial(context.registry.blob, repository, digest), upstreams_for(context, request)
+    find = partial(context.registry.blob, repository, digest)
+    upstreams = upstreams_for(context, request)
     try:
         return await find(prefetch=request.method == "GET")
     except BlobUnknown as unknown:

@@ -32,7 +32,8 @@ from node.metadata.lease_reads import ReadMode, ReadOptions, ReadTrace, read_opt
 
 LINEARIZABLE = "linearizable"
 
-_CONSISTENCY, _EXPLAIN = b"meridian-consistency", b"meridian-explain"
+_CONSISTENCY = b"meridian-consistency"
+_EXPLAIN = b"meridian-explain"
 _READ_METHODS = ("GET", "HEAD")
 
 

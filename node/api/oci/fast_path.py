@@ -36,7 +36,8 @@ MAX_FILE_BYTES = 1024 * 1024  # For larger blobs, the application's overhead is 
 
 # Headers that the application evaluates in a pull but this module does not. Any of them disables the fast path.
 _SLOW_PATH_HEADERS = frozenset(b"if-match if-none-match if-range meridian-consistency meridian-explain origin".split())
-_OK, _PARTIAL = b"HTTP/1.1 200 OK\r\n", b"HTTP/1.1 206 Partial Content\r\n"
+_OK = b"HTTP/1.1 200 OK\r\n"
+_PARTIAL = b"HTTP/1.1 206 Partial Content\r\n"
 
 _Pull = tuple[routes.Route, RepositoryName, Reference]
 _Sent = tuple[int, int, Digest]  # The status, the body size in bytes, and the digest of the content.
@@ -59,7 +60,8 @@ class PullFastPath:
         self, method: bytes, head: RequestHead, writer: SocketWriter, client: str, date_line: bytes
     ) -> bool:
         """Serve the request and return True if it is a simple pull. Otherwise write nothing and return False."""
-        started_at, headers = clock.monotonic(), dict(head.headers)
+        started_at = clock.monotonic()
+        headers = dict(head.headers)
         pull = _parse_pull(method, head.url)
         if (
             pull is None
@@ -87,10 +89,8 @@ class PullFastPath:
         if sent is None:
             return False
         self._access.record_request(caller, client)
-        seconds, span = (
-            clock.monotonic() - started_at,
-            tracing.sample(headers.get(b"traceparent"), may_start_trace=True),
-        )
+        seconds = clock.monotonic() - started_at
+        span = tracing.sample(headers.get(b"traceparent"), may_start_trace=True)
         record = RequestRecord(
             request_id, method.decode(), route.name, sent[0], seconds, 0, sent[1], repository.value, client, span
         )
@@ -141,10 +141,14 @@ class PullFastPath:
         if reader is None:
             return None
         try:
-            status, status_line, offset, count = 200, _OK, 0, reader.size_bytes
+            status = 200
+            status_line = _OK
+            offset = 0
+            count = reader.size_bytes
             for part in parse_ranges(ranges.decode("latin-1"), count) if ranges else ():
                 status, status_line = 206, _PARTIAL + b"%b: %b\r\n" % content_range(part, count)
-                offset, count = part.start, part.stop - part.start
+                offset = part.start
+                count = part.stop - part.start
             header_lines = _blob_lines(repository, digest)
             lines = b"%b%bcontent-length: %d\r\n%b" % (status_line, header_lines, count, head_suffix)
             if not _send(writer, lines, reader, offset, count):

@@ -49,7 +49,8 @@ async def get_manifest(context: Context, request: Request, repository: Repositor
 
     A manifest has only one representation, so it is served whatever the Accept header lists (RFC 9110, section 12.5.1).
     """
-    reference, upstreams = _parse_lookup_reference(text), upstreams_for(context, request)
+    reference = _parse_lookup_reference(text)
+    upstreams = upstreams_for(context, request)
     try:
         unstored = await upstreams.manifest(repository, reference)
     except UpstreamUnavailable:
@@ -167,7 +168,8 @@ def _source_time(context: Context, request: Request, repository: RepositoryName)
 
 async def delete_manifest(context: Context, request: Request, repository: RepositoryName, text: str) -> Response:
     """Delete a tag, or a manifest together with all of its tags (end-9)."""
-    reference, condition = _parse_lookup_reference(text), parse_condition(request)
+    reference = _parse_lookup_reference(text)
+    condition = parse_condition(request)
     if isinstance(reference, Tag):
         await context.registry.delete_tag(repository, reference, condition)
     else:
@@ -221,7 +223,8 @@ async def _read_body(context: Context, request: Request) -> bytes:
     """
     limit = context.limits.manifest_bytes
     _check_size(request.content_length or 0, limit)
-    client, content = request.client, bytearray()
+    client = request.client
+    content = bytearray()
     try:
         async with asyncio.timeout(MANIFEST_TIMEOUT_SECONDS):
             async for chunk in request.chunks():

@@ -80,7 +80,8 @@ def parse_page(request: Request) -> PageRequest:
     Raises:
         MalformedRequest: a parameter is invalid.
     """
-    number, last = request.parameter("n"), request.parameter("last")
+    number = request.parameter("n")
+    last = request.parameter("last")
     if last is not None and len(last) > MAX_LAST_CHARACTERS:
         raise MalformedRequest(f"query parameter 'last' is too long: the limit is {MAX_LAST_CHARACTERS} characters")
     return PageRequest(_parse_number(number) if number else _UNLIMITED, last or None)

@@ -34,7 +34,8 @@ async def get_referrers(context: Context, request: Request, repository: Reposito
     """
     subject = Digest.parse(text)
     artifact_type = request.parameter("artifactType") or None
-    requested, batch_size = parse_page(request), context.limits.page_size
+    requested = parse_page(request)
+    batch_size = context.limits.page_size
     await upstreams_for(context, request).attachments(repository, subject)
     listing = partial(context.registry.referrers, repository, subject, artifact_type)
     page = _Page(listing, Digest.parse(requested.after) if requested.after else None, requested.limit)
@@ -114,7 +115,8 @@ async def _encode_descriptor(referrer: Referrer) -> bytes:
 
 async def _encode_in_steps(packed_annotations: bytes) -> bytes:
     """Convert annotations to JSON. Decoding the largest ones at once would take 70 MB and block the event loop."""
-    pairs, pieces = msgpack.Unpacker(use_list=False), []
+    pairs = msgpack.Unpacker(use_list=False)
+    pieces = []
     pairs.feed(packed_annotations)
     pairs.read_array_header()
     while piece := msgspec.json.encode(dict(islice(pairs, _ANNOTATIONS_PER_STEP)))[1:-1]:

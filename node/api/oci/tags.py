@@ -71,7 +71,8 @@ async def get_catalog(context: Context, request: Request) -> Response:
             visible += [name for name in names if request.caller.allows(Action.LIST, name)]
             if len(visible) >= limit or len(names) < batch_size:
                 break
-            after, batch_size = names[-1], max(limit, context.limits.page_size)
+            after = names[-1]
+            batch_size = max(limit, context.limits.page_size)
             await context.long_lists.wait_for_turn()
         return visible[:limit]
 
@@ -81,7 +82,8 @@ async def get_catalog(context: Context, request: Request) -> Response:
 async def _list(
     context: Context, request: Request, listing: Listing, *, path: str, key: str, **fields: str
 ) -> Response:
-    page, batch_size = parse_page(request), context.limits.page_size
+    page = parse_page(request)
+    batch_size = context.limits.page_size
     # Request one extra name to find out whether more follow.
     names = await listing(page.after, min(page.limit, batch_size) + 1 if page.limit else 0)
     if len(names) <= batch_size or page.limit <= batch_size:
@@ -102,11 +104,13 @@ async def _list(
 
 async def _last_of_page(listing: Listing, page: PageRequest, batch_size: int) -> str | None:
     """Return the last name of the page, or None if no other page follows. The Link header needs it."""
-    after, remaining = page.after, page.limit
+    after = page.after
+    remaining = page.limit
     while names := await listing(after, min(remaining + 1, batch_size)):
         if len(names) > remaining:
             return names[remaining - 1] if remaining else after
-        after, remaining = names[-1], remaining - len(names)
+        after = names[-1]
+        remaining = remaining - len(names)
         del names  # Many requests may be waiting for their next batch.
     return None
 
@@ -133,7 +137,8 @@ class _NameEncoder:
         self._limit = min(self._batch_size, PIECE_BYTES // (max(map(len, names)) + len('"",')))
         del names[self._limit :]
         piece = self._separator + msgspec.json.encode(names)[1:-1]
-        self._after, self._separator = names[-1], b","
+        self._after = names[-1]
+        self._separator = b","
         return piece
 
 

@@ -50,7 +50,8 @@ async def issue_token(auth: RbacAuthenticator, registry: Registry, request: Requ
     if options := read_options.get():
         options.writes = False  # A partitioned region must still issue tokens.
     form = await _read_form(request) if request.method == "POST" else _parse_form(request.query)
-    scopes, address = tokens.parse_scopes(form.get("scope", ())), request.address
+    scopes = tokens.parse_scopes(form.get("scope", ()))
+    address = request.address
     grant_type, fields = _grant(request, form)
     state = await auth.state()
     try:

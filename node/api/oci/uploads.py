@@ -158,7 +158,8 @@ def _check_size(context: Context, request: Request) -> int:
 
 async def _mount(context: Context, request: Request, repository: RepositoryName) -> Digest | None:
     """Try to mount the blob, and return its digest. Without pull access to the source, the blob counts as missing."""
-    text, name = _first(request, "mount"), _first(request, "from")
+    text = _first(request, "mount")
+    name = _first(request, "from")
     if not text:
         return None
     try:

@@ -27,7 +27,8 @@ def with_faults(app: ASGIApp, link_delay: LinkDelay) -> ASGIApp:
     async def serve(scope: Scope, receive: Receive, send: Send) -> None:
         if scope["path"].startswith(FAULTS_PATH):
             return await app(scope, receive, send)
-        connection, loop = scope[PEER_CONNECTION], asyncio.get_running_loop()
+        connection = scope[PEER_CONNECTION]
+        loop = asyncio.get_running_loop()
         member = member_name(connection.certificate)
         while (delay := link_delay(member)) == CUT:
             if _PROBE_HEADER in scope["headers"]:

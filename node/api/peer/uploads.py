@@ -50,7 +50,8 @@ def upload_tail_route(uploads: UploadTails) -> Route:
         destination = ContentDestination(request.header(REGION_HEADER.encode()))
         check = partial(context.registry.checks.authorize_read, requester, repository, destination=destination)
         await check()
-        upload_id, start = context.registry.uploads.verify_id(repository, signed_id), int(range_match[1])
+        upload_id = context.registry.uploads.verify_id(repository, signed_id)
+        start = int(range_match[1])
         stream_match = _STREAM.fullmatch(request.parameter("stream") or "0")
         if stream_match is None:
             raise MalformedRequest(f"query parameter stream must be a number from 0 to {MIRROR_STREAMS - 1}")

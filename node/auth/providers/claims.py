@@ -38,7 +38,8 @@ class _RegisteredClaims(msgspec.Struct):
 
 def import_keys(key_set: Claims) -> PublicKeys:
     """Return the asymmetric signature keys of a JSON Web Key Set. Other and malformed entries are skipped."""
-    entries, keys = key_set.get("keys"), []
+    entries = key_set.get("keys")
+    keys = []
     for entry in entries[:_MAX_KEYS] if isinstance(entries, list) else ():
         with suppress(*_MALFORMED):
             is_weak = entry["kty"] == "RSA" and len(entry["n"]) < 342  # The length of 2,048 bits in base64.

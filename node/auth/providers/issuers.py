@@ -59,7 +59,8 @@ class _Cached(Generic[T]):
     async def _update(self) -> None:
         try:
             self._value = await self._fetch()
-            self._error, self._fetched_at = "", clock.monotonic()
+            self._error = ""
+            self._fetched_at = clock.monotonic()
         except ProviderUnavailable as error:
             self._error = str(error)
             log.warning("issuer_fetch_failed", extra={"reason": self._error})
@@ -76,8 +77,11 @@ class Issuer:
         self, outbound: Outbound, url: str, ca_certificate: str, *, jwks: str = "", jwks_url: str = "", bearer: str = ""
     ) -> None:
         self.url = url
-        self._outbound, self._ca_certificate = outbound, ca_certificate
-        self._jwks, self._jwks_url, self._bearer = jwks, jwks_url, bearer
+        self._outbound = outbound
+        self._ca_certificate = ca_certificate
+        self._jwks = jwks
+        self._jwks_url = jwks_url
+        self._bearer = bearer
         self._breaker = CircuitBreaker()
         self._discovery = _Cached(self._fetch_discovery)
         self._keys = _Cached(self._fetch_keys)
@@ -138,7 +142,8 @@ class Issuer:
             raise unavailable(self.url, f"the response of its {name} is not valid: {error}") from None
 
     async def _fetch_discovery(self) -> IssuerMetadata:
-        name, url = "discovery endpoint", f"{self.url.rstrip('/')}/.well-known/openid-configuration"
+        name = "discovery endpoint"
+        url = f"{self.url.rstrip('/')}/.well-known/openid-configuration"
         discovery = self.parse(name, await self.get(name, url), IssuerMetadata)
         if discovery.issuer != self.url:
             raise unavailable(self.url, f"its discovery document names the issuer {discovery.issuer[:200]!r}")

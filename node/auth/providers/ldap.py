@@ -113,7 +113,8 @@ class _Directory:
     """One connection to a directory."""
 
     def __init__(self, provider: LdapProvider, outbound: Outbound) -> None:
-        self._provider, self._url = provider, urlsplit(provider.url)
+        self._provider = provider
+        self._url = urlsplit(provider.url)
         port = self._url.port or (636 if self._url.scheme == "ldaps" else 389)
         self._connection = _connect(outbound, self._url.hostname or "", port)
         self._socket = self._connection.socket = _BoundedSocket(self._connection.socket)
@@ -164,7 +165,8 @@ class _Directory:
 
     def _groups(self, entry: dict[str, Any], username: str) -> tuple[str, ...]:
         """Return the value of the first component of each group's DN, which is usually its `cn`."""
-        attribute, base_dn = self._provider.group_member_attribute, self._provider.group_base_dn
+        attribute = self._provider.group_member_attribute
+        base_dn = self._provider.group_base_dn
         if attribute.lower() == "memberof":
             dns = [dn.decode() for dn in entry["raw_attributes"].get("memberOf") or ()]
         else:

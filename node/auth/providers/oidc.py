@@ -166,7 +166,8 @@ class OidcClient:
             if not (subject and isinstance(subject, str) and subject == claims.get("sub", subject)):
                 raise unavailable(issuer.url, "its userinfo_endpoint did not describe the user")
             claims = userinfo | claims
-        username, groups = _username(provider, claims), _groups(provider, claims)
+        username = _username(provider, claims)
+        groups = _groups(provider, claims)
         return ExternalIdentity(claims["sub"], username, groups, tokens.refresh_token or "")
 
 

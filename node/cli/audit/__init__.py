@@ -77,7 +77,8 @@ def export(client: ApiClient, since: datetime | None) -> None:
     """
     checkpoints = client.call(list_checkpoints, ApiRequest())
     copy = MemberCopy(client, "", checkpoints.index)
-    header, changes = export_header(checkpoints, copy), copy.records()
+    header = export_header(checkpoints, copy)
+    changes = copy.records()
     if not header.checkpoints:  # A later event could have stored the first one.
         changes = (record for record in changes if record.cursor <= max(header.latest, header.trimmed))
     requests = (record for record in _records(client, {"since": since}) if not record.hash)

@@ -30,7 +30,8 @@ class MemberCopy:
     """
 
     def __init__(self, client: ApiClient, member: str, index: int) -> None:
-        self._client, deadline = client, clock.monotonic() + CATCH_UP_SECONDS
+        self._client = client
+        deadline = clock.monotonic() + CATCH_UP_SECONDS
         while (page := client.call(list_audit_chain, ChainQuery(member=member, limit=MAX_PAGE_SIZE))).applied < index:
             if clock.monotonic() > deadline:
                 raise ApiUnavailable(ErrorDetail(code="UNAVAILABLE", message="the member lacks the latest changes"))
@@ -82,8 +83,10 @@ def compare_ends(client: ApiClient, name: str, copies: Mapping[str, MemberCopy])
     Both ends only move forward with the log. A member that has applied at least as much of it as another has therefore
     trimmed and added at least the same events. Raises ApiUnavailable if the member does not catch up.
     """
-    page, others = copies[name].first, [each.first for each in copies.values()]
-    trimmed, longest = max(others, key=lambda each: each.anchor), max(others, key=lambda each: each.latest)
+    page = copies[name].first
+    others = [each.first for each in copies.values()]
+    trimmed = max(others, key=lambda each: each.anchor)
+    longest = max(others, key=lambda each: each.latest)
     if page.anchor < trimmed.anchor or page.latest < longest.latest:
         page = MemberCopy(client, name, max(trimmed.applied, longest.applied)).first
     if page.anchor < trimmed.anchor:

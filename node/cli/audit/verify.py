@@ -142,7 +142,10 @@ def _verify_copy(
         raise ChainBroken(f"the start of the chain is missing: the events before {anchor.cursor} were not trimmed")
     if anchor != as_anchor(anchor):
         raise ChainBroken(f"event {anchor.cursor}, with which the chain starts, was altered: it must have no content")
-    covered, unsigned, policy_change, stored = max(signed, default=-1), 0, 0, 0
+    covered = max(signed, default=-1)
+    unsigned = 0
+    policy_change = 0
+    stored = 0
 
     def counted() -> Iterator[AuditRecord]:
         nonlocal unsigned, policy_change, stored
@@ -155,7 +158,8 @@ def _verify_copy(
                 policy_change = record.cursor
             yield record
 
-    last, latest = verify_chain(anchor, counted(), signed).cursor, max([header.latest, *signed])
+    last = verify_chain(anchor, counted(), signed).cursor
+    latest = max([header.latest, *signed])
     if last < latest:
         raise ChainBroken(f"event {last + 1} is missing: the chain ends at event {last}, but must reach event {latest}")
     if stored and not header.checkpoints:
@@ -180,7 +184,8 @@ def _stores_checkpoint(record: AuditRecord) -> bool:
 
 def _exported_chain(lines: Iterable[bytes]) -> Iterator[AuditRecord]:
     """Yield the anchor and the events in the lines that follow the first. Requests are not part of the chain."""
-    request_types, cursor = {*AuditType}, -1
+    request_types = {*AuditType}
+    cursor = -1
     for number, line in enumerate(lines, 2):
         try:
             record = msgspec.json.decode(line, type=AuditRecord)

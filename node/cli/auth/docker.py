@@ -72,10 +72,12 @@ def _get(server: str) -> _Entry:
 
 def _store(entry: _Entry) -> None:
     """Save the login of `docker login` under a name of its own. A password is exchanged for a refresh token first."""
-    earlier, host = read_logins().for_server(_host(entry.server)), _host(entry.server)
+    earlier = read_logins().for_server(_host(entry.server))
+    host = _host(entry.server)
     url = f"https://{host}" if entry.server.startswith("https://") else server_url(host)
     login = SavedLogin(DOCKER_PREFIX + host, earlier.server if earlier else url, ca=earlier.ca if earlier else "")
-    login.username, login.refresh_token = entry.username, entry.secret
+    login.username = entry.username
+    login.refresh_token = entry.secret
     if entry.username != IDENTITY_TOKEN:
         from node.cli.client import ApiClient
 

@@ -24,7 +24,8 @@ DEVICE_GRANT = "urn:ietf:params:oauth:grant-type:device_code"
 
 def log_in_with_browser(client: ApiClient, provider: str, *, port: int, open_browser: bool) -> None:
     """Run the code flow with PKCE (RFC 7636), and receive the code on a loopback port (RFC 8252)."""
-    (verifier, challenge), state = _new_verifier(), entropy.token_bytes(16).hex()
+    (verifier, challenge) = _new_verifier()
+    state = entropy.token_bytes(16).hex()
     redirects = queue.SimpleQueue[dict[str, str]]()
 
     class Handler(BaseHTTPRequestHandler):
@@ -76,7 +77,8 @@ def log_in_with_device_code(client: ApiClient, provider: str) -> None:
     )
     url = device.verification_uri_complete or device.verification_uri
     click.echo(f"Open this URL on any device, and enter or confirm the code {device.user_code}:\n  {url}", err=True)
-    deadline, interval = clock.monotonic() + device.expires_in, device.interval
+    deadline = clock.monotonic() + device.expires_in
+    interval = device.interval
     while clock.monotonic() < deadline:
         time.sleep(interval)
         try:

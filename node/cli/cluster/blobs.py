@@ -100,8 +100,11 @@ def _wait(client: ApiClient, state: Removal) -> Removal:
 
     from node.features.blob_safety.removal import MemberRequest, get_removal
 
-    name, total, healthy_at = state.member, state.remaining_bytes, clock.monotonic()
-    columns, is_hidden = (*Progress.get_default_columns(), DownloadColumn()), not (total and sys.stderr.isatty())
+    name = state.member
+    total = state.remaining_bytes
+    healthy_at = clock.monotonic()
+    columns = (*Progress.get_default_columns(), DownloadColumn())
+    is_hidden = not (total and sys.stderr.isatty())
     with Progress(*columns, console=Console(stderr=True), disable=is_hidden) as progress:
         task = progress.add_task(f"copying the blobs of {name}", total=total)
         while not state.removed:

@@ -209,7 +209,8 @@ def rotate_ca(client: ApiClient, directory: Path | None) -> None:
         client.call(authority.import_ca, request)
         click.echo("the cluster now keeps its CA: certificates renew themselves, and nodes can join with tokens")
         return
-    status, shown = client.call(authority.rotate_ca, ApiRequest()), set()
+    status = client.call(authority.rotate_ca, ApiRequest())
+    shown = set()
     while True:
         waiting = [f"  waiting for {member}: {reason}" for member, reason in status.waiting.items()]
         for line in (_ROTATION_STEPS[status.step], *waiting):
@@ -236,7 +237,8 @@ def _parse_member(text: str) -> tuple[str, str]:
 
 
 def _config_snippet(member: str, cluster_id: str, addresses: dict[str, str]) -> str:
-    names, (raft, peer_api) = list(addresses), member_addresses(addresses[member])
+    names = list(addresses)
+    (raft, peer_api) = member_addresses(addresses[member])
     region = re.match(r"[a-z][a-z0-9-]{0,31}", re.sub(r"-[0-9]+\Z", "", member))
     is_voter = len(names) <= MAX_VOTERS or member in names[:5]
     return "\n".join(

@@ -52,14 +52,17 @@ def check(client: ApiClient, timeout: float, as_json: bool) -> None:
     """
     from node.features.divergence.check import CheckIndex, get_check, start_check
 
-    client.timeout, deadline = SLOW_TIMEOUT_SECONDS, clock.monotonic() + timeout
-    report, previous = client.call(start_check, ApiRequest()), None
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    deadline = clock.monotonic() + timeout
+    report = client.call(start_check, ApiRequest())
+    previous = None
     # A member that has only just reached the index can appear to have skipped it, so a report must be seen twice.
     while clock.monotonic() < deadline and (
         (statuses := [each.status for each in report.members]) != previous or "pending" in statuses
     ):
         time.sleep(POLL_SECONDS)
-        report, previous = client.call(get_check, CheckIndex(index=report.index)), statuses
+        report = client.call(get_check, CheckIndex(index=report.index))
+        previous = statuses
     if as_json:
         show_json(report)
     else:
@@ -174,7 +177,8 @@ async def _connect(
         async def set_host_name(request: httpx.Request, name: str = name) -> None:
             request.extensions["sni_hostname"] = f"{name}.{config.cluster.id}.meridian"
 
-        client.base_url, client.event_hooks = httpx.URL(f"https://{addresses[name]}"), {"request": [set_host_name]}
+        client.base_url = httpx.URL(f"https://{addresses[name]}")
+        client.event_hooks = {"request": [set_host_name]}
         try:
             response = await client.get(f"{PREFIX}/events", params={"after": "latest"}, timeout=PROBE_SECONDS)
         except httpx.HTTPError as error:

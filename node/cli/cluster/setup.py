@@ -83,7 +83,8 @@ def create(path: Path | None, region: str | None, address: str, name: str | None
     from node.runtime.identity import NodeIdentity
 
     path, traced = _load(path)
-    config, settings = traced.config, _node_settings(traced, name, region, address)
+    config = traced.config
+    settings = _node_settings(traced, name, region, address)
     with stopped_node(config):
         identity = NodeIdentity.load(config.data)
         if not (identity and identity.member):
@@ -194,7 +195,8 @@ def join(text: str, path: Path | None, no_start: bool, **node: Any) -> None:
     except ValueError as error:
         raise click.UsageError(str(error)) from error
     path, traced = _load(path)
-    config, joined = traced.config, token_id(parsed.secret).encode()
+    config = traced.config
+    joined = token_id(parsed.secret).encode()
     settings = _node_settings(traced, node["name"] or parsed.name, node["region"] or parsed.region, node["address"])
     directory = config.data / TLS_DIRECTORY
     with stopped_node(config):
@@ -220,7 +222,9 @@ def _join(parsed: Token, path: Path, data_dir: Path, settings: dict[str, Any]) -
     from node.pki.credentials import MEMBER_FILE, NEW_CA_FILE, TLS_DIRECTORY, TRUSTED_FILE, store_file
     from node.runtime.identity import NodeIdentity
 
-    name, (entry,), identity = settings["node.name"], settings["cluster.members"], NodeIdentity.load(data_dir)
+    name = settings["node.name"]
+    (entry,) = settings["cluster.members"]
+    identity = NodeIdentity.load(data_dir)
     if identity and not identity.member:
         raise JoinFailed(
             f"{data_dir} belongs to a standalone node, whose data cannot be merged into a cluster: set node.data_dir "
@@ -235,7 +239,8 @@ def _join(parsed: Token, path: Path, data_dir: Path, settings: dict[str, Any]) -
     if not key_file.exists():
         store_file(data_dir, JOIN_KEY_FILE, encode_key(generate_key()))
     key: Any = load_pem_private_key(key_file.read_bytes(), None)
-    address, region = entry.partition("=")[2], settings["node.region"]
+    address = entry.partition("=")[2]
+    region = settings["node.region"]
     request = JoinRequest(secret=parsed.secret, name=name, region=region, address=address, csr=signing_request(key))
     reply = request_certificate(parsed, ca, request)
     settings |= {"cluster.members": [entry, *reply.voters], "cluster.role": reply.role}
@@ -270,7 +275,8 @@ def _node_settings(traced: ConfigWithOrigins, name: str | None, region: str | No
     """Return the settings that describe this node as a member, keyed by "section.key"."""
     from node.pki.ca import CertificateAuthorityError, check_member_name
 
-    node, listen = traced.config.node, traced.config.listen
+    node = traced.config.node
+    listen = traced.config.listen
     if not region and traced.origins["node.region"] == "default":
         raise click.UsageError("Missing option '--region'.")
     region = region or node.region

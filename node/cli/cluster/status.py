@@ -52,7 +52,8 @@ def status(client: ApiClient, as_json: bool) -> None:
 
     client.timeout = SLOW_TIMEOUT_SECONDS
     result = client.call(get_cluster_status, ApiRequest())
-    client.timeout, blobs = REQUEST_TIMEOUT_SECONDS, None
+    client.timeout = REQUEST_TIMEOUT_SECONDS
+    blobs = None
     with suppress(ApiError, RequestFailed):
         blobs = client.call(get_blob_safety, ApiRequest()) if result.has_quorum else None
     if as_json:

@@ -41,7 +41,8 @@ class Checker:
 
     def check(self, subnet: Network | None = None, home: str = "") -> list[Answer]:
         """Resolve the name for the clients in `subnet`, who belong to the region `home`, and probe each address."""
-        label, answers = str(subnet or ""), []
+        label = str(subnet or "")
+        answers = []
         try:
             records = list(self._resolve(subnet))
         except dns.exception.DNSException as error:

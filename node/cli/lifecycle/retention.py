@@ -91,7 +91,8 @@ def run(client: ApiClient, repositories: str, plan: str, yes: bool, as_json: boo
         shown = _preview(client, repositories, "remove", 0)
         if any(each.unusual for each in shown.repositories):
             _confirm(f"Remove {_describe(shown.repositories)}?")
-            plan, yes = plan or shown.plan, True
+            plan = plan or shown.plan
+            yes = True
     client.timeout = RUN_TIMEOUT_SECONDS
     with _working("Removing images"):
         result = client.call(api.run_retention, api.RetentionRequest(repositories, plan, confirm=yes))
@@ -189,7 +190,8 @@ def add_pins(client: ApiClient, images: tuple[str, ...], seconds: float, reason:
         request = pins.PinRequest(tuple(parsed[start : start + MAX_IMAGES_PER_REQUEST]), round(seconds), reason)
         try:
             result = client.call(pins.pin_images, request)
-            items, problems = [*items, *result.items], [*problems, *result.problems]
+            items = [*items, *result.items]
+            problems = [*problems, *result.problems]
         except ApiError as error:
             if len(parsed) <= MAX_IMAGES_PER_REQUEST:
                 raise

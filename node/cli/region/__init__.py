@@ -69,7 +69,8 @@ def drain(client: ApiClient, name: str, timeout: float, no_wait: bool, as_json: 
     """
     from node.features.regions import api
 
-    client.timeout, deadline = SLOW_TIMEOUT_SECONDS, clock.monotonic() + timeout
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    deadline = clock.monotonic() + timeout
     status = client.call(api.drain_region, api.DrainRequest(region=name))
     status = status if no_wait else _wait(client, status, deadline)
     if as_json:

@@ -69,7 +69,8 @@ def preview(client: ApiClient, policy: str, file: Path | None, as_json: bool) ->
         pages += client.pages(api.preview_admission_draft, draft)
     if not file:
         pages += client.pages(api.preview_admission, api.AdmissionPreviewQuery(policy))
-    items, checked = tuple(each for page in pages for each in page.items), sum(page.checked for page in pages)
+    items = tuple(each for page in pages for each in page.items)
+    checked = sum(page.checked for page in pages)
     for warning in (warnings := tuple(dict.fromkeys(each for page in pages for each in page.warnings))):
         warn(warning)
     if as_json:

@@ -37,7 +37,9 @@ def import_files(client: ApiClient, files: tuple[Path, ...], no_wait: bool, as_j
     """
     from node.inspection.advisories.feed import convert_feed
 
-    client.timeout, summaries, contents = SLOW_TIMEOUT_SECONDS, [], []
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    summaries = []
+    contents = []
     with tempfile.TemporaryDirectory() as work:
         with click.progressbar(files, label="Converting", file=sys.stderr) as bar:
             for path in bar:

@@ -70,13 +70,15 @@ def scan(
 
 def _poll(client: ApiClient, image: api.ImageSelector, deadline: float, *, rescan: bool) -> tuple[ScanReport, bool]:
     """Return the last report, and whether the scan has finished. The tag is resolved only once, because it may move."""
-    report, is_requested = None, False
+    report = None
+    is_requested = False
     while True:
         try:
             report = client.call(api.get_scan, image)
             image = api.ImageSelector(report.repository, report.digest)
             if not is_requested and (rescan or report.needs_request):
-                report, is_requested = _request(client, report, rescan=rescan), True
+                report = _request(client, report, rescan=rescan)
+                is_requested = True
             if report.status != "pending" and not report.in_progress:
                 return report, True
         except (ApiUnavailable, RequestFailed) as error:

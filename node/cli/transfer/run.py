@@ -31,7 +31,8 @@ from node.units import format_count, format_size
 
 ATTEMPTS = 6  # With the copier's backoff, these span 8 to 16 s unless the registry asks for more.
 TIMEOUT_SECONDS = 120  # A durable push waits for other regions.
-BAR_SECONDS, LINE_SECONDS = 0.2, 10.0
+BAR_SECONDS = 0.2
+LINE_SECONDS = 10.0
 MAX_ROWS = 50
 MAX_NAMES = 5
 
@@ -163,7 +164,8 @@ def _failure(message: str, statuses: list[int]) -> click.ClickException:
 
 
 async def _copy(source: LayoutReader | RegistryClient, target: ImageTarget, options: CopyOptions) -> CopyReport:
-    keep_tags, workers = options.keep_existing_tags, options.concurrency
+    keep_tags = options.keep_existing_tags
+    workers = options.concurrency
     copier = ImageCopier(
         source, target, concurrency=workers, attempts=ATTEMPTS, keep_tags=keep_tags, dry_run=options.dry_run
     )
@@ -251,7 +253,8 @@ def _show_report(report: CopyReport) -> None:
         if rows:
             show_table(columns, rows[:MAX_ROWS])
             click.echo(f"and {len(rows) - MAX_ROWS} more, which --json lists\n" if rows[MAX_ROWS:] else "")
-    tags, manifests = format_count(report.verified_tags, "tag"), format_count(report.verified_manifests, "manifest")
+    tags = format_count(report.verified_tags, "tag")
+    manifests = format_count(report.verified_manifests, "manifest")
     if report.failures:
         outcome = f"incomplete:   only {tags} and {manifests} are known to have the source's digests"
     elif report.dry_run:

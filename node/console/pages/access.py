@@ -76,7 +76,8 @@ async def show_robots(view: View) -> Response:
 @page("POST", "/access/robots")
 async def create_robot(view: View) -> Response:
     """Create a robot with a role binding and a key, and show the secret once."""
-    name, globs = view["name"].strip(), _globs(view)
+    name = view["name"].strip()
+    globs = _globs(view)
     spec: dict[str, Any] = {"repositories": globs} if globs else {}
     if view["days"]:
         if not 1 <= view.number("days") <= MAX_DAYS:
@@ -90,7 +91,8 @@ async def create_robot(view: View) -> Response:
 @page("POST", "/access/robots/rotate")
 async def rotate_robot(view: View) -> Response:
     """Create a new key for a robot, and show it once."""
-    name, back = view["name"], "/access/robots"
+    name = view["name"]
+    back = "/access/robots"
     if question := view.confirm(
         f"Replace the secret of {name}?", "Replace", back, ["The old one expires in 24 hours."]
     ):
@@ -102,7 +104,8 @@ async def rotate_robot(view: View) -> Response:
 @page("POST", "/access/robots/delete")
 async def delete_robot(view: View) -> Response:
     """Delete a robot and the role binding that was created with it."""
-    name, back = view["name"], "/access/robots"
+    name = view["name"]
+    back = "/access/robots"
     if question := view.confirm(
         f"Delete the robot {name}?", "Delete", back, ["Every region refuses its keys at once."]
     ):
@@ -125,7 +128,9 @@ async def show_users(view: View) -> Response:
 @page("POST", "/access/users")
 async def save_user(view: View) -> Response:
     """Create a local user with a password and a role binding, or set the password of an existing user."""
-    name, password, is_new = view["name"].strip(), view.form.get("password", ""), not view["existing"]
+    name = view["name"].strip()
+    password = view.form.get("password", "")
+    is_new = not view["existing"]
     if not MIN_PASSWORD_CHARACTERS <= len(password) <= MAX_PASSWORD_CHARACTERS:
         raise Refusal(400, f"a password must have {MIN_PASSWORD_CHARACTERS} to {MAX_PASSWORD_CHARACTERS} characters")
     if not is_new and not view.form.get("confirmed"):
@@ -139,7 +144,8 @@ async def save_user(view: View) -> Response:
 @page("POST", "/access/users/delete")
 async def delete_user(view: View) -> Response:
     """Delete a user and the role binding that was created with it."""
-    name, back = view["name"], "/access/users"
+    name = view["name"]
+    back = "/access/users"
     effects = ["Every region refuses the user's sessions and tokens at once."]
     effects += ["The user can log in again if the identity provider allows it."] if "/" in name else []
     effects += ["This is your own account."] if view.identity and view.identity.username == name else []
@@ -173,7 +179,8 @@ async def _create_account(view: View, kind: str, name: str, spec: dict[str, Any]
     """Create a user or robot together with its role binding, and return the warnings."""
     documents = [ResourceDocument(kind, name, spec, version=0)]
     if view["role"]:
-        subjects, globs = [f"{kind.lower()}:{name}"], _globs(view) or [ALL_REPOSITORIES]
+        subjects = [f"{kind.lower()}:{name}"]
+        globs = _globs(view) or [ALL_REPOSITORIES]
         binding = {"subjects": subjects, "role": view["role"], "repositories": globs}
         documents.append(ResourceDocument("RoleBinding", f"{kind.lower()}-{name}", binding, version=0))
     try:

@@ -50,7 +50,8 @@ async def show_anomalies(view: View) -> Response:
 
 async def _read_audit(view: View, query: AuditQuery) -> AuditPage:
     """Read a few pages, which start with the oldest record, and return the newest of their records in reverse."""
-    newest, deadline = deque[AuditRecord](maxlen=AUDIT_RECORDS_SHOWN), clock.monotonic() + AUDIT_SECONDS
+    newest = deque[AuditRecord](maxlen=AUDIT_RECORDS_SHOWN)
+    deadline = clock.monotonic() + AUDIT_SECONDS
     for _ in range(MAX_AUDIT_REQUESTS):
         found = await view.api.call(list_audit_records, query)
         newest += found.items

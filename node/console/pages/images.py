@@ -27,7 +27,8 @@ HISTORY_LENGTH = 5
 async def show_image(view: View) -> Response:
     """Show a tag or manifest. For an index, the layers are those of the selected platform."""
     repository, _, reference = view["name"].partition("@" if "@" in view["name"] else ":")
-    call, history = view.api.call, None
+    call = view.api.call
+    history = None
     may_push, may_delete = await asyncio.gather(
         *(has_permission(view, each, repository) for each in ("push", "delete"))
     )
@@ -56,7 +57,8 @@ async def show_image(view: View) -> Response:
 @page("POST", "/replicate")
 async def replicate(view: View) -> Response:
     """Have one member, or all members, fetch the missing blobs of an image."""
-    repository, reference = view["repository"], view["reference"]
+    repository = view["repository"]
+    reference = view["reference"]
     request = replication.FetchImageRequest(repository, reference, (view["member"],) if view["member"] else None)
     results = []
     for each in (await view.api.call(replication.fetch_image, request)).members:
@@ -72,13 +74,16 @@ async def replicate(view: View) -> Response:
 @page("POST", "/promote")
 async def promote(view: View) -> Response:
     """Promote the image that the user saw. Ask first if that moves a tag or leaves an attachment behind."""
-    repository, tag, is_preview = view["repository"], view["tag"], not view.form.get("confirmed")
+    repository = view["repository"]
+    tag = view["tag"]
+    is_preview = not view.form.get("confirmed")
     pairs = (ImagePair(f"{repository}{tag and ':'}{tag}@{view['digest']}", view["target"].strip()),)
     if is_preview:
         (image,) = (await view.api.call(promote_images, PromotionRequest(pairs, dry_run=True))).images
         moved = [each for each in image.tags if each.previous not in (None, image.digest)]
         effects = [f"The tag {each.name} now points to {short_digest(each.previous or '')}." for each in moved]
-        back, title = image_path(repository, tag or image.digest), f"Promote to {pairs[0].target}?"
+        back = image_path(repository, tag or image.digest)
+        title = f"Promote to {pairs[0].target}?"
         if (moved or image.warnings) and (
             question := view.confirm(title, "Promote", back, [*effects, *image.warnings])
         ):
@@ -93,7 +98,8 @@ async def promote(view: View) -> Response:
 @page("POST", "/delete-image")
 async def delete_image(view: View) -> Response:
     """Delete a tag while it points to the image that the user saw, or delete a manifest with its tags."""
-    repository, reference = view["repository"], view["reference"]
+    repository = view["repository"]
+    reference = view["reference"]
     if ":" in reference:
         tags = (await view.api.call(images.describe_image, ImageQuery(repository, reference))).summary.tags
         subject = f"the manifest {repository}@{short_digest(reference)}"
@@ -111,9 +117,12 @@ async def delete_image(view: View) -> Response:
 @page("POST", "/roll-back")
 async def roll_back(view: View) -> Response:
     """Show the plan of a rollback, and then make exactly that change."""
-    repository, tag, is_preview = view["repository"], view["reference"], not view.form.get("confirmed")
+    repository = view["repository"]
+    tag = view["reference"]
+    is_preview = not view.form.get("confirmed")
     request = rollback.RollbackRequest(repository, tag, view["digest"], dry_run=is_preview, plan=view["plan"])
-    result, back = await view.api.call(rollback.roll_back_tags, request), image_path(repository, tag)
+    result = await view.api.call(rollback.roll_back_tags, request)
+    back = image_path(repository, tag)
     target = short_digest(view["digest"])
     if not result.changes:
         return view.redirect(back, f"The tag already points to {target}.")

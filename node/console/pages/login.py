@@ -46,7 +46,8 @@ async def log_in(view: View) -> Response:
 @page("GET", "/login/sso", is_public=True)
 async def start_single_sign_on(view: View) -> Response:
     """Start the code flow with PKCE (RFC 7636). Its state is in a cookie, so any region can finish it."""
-    state, verifier = entropy.token_bytes(16).hex(), entropy.token_bytes(32).hex()
+    state = entropy.token_bytes(16).hex()
+    verifier = entropy.token_bytes(32).hex()
     challenge = base64.urlsafe_b64encode(hashlib.sha256(verifier.encode()).digest()).decode().rstrip("=")
     request = sessions.AuthorizationRequest(view["provider"], challenge, view.origin + PREFIX + CALLBACK, state)
     url = (await view.api.call(sessions.start_authorization, request)).url
@@ -79,7 +80,8 @@ async def finish_single_sign_on(view: View) -> Response:
 @page("POST", "/logout", is_public=True)
 async def log_out(view: View) -> Response:
     """Revoke the session in every region. Without a quorum, only this browser's cookies are deleted."""
-    session, message = view.session, "You are logged out."
+    session = view.session
+    message = "You are logged out."
     view.api.authorization = f"Bearer {session.access_token}"
     try:
         with suppress(Refusal):

@@ -82,13 +82,16 @@ async def show_overview(view: View) -> Response:
     """Show the cluster as this member sees it. A user who may not inspect the cluster starts at the repositories."""
     if not view.can("inspect"):
         return view.redirect("/repositories")
-    call, request = view.api.call, ApiRequest()
+    call = view.api.call
+    request = ApiRequest()
     replies = await view.soon(
         asyncio.gather(call(list_regions, request), call(get_leases, request), call(get_cluster_replication, request))
     )
     if replies is None:
         return view.render("overview", regions=None)
-    statuses, leases, members = replies[0].regions, replies[1].members, replies[2].members
+    statuses = replies[0].regions
+    leases = replies[1].members
+    members = replies[2].members
     own = leases[0].leases
     if own and own.partitioned and view.api.stale_seconds is None:
         view.api.stale_seconds = math.ceil(own.confirmed_seconds_ago or 0)
@@ -122,13 +125,16 @@ def _figures(
     names = tuple(each.member for each in region.members)
     healthy = sum(each.healthy for each in region.members)
     if all(each.state == "unreachable" for each in leases if each.member in names):
-        state, tone = "Unreachable", "bad"
+        state = "Unreachable"
+        tone = "bad"
     elif region.drained:
-        state, tone = "Drained", "warn"
+        state = "Drained"
+        tone = "warn"
     elif healthy < len(names):
         state, tone = ("Degraded", "warn") if healthy else ("Unhealthy", "bad")
     else:
-        state, tone = "Healthy", "good"
+        state = "Healthy"
+        tone = "good"
     return RegionFigures(
         name=region.region or "unknown",
         state=state,
@@ -145,7 +151,8 @@ def _figures(
 def _position(number: int, count: int) -> tuple[float, float]:
     """Spread the regions evenly around an ellipse that fills the diagram."""
     angles = [2 * math.pi * each / count + (math.pi / 2 if count == 2 else 0) for each in range(count)]
-    xs, ys = [round(math.sin(each), 3) for each in angles], [round(-math.cos(each), 3) for each in angles]
+    xs = [round(math.sin(each), 3) for each in angles]
+    ys = [round(-math.cos(each), 3) for each in angles]
 
     def scale(values: list[float], length: int, margin: int) -> float:
         spread = max(values) - min(values)

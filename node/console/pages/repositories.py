@@ -53,7 +53,9 @@ def copies_by_region(image: ImageStatus) -> list[RegionCopy]:
 @page("GET", "/repositories")
 async def show_repositories(view: View) -> Response:
     """List the repositories. A search also lists the matching tags."""
-    text, found, tags = view["q"].strip(), None, None
+    text = view["q"].strip()
+    found = None
+    tags = None
     if view.can("pull") and ":" not in text:
         query = search.SortedQuery(text, view["after"], **_order(view, "name"))
         found = await view.api.call(search.search_repositories, query)
@@ -65,10 +67,12 @@ async def show_repositories(view: View) -> Response:
 @page("GET", "/repositories/{repository:path}")
 async def show_repository(view: View) -> Response:
     """List the tags, the untagged manifests or all manifests of a repository, with the regions that store them."""
-    repository, order = view["repository"], _order(view, "updated")
+    repository = view["repository"]
+    order = _order(view, "updated")
     listed: Any = view["view"] or "tags"
     query = images.ImagesQuery(view["q"].strip(), view["after"], repository=repository, view=listed, **order)
-    found, copies = await view.api.call(images.list_images, query), None
+    found = await view.api.call(images.list_images, query)
+    copies = None
     if found.items:
         locations = LocationsQuery(repository, ",".join(each.digest for each in found.items))
         if located := await view.soon(view.api.call(locate_images, locations)):

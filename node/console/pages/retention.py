@@ -63,7 +63,8 @@ async def undo_run(view: View) -> Response:
 @page("POST", "/policies/pin")
 async def pin_image(view: View) -> Response:
     """Pin an image."""
-    image, days = pins.PinnedImage(view["repository"], view["digest"]), view.number("days")
+    image = pins.PinnedImage(view["repository"], view["digest"])
+    days = view.number("days")
     await view.api.call(pins.pin_images, pins.PinRequest((image,), days * DAY_SECONDS, view["reason"]))
     message = f"Retention policies keep this image for {format_count(days, 'day')}."
     return view.redirect(image_path(image.repository, image.reference), message)

@@ -16,7 +16,8 @@ PAGE_SIZE = 200
 @page("GET", "/security")
 async def search_vulnerabilities(view: View) -> Response:
     """List the images that have a vulnerability, a package or a severity, or else those with a critical finding."""
-    vulnerability, package = view["vulnerability"].strip(), view["package"].strip()
+    vulnerability = view["vulnerability"].strip()
+    package = view["package"].strip()
     severity = next((each for each in SEVERITIES if each == view["severity"]), None)
     is_search = bool(vulnerability or package or severity)
     query = scanning.ContentQuery(vulnerability, package, severity or ("" if is_search else "critical"), view["after"])
@@ -27,7 +28,8 @@ async def search_vulnerabilities(view: View) -> Response:
 @page("GET", "/security/admission")
 async def show_admission(view: View) -> Response:
     """List the policies and the exceptions, and on request one page of the tags that break the policies."""
-    call, request = view.api.call, admission.AdmissionPreviewQuery(after=view["after"])
+    call = view.api.call
+    request = admission.AdmissionPreviewQuery(after=view["after"])
     policies = await call(list_resources, ResourcesQuery(kind="AdmissionPolicy", limit=PAGE_SIZE))
     exceptions = await call(list_resources, ResourcesQuery(kind="VulnerabilityException", limit=PAGE_SIZE))
     preview = await call(admission.preview_admission, request) if view["preview"] else None
@@ -37,7 +39,8 @@ async def show_admission(view: View) -> Response:
 @page("GET", "/security/images/{name:path}")
 async def show_report(view: View) -> Response:
     """Show an image's report. The image page fetches only its summary, so that a slow report never delays that page."""
-    image, start = _selector(view), view.number("after") if view["after"] else 0
+    image = _selector(view)
+    start = view.number("after") if view["after"] else 0
     try:
         report = await view.api.call(scanning.get_scan, image)
         verdict = await view.api.call(admission.get_admission, scanning.ImageSelector(image.repository, report.digest))
@@ -45,7 +48,8 @@ async def show_report(view: View) -> Response:
         if not view["summary"] or refusal.status not in (409, 413):
             raise
         return view.render("scan", image=image, report=None, reason=str(refusal))
-    may_push, rows = await has_permission(view, "push", image.repository), slice(start, start + PAGE_SIZE)
+    may_push = await has_permission(view, "push", image.repository)
+    rows = slice(start, start + PAGE_SIZE)
     return view.render("scan", image=image, report=report, verdict=verdict, may_push=may_push, rows=rows)
 
 

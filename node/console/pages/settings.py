@@ -15,7 +15,8 @@ from node.resources.kinds import SINGLETON_NAME
 from node.schemas.api import ApiRequest
 from node.schemas.resources import ApplyResult, ResourceDocument
 
-_NEW, _EXISTING = "/settings/{kind}/new", "/settings/{kind}/resources/{name}"
+_NEW = "/settings/{kind}/new"
+_EXISTING = "/settings/{kind}/resources/{name}"
 
 
 @page("GET", "/settings")
@@ -36,7 +37,8 @@ async def show_resources(view: View) -> Response:
 
 async def show_editor(view: View, preview: ApplyResult | None = None) -> Response:
     """Show the form of a new or existing resource, and the result of a dry run if there is one."""
-    kind, current = await _find_kind(view), await _find_resource(view)
+    kind = await _find_kind(view)
+    current = await _find_resource(view)
     fields = forms.fields_of(kind.schema, current.spec if current else {})
     diff = _diff(preview) if preview else []
     return view.render("editor", kind=kind, current=current, fields=fields, preview=preview, diff=diff)
@@ -44,13 +46,16 @@ async def show_editor(view: View, preview: ApplyResult | None = None) -> Respons
 
 async def save(view: View) -> Response:
     """Preview or apply the form. The change is refused if the resource has changed since the form was opened."""
-    kind, current, version = await _find_kind(view), await _find_resource(view), view.number("version")
+    kind = await _find_kind(view)
+    current = await _find_resource(view)
+    version = view.number("version")
     if current and current.version != version:
         message = f"{current.updated_by} has changed this resource since you opened it, so nothing was saved"
         raise Refusal(409, f"{message}. Open it again to see the change.")
     stored = current.spec if current else {}
     spec = forms.spec_from(forms.fields_of(kind.schema, stored), view.form, stored)
-    name, is_preview = SINGLETON_NAME if kind.singleton else view["name"].strip(), not view["apply"]
+    name = SINGLETON_NAME if kind.singleton else view["name"].strip()
+    is_preview = not view["apply"]
     request = api.ResourcePut(kind.name, name, spec, version, current.owner if current else "", dry_run=is_preview)
     result = await view.api.call(api.put_resource, request)
     if is_preview:
@@ -58,14 +63,17 @@ async def save(view: View) -> Response:
     return view.redirect(f"/settings/{kind.name}", f"{kind.name} {name} was {result.changes[0].action}.")
 
 
-NEW_EDITOR, EDITOR = page("GET", _NEW)(show_editor), page("GET", _EXISTING)(show_editor)
-CREATE, UPDATE = page("POST", _NEW)(save), page("POST", _EXISTING)(save)
+NEW_EDITOR = page("GET", _NEW)(show_editor)
+EDITOR = page("GET", _EXISTING)(show_editor)
+CREATE = page("POST", _NEW)(save)
+UPDATE = page("POST", _EXISTING)(save)
 
 
 @page("POST", "/settings/{kind}/delete")
 async def delete(view: View) -> Response:
     """Show the consequences of deleting a resource, and then delete it."""
-    kind, name = (await _find_kind(view)).name, view["name"]
+    kind = (await _find_kind(view)).name
+    name = view["name"]
     deletion = api.ResourceDeletion(kind, name, view.number("version"), dry_run=not view.form.get("confirmed"))
     result = await view.api.call(api.delete_resource, deletion)
     effects = ["The change takes effect in every region at once.", *result.warnings, *result.notes]

@@ -40,7 +40,8 @@ async def send_test(view: View) -> Response:
 @page("POST", _PATH + "/{webhook}/replay")
 async def replay(view: View) -> Response:
     """Move the cursor of a webhook."""
-    name, after = view["webhook"], view["cursor"].strip()
+    name = view["webhook"]
+    after = view["cursor"].strip()
     position = "the newest event" if after == LATEST else f"event {after}"
     effects = [
         "Matching events after it are sent, even if they were sent before.",

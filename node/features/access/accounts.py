@@ -116,10 +116,12 @@ async def set_password(services: Services, change: PasswordChange) -> AccountCha
     Users change their own password by sending the current one with Basic authentication. Anything else needs the
     permission manage.
     """
-    caller, principal = services.caller, f"user:{change.name}"
+    caller = services.caller
+    principal = f"user:{change.name}"
     if not caller.allows(Action.MANAGE) and not (caller.name == principal and _has_sent_password(caller)):
         raise Forbidden("access denied: setting a password needs the current password, or the permission manage")
-    account, password = await find_account(services, principal), await new_password(change.password)
+    account = await find_account(services, principal)
+    password = await new_password(change.password)
     await change_credentials(services, account, lambda old: [password, *(c for c in old if c.type != "password")])
     return AccountChanged(principal=principal)
 

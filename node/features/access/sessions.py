@@ -104,7 +104,8 @@ async def get_identity(services: Services, _: ApiRequest) -> CallerIdentity:
     caller = services.caller
     actions = (*filter(caller.allows_some, sorted(REPOSITORY_ACTIONS)), *filter(caller.allows, sorted(CLUSTER_ACTIONS)))
     if isinstance(caller, Principal) and caller.account:
-        username, groups = caller.account.login_name, caller.grants.groups
+        username = caller.account.login_name
+        groups = caller.grants.groups
         return CallerIdentity(caller.name, username, groups, authentication=True, actions=actions)
     return CallerIdentity(caller.name, "", (), authentication=False, actions=actions)
 
@@ -116,7 +117,8 @@ async def check_permission(services: Services, query: PermissionQuery) -> Permis
     Asking about another principal needs the permission inspect, or grant on the repositories. A caller can also ask
     about any robot that it may manage.
     """
-    caller, action = services.caller, Action(query.action)
+    caller = services.caller
+    action = Action(query.action)
     repositories = ALL_REPOSITORIES if action in CLUSTER_ACTIONS else query.repositories
     if query.principal:
         state = await services.read(services.access.load)
@@ -136,7 +138,8 @@ async def check_permission(services: Services, query: PermissionQuery) -> Permis
 @operation("POST", "/auth/logout", Action.CONNECT, Conflict)
 async def log_out(services: Services, request: LogoutRequest) -> AccountChanged:
     """Revoke the access and refresh tokens of a user's session. Keys and personal access tokens stay valid."""
-    caller, now_ms = services.caller, clock.cluster_ms()
+    caller = services.caller
+    now_ms = clock.cluster_ms()
     if isinstance(caller, Principal) and (account := _session_owner(caller)):
         login = caller.login
 

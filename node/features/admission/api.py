@@ -102,7 +102,9 @@ async def get_admission(services: Services, query: ImageSelector) -> AdmissionSt
     """Get the verdict of the admission policies on an image, with its verified signatures and provenance."""
 
     def read(txn: ReadTxn) -> AdmissionStatus:
-        (repository, digest), settings, now_ms = query.resolve(txn), ScanSettings(txn), clock.cluster_ms()
+        (repository, digest) = query.resolve(txn)
+        settings = ScanSettings(txn)
+        now_ms = clock.cluster_ms()
         policies = admission_policies(txn).of(repository.value)
         verdict = decide(Criteria(policies, settings, now_ms), repository, digest, txn)
         found = read_claims(ManifestReader(txn, repository), digest, settings.trust.fingerprint, now_ms)
@@ -141,20 +143,25 @@ def _preview(
     services: Services, request: AdmissionPreviewQuery, draft: AdmissionPolicy | None, txn: ReadTxn
 ) -> AdmissionPreview:
     require_version(txn)
-    stored, settings, deadline = admission_policies(txn).all, ScanSettings(txn), clock.monotonic() + PAGE_SECONDS
+    stored = admission_policies(txn).all
+    settings = ScanSettings(txn)
+    deadline = clock.monotonic() + PAGE_SECONDS
     policies = (
         {request.name or "draft": draft} if draft else {n: p for n, p in stored.items() if request.name in ("", n)}
     )
     if request.name and not policies:
         raise NotFound(f"AdmissionPolicy {request.name} not found")
-    (first, _, after), checked, items = request.after.partition(":"), 0, list[ViolatingImage]()
+    (first, _, after) = request.after.partition(":")
+    checked = 0
+    items = list[ViolatingImage]()
     for (name,) in txn.query("SELECT name FROM repositories WHERE name >= ? AND tags > 0 ORDER BY name", first):
         selected = {key: each for key, each in policies.items() if globs.matches(each.repositories, name)}
         if not selected or not services.caller.allows(Action.LIST, name):
             continue
         criteria = Criteria(selected, settings, clock.cluster_ms())
         for _, tag, packed in txn.query(_TAGS, name, after if name == first else "", request.limit):
-            digest, checked = Digest.from_bytes(packed), checked + 1
+            digest = Digest.from_bytes(packed)
+            checked = checked + 1
             if violations := decide(criteria, RepositoryName(name), digest, txn).violations:
                 items.append(ViolatingImage(name, tag, str(digest), violations))
             if checked == request.limit or clock.monotonic() > deadline:

@@ -32,7 +32,8 @@ from node.metadata.lease_reads import is_stale_request
 from node.telemetry.metrics import metrics
 
 WAIT_SECONDS = 8.0  # How long a request waits for a verification or scan that could admit its image.
-PROPOSE_SECONDS, POLL_SECONDS = 2.0, 0.1
+PROPOSE_SECONDS = 2.0
+POLL_SECONDS = 0.1
 MAX_WAITING = 1000
 MAX_CACHED = 20_000
 MAX_REASON_CHARACTERS = 1500
@@ -50,7 +51,9 @@ class AdmissionGate:
     """The implementation of `node.registry.admission.AdmissionCheck`. `read` makes linearizable reads."""
 
     def __init__(self, read: BackgroundReader, local: LocalMember, proposer: Proposer) -> None:
-        self._read, self._local, self._proposer = read, local, proposer
+        self._read = read
+        self._local = local
+        self._proposer = proposer
         self._verdicts: dict[_Key, tuple[int, Verdict]] = {}
         self._clock = clock.CacheClock(self._verdicts.clear)
         self._computing: dict[tuple[_Key, int], asyncio.Task[Verdict]] = {}
@@ -68,7 +71,8 @@ class AdmissionGate:
         self, repository: RepositoryName, digest: Digest, name: str, *, target: str = "", is_exempt: bool = False
     ) -> str:
         """See `AdmissionCheck.check`."""
-        key, deadline = _Key(repository, digest, target), clock.monotonic() + WAIT_SECONDS
+        key = _Key(repository, digest, target)
+        deadline = clock.monotonic() + WAIT_SECONDS
         verdict = await self.verdict(*key)
         self._waiting += 1
         try:

@@ -124,17 +124,24 @@ async def _prepare_write(services: Services) -> None:
 
 def _status(txn: ReadTxn) -> AdvisoryStatus:
     _require_version(txn)
-    stored, sources, rows = feeds.read_feeds(txn), {each.name for each in list_resources(txn, SOURCE.name)}, []
+    stored = feeds.read_feeds(txn)
+    sources = {each.name for each in list_resources(txn, SOURCE.name)}
+    rows = []
     for name in sorted(stored.keys() | sources):
-        feed, task, source = stored.get(name), feeds.read_task(name, txn), SOURCE.get(txn, name)
-        content, problem = feed.content if feed else FeedContent("", (), {}), task.error
+        feed = stored.get(name)
+        task = feeds.read_task(name, txn)
+        source = SOURCE.get(txn, name)
+        content = feed.content if feed else FeedContent("", (), {})
+        problem = task.error
         if feed and not problem and not feeds.is_intact(name, feed, txn):
             repair = "The next sync repairs it." if source else "Import the file again to repair it."
             problem = f"the tag {feeds.REPOSITORY}:{name} was moved or deleted, so the feed may be lost. {repair}"
-        updated, checked = timestamp(feed.time_ms) if feed else None, timestamp(task.time_ms) if task.time_ms else None
+        updated = timestamp(feed.time_ms) if feed else None
+        checked = timestamp(task.time_ms) if task.time_ms else None
         origin = source.url if source else content.origin
         rows.append(FeedStatus(name, bool(source), origin, content.records, content.skipped, updated, checked, problem))
-    task, version = feeds.read_task(feeds.MATCHING, txn), txn.kind_mod_index(FEED_KIND)
+    task = feeds.read_task(feeds.MATCHING, txn)
+    version = txn.kind_mod_index(FEED_KIND)
     error = task.error if task.version == version else ""
     is_done = txn.rows("SELECT feeds_version FROM matching") == [(version,)]
     return AdvisoryStatus(tuple(rows), "failing" if error else "done" if is_done else "running", error)

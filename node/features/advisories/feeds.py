@@ -25,7 +25,8 @@ from node.schemas.replication import Schema
 REPOSITORY = RepositoryName("meridian/advisories")
 MEDIA_TYPE = "application/vnd.meridian.advisories.v1"
 TASK_KIND = "AdvisoryTask"  # An internal kind. Each source has a resource, and matching has these two:
-MATCHING, ANNOUNCED = "_matching", "_announced"
+MATCHING = "_matching"
+ANNOUNCED = "_announced"
 
 _Digest = Annotated[str, Meta(pattern=f"^sha256:[0-9a-f]{{64}}{END}")]
 
@@ -92,7 +93,8 @@ def part_files(directory: str) -> list[Path]:
 
 async def put_feed(read: BackgroundReader, writer: ArtifactWriter, name: str, content: FeedContent) -> Feed:
     """Push and tag the manifest of a feed whose parts have been stored."""
-    layers, digests = [], [*map(Digest.parse, content.parts)]
+    layers = []
+    digests = [*map(Digest.parse, content.parts)]
     for digest, blob in await read(lambda txn: [(each, txn.blob(REPOSITORY, each)) for each in digests]):
         if not blob:
             raise InvalidRequest(f"{REPOSITORY} does not have the part {digest}. Upload it first.")

@@ -25,8 +25,11 @@ from node.telemetry.metrics import metrics
 from replication.stores import StoreError
 
 INDEX_DIRECTORY = "advisories"  # In the data directory.
-POLL_SECONDS, RETRY_SECONDS, MAX_RETRY_SECONDS = 0.2, 5.0, 600.0
-PAGE_SIZE, NOTICES_PER_COMMAND = 2000, 150
+POLL_SECONDS = 0.2
+RETRY_SECONDS = 5.0
+MAX_RETRY_SECONDS = 600.0
+PAGE_SIZE = 2000
+NOTICES_PER_COMMAND = 150
 LIMITS = ProcessLimits(seconds=1800)
 
 _UNMATCHED = "SELECT url, matches FROM packages WHERE matches IS NULL LIMIT ?"
@@ -42,8 +45,10 @@ class _Matcher:
     """The work for one version of the feeds. It is sequential, so an older match never overwrites a newer one."""
 
     def __init__(self, context: ControllerContext, txn: ReadTxn) -> None:
-        self._context, self._scratch = context, context.config.data.absolute() / SCRATCH_DIRECTORY
-        self._feeds, self._version = feeds.read_feeds(txn), txn.kind_mod_index(FEED_KIND)
+        self._context = context
+        self._scratch = context.config.data.absolute() / SCRATCH_DIRECTORY
+        self._feeds = feeds.read_feeds(txn)
+        self._version = txn.kind_mod_index(FEED_KIND)
         ((self._matched_version, self._previous),) = txn.query("SELECT feeds_version, feeds_digest FROM matching")
         self._digest = _digest_of(self._feeds)
         self._announced_ms = feeds.read_task(feeds.ANNOUNCED, txn).time_ms
@@ -119,7 +124,9 @@ class _Matcher:
 
     async def _match_all(self) -> None:
         """Match all packages. New findings are found by their time, so those of an interrupted pass are included."""
-        url, added, newest_ms = "", dict[str, list[Advisory]](), 0
+        url = ""
+        added = dict[str, list[Advisory]]()
+        newest_ms = 0
         while rows := await self._rows(_PAGE, url):
             for url, matches in (await self._match(rows, self._digest)).items():
                 if new := [each for each in matches.advisories if each.found_ms > self._announced_ms]:
@@ -150,8 +157,10 @@ class _Matcher:
             except InspectionFailed:
                 self._index(digest).unlink(missing_ok=True)  # It may be damaged.
                 raise
-        now_ms, size_bytes = max(clock.cluster_ms(), self._announced_ms + 1), 0
-        dated, batch = dict[str, PackageMatches](), list[tuple[str, bytes]]()
+        now_ms = max(clock.cluster_ms(), self._announced_ms + 1)
+        size_bytes = 0
+        dated = dict[str, PackageMatches]()
+        batch = list[tuple[str, bytes]]()
         for (url, old), result in zip(rows, results, strict=False):
             dated[url] = _with_times(result, old, now_ms)
             while len(body := msgspec.msgpack.encode(dated[url])) > MAX_BODY_BYTES:
@@ -160,7 +169,8 @@ class _Matcher:
             if body != old:
                 if batch and size_bytes + len(url) + len(body) > MAX_BODY_BYTES:
                     await self._record(RecordMatches(tuple(batch), self._version))
-                    batch, size_bytes = [], 0
+                    batch = []
+                    size_bytes = 0
                 batch.append((url, body))
                 size_bytes += len(url) + len(body)
         if batch:

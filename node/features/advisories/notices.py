@@ -36,7 +36,8 @@ def worst_first(advisories: Iterable[Advisory]) -> list[Advisory]:
 
 def found_notices(added: Mapping[str, list[Advisory]], txn: ReadTxn) -> list[Notice]:
     """Return an event for each image that has one of the packages, each of which is given with its new advisories."""
-    notices, lists = [], [*added.values()]
+    notices = []
+    lists = [*added.values()]
     for name, digest, numbers in txn.query(_AFFECTED, msgspec.json.encode([*added]).decode(), MAX_IMAGES):
         worst = worst_first({each.id: each for n in numbers.split(",") for each in lists[int(n)]}.values())
         ids = ", ".join(f"{each.id} ({each.severity})" for each in worst[:MAX_IDS])

@@ -27,7 +27,9 @@ from node.resources.kinds import ResourceKind
 from node.telemetry.metrics import metrics, replace_series
 from replication.stores import StoreError
 
-POLL_SECONDS, RETRY_SECONDS, SYNC_SECONDS = 1.0, 30.0, 1800.0
+POLL_SECONDS = 1.0
+RETRY_SECONDS = 30.0
+SYNC_SECONDS = 1800.0
 MAX_DOWNLOAD_BYTES = 4 * 1024**3
 
 
@@ -47,14 +49,16 @@ SOURCE = ResourceKind("AdvisorySource", AdvisorySource, since=SCANS_VERSION, max
 
 async def sync_sources(context: ControllerContext) -> None:
     """Sync the sources that are due, one at a time, remove what deleted sources leave, and report the metrics."""
-    gauges, kinds = metrics().security, (SOURCE.name, feeds.TASK_KIND)
+    gauges = metrics().security
+    kinds = (SOURCE.name, feeds.TASK_KIND)
     try:
         while True:
             await asyncio.sleep(POLL_SECONDS)
             versions, recorded = await context.read(
                 lambda txn: [{each.name: each.version for each in list_resources(txn, kind)} for kind in kinds]
             )
-            stored, failures = await context.read(feeds.read_feeds), {}
+            stored = await context.read(feeds.read_feeds)
+            failures = {}
             if orphans := {name: None for name, feed in stored.items() if feed.is_synced and name not in versions}:
                 await feeds.change_feeds(context.read, context.proposer, orphans)
             for name in recorded.keys() - {*versions, feeds.MATCHING, feeds.ANNOUNCED}:

@@ -23,7 +23,8 @@ from node.schemas.replication import MAX_BODY_BYTES, Schema
 from node.telemetry.audit import AuditRecord
 from node.telemetry.metrics import metrics
 
-INTERVAL_SECONDS, SAVE_SECONDS = 10.0, 300.0
+INTERVAL_SECONDS = 10.0
+SAVE_SECONDS = 300.0
 MAX_EVENTS = 10_000  # Per interval. Older ones are skipped.
 PROFILES_FILE = "activity-profiles"
 
@@ -44,16 +45,21 @@ async def save_profiles(local: LocalMember, saved: SavedProfiles) -> MemberActiv
 
 async def detect(context: ControllerContext) -> None:
     """Report the unusual activity of all members, starting now."""
-    cluster, profiles, cursors = context.cluster, dict[str, PrincipalProfile](), dict[str, ActivityCursor]()
+    cluster = context.cluster
+    profiles = dict[str, PrincipalProfile]()
+    cursors = dict[str, ActivityCursor]()
     with suppress(FileNotFoundError, zlib.error, *DECODE_ERRORS):
         content = zlib.decompress(await asyncio.to_thread((context.config.data / PROFILES_FILE).read_bytes))
         profiles = msgspec.msgpack.decode(content, type=dict[str, PrincipalProfile])
-    detector, after = ActivityDetector(profiles), await context.read(latest_cursor)
-    save_at, has_changed = clock.monotonic() + SAVE_SECONDS, False
+    detector = ActivityDetector(profiles)
+    after = await context.read(latest_cursor)
+    save_at = clock.monotonic() + SAVE_SECONDS
+    has_changed = False
     while True:
         policy = await context.read(POLICY.get) or AnomalyPolicy()
         after, changes, tags = await context.read(partial(_read_changes, after))
-        detector.learning_ms, detector.ignored = 1000 * policy.learning_seconds, policy.ignored_principals
+        detector.learning_ms = 1000 * policy.learning_seconds
+        detector.ignored = policy.ignored_principals
         members = [cluster.local.member, *cluster.others] if policy.enabled else []
         cursors = {name: cursors.get(name, ActivityCursor()) for name in members}
         calls = (cluster.call_each([name], recent_activity, cursor) for name, cursor in cursors.items())
@@ -69,13 +75,15 @@ async def detect(context: ControllerContext) -> None:
             has_changed |= bool(summaries)
         if has_changed and clock.monotonic() >= save_at:
             await cluster.call_all(save_profiles, await asyncio.to_thread(_pack, [*profiles.items()]))
-            save_at, has_changed = clock.monotonic() + SAVE_SECONDS, False
+            save_at = clock.monotonic() + SAVE_SECONDS
+            has_changed = False
         await asyncio.sleep(INTERVAL_SECONDS)
 
 
 def _read_changes(after: int, txn: ReadTxn) -> tuple[int, list[AuditRecord], list[tuple[Event, list[Event], int]]]:
     """Return the newest cursor, the changes after a cursor, and the arguments for `observe_tag`."""
-    latest, oldest = latest_cursor(txn), anchor(txn)
+    latest = latest_cursor(txn)
+    oldest = anchor(txn)
     found = read_events(txn, max(after, latest - MAX_EVENTS, oldest.cursor), MAX_EVENTS).events
     releases = (e for e in found if e.type == "tag.set" and RELEASE_TAG.fullmatch(e.tag) and e.actor[:7] != "system:")
     tags = [(e, tag_history(txn, e.repository, e.tag, e.cursor, TAG_EVENTS), oldest.time_ms) for e in releases]

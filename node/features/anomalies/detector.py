@@ -11,8 +11,12 @@ from node.features.anomalies.summary import ActivitySummary
 
 Alarm = tuple[str, str, str]  # The signal, the principal, and the reason.
 SIGNALS = ("mass-pull", "mass-delete", "denials", "new-network", "new-region", "release-moved")
-HOUR_MS, DAY_MS, WEEK_MS = 3_600_000, 86_400_000, 604_800_000
-MAX_PRINCIPALS, MAX_NETWORKS, WEEKS = 5000, 32, 5
+HOUR_MS = 3_600_000
+DAY_MS = 86_400_000
+WEEK_MS = 604_800_000
+MAX_PRINCIPALS = 5000
+MAX_NETWORKS = 32
+WEEKS = 5
 MAX_REPORTS_PER_HOUR = 20  # Per signal, so that a flood of denials cannot hide a mass delete.
 FACTOR = 3  # A count is unusual if it exceeds the principal's maximum by this factor, and reaches the rule's minimum.
 NEWCOMER_FACTOR = 4  # This multiplies the minimum for a principal that is still in its learning period.
@@ -42,7 +46,9 @@ class _Window(msgspec.Struct, array_like=True):
             week = self.start_ms // WEEK_MS
             self.maximums[week] = max(self.count, self.maximums.get(week, 0))
             self.maximums = dict(list(self.maximums.items())[-WEEKS:])  # These are in the order of their recording.
-            self.start_ms, self.count, self.bits = now_ms, 0, b""
+            self.start_ms = now_ms
+            self.count = 0
+            self.bits = b""
 
 
 class PrincipalProfile(msgspec.Struct, array_like=True):
@@ -107,12 +113,14 @@ class ActivityDetector:
                 yield signal, f"{text.format(window.count)}; its highest so far was {highest}"
 
     def _check_place(self, profile: PrincipalProfile, new: ActivitySummary, now_ms: int) -> Iterator[tuple[str, str]]:
-        unknown, known = sorted(new.networks - profile.networks.keys()), len(profile.networks)
+        unknown = sorted(new.networks - profile.networks.keys())
+        known = len(profile.networks)
         is_learned = known and now_ms - profile.first_ms >= self.learning_ms
         if is_learned and new.networks and new.region not in profile.regions:
             is_alone = _admit(self._moves[new.region], now_ms, 6 * HOUR_MS)
             if is_alone or unknown:
-                source, usual = min(unknown or new.networks), ", ".join(sorted(profile.regions))
+                source = min(unknown or new.networks)
+                usual = ", ".join(sorted(profile.regions))
                 yield "new-region", f"used the region {new.region} from {source}; so far it had used only {usual}"
         elif is_learned and unknown and now_ms - profile.new_network_ms >= self.learning_ms / 2:
             usual = f"{known} other network{'s' * (known > 1)}, most recently {next(reversed(profile.networks))}"

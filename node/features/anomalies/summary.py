@@ -55,7 +55,8 @@ def summarize(records: Iterable[AuditRecord]) -> list[ActivitySummary]:
     """Summarize records by principal and region. Those of the cluster's own components are ignored."""
     found: dict[tuple[str, str], ActivitySummary] = {}
     for record in (each for each in records if not each.principal.startswith("system:")):
-        key, is_anonymous = (record.principal, record.region), record.principal == ANONYMOUS
+        key = (record.principal, record.region)
+        is_anonymous = record.principal == ANONYMOUS
         summary = found.get(key) or found.setdefault(key, ActivitySummary(*key))
         summary.deletes += record.type in ("tag.deleted", "manifest.deleted")
         summary.denials += record.type in ("request.denied", "login.failed")
@@ -78,7 +79,9 @@ def _networks(address: str) -> tuple[str, ...]:
 @peer_call("anomalies/activity")
 async def recent_activity(local: LocalMember, cursor: ActivityCursor) -> MemberActivity:
     """Summarize the records that the member has written since the cursor. If they are too many, some are skipped."""
-    root, positions, size = local.state_dir.parent / AUDIT_DIRECTORY, dict(cursor.positions), 0
+    root = local.state_dir.parent / AUDIT_DIRECTORY
+    positions = dict(cursor.positions)
+    size = 0
     found = await asyncio.to_thread(summarize, (each for name in MAX_BYTES for each in _tail(root / name, positions)))
     found.sort(key=lambda each: -len(each.repositories) - each.denials)
     kept = tuple(each for each in found if (size := size + len(msgspec.json.encode(each))) < MAX_REPLY_BYTES)
@@ -87,7 +90,8 @@ async def recent_activity(local: LocalMember, cursor: ActivityCursor) -> MemberA
 
 def _tail(directory: Path, positions: dict[str, Position]) -> Iterator[AuditRecord]:
     """Yield the newest records after a category's position, except for those of blobs, and advance the position."""
-    name, budget = directory.name, MAX_BYTES[directory.name] if directory.name in positions else 0
+    name = directory.name
+    budget = MAX_BYTES[directory.name] if directory.name in positions else 0
     after = positions.setdefault(name, START)
     for file in reversed([each for each in audit_files(directory) if int(each.stem) >= after[0]]):
         with suppress(FileNotFoundError), file.open("rb") as stream:

@@ -75,7 +75,9 @@ async def audit_chain(local: LocalMember, query: ChainQuery) -> ChainPage:
     """Return a part of the member's copy of the hash chain."""
 
     def read(txn: ReadTxn) -> ChainPage:
-        found, items, size_bytes = read_changes(txn, int(query.after or -1), query.limit + 1), [], 0
+        found = read_changes(txn, int(query.after or -1), query.limit + 1)
+        items = []
+        size_bytes = 0
         anchor, latest = cursor_range(txn)
         for record in found[: query.limit]:
             if size_bytes < MAX_REPLY_BYTES:
@@ -122,7 +124,8 @@ def as_anchor(event: AuditRecord) -> AuditRecord:
 
 def _trimmed_by_policy(txn: ReadTxn) -> int:
     """Judge the anchor by unsigned data. This reveals only careless tampering, but needs no checkpoint."""
-    (policy, version), latest = history_policy(txn), cursor_range(txn)[1]
+    (policy, version) = history_policy(txn)
+    latest = cursor_range(txn)[1]
     oldest_ms = clock.cluster_ms() - 1000 * policy.event_retention_seconds + clock.MAX_CLOCK_SKEW_MS
     for cursor, entry, time_ms in txn.query("SELECT cursor, entry, time_ms FROM events ORDER BY cursor LIMIT 1"):
         # If the policy has changed since that event, an earlier policy may have trimmed it.
@@ -166,7 +169,8 @@ def verify_chain(anchor: AuditRecord, events: Iterator[AuditRecord], signed: Map
     Raises:
         ChainBroken: an event was altered, removed or moved. The message names the first such event.
     """
-    previous, confirmed = anchor, anchor.cursor
+    previous = anchor
+    confirmed = anchor.cursor
     if signed.get(anchor.cursor, anchor.hash if anchor.cursor else "0" * 64) != anchor.hash:
         raise ChainBroken(f"event {anchor.cursor}, with which the chain starts, was altered")
     for event in events:
@@ -176,7 +180,8 @@ def verify_chain(anchor: AuditRecord, events: Iterator[AuditRecord], signed: Map
         if signed.get(cursor, event.hash) != event.hash:
             span = f"one of the events {confirmed + 1} to {cursor}" if cursor > confirmed + 1 else f"event {cursor}"
             raise ChainBroken(f"{span} was altered, and the hashes were recomputed: checkpoint {cursor} differs")
-        previous, confirmed = event, cursor if cursor in signed else confirmed
+        previous = event
+        confirmed = cursor if cursor in signed else confirmed
     return previous
 
 

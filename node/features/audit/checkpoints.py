@@ -204,7 +204,9 @@ def stored_checkpoints(txn: ReadTxn) -> dict[str, AuditCheckpoint]:
 
 
 def _unsigned_checkpoint(head: AuditRecord, key: str, txn: ReadTxn) -> AuditCheckpoint:
-    (policy, _), (anchor, _), now_ms = retention.history_policy(txn), cursor_range(txn), clock.cluster_ms()
+    (policy, _) = retention.history_policy(txn)
+    (anchor, _) = cursor_range(txn)
+    now_ms = clock.cluster_ms()
     oldest_ms = min([now_ms, *(time_ms for _, time_ms in event_times(txn, anchor, retention.BATCH_SIZE))])
     return AuditCheckpoint(
         cluster_id=_cluster_id(txn),

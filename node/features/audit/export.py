@@ -38,12 +38,14 @@ _Logs = Mapping[str, AuditRecord | AuditCheckpoint]  # The keys are unique ids, 
 
 async def export_files(context: ControllerContext) -> None:
     """Send the records in this member's audit files."""
-    config, directory = context.config, context.config.data / AUDIT_DIRECTORY
+    config = context.config
+    directory = context.config.data / AUDIT_DIRECTORY
     positions: dict[str, Position] = {}
     with suppress(FileNotFoundError, *DECODE_ERRORS):
         positions = msgspec.json.decode((directory / "exported").read_bytes(), type=dict[str, Position])
     while config.audit.otlp_endpoint:
-        saved, has_more = dict(positions), False
+        saved = dict(positions)
+        has_more = False
         for category in CATEGORIES:
             start = positions.get(category, START)
             scan = await asyncio.to_thread(scan_files, directory / category, config.node.name, start, BATCH_BYTES)
@@ -85,8 +87,10 @@ async def _send(config: Config, logs: _Logs) -> None:
         return
     import aiohttp
 
-    url, headers = f"{config.audit.otlp_endpoint.rstrip('/')}/v1/logs", {"content-type": "application/x-protobuf"}
-    timeout, body = aiohttp.ClientTimeout(TIMEOUT_SECONDS), _encode(config, logs)
+    url = f"{config.audit.otlp_endpoint.rstrip('/')}/v1/logs"
+    headers = {"content-type": "application/x-protobuf"}
+    timeout = aiohttp.ClientTimeout(TIMEOUT_SECONDS)
+    body = _encode(config, logs)
     try:
         async with aiohttp.request(
             "POST", url, data=body, headers=headers, timeout=timeout, allow_redirects=False

@@ -60,13 +60,16 @@ def scan_files(
     This blocks, and reads at most about MAX_SCANNED_BYTES. It skips the parts of files that lie outside `times_ms`.
     """
     records: list[tuple[Position, AuditRecord]] = []
-    scanned, reached, too_late = 0, "", timestamp(min(times_ms[1] + MAX_DELAY_MS, MAX_TIME_MS))
+    scanned = 0
+    reached = ""
+    too_late = timestamp(min(times_ms[1] + MAX_DELAY_MS, MAX_TIME_MS))
     for file in audit_files(directory):
         number = int(file.stem)
         for offset, line in _lines(file, position, times_ms[0]) if number >= position[0] else ():
             if scanned >= MAX_SCANNED_BYTES or (records and max_bytes <= 0):
                 return AuditScan(records=records, end=position, reached=reached)
-            position, scanned = (number, offset + len(line)), scanned + len(line)
+            position = (number, offset + len(line))
+            scanned = scanned + len(line)
             try:
                 record = _decode(line)
             except DECODE_ERRORS:

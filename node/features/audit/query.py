@@ -114,9 +114,12 @@ async def audit_requests(local: LocalMember, search: AuditSearch) -> MemberAudit
     """Search a part of each category of the member's audit files."""
 
     def scan() -> MemberAuditScans:
-        scans, remaining, positions = {}, MAX_REPLY_BYTES, search.positions.get(local.member, {})
+        scans = {}
+        remaining = MAX_REPLY_BYTES
+        positions = search.positions.get(local.member, {})
         for done, category in enumerate(CATEGORIES):
-            directory, position = local.state_dir.parent / AUDIT_DIRECTORY / category, positions.get(category, START)
+            directory = local.state_dir.parent / AUDIT_DIRECTORY / category
+            position = positions.get(category, START)
             share = remaining // min(2, len(CATEGORIES) - done)
             scans[category] = scan_files(
                 directory, local.member, position, share, select=search.matches, times_ms=search.times_ms
@@ -134,7 +137,8 @@ async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage
     A caller that may audit only some repositories gets only their records.
     """
     cursor = _parse_cursor(query.after)
-    since_ms, until_ms = _parse_time(query.since, "since", 0), _parse_time(query.until, "until", MAX_TIME_MS)
+    since_ms = _parse_time(query.since, "since", 0)
+    until_ms = _parse_time(query.until, "until", MAX_TIME_MS)
     search = AuditSearch(since=timestamp(since_ms), until=timestamp(until_ms), positions=cursor.positions)
     wanted = msgspec.structs.replace(
         search, principal=query.principal, repositories=query.repositories, types=query.types
@@ -143,7 +147,8 @@ async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage
     # If the sources filtered records that are hidden from the caller, their positions would reveal which ones match.
     search = wanted if may_see(query.repositories) else search
     await services.read(cursor_range)  # From now on, the local state has every acknowledged change.
-    scans, unreachable = {_LOG: await services.local.read(partial(_scan_events, search))}, {}
+    scans = {_LOG: await services.local.read(partial(_scan_events, search))}
+    unreachable = {}
     search = msgspec.structs.replace(search, until=timestamp(min(until_ms, cursor.end_ms)))
     for reply in await services.cluster.call_all(audit_requests, search):
         if isinstance(reply, UnreachableMember):

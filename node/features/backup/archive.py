@@ -35,9 +35,14 @@ from replication.stores import StoreError
 
 FORMAT = 1
 HEADER_FILE = "meridian-backup.json"
-MANIFESTS, STATES, OBJECTS, DAMAGED, LOCKS = "backups/", "states/", "objects/", "damaged/", "locks/"
+MANIFESTS = "backups/"
+STATES = "states/"
+OBJECTS = "objects/"
+DAMAGED = "damaged/"
+LOCKS = "locks/"
 MAX_JSON_BYTES = 16 * 1024 * 1024
-LOCK_RENEW_SECONDS, LOCK_EXPIRY_SECONDS = 60.0, 600.0
+LOCK_RENEW_SECONDS = 60.0
+LOCK_EXPIRY_SECONDS = 600.0
 
 _ID = re.compile(r"[0-9]{8}T[0-9]{6}\.[0-9]{3}Z-[0-9a-f]{8}")
 
@@ -159,7 +164,8 @@ class BackupArchive:
     async def fetch_state(self, manifest: BackupManifest, parent: Path | None = None) -> AsyncIterator[Path]:
         """Yield a verified temporary copy of a backup's state. Raises DamagedContent, with the name of the file."""
         with tempfile.TemporaryDirectory(prefix="meridian-backup-", dir=parent) as directory:
-            name, path = STATES + manifest.id, Path(directory, "state")
+            name = STATES + manifest.id
+            path = Path(directory, "state")
             try:
                 digest = Digest("sha256", manifest.state_digest)
                 await write_file(path, verified(self._read(name), digest, manifest.state_bytes))

@@ -40,7 +40,8 @@ class BucketDestination:
 
     def __init__(self, s3: S3Connection) -> None:
         self._s3 = s3
-        self._prefix, self._part_bytes = s3.settings.prefix, s3.settings.part_bytes
+        self._prefix = s3.settings.prefix
+        self._part_bytes = s3.settings.part_bytes
 
     async def read(self, name: str) -> Chunks:
         """See `Destination.read`."""

@@ -61,7 +61,8 @@ async def create_backup(
     region = region or config.node.region
     earlier, _ = await archive.manifests()
     with tempfile.TemporaryDirectory(prefix="meridian-backup-") as directory:
-        path, time = Path(directory, "state"), datetime.fromtimestamp(clock.cluster_ms() / 1000, UTC)
+        path = Path(directory, "state")
+        time = datetime.fromtimestamp(clock.cluster_ms() / 1000, UTC)
         backup_id = f"{time:%Y%m%dT%H%M%S}.{time.microsecond // 1000:03}Z-{entropy.token_bytes(4).hex()}"
         cluster_id, index = await asyncio.to_thread(state.copy_state, config.data / "state", path)
         linked = await asyncio.to_thread(state.blob_sizes, path, "links")
@@ -124,7 +125,8 @@ def _generation(earlier: list[BackupManifest], cluster_id: str, index: int) -> i
 
 async def _absent(archive: BackupArchive, sizes: Mapping[Digest, int]) -> dict[Digest, int]:
     """Return the blobs whose file is missing, has the wrong size, or is marked as damaged."""
-    files, markers = await archive.destination.files(OBJECTS), await archive.destination.files(DAMAGED)
+    files = await archive.destination.files(OBJECTS)
+    markers = await archive.destination.files(DAMAGED)
 
     def is_intact(name: str, size_bytes: int) -> bool:
         has_size = name in files and files[name].size_bytes == archive.stored_size(size_bytes)
@@ -156,7 +158,8 @@ async def _copy_blobs(
     markers = await archive.destination.files(DAMAGED)
 
     async def copy(digest: Digest, counted: Callable[[Chunks], Chunks]) -> None:
-        name, size_bytes = archive.object_name(digest), sizes[digest]
+        name = archive.object_name(digest)
+        size_bytes = sizes[digest]
         grant = await grant_for(digest)
         for chunks in source.copies(grant, size_bytes) if grant else ():
             with suppress(DamagedContent):

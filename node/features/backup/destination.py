@@ -52,7 +52,8 @@ class DirectoryDestination:
 
     async def write(self, name: str, chunks: Chunks, size_bytes: int = 0, *, replace: bool = True) -> None:
         """See `Destination.write`."""
-        partial, path = self._root / PARTIAL_PREFIX / entropy.new_uuid(), self._root / name
+        partial = self._root / PARTIAL_PREFIX / entropy.new_uuid()
+        path = self._root / name
         for directory in (partial.parent, path.parent):
             if directory not in self._durable or not directory.is_dir():
                 await asyncio.to_thread(make_directory, directory)

@@ -18,7 +18,8 @@ from node.features.backup.streams import Chunks, DamagedContent, regroup
 
 SCRYPT_COST = 2**17  # Needs 128 MiB of memory. Like the sizes below, it is part of the format.
 BLOCK_BYTES = 256 * 1024
-SALT_BYTES, TAG_BYTES = 16, 16
+SALT_BYTES = 16
+TAG_BYTES = 16
 
 
 class BackupCipher:
@@ -33,7 +34,8 @@ class BackupCipher:
 
     async def encrypt(self, name: str, chunks: Chunks) -> Chunks:
         """Yield the encrypted content of the file `name`."""
-        salt, number = entropy.token_bytes(SALT_BYTES), 0
+        salt = entropy.token_bytes(SALT_BYTES)
+        number = 0
         cipher = AESGCM(self.derive("file", salt + name.encode()))
         yield salt
         async for block, is_last in regroup(chunks, BLOCK_BYTES):
@@ -42,7 +44,8 @@ class BackupCipher:
 
     async def decrypt(self, name: str, chunks: Chunks) -> Chunks:
         """Yield the decrypted content of the file `name`. Raises DamagedContent if it is not authentic."""
-        salt, number = b"", 0
+        salt = b""
+        number = 0
 
         async def after_salt() -> Chunks:
             nonlocal salt

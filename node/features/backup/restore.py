@@ -61,7 +61,8 @@ def begin_restore(config: Config) -> NodeIdentity:
             "a restore makes a standalone node: remove the [cluster] section from the configuration, restore, and "
             "then run `meridian cluster create`"
         )
-    marker, names = config.data / RESTORE_DIRECTORY, ["identity", "wal", "state", "tls"]
+    marker = config.data / RESTORE_DIRECTORY
+    names = ["identity", "wal", "state", "tls"]
     for name in names if marker.exists() else [*names, "blobs/STORE", BUCKET_RECORD_FILE]:
         if (config.data / name).exists():
             raise BackupError(f"{config.data} already holds a node's data: restore into an empty data directory")
@@ -92,12 +93,14 @@ async def restore_backup(
         BackupError: the backup is unusable, or some images would lack blobs and `allow_missing` is false.
         OSError, StoreError, sqlite3.Error: the destination or the node's store failed.
     """
-    identity, marker = begin_restore(config), config.data / RESTORE_DIRECTORY
+    identity = begin_restore(config)
+    marker = config.data / RESTORE_DIRECTORY
     if identity.cluster_id in (manifest.cluster_id, manifest.configured_id):  # A new id protects the old buckets.
         raise BackupError(f"a restore makes a new cluster, but cluster.id is that of backup {manifest.id}: change it")
     async with AsyncExitStack() as stack:
         path = await stack.enter_async_context(archive.fetch_state(manifest, marker))
-        linked, sizes = state.blob_sizes(path, "links"), state.blob_sizes(path, "blob_locations")
+        linked = state.blob_sizes(path, "links")
+        sizes = state.blob_sizes(path, "blob_locations")
 
         def missing_images(reason: str) -> list[str]:
             images = all_images(state.images_of(path, linked.keys() - sizes.keys()))

@@ -124,7 +124,8 @@ async def _run_when_due(context: ControllerContext) -> None:
 
 
 def _report(schedules: Sequence[tuple[StoredResource, ScheduleStatus]]) -> None:
-    gauges, statuses = metrics.metrics(), [status for _, status in schedules]
+    gauges = metrics.metrics()
+    statuses = [status for _, status in schedules]
     specs = {stored.name: msgspec.json.decode(stored.spec, type=BackupSchedule) for stored, _ in schedules}
     metrics.replace_series(gauges.backup_interval, {name: spec.interval_seconds for name, spec in specs.items()})
     metrics.replace_series(gauges.backup_last_success, {each.name: each.last_success_ms / 1000 for each in statuses})
@@ -134,7 +135,9 @@ def _report(schedules: Sequence[tuple[StoredResource, ScheduleStatus]]) -> None:
 
 
 async def _run(context: ControllerContext, stored: StoredResource, previous: ScheduleStatus) -> ScheduleStatus:
-    config, name, started_ms = context.config, stored.name, clock.cluster_ms()
+    config = context.config
+    name = stored.name
+    started_ms = clock.cluster_ms()
     spec = msgspec.json.decode(stored.spec, type=BackupSchedule)
     status = ScheduleStatus(
         name=name, version=stored.version, member=config.node.name, last_success_ms=previous.last_success_ms

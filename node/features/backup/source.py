@@ -109,7 +109,8 @@ async def open_source(config: Config) -> AsyncIterator[BackupSource]:
     refusal = config.data / STORE_REFUSAL_FILE
     if refusal.exists():  # The node's log may be that of an empty cluster which was created by mistake.
         raise BackupError(refusal.read_text("utf-8"))
-    identity, socket = NodeIdentity.load(config.data), runtime_directory(config) / METADATA_SOCKET
+    identity = NodeIdentity.load(config.data)
+    socket = runtime_directory(config) / METADATA_SOCKET
     if identity is None or not socket.exists():
         raise BackupError(f"no node is running in {config.data}: start it, or give its file with --config")
     if alarm := read_alarm(config.data):
@@ -118,7 +119,9 @@ async def open_source(config: Config) -> AsyncIterator[BackupSource]:
         metadata = MetadataClient(socket)
         stack.push_async_callback(metadata.close)
         await metadata.sync()
-        store, others, peers = await open_store(config, identity, stack), open_member_view(config, stack), None
+        store = await open_store(config, identity, stack)
+        others = open_member_view(config, stack)
+        peers = None
         if config.cluster.members:
             from node.cluster.peer_client import create_peer_client  # Only cluster members load the peer client.
 

@@ -67,7 +67,8 @@ def copy_state(directory: Path, path: Path) -> tuple[str, int]:
     with closing(open_reader(directory)) as source, closing(sqlite3.connect(path)) as copy:
         source.backup(copy)
         copy.execute("PRAGMA journal_mode = DELETE")
-        meta, membership = files.read_meta(copy), stored_membership(copy)
+        meta = files.read_meta(copy)
+        membership = stored_membership(copy)
         return membership.cluster_id if membership else meta.cluster_id, meta.applied
 
 

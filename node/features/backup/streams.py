@@ -69,7 +69,8 @@ async def regroup(chunks: Chunks, size_bytes: int) -> AsyncIterator[tuple[bytes,
 
 async def verified(chunks: Chunks, digest: Digest, size_bytes: int) -> Chunks:
     """Yield the chunks, and raise DamagedContent instead of ending unless they have this digest and size."""
-    hasher, received = hashlib.new(digest.algorithm), 0
+    hasher = hashlib.new(digest.algorithm)
+    received = 0
     async for chunk in chunks:
         if (received := received + len(chunk)) > size_bytes:
             break
@@ -88,7 +89,10 @@ async def for_each_blob(
 
     A job reports its progress by passing its chunks through the function that it receives. Any other error is raised.
     """
-    pending, failures, total, done = iter(sizes), dict[Digest, str](), sum(sizes.values()), 0
+    pending = iter(sizes)
+    failures = dict[Digest, str]()
+    total = sum(sizes.values())
+    done = 0
 
     async def counted(chunks: Chunks) -> Chunks:
         nonlocal done

@@ -87,7 +87,9 @@ async def get_blob_safety(services: Services, _: ApiRequest) -> BlobSafety:
 
 async def assess(read: BackgroundReader, cluster: ClusterClient, layout: Layout) -> BlobSafety:
     """Scan all blobs. A blob that a reachable member has cached is neither lost nor unreachable."""
-    counts, sizes, oldest_ms = Counter[str](), Counter[str](), dict[str, int]()
+    counts = Counter[str]()
+    sizes = Counter[str]()
+    oldest_ms = dict[str, int]()
     examined, unreadable = list[int](), Counter[bool]()  # The key of `unreadable` is whether the blobs are lost.
     async for group in scan(read):
         if len(stores := {each.store for each in layout.holders_of(group.stores)}) == 1:
@@ -99,7 +101,8 @@ async def assess(read: BackgroundReader, cluster: ClusterClient, layout: Layout)
             ids = group.ids[: MAX_EXAMINED_BLOBS - len(examined)]
             examined += ids
             unreadable[layout.is_lost(group.stores)] += group.blobs - len(ids)
-    is_truncated, images = unreadable.total() > 0, dict[tuple[str, Digest], AffectedImage]()
+    is_truncated = unreadable.total() > 0
+    images = dict[tuple[str, Digest], AffectedImage]()
     for start in range(0, len(examined), MAX_DIGESTS):
         blobs = await read(partial(load_blobs, ids=examined[start : start + MAX_DIGESTS]))
         missing = await uncached(cluster, layout, blobs)

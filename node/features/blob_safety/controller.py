@@ -47,12 +47,14 @@ async def keep_blobs_safe(context: ControllerContext) -> None:
 
 async def report_blobs(context: ControllerContext) -> None:
     """Set the gauges of the reachable members and of the blobs at risk, until cancelled. Only a member has any."""
-    gauges, lost = metrics.metrics(), 0
+    gauges = metrics.metrics()
+    lost = 0
     while context.config.cluster.members:
         replies = await survey(context.cluster)
         reachable = {name: reply is not None for name, reply in replies.items() if name != context.config.node.name}
         metrics.replace_series(gauges.peer_reachable, reachable)
-        layout, started_at = await context.read(partial(read_layout, context.config, replies)), clock.monotonic()
+        layout = await context.read(partial(read_layout, context.config, replies))
+        started_at = clock.monotonic()
         safety = await assess(context.read, context.cluster, layout)
         gauges.lost_blobs.set(missing := safety.lost_blobs + safety.unreachable_blobs)
         gauges.single_copy_bytes.set(safety.single_copy_bytes)
@@ -89,7 +91,8 @@ class _Run:
             self._replies = await survey(context.cluster)
 
     async def _copy(self, cursor: int) -> None:
-        context, copier = self._context, self._copier
+        context = self._context
+        copier = self._copier
         while True:
             self._layout = await context.read(partial(read_layout, context.config, self._replies))
             room = max(1, MAX_PENDING - len(copier.pending))
@@ -102,7 +105,9 @@ class _Run:
     async def _scan(self) -> None:
         copier = self._copier
         while True:
-            layout, copier.has_skipped, started_at = self._layout, False, clock.monotonic()
+            layout = self._layout
+            copier.has_skipped = False
+            started_at = clock.monotonic()
             async for group in scan(self._context.read):
                 ids = group.ids if self._layout.may_need_copy(group.stores) else []
                 for start in range(0, len(ids), BATCH_SIZE):
@@ -130,7 +135,8 @@ class _Run:
 
 async def _pause(seconds: float, watched: Callable[[], object]) -> None:
     """Sleep until `seconds` have passed or the result of `watched` has changed."""
-    deadline, before = clock.monotonic() + seconds, watched()
+    deadline = clock.monotonic() + seconds
+    before = watched()
     while clock.monotonic() < deadline and watched() == before:  # noqa: ASYNC110
         await asyncio.sleep(POLL_SECONDS)
 

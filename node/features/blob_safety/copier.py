@@ -41,7 +41,8 @@ async def keep_blobs(local: LocalMember, request: KeepRequest) -> StoreCopiesRes
     """Return which of the blobs the member stores durably, and start to fetch the others in the background."""
     sizes = {Digest.parse(text): size_bytes for text, size_bytes in request.blobs}
     stored = await local.confirm(sizes)
-    missing, received_bytes = [digest for digest in sizes if digest not in stored], 0
+    missing = [digest for digest in sizes if digest not in stored]
+    received_bytes = 0
     if missing and request.fetch:
         await local.queue_copies(missing)
         received_bytes = await local.received_bytes(missing)
@@ -74,9 +75,11 @@ class Copier:
             self._progress.clear()
             return
         blobs = await self._context.read(partial(load_blobs, ids=[*added_at], is_wanted=layout.may_need_copy))
-        batches, unreadable = defaultdict[Holder, list[tuple[Blob, str]]](list), list[Blob]()
+        batches = defaultdict[Holder, list[tuple[Blob, str]]](list)
+        unreadable = list[Blob]()
         for blob in blobs:
-            targets, age = layout.targets(blob), now - added_at[blob.id]
+            targets = layout.targets(blob)
+            age = now - added_at[blob.id]
             if not layout.is_readable(blob.stores):
                 unreadable += [blob] if targets or layout.is_lost(blob.stores) else []
             elif targets and age > GIVE_UP_SECONDS:
@@ -101,7 +104,8 @@ class Copier:
         with suppress(StoreError):  # A failure of this member's own store counts as a lack of progress, like any other.
             (result,) = await self._context.cluster.call_each([holder.name], keep_blobs, request)
             reply = result if isinstance(result, StoreCopiesResponse) and result.store_id == holder.store else reply
-        stored, by_repository = {*reply.stored}, defaultdict[str, list[BlobDescriptor]](list)
+        stored = {*reply.stored}
+        by_repository = defaultdict[str, list[BlobDescriptor]](list)
         if fetch:
             self._track_progress(reply)
         for blob, repository in batch:

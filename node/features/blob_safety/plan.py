@@ -117,7 +117,8 @@ class Layout:
         places that repository first. Otherwise a hash of the repository decides, so that an image stays together.
         """
         for repository in blob.repositories:
-            excluded, likely = non_quorum_regions(self.policy, repository), likely_regions(self.policy, repository)
+            excluded = non_quorum_regions(self.policy, repository)
+            likely = likely_regions(self.policy, repository)
             candidates = self._candidates(blob.stores, self._copies(repository, blob.stores))
             ranked = sorted(
                 (each.region not in likely, hashlib.sha256(f"{repository} {each.name}".encode()).digest(), each)

@@ -66,9 +66,11 @@ def load_blobs(
     txn: ReadTxn, ids: Sequence[int], is_wanted: Callable[[frozenset[str]], bool] = lambda _: True
 ) -> list[Blob]:
     """Return the blobs with these row ids that belong to a repository and whose stores satisfy `is_wanted`."""
-    blobs, is_wanted = [], cache(is_wanted)
+    blobs = []
+    is_wanted = cache(is_wanted)
     for blob_id, packed, size_bytes, names in txn.rows_in(_BLOBS, ids):
-        digest, stores = Digest.from_bytes(packed), _split(names)
+        digest = Digest.from_bytes(packed)
+        stores = _split(names)
         if is_wanted(stores) and (repositories := txn.repositories_with(digest, MAX_REPOSITORIES)):
             blobs.append(Blob(blob_id, digest, size_bytes, stores, tuple(repositories)))
     return blobs

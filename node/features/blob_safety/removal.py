@@ -91,7 +91,9 @@ async def remove_member(services: Services, request: RemovalRequest) -> Removal:
 @operation("GET", _PATH, Action.INSPECT, InvalidRequest, Conflict)
 async def get_removal(services: Services, request: MemberRequest) -> Removal:
     """Get the progress of a member's removal. For a member that is not leaving, show what a removal would involve."""
-    name, config, alarm = request.member, services.config, read_alarm(services.config.data)
+    name = request.member
+    config = services.config
+    alarm = read_alarm(services.config.data)
     # A removed member can no longer confirm its reads, and may never apply its removal.
     membership = await (services.local.read if name == config.node.name else services.read)(get_membership)
     if membership is None:
@@ -190,10 +192,13 @@ def _with_leaving(name: str, leaving: bool, membership: Membership) -> Membershi
 
 async def _progress(read: BackgroundReader, membership: Membership, layout: Layout, name: str) -> Removal:
     layout = layout.with_leaving(name)
-    blobs, size_bytes, sample = 0, 0, list[int]()
+    blobs = 0
+    size_bytes = 0
+    sample = list[int]()
     async for group in scan(read):
         if layout.depends_on(name, group.stores):
-            blobs, size_bytes = blobs + group.blobs, size_bytes + group.size_bytes
+            blobs = blobs + group.blobs
+            size_bytes = size_bytes + group.size_bytes
             sample += group.ids[: MAX_DIGESTS - len(sample)] if len(sample) < MAX_DIGESTS else []
     blocked = await read(lambda txn: layout.removal_refusal(name, membership, load_blobs(txn, sample)))
     is_leaving = require_member(membership, name).leaving

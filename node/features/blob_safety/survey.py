@@ -29,7 +29,8 @@ async def survey(cluster: ClusterClient) -> Replies:
 
 def read_layout(config: Config, replies: Replies, txn: ReadTxn) -> Layout:
     """Combine the replies with the state. Without a recorded membership, the members are those in `replies`."""
-    membership, records = get_membership(txn), member_stores(txn)
+    membership = get_membership(txn)
+    records = member_stores(txn)
     recorded = {each.member_id: each.store for each in records}
     holders = tuple(
         Holder(member.name, reply.region, reply.store_id, leaving=member.leaving)
@@ -46,7 +47,8 @@ def read_layout(config: Config, replies: Replies, txn: ReadTxn) -> Layout:
 
 def record_stores(replies: Replies, txn: ReadTxn) -> WriteResources | None:
     """Return the command that adds the stores in `replies` to the record, or None if it has them all."""
-    membership, records = get_membership(txn), member_stores(txn)
+    membership = get_membership(txn)
+    records = member_stores(txn)
     recorded = {each.member_id: each.store for each in records}
     added = [
         MemberStore(member.id, member.name, reply.store_id)

@@ -104,13 +104,16 @@ class ManifestSummary(Schema, frozen=True):
 @operation("GET", "/repositories", Action.LIST, delegated=Action.LIST)
 async def list_repositories(services: Services, query: RepositoryQuery) -> Page[RepositorySummary]:
     """List the repositories that the caller may list, sorted by name."""
-    rows, after, batch_size = list[catalog.ListedRepository](), query.after, query.limit + 1
+    rows = list[catalog.ListedRepository]()
+    after = query.after
+    batch_size = query.limit + 1
     while True:
         batch = await services.read(partial(catalog.repositories, after=after, limit=batch_size))
         rows += [row for row in batch if services.caller.allows(Action.LIST, row.name)]
         if len(rows) > query.limit or len(batch) < batch_size:
             break
-        after, batch_size = batch[-1].name, MAX_PAGE_SIZE
+        after = batch[-1].name
+        batch_size = MAX_PAGE_SIZE
         await asyncio.sleep(0)
     return page_of([*map(repository_summary, rows)], query.limit, lambda item: item.name)
 

@@ -141,7 +141,8 @@ async def list_images(services: Services, query: ImagesQuery) -> Page[ImageSumma
     """
 
     def read(txn: ReadTxn) -> list[_Loaded]:
-        repository, loader = require_repository(txn, query.repository), _Loader(txn, query.repository)
+        repository = require_repository(txn, query.repository)
+        loader = _Loader(txn, query.repository)
         listing = queries.Listing(query.text.lower(), query.offset, query.limit + 1, query.sort, query.descending)
         if query.view == "tags":
             return [
@@ -188,7 +189,8 @@ async def describe_image(services: Services, query: ImageQuery) -> ImageDetails:
     manifest = image.manifest
     config, note = await _read_config(services, repository, image)
     notes = [text for text in (image.note, note) if text]
-    summary, config = _with_platform(image.summary, config), config or JsonValue()
+    summary = _with_platform(image.summary, config)
+    config = config or JsonValue()
     if any(each.is_cut for each in (manifest["layers"], manifest["manifests"], config["history"])):
         notes.append(f"Only the first {content.MAX_ITEMS} layers, build steps or platforms are listed.")
     return ImageDetails(
@@ -227,7 +229,8 @@ class _Loader:
     """The reader of one repository's images within a transaction."""
 
     def __init__(self, txn: ReadTxn, repository: str) -> None:
-        self._txn, self._name = txn, RepositoryName(repository)
+        self._txn = txn
+        self._name = RepositoryName(repository)
         self.repository_id = require_repository(txn, repository)
         self._get = partial(queries.get_manifest, txn, self.repository_id)
 
@@ -235,7 +238,8 @@ class _Loader:
         row = self._get(digest.packed)
         assert row
         source = queries.manifest_bytes(self._txn, row.content, max_bytes)
-        manifest, change = JsonValue.parse(source, max_bytes), tag or row
+        manifest = JsonValue.parse(source, max_bytes)
+        change = tag or row
         kind = content.kind_of(row.artifact_type, manifest)
         platforms = (content.platform_of(e["platform"]) for e in manifest["manifests"] if not content.is_attestation(e))
         source_ms = tag.source_ms if tag else None

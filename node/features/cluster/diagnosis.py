@@ -43,7 +43,8 @@ class DiskFacts(NamedTuple):
 
 def check_disk(config: Config, disk: DiskFacts) -> Iterator[Finding]:
     """Check the free space, the fsync latency and the kind of the file system."""
-    minimum, fix = config.storage.min_free_bytes, "Free some space, or enlarge the disk."
+    minimum = config.storage.min_free_bytes
+    fix = "Free some space, or enlarge the disk."
     space = f"{config.data} has {disk.free_bytes >> 20} MiB free, and uploads are rejected below {minimum >> 20} MiB"
     if disk.free_bytes < LOW_SPACE_FACTOR * minimum:
         yield Finding("error" if disk.free_bytes < minimum else "warning", "disk", space, fix)
@@ -79,7 +80,8 @@ def check_settings(config: Config) -> Iterator[Finding]:
 
 def check_member_list(config: Config, membership: Membership) -> Iterator[Finding]:
     """Compare `cluster.members` and `cluster.bootstrap` with the recorded membership."""
-    listed, name = config.cluster.addresses, config.node.name
+    listed = config.cluster.addresses
+    name = config.node.name
     entries = [
         f'"{each.name}={each.raft_address}/{each.peer_address.rpartition(":")[2]}"' for each in membership.members
     ]

@@ -67,7 +67,8 @@ async def probe_members(
     config: Config, membership: Membership | None, link_delay: LinkDelay = no_delay
 ) -> tuple[PortProbe, ...]:
     """Connect to both ports of every other member, within PROBE_SECONDS."""
-    cluster, name = config.cluster, config.node.name
+    cluster = config.cluster
+    name = config.node.name
     links: list[PortProbe] = []
     for each in known_members(config, membership):
         addresses: dict[Port, str] = {
@@ -84,7 +85,9 @@ async def probe_members(
 async def _probe(config: Config, link: PortProbe, link_delay: LinkDelay) -> PortProbe:
     if link_delay(link.target) == CUT:
         return replace(link, problem=f"{link.source} is {ISOLATED}")
-    problem, skew, started_ms = "", 0.0, clock.wall_ms()
+    problem = ""
+    skew = 0.0
+    started_ms = clock.wall_ms()
     try:
         async with asyncio.timeout(PROBE_SECONDS):
             response = await _exchange(config, link)
@@ -114,7 +117,8 @@ async def _probe(config: Config, link: PortProbe, link_delay: LinkDelay) -> Port
 
 
 async def _exchange(config: Config, link: PortProbe) -> bytes:
-    context, paths = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), credential_paths(config)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    paths = credential_paths(config)
     context.load_verify_locations(paths.ca)
     context.load_cert_chain(paths.certificate, paths.key)
     context.set_alpn_protocols(["h2" if link.port == "raft" else "http/1.1"])

@@ -89,7 +89,8 @@ def require_member(membership: Membership, name: str) -> Member:
 
 def voter_warnings(membership: Membership) -> list[str]:
     """Return the ways in which the number or the placement of the voters is risky."""
-    regions, warnings = [each.region for each in membership.voters], []
+    regions = [each.region for each in membership.voters]
+    warnings = []
     if membership.needed_voters(3) == 1:  # Any one voter is enough, so their number and placement hardly matter.
         return ["the cluster has only one voter, so its failure interrupts all writes"] if len(regions) == 1 else []
     if len(regions) < 3:  # noqa: PLR2004

@@ -124,7 +124,9 @@ class Inspector:
 @calls.peer_call("inspection", processing_seconds=lambda _: 1.0)
 async def inspect(inspector: Inspector, request: NoArguments) -> MemberInspection:
     """Return the member's position, alarm and certificate expiry, and probe the other members."""
-    config, applied, expires_ms = inspector.config, None, None
+    config = inspector.config
+    applied = None
+    expires_ms = None
     with suppress(StateRejected, sqlite3.Error, OSError):
         applied = await inspector.local.read(lambda txn: txn.applied)
     with suppress(TlsConfigError):
@@ -161,7 +163,9 @@ class Replies:
 @operation("GET", "/cluster/status", Action.INSPECT)
 async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus:
     """Query every member, and report how many failures the cluster can tolerate. This works without a quorum."""
-    config, cluster, membership = services.config, services.cluster, services.members.membership
+    config = services.config
+    cluster = services.cluster
+    membership = services.members.membership
     versions, leases, others, own, (is_confirmed, joining, problem) = await asyncio.gather(
         cluster.call_all(upgrade.version, NoArguments()),
         cluster.call_all(calls.leases, NoArguments()),
@@ -169,7 +173,8 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
         inspect.handler(Inspector(config, services.local, services.members), NoArguments()),
         _confirm_quorum(services),
     )
-    lease_of, inspection_of = {each.member: each for each in leases}, {each.member: each for each in (own, *others)}
+    lease_of = {each.member: each for each in leases}
+    inspection_of = {each.member: each for each in (own, *others)}
     replies = {
         each.member: Replies(each, lease_of[each.member], inspection_of[each.member])
         for each in versions
@@ -224,7 +229,8 @@ async def _confirm_quorum(services: Services) -> tuple[bool, str, str]:
     with suppress(LogUnavailable, TimeoutError):
         async with asyncio.timeout(PROBE_SECONDS):
             status = await services.metadata.status()
-            joining, problem = status.joining, status.problem
+            joining = status.joining
+            problem = status.problem
             await services.metadata.sync()
             return True, joining, problem
     return False, joining, problem
@@ -239,9 +245,12 @@ def member_row(
     member: Member | None, replies: Replies, everyone: Collection[Replies], links: Sequence[PortProbe]
 ) -> MemberRow:
     """Describe a member from its own replies, those of all members, and the probes. A non-member is passed as None."""
-    name, version, inspection = replies.version.member, replies.version, replies.inspection
+    name = replies.version.member
+    version = replies.version
+    inspection = replies.inspection
     report = replies.leases.leases if isinstance(replies.leases, MemberLeases) else None
-    is_up, reason = replies.leader is not None, replies.leases.reason or "it is not in contact with a leader"
+    is_up = replies.leader is not None
+    reason = replies.leases.reason or "it is not in contact with a leader"
     reason = (report.log_problem if report else "") or reason
     if isinstance(replies.leases, UnreachableMember):  # It may still be voting, if only its peer API is unreachable.
         probes = [link for link in links if link.target == name and link.port == "raft"]
@@ -253,7 +262,8 @@ def member_row(
         for link in links
         if link.port == "peer_api" and (link.target == name or (link.source == name and link.target in responding))
     ]
-    applied, details = _applied(replies), inspection if isinstance(inspection, MemberInspection) else None
+    applied = _applied(replies)
+    details = inspection if isinstance(inspection, MemberInspection) else None
     return MemberRow(
         member=name,
         region=(member.region if member else "") or version.region,

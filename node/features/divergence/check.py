@@ -82,7 +82,8 @@ async def start_check(services: Services, _: ApiRequest) -> CheckReport:
 @operation("GET", "/cluster/check", Action.INSPECT)
 async def get_check(services: Services, request: CheckIndex) -> CheckReport:
     """Query every member for its hash in the check at a log index."""
-    replies, membership = await services.cluster.call_all(hashes, HashesRequest()), services.members.membership
+    replies = await services.cluster.call_all(hashes, HashesRequest())
+    membership = services.members.membership
     return summarize(request.index, replies, [voter.name for voter in membership.voters] if membership else [])
 
 

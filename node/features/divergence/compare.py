@@ -64,7 +64,8 @@ async def hashes(local: LocalMember, request: HashesRequest) -> MemberHashes:
     """Return the member's hashes."""
 
     def query(txn: ReadTxn) -> MemberHashes:
-        membership, alarm = get_membership(txn), read_alarm(local.state_dir.parent)
+        membership = get_membership(txn)
+        alarm = read_alarm(local.state_dir.parent)
         indexes = request.indexes if txn.cluster_version >= LOG_HASH_VERSION else ()
         return MemberHashes(
             member=local.member,
@@ -129,7 +130,8 @@ async def compare_once(local: LocalMember, cluster: ClusterClient) -> Mismatch |
     own = await hashes.handler(local, HashesRequest(indexes=indexes_to_compare(applied)))
     if membership is None or own.alarm or not (own.log or own.state.hash):
         return None
-    voters, request = [voter.name for voter in membership.voters], HashesRequest(indexes=tuple(own.log))
+    voters = [voter.name for voter in membership.voters]
+    request = HashesRequest(indexes=tuple(own.log))
     replies = await asyncio.gather(*(cluster.call(name, hashes, request) for name in voters if name != local.member))
     return find_mismatch(own, [each for each in replies if isinstance(each, MemberHashes)], voters)
 

@@ -99,7 +99,8 @@ class Salvage:
     async def _last_common_cursor(self) -> int:
         """Find by bisection the last event that both histories have."""
         newest = msgspec.json.decode(_checked(await self._get_events("latest", 1)).content, type=EventPage).cursor
-        low, high = events.anchor(self._txn).cursor, min(events.latest_cursor(self._txn), int(newest))
+        low = events.anchor(self._txn).cursor
+        high = min(events.latest_cursor(self._txn), int(newest))
         while low < high:
             middle = (low + high + 1) // 2
             low, high = (low, middle - 1) if await self._is_common(middle) is False else (middle, high)
@@ -136,8 +137,10 @@ class Salvage:
             return "skipped", "changes to the cluster itself are not replayed; see `meridian cluster status`"
         if event.type.endswith(".purged"):
             return "failed", "purges are not replayed, so purge the image again on the cluster"
-        repository, digest = RepositoryName(event.repository), Digest.parse(event.digest)
-        is_blob, is_deletion = event.type == EventType.BLOB_DELETED, event.type.endswith(".deleted")
+        repository = RepositoryName(event.repository)
+        digest = Digest.parse(event.digest)
+        is_blob = event.type == EventType.BLOB_DELETED
+        is_deletion = event.type.endswith(".deleted")
         if is_blob and self._txn.blob(repository, digest):
             return "skipped", "the blob was pushed again afterwards"
         url = f"/v2/{repository}/{'blobs' if is_blob else 'manifests'}/{event.tag or digest}"
@@ -165,7 +168,8 @@ class Salvage:
         kind = next((each for each in KINDS if each.name == kind_name), None)
         if kind is None:
             return "skipped", "the cluster manages this kind itself"
-        stored, url = get_resource(self._txn, kind_name, name), f"{PREFIX}/resources/{event.resource}"
+        stored = get_resource(self._txn, kind_name, name)
+        url = f"{PREFIX}/resources/{event.resource}"
         wanted = {"spec": kind.without_secrets(stored.spec), "owner": stored.owner} if stored else {}
         response = await self._http.get(url)
         current = {} if response.status_code == 404 else _checked(response).json()
@@ -255,7 +259,8 @@ def _outcome(response: httpx.Response, *, conflict_status: int) -> tuple[Status,
 
 def _checked(response: httpx.Response) -> httpx.Response:
     if not response.is_success:
-        request, reason = response.request, response.text[:300]
+        request = response.request
+        reason = response.text[:300]
         with suppress(*DECODE_ERRORS, IndexError):
             reason = msgspec.json.decode(response.content, type=ErrorResponse).errors[0].message
         raise SalvageError(f"{request.method} {request.url.path} returned {response.status_code}: {reason}")

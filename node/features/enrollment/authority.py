@@ -176,7 +176,8 @@ async def member_trust(config: Config, request: NoArguments) -> MemberTrust:
 
 async def waiting_for(authority: Authority, config: Config, cluster: ClusterClient) -> dict[str, str]:
     """Return the members whose files do not reflect `authority`, each with the reason."""
-    trusted, waiting = tuple(fingerprint(each.certificate) for each in authority.trusted), {}
+    trusted = tuple(fingerprint(each.certificate) for each in authority.trusted)
+    waiting = {}
     for reply in await _ask_members(config, cluster):
         if isinstance(reply, UnreachableMember):
             waiting[reply.member] = "it is not responding; start it, or remove it from the cluster"

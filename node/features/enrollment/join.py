@@ -30,10 +30,12 @@ from node.management.services import Services
 from node.pki.certificates import cluster_id_of, fingerprint
 from node.pki.credentials import credential_paths
 
-CA_PATH, JOIN_PATH = "/meridian/join/v1/ca", "/meridian/join/v1/certificate"
+CA_PATH = "/meridian/join/v1/ca"
+JOIN_PATH = "/meridian/join/v1/certificate"
 MAX_REQUEST_BYTES = 4096
 MAX_RESPONSE_BYTES = 65536
-CONNECT_SECONDS, RESPONSE_SECONDS = 5.0, 25.0
+CONNECT_SECONDS = 5.0
+RESPONSE_SECONDS = 25.0
 
 log = logging.getLogger(__name__)
 
@@ -80,8 +82,10 @@ async def _respond(services: Services, request: Request) -> Response:
 
 def fetch_ca(token: Token) -> x509.Certificate:
     """Return the CA that a token pins, or raise JoinFailed."""
-    tls, reasons = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), list[str]()
-    tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    reasons = list[str]()
+    tls.check_hostname = False
+    tls.verify_mode = ssl.CERT_NONE
     for name, address in token.contacts.items():
         with _collect_failure(reasons, name, address):
             for each in x509.load_pem_x509_certificates(_send(tls, "GET", f"https://{address}{CA_PATH}")[1]):
@@ -93,10 +97,12 @@ def fetch_ca(token: Token) -> x509.Certificate:
 
 def request_certificate(token: Token, ca: x509.Certificate, request: JoinRequest) -> JoinReply:
     """Send a join request to the first of the token's members that is available, or raise JoinFailed."""
-    tls, reasons = verifying_context(cadata=ca.public_bytes(Encoding.DER)), list[str]()
+    tls = verifying_context(cadata=ca.public_bytes(Encoding.DER))
+    reasons = list[str]()
     for name, address in token.contacts.items():
         with _collect_failure(reasons, name, address):
-            url, host = f"https://{address}{JOIN_PATH}", dns_name(name, cluster_id_of(ca))
+            url = f"https://{address}{JOIN_PATH}"
+            host = dns_name(name, cluster_id_of(ca))
             status, body = _send(tls, "POST", url, msgspec.json.encode(request), host)
             if status == 200:
                 return msgspec.json.decode(body, type=JoinReply)
@@ -123,7 +129,8 @@ def _collect_failure(reasons: list[str], name: str, address: str) -> Iterator[No
 def _send(tls: ssl.SSLContext, method: str, url: str, content: bytes = b"", host: str = "") -> tuple[int, bytes]:
     import httpx
 
-    timeout, body = httpx.Timeout(RESPONSE_SECONDS, connect=CONNECT_SECONDS), b""
+    timeout = httpx.Timeout(RESPONSE_SECONDS, connect=CONNECT_SECONDS)
+    body = b""
     with (
         httpx.Client(verify=tls, timeout=timeout, trust_env=False) as client,
         client.stream(method, url, content=content, extensions={"sni_hostname": host}) as response,

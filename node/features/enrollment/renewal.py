@@ -60,7 +60,10 @@ class Renewal:
 
     async def run(self) -> None:
         """Run until cancelled."""
-        checked, due_at, delay, last_reason = None, 0.0, 0.0, ""
+        checked = None
+        due_at = 0.0
+        delay = 0.0
+        last_reason = ""
         while True:
             versions = await self.read(_versions)
             if versions != checked or clock.monotonic() >= due_at:
@@ -72,7 +75,8 @@ class Renewal:
                 if reason not in ("", last_reason):
                     log.warning("certificate_check_failed", extra={"reason": reason})
                 delay = min(2 * delay, CHECK_SECONDS) if versions == checked else POLL_SECONDS
-                checked, last_reason = versions, reason
+                checked = versions
+                last_reason = reason
                 due_at = clock.monotonic() + (CHECK_SECONDS if has_all_keys else delay)
             await asyncio.sleep(POLL_SECONDS)
 
@@ -99,7 +103,8 @@ class Renewal:
         remove_file(path)
 
     async def _follow_authority(self) -> None:
-        config, own = self.config, credentials.read_certificate(self.config)
+        config = self.config
+        own = credentials.read_certificate(self.config)
         authority = await self._authority()
         if authority is None:
             return

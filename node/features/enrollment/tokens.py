@@ -147,7 +147,8 @@ async def create_tokens(services: Services, request: TokenRequest) -> NewTokens:
 @operation("POST", "/cluster/replacements", Action.MANAGE, InvalidRequest, Conflict, SecretUnavailable)
 async def replace_member(services: Services, request: ReplaceRequest) -> NewTokens:
     """Remove a member that is not responding, and create a token with which a node takes over its name and role."""
-    name, authority = request.member, await _settled_authority(services)
+    name = request.member
+    authority = await _settled_authority(services)
     _, _, membership = await services.read(_read_tokens)
     if member := membership.get(name):
         is_local = name == services.config.node.name
@@ -238,7 +239,8 @@ async def redeem(services: Services, request: JoinRequest) -> JoinReply:
         write = ResourceWrite(KIND, token_id(request.secret), msgspec.json.encode(used))
         if (await services.proposer.propose(WriteResources((write,), {KIND: mod_index}))).status is ResultStatus.DONE:
             voters = tuple(member_entry(each.name, each.raft_address, each.peer_address) for each in membership.voters)
-            trusted, mode = authority.trusted_pem, services.config.auth.mode
+            trusted = authority.trusted_pem
+            mode = services.config.auth.mode
             return JoinReply(certificate=certificate, trusted=trusted, voters=voters, role=used.role, auth_mode=mode)
     raise Conflict("too many nodes are joining at once; try again")
 
@@ -247,7 +249,8 @@ def use_token(
     request: JoinRequest, key: str, tokens: Mapping[str, StoredToken], membership: Membership, now_ms: int
 ) -> StoredToken:
     """Return the request's token as used by the key with the hash `key`, or raise InvalidRequest or Conflict."""
-    token, name = tokens.get(token_id(request.secret)), request.name
+    token = tokens.get(token_id(request.secret))
+    name = request.name
     if token is None or token.expires_ms <= now_ms:
         raise InvalidRequest("the token is unknown or has expired: create another with `meridian cluster token`")
     if token.key and (token.key != key or membership.is_revoked(token.name, token.not_before)):

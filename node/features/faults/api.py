@@ -78,7 +78,8 @@ async def inject_fault(services: Services, request: FaultRequest) -> FaultList:
 
     The request is refused unless the other regions can take over.
     """
-    region, regions = request.region, _regions(services)
+    region = request.region
+    regions = _regions(services)
     members = _members_of(region, regions)
     if "delay" in request.faults and not request.delay_ms:
         raise InvalidRequest(Problem(f"the fault delay needs a value from 1 to {MAX_DELAY_MS}", "delay_ms"))
@@ -89,7 +90,8 @@ async def inject_fault(services: Services, request: FaultRequest) -> FaultList:
     before = await _call(services, regions, fault_state, NoArguments())
     if reason := _refusal(services, request, members, before):
         raise Conflict(f"cannot inject a fault into region {region}: {reason}")
-    actor, delay_ms = services.caller.name, request.delay_ms if "delay" in request.faults else 0
+    actor = services.caller.name
+    delay_ms = request.delay_ms if "delay" in request.faults else 0
     fault = Fault(faults=request.faults, seconds=request.seconds, delay_ms=delay_ms, actor=actor, members=members)
     services.audit(AuditType.FAULT_INJECTED, actor, services.address, detail=describe(region, fault))
     changed = await _call(services, members, change_fault, FaultChange(region=region, fault=fault, actor=actor))
@@ -153,7 +155,8 @@ def _other_fault(region: str, states: dict[str, MemberFault]) -> str:
 
 def _regions(services: Services) -> dict[str, str]:
     """Return the region of each member, or "" if it is not recorded."""
-    membership, node = services.members.membership, services.config.node
+    membership = services.members.membership
+    node = services.config.node
     recorded = {each.name: each.region for each in membership.members} if membership else {}
     return dict.fromkeys(services.cluster.others, "") | recorded | {node.name: node.region}
 

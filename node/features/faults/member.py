@@ -62,7 +62,8 @@ async def fault_state(services: Services, request: NoArguments) -> MemberFault:
 @peer_call("faults/change")
 async def change_fault(services: Services, change: FaultChange) -> MemberFault:
     """Change the member's fault if it is in the region, and return once all of its processes have noticed."""
-    config, previous = services.config, None
+    config = services.config
+    previous = None
     file = FaultFile(runtime_directory(config))
     if change.region == config.node.region and (change.fault or file.read()):
         _record_expiry(config)

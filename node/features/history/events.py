@@ -158,7 +158,8 @@ async def list_recent_events(services: Services, query: RecentEventQuery) -> Pag
 @operation("GET", "/repositories/{repository}/tags/{tag}/history", Action.PULL, NotFound)
 async def list_tag_history(services: Services, query: TagHistoryQuery) -> Page[EventRecord]:
     """List the events of a tag, newest first. The tag itself may have been deleted."""
-    tag, before = Tag.parse(query.tag), int(query.after) if query.after else None
+    tag = Tag.parse(query.tag)
+    before = int(query.after) if query.after else None
 
     def read(txn: ReadTxn) -> list[events.Event]:
         require_repository(txn, query.repository)

@@ -63,7 +63,8 @@ def history_policy(txn: ReadTxn) -> tuple[HistoryPolicy, int]:
 def plan_trim(txn: ReadTxn, controllers: tuple[str, ...], now_ms: int) -> Trim | None:
     """Return the next batch to trim, or None if all events are to be kept."""
     policy, version = history_policy(txn)
-    oldest, latest = events.anchor(txn).cursor, events.latest_cursor(txn)
+    oldest = events.anchor(txn).cursor
+    latest = events.latest_cursor(txn)
     times = events.event_times(txn, oldest, BATCH_SIZE)
 
     def last_expired(max_age_seconds: int, max_events: int) -> int:

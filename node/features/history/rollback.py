@@ -144,7 +144,8 @@ def _plan(request: RollbackRequest, config: RegistryConfig, txn: ReadTxn) -> lis
 def _single_move(txn: ReadTxn, request: RollbackRequest) -> TagMove:
     if _is_glob(request.repositories) or _is_glob(request.tags):
         raise InvalidRequest(Problem("a rollback of a glob needs a time", "at"))
-    repository, tag = RepositoryName.parse(request.repositories), Tag.parse(request.tags)
+    repository = RepositoryName.parse(request.repositories)
+    tag = Tag.parse(request.tags)
     last = events.tag_history(txn, repository.value, tag.value, None, 1)
     if request.to is None and not last and txn.resolve(repository, tag) is None:
         raise NotFound(f"tag {repository}:{tag} not found, and it has no history")
@@ -155,7 +156,8 @@ def _single_move(txn: ReadTxn, request: RollbackRequest) -> TagMove:
 
 
 def _moves_to_time(txn: ReadTxn, request: RollbackRequest, at: datetime) -> list[TagMove]:
-    moves, time_ms = [], max(0, (at - _EPOCH) // timedelta(milliseconds=1))
+    moves = []
+    time_ms = max(0, (at - _EPOCH) // timedelta(milliseconds=1))
     if clock.is_future(time_ms, clock.cluster_ms()):
         raise InvalidRequest(Problem("the time is in the future; check its time zone", "at"))
     candidates = catalog.repositories_with_prefix(txn, globs.literal_prefix(request.repositories))
@@ -183,7 +185,8 @@ def _move(txn: ReadTxn, repository: RepositoryName, tag: Tag, target: Digest | N
 
 
 def _describe(txn: ReadTxn, move: TagMove, config: RegistryConfig, visited: set[tuple[int, Digest]]) -> TagRollback:
-    restored, problem = 0, ""
+    restored = 0
+    problem = ""
     if move.target:
         repository = require_repository(txn, move.repository.value)
         plan = txn.inspect(

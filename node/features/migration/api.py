@@ -96,7 +96,8 @@ async def get_migration(services: Services, _: ApiRequest) -> MigrationStatus:
 @operation("PUT", _PATH, Action.MANAGE, InvalidRequest, Conflict)
 async def start_migration(services: Services, request: MigrationRequest) -> MigrationStatus:
     """Start or continue a migration to etcd. The cut-over follows by itself once every member has reached etcd."""
-    configured, log_id = services.config.etcd, entropy.token_bytes(8).hex()
+    configured = services.config.etcd
+    log_id = entropy.token_bytes(8).hex()
     if (version := await services.read(lambda txn: txn.cluster_version)) < ETCD_VERSION:
         raise Conflict(
             f"etcd needs cluster version {ETCD_VERSION}, but the cluster is at version {version}: finish upgrading all "

@@ -51,7 +51,8 @@ async def run_mirrors(context: ControllerContext) -> None:
 
 async def _own_mirrors(context: ControllerContext) -> list[tuple[StoredResource, Mirror]]:
     mirrors, membership = await context.read(lambda txn: (read_mirrors(txn), get_membership(txn)))
-    node, status = context.config.node, None
+    node = context.config.node
+    status = None
     with suppress(LogUnavailable):
         status = await context.metadata.status() if mirrors else None
     if status is None or not status.caught_up:

@@ -16,7 +16,8 @@ from consensus.state.view import ReadTxn
 from node.features.mirrors.kind import Mirror
 from node.features.scanning.manifests import MAX_RELATIVES, ManifestReader
 
-MAX_EVENTS, MAX_TAG_HISTORY = 500, 100
+MAX_EVENTS = 500
+MAX_TAG_HISTORY = 100
 
 _TAG_TIME = "SELECT coalesce({source_ms}, t.time_ms) FROM tags t WHERE repository = ? AND name = ?"
 _TAG_ACTOR = "SELECT actor FROM tags WHERE repository = ? AND name = ?"
@@ -76,7 +77,8 @@ def tag_page(spec: Mirror, repository: RepositoryName, after: str, limit: int, t
 
 def changed_tags(spec: Mirror, cursor: int, txn: ReadTxn) -> tuple[list[MirroredTag], events.EventBatch]:
     """Return the tags that the events after `cursor` may affect, and those events. Raises CursorExpired."""
-    batch, changed = events.read_events(txn, cursor, MAX_EVENTS), list[MirroredTag]()
+    batch = events.read_events(txn, cursor, MAX_EVENTS)
+    changed = list[MirroredTag]()
     for event in batch.events:
         if event.digest and event.type != "image.replicated" and spec.selects_repository(event.repository):
             repository = RepositoryName(event.repository)
@@ -106,7 +108,9 @@ def plan_tag(spec: Mirror, item: MirroredTag, txn: ReadTxn) -> MirrorPlan:
         ImageSkipped: the image is selected, but must not or cannot be copied.
         TooLarge: the image has too many platforms and attachments.
     """
-    repository, name, subject = item.repository, item.tag.value, attachment_subject(item.tag.value)
+    repository = item.repository
+    name = item.tag.value
+    subject = attachment_subject(item.tag.value)
     is_cosign_tag = subject is not None and name.endswith(COSIGN_SUFFIXES)
     if subject and "." not in name:  # The writer maintains the target's own lists of referrers under these tags.
         if spec.selects_tag(name) and _has_more_than_referrers(txn, item, subject):
@@ -140,7 +144,8 @@ def _has_more_than_referrers(txn: ReadTxn, item: MirroredTag, subject: Digest) -
 def _plan_image(reader: ManifestReader, tag: Tag, digest: Digest) -> MirrorPlan:
     if skipped := _check(reader, digest):
         raise skipped
-    plan, roots = MirrorPlan({tag: digest}), [digest]
+    plan = MirrorPlan({tag: digest})
+    roots = [digest]
     find = partial(reachability.attachments, repository=reader.txn.repository_id(reader.repository))
     for subject in (each.digest for root in roots for each in reader.with_referenced(root)):
         for name, attachment in reader.txn.inspect(partial(find, subject=subject, limit=MAX_RELATIVES)):
@@ -160,7 +165,8 @@ def _plan_image(reader: ManifestReader, tag: Tag, digest: Digest) -> MirrorPlan:
 
 def _check(reader: ManifestReader, digest: Digest) -> ImageSkipped | None:
     """Return the reason why a manifest is incomplete, if there is one."""
-    txn, repository = reader.txn, reader.repository
+    txn = reader.txn
+    repository = reader.repository
     if absent := txn.missing(repository, [*map(Digest.parse, reader.absent_entries(digest))], ()):
         return ImageSkipped(f"the index lists the manifest {absent[0]}, which this registry does not have")
     return None

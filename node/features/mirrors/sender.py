@@ -32,9 +32,12 @@ from node.telemetry.logs import timestamp
 
 CONCURRENT_IMAGES = 4
 PAGE_SIZE = 500
-MAX_QUEUED, MAX_PROBLEMS = 10_000, 10_000
+MAX_QUEUED = 10_000
+MAX_PROBLEMS = 10_000
 COMPARE_SECONDS = 6 * 3600.0
-MIN_RETRY_SECONDS, MAX_RETRY_SECONDS, MAX_PING_SECONDS = 1.0, 900.0, 30.0
+MIN_RETRY_SECONDS = 1.0
+MAX_RETRY_SECONDS = 900.0
+MAX_PING_SECONDS = 30.0
 
 log = logging.getLogger(__name__)
 
@@ -49,11 +52,16 @@ class MirrorSender:
     """One version of a mirror. The dictionaries whose values are None are queues without duplicates."""
 
     def __init__(self, context: ControllerContext, stored: StoredResource, spec: Mirror) -> None:
-        self._context, self._stored, self._spec = context, stored, spec
+        self._context = context
+        self._stored = stored
+        self._spec = spec
         self._changed, self._unchecked, self._retries = (dict[MirroredTag, None]() for _ in range(3))
-        self._failed, self._skipped = dict[MirroredTag, _Problem](), dict[MirroredTag, _Problem]()
+        self._failed = dict[MirroredTag, _Problem]()
+        self._skipped = dict[MirroredTag, _Problem]()
         self._running = set[MirroredTag]()
-        self._compare_at, self._is_listing, self._unlisted = 0.0, True, 0
+        self._compare_at = 0.0
+        self._is_listing = True
+        self._unlisted = 0
         self._stopped: _Problem | None = None  # The reason why the sender as a whole cannot run.
         self._last_error = ""
 
@@ -91,7 +99,8 @@ class MirrorSender:
             raise MemberUnreachable(f"the region {self._spec.region} has no member")
         spec = await context.keyring.decrypt_spec(MIRROR, self._stored.name, self._stored.spec)
         cursor = await context.read(events.latest_cursor)
-        self._stopped, self._compare_at = None, 0.0
+        self._stopped = None
+        self._compare_at = 0.0
         async with Outbound(context.config).streaming_client(spec.ca_certificate) as http:
             target = MirrorTarget(context, spec, RegistrySession(http, spec, {MIRROR_HEADER: "1"}))
             # One task prefers retries, so that neither they nor a long comparison can hold up the other.
@@ -106,9 +115,11 @@ class MirrorSender:
                 if len(self._changed) < MAX_QUEUED:
                     changed, batch = await self._context.read(partial(changed_tags, self._spec, cursor))
                     self._changed |= dict.fromkeys(changed)
-                    cursor, has_more = batch.cursor, batch.more
+                    cursor = batch.cursor
+                    has_more = batch.more
             except CursorExpired:
-                cursor, self._compare_at = await self._context.read(events.latest_cursor), 0.0
+                cursor = await self._context.read(events.latest_cursor)
+                self._compare_at = 0.0
             now = clock.monotonic()
             due = (item for item, each in (self._failed | self._skipped).items() if each.retry_at <= now)
             self._retries |= dict.fromkeys(item for item in due if item not in self._running)
@@ -118,7 +129,8 @@ class MirrorSender:
         read = self._context.read
         while True:
             if clock.monotonic() >= self._compare_at:
-                self._compare_at, self._is_listing = clock.monotonic() + COMPARE_SECONDS, True
+                self._compare_at = clock.monotonic() + COMPARE_SECONDS
+                self._is_listing = True
                 rows = await read(lambda txn: txn.query("SELECT name, tags FROM repositories ORDER BY name"))
                 counts = await asyncio.to_thread(_selected, self._spec, rows)
                 self._unlisted = sum(counts.values())
@@ -126,10 +138,12 @@ class MirrorSender:
                     after = ""
                     while names := await read(partial(tag_page, self._spec, repository, after, PAGE_SIZE)):
                         self._unchecked |= dict.fromkeys(MirroredTag(repository, Tag(name)) for name in names)
-                        after, self._unlisted = names[-1], max(0, self._unlisted - len(names))
+                        after = names[-1]
+                        self._unlisted = max(0, self._unlisted - len(names))
                         while len(self._unchecked) > PAGE_SIZE:  # noqa: ASYNC110
                             await asyncio.sleep(POLL_SECONDS)
-                self._is_listing, self._unlisted = False, 0
+                self._is_listing = False
+                self._unlisted = 0
             await asyncio.sleep(POLL_SECONDS)
 
     async def _copy_queued(self, target: MirrorTarget, *queues: dict[MirroredTag, None]) -> None:

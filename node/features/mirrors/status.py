@@ -96,17 +96,20 @@ async def list_mirrors(services: Services, _: ApiRequest) -> Page[MirrorStatus]:
     """List the state of all mirrors."""
 
     def visible(problems: tuple[MirrorProblem, ...]) -> tuple[MirrorProblem, ...]:
-        allows, actions = services.caller.allows, (Action.PULL, Action.AUDIT)
+        allows = services.caller.allows
+        actions = (Action.PULL, Action.AUDIT)
         return tuple(e for e in problems if any(allows(action, e.image.partition(":")[0]) for action in actions))
 
-    mirrors, items = await services.read(read_mirrors), []
+    mirrors = await services.read(read_mirrors)
+    items = []
     replies = await services.cluster.call_all(mirror_report, NoArguments()) if mirrors else []
     reported = {(e.name, e.version): e for reply in replies if isinstance(reply, MirrorReport) for e in reply.mirrors}
     for stored, spec in mirrors:
         found = reported.get((stored.name, stored.version)) or MirrorStatus(
             name=stored.name, version=stored.version, target=spec.target, state="paused" if spec.paused else "waiting"
         )
-        failed, skipped = visible(found.failed_images), visible(found.skipped_images)
+        failed = visible(found.failed_images)
+        skipped = visible(found.skipped_images)
         items.append(msgspec.structs.replace(found, failed_images=failed, skipped_images=skipped))
     return Page(items=tuple(items), next=None)
 

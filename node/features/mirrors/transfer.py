@@ -104,7 +104,8 @@ class MirrorTarget(RegistryWriter):
 
     def __init__(self, context: ControllerContext, spec: Mirror, session: RegistrySession) -> None:
         super().__init__(session)
-        self._context, self._spec = context, spec
+        self._context = context
+        self._spec = spec
         self._authorize = _authorizer(context, spec)
         self._tag_locks = WeakValueDictionary[MirroredTag, asyncio.Lock]()
 
@@ -172,7 +173,8 @@ class MirrorTarget(RegistryWriter):
             await self._context.metadata.sync()
             if await self._context.read(lambda txn: txn.resolve(*item)):
                 return
-            path, scope = f"/v2/{target}/manifests/{item.tag}", f"{pull_scope(target)},delete"
+            path = f"/v2/{target}/manifests/{item.tag}"
+            scope = f"{pull_scope(target)},delete"
             condition = {"If-Match": f'"{found}"'}  # Someone may have pushed the tag in the target meanwhile.
             async with self.session.request("DELETE", path, scope, headers=condition) as response:
                 if response.status == 412 and await self.resolve(target, item.tag) != found:

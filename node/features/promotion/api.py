@@ -160,7 +160,8 @@ async def _authorize(services: Services, preview: PromotionPreview) -> tuple[Pro
 
 def _parse(pair: ImagePair, field: str) -> _Pair:
     name, has_digest, digest = pair.source.partition("@")
-    (source, has_tag, tag), (target, has_new_tag, new_tag) = name.partition(":"), pair.target.partition(":")
+    (source, has_tag, tag) = name.partition(":")
+    (target, has_new_tag, new_tag) = pair.target.partition(":")
     try:
         expected = Digest.parse(digest) if has_digest else None
         source_tag = Tag.parse(tag) if has_tag else None
@@ -200,7 +201,8 @@ def _resolve(pairs: list[_Pair], txn: ReadTxn) -> tuple[Promotion, ...]:
 
 async def _wait_for_copies(services: Services, preview: PromotionPreview) -> list[RecordBlobs]:
     """Wait for the copies that durability rules require, and return the commands that record them."""
-    ensure_copies, locations = services.registry.ensure_copies, list[RecordBlobs]()
+    ensure_copies = services.registry.ensure_copies
+    locations = list[RecordBlobs]()
     try:
         async with asyncio.timeout(COPY_WAIT_SECONDS):
             for each in preview.additions:

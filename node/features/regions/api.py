@@ -140,13 +140,15 @@ async def drain_region(services: Services, request: DrainRequest) -> DrainStatus
 @operation("GET", _PATH, Action.INSPECT, NotFound)
 async def get_drain(services: Services, request: RegionRequest) -> DrainStatus:
     """Get the progress of a region's drain, and whether it is safe to stop the region. This works without a quorum."""
-    region, leader = request.region, None
+    region = request.region
+    leader = None
     # The members are queried before the state is read, so that it includes the blobs of every finished upload.
     reports, stores = await asyncio.gather(_query_members(services, region), survey(services.cluster))
     with suppress(LogUnavailable):
         await services.metadata.sync()
         leader = (await services.metadata.status()).leader
-    drains, membership = services.state.read(active_drains), services.members.membership
+    drains = services.state.read(active_drains)
+    membership = services.members.membership
     if region not in drains or membership is None:
         return _not_drained(region, {each.region for each in reports})
     layout = await services.local.read(partial(read_layout, services.config, stores))
@@ -171,7 +173,8 @@ async def get_drain(services: Services, request: RegionRequest) -> DrainStatus:
 @operation("DELETE", _PATH, Action.MANAGE, NotFound)
 async def undrain_region(services: Services, request: RegionRequest) -> DrainStatus:
     """End the drain of a region, if it has one. The leadership does not move back, and the new copies are kept."""
-    region, membership = request.region, services.members.membership
+    region = request.region
+    membership = services.members.membership
     if region in await services.read(stored_drains):
         await services.proposer.propose(WriteResources((ResourceWrite(DRAIN_KIND, region, None),), {}))
         return _not_drained(region, [region])
@@ -191,7 +194,8 @@ def _require_region(region: str, known: Collection[str]) -> None:
 
 def _drain_command(request: DrainRequest, reports: list[MemberHealth], txn: ReadTxn) -> WriteResources:
     """Return the command that drains the region, unless another drain begins or ends first."""
-    membership, now_ms = get_membership(txn), clock.cluster_ms()
+    membership = get_membership(txn)
+    now_ms = clock.cluster_ms()
     if membership is None or txn.cluster_version < DRAIN_VERSION:
         raise Conflict(f"draining a region needs cluster version {DRAIN_VERSION}: see `meridian cluster version`")
     _require_region(request.region, {each.region for each in reports})
@@ -203,7 +207,8 @@ def _drain_command(request: DrainRequest, reports: list[MemberHealth], txn: Read
 
 async def _query_members(services: Services, drained_region: str = "") -> list[MemberHealth]:
     """Return a report for every member, starting with this one."""
-    request, membership = HealthRequest(drained_region), services.members.membership
+    request = HealthRequest(drained_region)
+    membership = services.members.membership
     regions = {each.name: each.region for each in membership.members} if membership else {}
     own, others = await asyncio.gather(
         member_health.handler(services, request), services.cluster.call_others(member_health, request)
@@ -227,10 +232,13 @@ def _url(services: Services, report: MemberHealth, own: MemberHealth) -> str:
 
 async def _dependent_blobs(read: BackgroundReader, layout: Layout, region: str) -> tuple[int, int, str]:
     """Return the number and the size of the blobs that depend on a region, and one that cannot be copied out."""
-    blobs, size_bytes, sample = 0, 0, list[int]()
+    blobs = 0
+    size_bytes = 0
+    sample = list[int]()
     async for group in scan(read):
         if region in layout.drained_sources(group.stores):
-            blobs, size_bytes = blobs + group.blobs, size_bytes + group.size_bytes
+            blobs = blobs + group.blobs
+            size_bytes = size_bytes + group.size_bytes
             sample += group.ids[: MAX_DIGESTS - len(sample)] if len(sample) < MAX_DIGESTS else []
     for blob in await read(partial(load_blobs, ids=sample)):
         targets = (holder for holder, _ in layout.targets(blob) if holder.region not in layout.drained)

@@ -54,7 +54,8 @@ async def hand_over(cluster: ClusterClient, metadata: MetadataClient, names: Seq
 
 
 def _successors(txn: ReadTxn) -> list[str]:
-    membership, drains = get_membership(txn), active_drains(txn)
+    membership = get_membership(txn)
+    drains = active_drains(txn)
     voters = membership.voters if membership and drains else ()
     return [each.name for each in voters if each.region not in drains and not each.leaving]
 

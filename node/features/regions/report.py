@@ -48,7 +48,10 @@ class MemberHealth(Schema, frozen=True):
 @peer_call("health")
 async def member_health(services: Services, request: HealthRequest) -> MemberHealth:
     """Return the member's report."""
-    config, caught_up, uploads, idle_seconds = services.config, False, 0, 0.0
+    config = services.config
+    caught_up = False
+    uploads = 0
+    idle_seconds = 0.0
     with suppress(LogUnavailable):
         caught_up = (await services.metadata.status()).caught_up
     if request.drained_region == config.node.region:

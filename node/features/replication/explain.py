@@ -28,19 +28,28 @@ class BlobDetails:
 
 def member_blob_status(reply: PresenceReply, blob: BlobDetails, replies: Sequence[PresenceReply]) -> MemberBlobStatus:
     """Return the status of a blob at one member, given the replies of all members."""
-    state, received_bytes, rate = "present", 0, 0.0
-    presence, recorded = reply.presence, reply.store_id in blob.stores
+    state = "present"
+    received_bytes = 0
+    rate = 0.0
+    presence = reply.presence
+    recorded = reply.store_id in blob.stores
     failure = next((each for each in presence.failures if each.digest == blob.digest), None) if presence else None
     if presence is None:
-        state, reason = "unreachable", reply.reason
+        state = "unreachable"
+        reason = reply.reason
         if recorded:
             reason = f"the log lists this member as a location, but it is unreachable: {reason}"
     elif blob.digest in presence.present:
-        received_bytes, reason, failure = blob.size_bytes, "present", None
+        received_bytes = blob.size_bytes
+        reason = "present"
+        failure = None
     elif reply.region in blob.denied_regions:
-        state, reason = "missing", "a residency rule denies the blob in this region"
+        state = "missing"
+        reason = "a residency rule denies the blob in this region"
     elif in_flight := next((each for each in presence.in_flight if each.digest == blob.digest), None):
-        state, received_bytes, rate = "in_flight", in_flight.received_bytes, in_flight.bytes_per_second
+        state = "in_flight"
+        received_bytes = in_flight.received_bytes
+        rate = in_flight.bytes_per_second
         sources = ", ".join(source.member or source.store for source in in_flight.sources) or "no source yet"
         reason = f"fetching: {received_bytes} of {blob.size_bytes} bytes, {rate:.0f} bytes/s, from {sources}"
         if failure and not in_flight.sources:

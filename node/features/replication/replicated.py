@@ -63,7 +63,9 @@ class ReplicatedImageTracker:
     """The tags that this member's region has not reported yet. A round that fails can be repeated."""
 
     def __init__(self, context: ControllerContext, inventory: Path) -> None:
-        self._context, self._local, self._inventory = context, context.cluster.local, inventory
+        self._context = context
+        self._local = context.cluster.local
+        self._inventory = inventory
         self._mark = region_mark(context.config.node.region)
         self._scanned = 0  # The log index up to which tags have been seen.
         self._position = ("", 0, 0)  # The arguments for the next page of the inventory.
@@ -157,7 +159,8 @@ async def report_replicated_images(context: ControllerContext) -> None:
     """Report complete images until cancelled. A standalone node has no inventory, and reports nothing."""
     last_reason = ""
     while context.inventory:
-        tracker, reset_at = ReplicatedImageTracker(context, context.inventory), clock.monotonic() + RESET_SECONDS
+        tracker = ReplicatedImageTracker(context, context.inventory)
+        reset_at = clock.monotonic() + RESET_SECONDS
         while clock.monotonic() < reset_at:
             await asyncio.sleep(INTERVAL_SECONDS)
             try:

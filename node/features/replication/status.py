@@ -100,7 +100,8 @@ class ReplicationStatus:
         """Return the progress of those images that exist and fit within MAX_LOCATED_BLOBS, in one round trip."""
 
         def read(txn: ReadTxn) -> dict[Digest, list[Digest]]:
-            found, remaining = {}, MAX_LOCATED_BLOBS
+            found = {}
+            remaining = MAX_LOCATED_BLOBS
             for digest in (each for each in digests if txn.resolve(repository, each)):
                 blobs = txn.image_blobs(repository, digest, MAX_LOCATED_BLOBS + 1)
                 if (remaining := remaining - len(blobs)) < 0:
@@ -113,7 +114,8 @@ class ReplicationStatus:
     async def _progress(self, repository: RepositoryName, images: dict[Digest, list[Digest]]) -> list[ImageStatus]:
         recorded = await self.local.lookup_blobs([*{each: None for digests in images.values() for each in digests}])
         denied = await self.local.read(lambda txn: denied_regions(txn.policy().policy, repository.value))
-        replies, statuses = await self._cluster.presence(list(recorded)), []
+        replies = await self._cluster.presence(list(recorded))
+        statuses = []
         for digest, digests in images.items():
             blobs = [_blob_details(each, recorded[each]) for each in digests if each in recorded]
             members = tuple(

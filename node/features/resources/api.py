@@ -139,7 +139,8 @@ async def apply_resources(services: Services, request: ApplyRequest) -> ApplyRes
 
 
 def _is_visible(services: Services, stored: resources.StoredResource) -> bool:
-    caller, kind = services.caller, services.resources.kinds[stored.kind]
+    caller = services.caller
+    kind = services.resources.kinds[stored.kind]
     return caller.allows(Action.INSPECT) or caller.may_manage(stored.kind, kind.without_secrets(stored.spec))
 
 
@@ -156,7 +157,9 @@ async def _page(services: Services, kinds: Iterable[str], query: AllResourcesQue
                 found += [each for each in resources.list_resources(txn, kind, after) if _is_visible(services, each)]
         return found
 
-    stored, limit, size_bytes = await services.read(read), 0, 0
+    stored = await services.read(read)
+    limit = 0
+    size_bytes = 0
     while limit < min(query.limit, len(stored)) and size_bytes < MAX_PAGE_BYTES:
         limit, size_bytes = limit + 1, size_bytes + len(stored[limit].spec)
     documents = [services.resources.to_document(each) for each in stored[: limit + 1]]

@@ -144,15 +144,20 @@ async def undo_retention_run(services: Services, request: UndoRequest) -> UndoRe
     first_cursor = await services.read(events.latest_cursor) + 1
     is_wanted = partial(_is_wanted, services, request.repositories, ROLLBACK_ACTIONS)
     requester = services.requester(Purpose.ROLLBACK)
-    cursor, found, total, reason = request.run - 1, 0, 0, f"undo of {runs.reason_of(request.run)}"
+    cursor = request.run - 1
+    found = 0
+    total = 0
+    reason = f"undo of {runs.reason_of(request.run)}"
     while rows := await services.local.read(partial(_removals, request.run, cursor)):
-        cursor, found = rows[-1][0], found + len(rows)
+        cursor = rows[-1][0]
+        found = found + len(rows)
         for name, group in groupby((row for row in rows if is_wanted(row[1])), key=lambda row: row[1]):
             steps = [RemovalStep(Tag(tag) if tag else None, Digest.from_bytes(packed)) for _, _, tag, packed in group]
             total += len(steps)
             await services.registry.checks.authorize_add(requester, Addition(RepositoryName(name)))
             for start in range(0, len(steps), BATCH_STEPS):
-                started, batch = clock.monotonic(), tuple(steps[start : start + BATCH_STEPS])
+                started = clock.monotonic()
+                batch = tuple(steps[start : start + BATCH_STEPS])
                 is_cached = services.registry.upstreams.is_cached(RepositoryName(name))
                 sparse = services.config.registry.sparse_indexes or is_cached
                 async with services.registry.checks.recording_refusal(requester, [RepositoryName(name)]):
@@ -163,7 +168,8 @@ async def undo_retention_run(services: Services, request: UndoRequest) -> UndoRe
     if total == found:
         await runs.mark_undone(services.proposer, services.local.read, request.run)
     counts = await services.local.read(partial(runs.count_events, first_cursor, reason))
-    tags, manifests = counts.get(events.EventType.TAG_SET, 0), counts.get(events.EventType.MANIFEST_RESTORED, 0)
+    tags = counts.get(events.EventType.TAG_SET, 0)
+    manifests = counts.get(events.EventType.MANIFEST_RESTORED, 0)
     return UndoResult(tags, manifests, max(total - tags - manifests, 0))
 
 
@@ -177,9 +183,11 @@ async def _plan(
     reported = (
         await collect_pulls(services.cluster) if selection.uses_time else ClusterPulls({}, [], clock.cluster_ms())
     )
-    index, now_ms = await services.read(lambda txn: txn.applied), reported.now_ms
+    index = await services.read(lambda txn: txn.applied)
+    now_ms = reported.now_ms
     if position:  # A forged token must not make anything look older than it is.
-        index, now_ms = min(index, position[0]), min(now_ms, position[1])
+        index = min(index, position[0])
+        now_ms = min(now_ms, position[1])
     known = reported._replace(now_ms=now_ms)._asdict()
     request = PlanInputs(repositories=selection.repositories, index=index, **known, **rows)
     return request, await runs.compute_plan(services.local.state_dir, services.local.read, request, selection.size)

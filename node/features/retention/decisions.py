@@ -67,7 +67,8 @@ class Decisions:
     """
 
     def __init__(self, graph: ImageGraph, circumstances: Circumstances) -> None:
-        self._graph, self._given = graph, circumstances
+        self._graph = graph
+        self._given = circumstances
         self._kept: dict[Item, str] = {}
         self._reasons: dict[Item, str] = {}
         self._pull_seconds: dict[Item, int] = {}  # The last-pull rule that a removed item passes on to its children.
@@ -100,7 +101,8 @@ class Decisions:
         return max(recorded_ms, self._given.pulls.get(digest, 0))
 
     def _decide_tags(self) -> None:
-        given, graph = self._given, self._graph
+        given = self._given
+        graph = self._graph
         tags = [tag for tag in graph.tags.values() if tag.name not in graph.subjects]
         self._kept |= {tag.name: _CHANGED for tag in tags if tag.changed_index > given.index}
         self._kept |= dict.fromkeys(graph.named_like_attachments, "an image whose tag is reserved for attachments")
@@ -159,7 +161,8 @@ class Decisions:
 
     def _decide_unreferenced(self, item: Item) -> None:
         """Decide about an untagged image, or about an attachment whose subject is not in the repository."""
-        given, subject = self._given, self._graph.subjects.get(item)
+        given = self._given
+        subject = self._graph.subjects.get(item)
         stored = self._graph.tags[item] if isinstance(item, str) else self._graph.manifests[item]
         manifest = self._graph.manifests[stored.digest]
         changed_index = max(stored.changed_index, manifest.changed_index)
@@ -173,9 +176,11 @@ class Decisions:
         seconds = max(each.keep_pulled_within_seconds or 0 for each in given.policies.values())
         keep = ""
         if deleted_ms and (stored.time_ms <= deleted_ms or used_ms < given.now_ms - PUSH_GRACE_MS):
-            reason, seconds = "its subject was deleted", 0
+            reason = "its subject was deleted"
+            seconds = 0
         else:
-            used_ms, state = max(used_ms, given.tracked_since_ms), "without a subject" if subject else "untagged"
+            used_ms = max(used_ms, given.tracked_since_ms)
+            state = "without a subject" if subject else "untagged"
             reason = f"policy {name}: {state} for {format_duration(max(given.now_ms - used_ms, 0) / 1000)}"
             if subject and not deleted_ms and given.is_stored(subject):
                 keep = "attached to an image in another repository"
@@ -189,7 +194,8 @@ class Decisions:
 
     def _decide_dependent(self, item: Item) -> bool:
         """Decide about an item to which only removed items refer, and return whether it is removed."""
-        graph, sources = self._graph, self._graph.referenced_by[item]
+        graph = self._graph
+        sources = self._graph.referenced_by[item]
         manifest = graph.manifests[graph.tags[item].digest if isinstance(item, str) else item]
         inherited = max(self._untagged_pull_seconds, *(self._pull_seconds[each] for each in sources))
         seconds = 0 if item in graph.subjects else inherited
@@ -207,7 +213,8 @@ class Decisions:
         if keep := self._kept.get(item, keep):
             self._kept[item] = keep
         else:
-            self._reasons[item], self._pull_seconds[item] = removal, pull_seconds
+            self._reasons[item] = removal
+            self._pull_seconds[item] = pull_seconds
         return not keep
 
     def _protection(self, digest: bytes, pull_seconds: int) -> str:
@@ -227,7 +234,8 @@ class Decisions:
         return f"waiting for the pulls of region {', '.join(given.unknown_regions)}" if given.unknown_regions else ""
 
     def _check_share(self, roots: list[Item]) -> str:
-        graph, given = self._graph, self._given
+        graph = self._graph
+        given = self._given
         percent = min(each.max_removed_percent for name, each in given.policies.items() if name in given.active)
         tags = [name for name in graph.tags if name not in graph.subjects]
         total = len(tags) + sum(key not in graph.referenced_by and key not in graph.subjects for key in graph.manifests)
@@ -287,7 +295,8 @@ def _version_rule(policy: RetentionPolicy, versions: Sequence[Version]) -> Calla
 
 
 def _describe_removal(policy: RetentionPolicy) -> str:
-    younger, pulled = policy.keep_younger_than_seconds, policy.keep_pulled_within_seconds
+    younger = policy.keep_younger_than_seconds
+    pulled = policy.keep_pulled_within_seconds
     phrases = (
         policy.keep_last and f"not among the {policy.keep_last} newest",
         younger and f"older than {format_duration(younger)}",

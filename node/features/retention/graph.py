@@ -89,7 +89,8 @@ class ImageGraph:
         pulled_index = "m.pulled_index" if txn.cluster_version >= TAG_ORDER_VERSION else txn.applied + 1
         manifest_rows = txn.query(_MANIFESTS.format(pulled_index=pulled_index), repository)
         self.manifests = {row[0]: StoredManifest(*row) for row in manifest_rows}
-        children, attached = txn.query(_CHILDREN, repository), []
+        children = txn.query(_CHILDREN, repository)
+        attached = []
         if with_deleted:
             for *row, packed_children in txn.query(_DELETED, repository):
                 self.manifests[row[0]] = StoredManifest(*row)

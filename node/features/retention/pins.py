@@ -88,7 +88,8 @@ async def pin_images(services: Services, request: PinRequest) -> PinResult:
     Each principal has its own pin on an image, and pinning it again sets the new expiry. An image that is missing or
     forbidden does not keep the others from being pinned. The request fails only if that is true of all images.
     """
-    caller, pins = services.caller, dict[str, Pin]()
+    caller = services.caller
+    pins = dict[str, Pin]()
     expires = datetime.fromtimestamp((clock.cluster_ms() + 999) // 1000 + request.seconds, UTC)
     resolved = await services.read(partial(_resolve, caller, request.images))
     for image, digest in zip(request.images, resolved, strict=True):
@@ -130,7 +131,8 @@ async def list_pins(services: Services, query: PinQuery) -> Page[PinRecord]:
 @operation("DELETE", "/pins/{name}", Action.PUSH, NotFound, delegated=Action.PUSH)
 async def remove_pin(services: Services, request: UnpinRequest) -> PinRecord:
     """Remove a pin. Removing that of another principal needs the permission delete on its repository."""
-    caller, stored = services.caller, await services.read(lambda txn: get_resource(txn, PIN_KIND, request.name))
+    caller = services.caller
+    stored = await services.read(lambda txn: get_resource(txn, PIN_KIND, request.name))
     pin = msgspec.json.decode(stored.spec, type=Pin) if stored else None
     if stored is None or pin is None or not caller.allows(Action.PULL, pin.repository):
         raise NotFound(f"pin {request.name} not found")
@@ -152,7 +154,8 @@ def _resolve(caller: Caller, images: Sequence[PinnedImage], txn: ReadTxn) -> lis
     require_version(txn)
     results: list[Digest | Exception] = []
     for image in images:
-        repository, reference = RepositoryName.parse(image.repository), parse_reference(image.reference)
+        repository = RepositoryName.parse(image.repository)
+        reference = parse_reference(image.reference)
         if lacking := [each for each in (Action.PULL, Action.PUSH) if not caller.allows(each, repository.value)]:
             results.append(caller.denial(lacking[0], repository.value))
         elif view := txn.resolve(repository, reference):

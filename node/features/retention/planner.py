@@ -109,7 +109,8 @@ class RetentionPlan(msgspec.Struct, kw_only=True):
 
 def make_plan(request: PlanInputs, txn: ReadTxn) -> RetentionPlan:
     """Decide about the requested repositories. The time taken is proportional to their content."""
-    plan, rows = RetentionPlan(policy_version=txn.kind_mod_index(RETENTION_KIND)), list[RetentionRow]()
+    plan = RetentionPlan(policy_version=txn.kind_mod_index(RETENTION_KIND))
+    rows = list[RetentionRow]()
     checksum = hashlib.sha256()
     timeline = Timeline(txn, request.now_ms)
     for name in request.repositories:
@@ -139,7 +140,8 @@ def _circumstances(
     request: PlanInputs, txn: ReadTxn, timeline: Timeline, name: str, repository: int
 ) -> Circumstances | None:
     """Return the circumstances of a repository, or None if no active policy applies to it."""
-    policies, rules = retention_policies(txn).of(name), txn.rules()
+    policies = retention_policies(txn).of(name)
+    rules = txn.rules()
     active = policies.keys() if request.active is None else policies.keys() & request.active
     if not active:
         return None
@@ -170,7 +172,8 @@ def _kept_items(graph: ImageGraph, decisions: Decisions) -> list[Item]:
 
 def _row(repository: str, graph: ImageGraph, decisions: Decisions, item: Item) -> RetentionRow:
     tag, packed = (item, graph.tags[item].digest) if isinstance(item, str) else ("", item)
-    removal, pulled_ms = decisions.removed.get(item), decisions.pulled_ms(packed)
+    removal = decisions.removed.get(item)
+    pulled_ms = decisions.pulled_ms(packed)
     return RetentionRow(
         repository=repository,
         tag=tag,

@@ -66,7 +66,9 @@ class PullRecorder:
     """
 
     def __init__(self, audit: Auditor, data_dir: Path, state: StateReader) -> None:
-        self._audit, self._path, self._state = audit, data_dir / PULLS_FILE, state
+        self._audit = audit
+        self._path = data_dir / PULLS_FILE
+        self._state = state
         self._buffer: dict[tuple[str, str, str], int] = {}
         self._debounce = Debounce(self._submit, FLUSH_SECONDS)
         self._writer = ThreadPoolExecutor(1, thread_name_prefix="pulls")
@@ -98,7 +100,8 @@ class PullRecorder:
         self._writer.shutdown()
 
     def _submit(self) -> None:
-        buffer, self._buffer = self._buffer, {}
+        buffer = self._buffer
+        self._buffer = {}
         with suppress(sqlite3.Error, StateRejected):  # Without the policies, every pull counts.
             policies = self._state.read(retention_policies)
             if ignoring := {name for name, policy in policies.all.items() if policy.ignore_pulls_by}:
@@ -126,7 +129,8 @@ class PullRecorder:
             except sqlite3.Error as error:
                 if not self._has_failed:
                     log.warning("pulls_not_recorded", extra={"reason": str(error)})
-                self._connection, self._has_failed = None, True
+                self._connection = None
+                self._has_failed = True
 
 
 class PullQuery(Schema, frozen=True):
@@ -158,7 +162,8 @@ class ClusterPulls(NamedTuple):
 @peer_call("pulls")
 async def pending_pulls(local: LocalMember, query: PullQuery) -> PendingPulls:
     """Return a page of the pulls that the member has served until now and has not moved to the log."""
-    now_ms, pulls = clock.cluster_ms(), None
+    now_ms = clock.cluster_ms()
+    pulls = None
     await asyncio.sleep(0 if query.after[0] else 2 * FLUSH_SECONDS)
     with suppress(sqlite3.Error):
         pulls = await _use(local.state_dir.parent, partial(_read, (*query.after, MAX_TIME_MS, MAX_TIME_MS, PAGE_SIZE)))
@@ -167,7 +172,8 @@ async def pending_pulls(local: LocalMember, query: PullQuery) -> PendingPulls:
 
 async def collect_pulls(cluster: ClusterClient) -> ClusterPulls:
     """Ask all members for their pulls. Read the state afterwards, because members keep moving pulls to the log."""
-    pulls, unknown = defaultdict[str, dict[str, int]](dict), set[str]()
+    pulls = defaultdict[str, dict[str, int]](dict)
+    unknown = set[str]()
     times = [clock.cluster_ms()]
     for first in await cluster.call_all(pending_pulls, PullQuery()):
         reply = first
@@ -188,7 +194,8 @@ async def log_pulls(context: ControllerContext) -> None:
     data_dir = context.config.data
     while True:
         await asyncio.sleep(CHECK_SECONDS)
-        after, cutoff_ms = ("", ""), clock.cluster_ms() - LOG_INTERVAL_MS
+        after = ("", "")
+        cutoff_ms = clock.cluster_ms() - LOG_INTERVAL_MS
         future_ms = clock.cluster_ms() + clock.MAX_CLOCK_SKEW_MS  # A pull that a fast clock has dated does not wait.
         while pulls := await _use(data_dir, partial(_read, (*after, cutoff_ms, future_ms, BATCH_SIZE))):
             last_pulls = (LastPull(RepositoryName(name), Digest.parse(text), time_ms) for name, text, time_ms in pulls)

@@ -144,13 +144,15 @@ async def execute(
         run = replace(run, id=max(await read(events.latest_cursor), run.id or 0) + 1)
     for name, batch in plan.batches:
         if name not in held:
-            started, conditions = clock.monotonic(), (request.index, request.now_ms, plan.policy_version)
+            started = clock.monotonic()
+            conditions = (request.index, request.now_ms, plan.policy_version)
             command = RemoveImages(RepositoryName(name), _steps(batch), *conditions, reason_of(run.id))
             if (await proposer.propose(command)).status is not ResultStatus.DONE:
                 break
             await throttle(started)
     counts = await read(partial(count_events, run.id, reason_of(run.id)))
-    tags, manifests = counts.get(events.EventType.TAG_DELETED, 0), counts.get(events.EventType.MANIFEST_DELETED, 0)
+    tags = counts.get(events.EventType.TAG_DELETED, 0)
+    manifests = counts.get(events.EventType.MANIFEST_DELETED, 0)
     skipped = sum(each.tags + each.manifests for each in applied) - tags - manifests
     metrics().lifecycle.retention_removed.labels("tag").inc(tags)
     metrics().lifecycle.retention_removed.labels("manifest").inc(manifests)

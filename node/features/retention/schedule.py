@@ -36,7 +36,8 @@ class PolicyState(NamedTuple):
 
 def policy_states(txn: ReadTxn) -> dict[str, PolicyState]:
     """Return the state of each policy. Only scheduled runs postpone the next one, and any run can end a hold."""
-    specs, states = retention_policies(txn).all, {}
+    specs = retention_policies(txn).all
+    states = {}
     recorded = [(each, _time_ms(each.started)) for each in (runs.recorded_runs(txn) if specs else ())]
     recorded = [(run, time_ms) for run, time_ms in recorded if not clock.is_future(time_ms, clock.cluster_ms())]
     for stored in list_resources(txn, RETENTION_KIND):
@@ -51,7 +52,8 @@ def policy_states(txn: ReadTxn) -> dict[str, PolicyState]:
 
 async def run_policies(context: ControllerContext) -> None:
     """Run the policies that are due, until cancelled. A new leader may repeat a run that had nothing to remove."""
-    gauge, cleaned_at = metrics.metrics().lifecycle.retention_held, clock.monotonic()
+    gauge = metrics.metrics().lifecycle.retention_held
+    cleaned_at = clock.monotonic()
     ran: dict[str, tuple[int, bool]] = {}  # The time of each policy's last run here, and whether it removed nothing.
     noticed: dict[int, int] = {}
     try:

@@ -86,7 +86,8 @@ async def list_quotas(services: Services, query: QuotaQuery) -> Page[QuotaStatus
 
     A caller without the permission inspect sees the quotas whose repositories it can all pull.
     """
-    caller, rules = services.caller, await services.read(ReadTxn.rules)
+    caller = services.caller
+    rules = await services.read(ReadTxn.rules)
     names = [
         name
         for name, quota in rules.quotas.all.items()
@@ -100,7 +101,8 @@ async def list_quotas(services: Services, query: QuotaQuery) -> Page[QuotaStatus
 @operation("GET", "/repositories/{repository}/rules", Action.PULL)
 async def get_repository_rules(services: Services, query: RulesQuery) -> RepositoryRules:
     """Show the immutability rules, tag naming rules and quotas that apply to a repository, or to one of its tags."""
-    repository, tag = RepositoryName.parse(query.repository).value, query.tag and Tag.parse(query.tag).value
+    repository = RepositoryName.parse(query.repository).value
+    tag = query.tag and Tag.parse(query.tag).value
     rules = await services.read(ReadTxn.rules)
     changes: tuple[TagChange, ...] = ("create", "move", "delete") if tag else ()
     forbidden = await services.read(

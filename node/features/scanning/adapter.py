@@ -25,9 +25,11 @@ REPORT_TYPES = (  # In order of preference. Both have the same schema.
     "application/vnd.security.vulnerability.report; version=1.1",
     "application/vnd.scanner.adapter.vuln.report.harbor+json; version=1.0",
 )
-MAX_RESPONSE_BYTES, MAX_REPORT_BYTES = 64 * 1024, 32 * 1024**2
+MAX_RESPONSE_BYTES = 64 * 1024
+MAX_REPORT_BYTES = 32 * 1024**2
 MAX_REPORT_OBJECTS = 300_000  # Decoding a small JSON object takes far more memory than its text.
-MIN_POLL_SECONDS, MAX_POLL_SECONDS = 1.0, 30.0
+MIN_POLL_SECONDS = 1.0
+MAX_POLL_SECONDS = 30.0
 
 T = TypeVar("T")
 _SEVERITIES: dict[str, Severity] = {"negligible": "low", **{each: each for each in SEVERITIES}}
@@ -91,7 +93,8 @@ async def scan_externally(
 
 class _AdapterClient:
     def __init__(self, config: Config, scanner: ExternalScanner) -> None:
-        self._outbound, self._scanner = Outbound(config), scanner
+        self._outbound = Outbound(config)
+        self._scanner = scanner
         self._login = base64.b64encode(f"{scanner.registry_username}:{scanner.registry_password}".encode()).decode()
         password = scanner.registry_password
         self._secrets = [*filter(None, (password and self._login, password, scanner.authorization.split(" ", 1)[-1]))]
@@ -117,11 +120,13 @@ class _AdapterClient:
         return ExternalReport(self._redact(f"{metadata.scanner.name} {metadata.scanner.version}"), findings)
 
     async def _send(self, path: str, accept: str, body: bytes | None = None) -> OutboundResponse:
-        scanner, method = self._scanner, "POST" if body else "GET"
+        scanner = self._scanner
+        method = "POST" if body else "GET"
         headers = {"Accept": accept, **({"Authorization": scanner.authorization} if scanner.authorization else {})}
         if body:
             headers["Content-Type"] = "application/vnd.scanner.adapter.scan.request+json; version=1.0"
-        url, seconds = f"{scanner.url.rstrip('/')}/api/v1/{path}", scanner.timeout_seconds
+        url = f"{scanner.url.rstrip('/')}/api/v1/{path}"
+        seconds = scanner.timeout_seconds
         limit = MAX_REPORT_BYTES if accept in REPORT_TYPES else MAX_RESPONSE_BYTES
         return await self._outbound.request(method, url, seconds=seconds, headers=headers, body=body, max_bytes=limit)
 
@@ -160,6 +165,7 @@ class _AdapterClient:
 def _to_finding(item: _Vulnerability) -> ExternalFinding:
     texts = (item.id, item.package, item.version, item.fix_version, item.description)
     name, package, version, fixed_in, summary = (printable(each or "", 200) for each in texts)
-    severity, scores = _SEVERITIES.get((item.severity or "").lower(), "unknown"), item.preferred_cvss or _Score()
+    severity = _SEVERITIES.get((item.severity or "").lower(), "unknown")
+    scores = item.preferred_cvss or _Score()
     score = next((each for each in (scores.score_v3, scores.score_v2) if each and 0 < each <= 10), None)
     return ExternalFinding(name, package, version, severity, fixed_in, summary, score)

@@ -53,7 +53,8 @@ class ImageSelector(ApiRequest, frozen=True):
     def resolve(self, txn: ReadTxn) -> tuple[RepositoryName, Digest]:
         """Return the repository and the digest, or raise NotFound."""
         require_version(txn)
-        repository, reference = RepositoryName.parse(self.repository), parse_reference(self.reference)
+        repository = RepositoryName.parse(self.repository)
+        reference = parse_reference(self.reference)
         if (view := txn.resolve(repository, reference)) is None:
             raise NotFound(str(ManifestUnknown(repository, reference)))
         return repository, view.digest
@@ -135,7 +136,8 @@ def _builder(query: ImageSelector, txn: ReadTxn) -> ReportBuilder:
 
 def _search(caller: Caller, query: ContentQuery, txn: ReadTxn) -> Page[MatchingImage]:
     require_version(txn)
-    by_content, images = defaultdict[int, list[ContentMatch]](list), dict[tuple[str, bytes], list[ContentMatch]]()
+    by_content = defaultdict[int, list[ContentMatch]](list)
+    images = dict[tuple[str, bytes], list[ContentMatch]]()
     for content, matches in _matches(query, txn):
         if matches:
             by_content[content] += matches[: MAX_LISTED - len(by_content[content])]
@@ -147,7 +149,8 @@ def _search(caller: Caller, query: ContentQuery, txn: ReadTxn) -> Page[MatchingI
     start = int(query.after or 0)
     items = []
     for name, packed in sorted(images)[start : start + query.limit]:
-        repository, digest = RepositoryName(name), Digest.from_bytes(packed)
+        repository = RepositoryName(name)
+        digest = Digest.from_bytes(packed)
         tags = (tag for each in txn.related_manifests(repository, digest, MAX_LISTED) for tag in each.tags)
         listed = tuple(dict.fromkeys(images[name, packed]))[:MAX_LISTED]
         items.append(MatchingImage(name, str(digest), tuple(islice(tags, MAX_LISTED)), listed))
@@ -167,7 +170,8 @@ def _described_image(txn: ReadTxn, repository: RepositoryName, digest: Digest) -
 
 def _matches(query: ContentQuery, txn: ReadTxn) -> Iterator[tuple[int, list[ContentMatch]]]:
     """Yield the ids of contents with their matches. SQLite first narrows the rows by searching their encoded form."""
-    wanted_id, severity = query.vulnerability.strip().upper(), query.severity.encode()
+    wanted_id = query.vulnerability.strip().upper()
+    severity = query.severity.encode()
     name, _, version = query.package.strip().replace("==", "@").rpartition("@")
     name, version = (normalize_name(name), version) if name else (normalize_name(query.package.strip()), "")
     digits = max(re.findall("[0-9]+", wanted_id), key=len, default="").encode()  # They do not depend on case.

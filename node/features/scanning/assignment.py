@@ -33,7 +33,8 @@ def choose_member(txn: ReadTxn, job: Job, unreachable: Container[str] = ()) -> s
 
     Ties are broken by repository, because its images share layers that should be scanned only once.
     """
-    membership, denied = get_membership(txn), denied_regions(txn.policy().policy, job.repository.value)
+    membership = get_membership(txn)
+    denied = denied_regions(txn.policy().policy, job.repository.value)
     by_store = Counter(dict(txn.query(_STORED_BYTES, job.digest.packed, txn.repository_id(job.repository))))
     stored = {each.member_id: by_store[each.store] for each in member_stores(txn)}
     candidates = [

@@ -56,10 +56,12 @@ class Suppressions:
     """
 
     def __init__(self, reader: ManifestReader, digest: Digest, settings: ScanSettings, now_ms: int, scope: str) -> None:
-        self._repository, self._digests = scope, {*map(str, reader.with_ancestors(digest))}
+        self._repository = scope
+        self._digests = {*map(str, reader.with_ancestors(digest))}
         self._exceptions = defaultdict[str, list[tuple[str, VulnerabilityException]]](list)
         self._statements = defaultdict[str, list[tuple[str, VexStatement]]](list)
-        self.pending, ends = list[Job](), list[int]()
+        self.pending = list[Job]()
+        ends = list[int]()
         for name, exception in settings.exceptions.of(self._repository).items():
             ends_ms = int(1000 * exception.expires.timestamp())
             if ends_ms > now_ms and (not exception.digests or self._digests & {*exception.digests}):
@@ -113,5 +115,6 @@ def _clears(statement: VexStatement) -> bool:
 
 
 def _is_same_package(pattern: str, package_url: str) -> bool:
-    wanted, actual = parse_package(pattern), parse_package(package_url)
+    wanted = parse_package(pattern)
+    actual = parse_package(package_url)
     return bool(wanted.type) and wanted[:2] == actual[:2] and wanted.version in ("", actual.version)

@@ -64,7 +64,9 @@ class JobRun:
     """One attempt at a job on this member."""
 
     def __init__(self, context: ControllerContext, job: Job) -> None:
-        self._context, self._job, self._local = context, job, context.cluster.local
+        self._context = context
+        self._job = job
+        self._local = context.cluster.local
         self._scratch = context.config.data / SCRATCH_DIRECTORY
         self._fetch = partial(context.fetch_blobs, Purpose.SCAN, job.repository)
 
@@ -75,7 +77,8 @@ class JobRun:
             StoreError, OSError: a blob is unavailable or this machine failed, and this is not the last attempt.
             ConsensusError, RegistryError: the log failed.
         """
-        context, job = self._context, self._job
+        context = self._context
+        job = self._job
         if await context.read(partial(queued_priority, job)) is None:
             return
         manifest, self._settings, successor = await context.read(self._load)
@@ -141,7 +144,9 @@ class JobRun:
         return _Outcome(result, "scan.cataloged", f"{len(inventory.packages)} packages", inventory.packages)
 
     async def _read_sboms(self, manifest: ManifestInfo, limits: ProcessLimits) -> _Outcome:
-        layers, packages, notes = manifest.sbom_layers, set[str](), list[str]()
+        layers = manifest.sbom_layers
+        packages = set[str]()
+        notes = list[str]()
         grants = await self._fetch([Digest.parse(layer.digest) for layer in layers[:MAX_SBOMS]])
         for layer, grant in zip(layers, grants, strict=False):
             async with aclosing(self._local.stream_blob(grant)) as stream:
@@ -196,7 +201,8 @@ class JobRun:
 
     async def _store_sbom(self, image: ManifestInfo, inventory: PackageList) -> str:
         """Attach the SBOM in place of earlier ones. Return its manifest's digest, or "" if a quota is full."""
-        repository, writer = self._job.repository, self._context.artifacts
+        repository = self._job.repository
+        writer = self._context.artifacts
         assert writer
         try:
             layer = descriptor(CYCLONEDX_TYPE, await writer.put_blob(repository, inventory.sbom), len(inventory.sbom))
@@ -214,7 +220,8 @@ class JobRun:
         return str(digest)
 
     def _obsolete_sboms(self, current: Digest, txn: ReadTxn) -> list[Digest]:
-        repository, image = self._job.repository, self._job.digest
+        repository = self._job.repository
+        image = self._job.digest
         if not txn.resolve(repository, image):  # It was deleted during the scan.
             return [current]
         found = txn.referrers(repository, image, CYCLONEDX_TYPE, None, 100)
@@ -276,7 +283,8 @@ class JobRun:
                     yield chunk
 
     async def _verify_signatures(self, manifest: ManifestInfo) -> Verification:
-        layers, trust = [each for each in manifest.layers if each.has_type(SIGNATURE_TYPE)], self._settings.trust
+        layers = [each for each in manifest.layers if each.has_type(SIGNATURE_TYPE)]
+        trust = self._settings.trust
         digests = [Digest.parse(each.digest) for each in layers]
         if sum(each.size for each in layers) > MAX_SIGNATURES_BYTES:
             raise InspectionFailed(f"the signatures are larger than {MAX_SIGNATURES_BYTES // 1024**2} MiB")
@@ -305,7 +313,8 @@ class JobRun:
             )
         except RegionDenied:
             return None
-        config, previous = self._context.config, await self._previous_report()
+        config = self._context.config
+        previous = await self._previous_report()
         report = await scan_externally(config, scanner, job.repository.value, str(job.digest), manifest.media_type)
         if previous:
             now_ms = clock.cluster_ms()

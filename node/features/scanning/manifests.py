@@ -160,13 +160,17 @@ class ManifestReader:
     """A reader of one repository within a transaction. Its methods raise TooLarge beyond the limits above."""
 
     def __init__(self, txn: ReadTxn, repository: RepositoryName) -> None:
-        self.txn, self.repository, self._id = txn, repository, txn.repository_id(repository)
+        self.txn = txn
+        self.repository = repository
+        self._id = txn.repository_id(repository)
         self._count = self._bytes = self._steps = 0
         self._scope: set[Digest] | None = None
         self.get = cache(self._get)
-        self.with_ancestors, self.with_descendants = cache(self._with_ancestors), cache(self._with_descendants)
+        self.with_ancestors = cache(self._with_ancestors)
+        self.with_descendants = cache(self._with_descendants)
         self.with_relatives = cache(self._with_relatives)
-        self._parents, self._children = cache(self._read_parents), cache(self._read_children)
+        self._parents = cache(self._read_parents)
+        self._children = cache(self._read_children)
         self.with_referenced = cache(self._with_referenced)
         self._indexes = cache(self._read_indexes)
         self._attachments = cache(self._read_attachments)
@@ -217,7 +221,8 @@ class ManifestReader:
 
     def attached_sboms(self, digest: Digest) -> list[ManifestInfo]:
         """Return the SBOMs that users have attached to a manifest or its indexes, or that BuildKit has added."""
-        found, text = list[ManifestInfo](), str(digest)
+        found = list[ManifestInfo]()
+        text = str(digest)
         for holder in filter(None, map(self.get, self.with_ancestors(digest))):
             found += self.attachments(holder.digest)
             for entry in self._spend(holder.entries):
@@ -312,7 +317,8 @@ class ManifestReader:
 
 def _classify(manifest: ManifestInfo, body: bytes) -> ManifestInfo:
     document = decode_document(body, lambda text: msgspec.json.decode(text, type=_Document))
-    layers, annotations = document.layers or [], {k: v or "" for k, v in (document.annotations or {}).items()}
+    layers = document.layers or []
+    annotations = {k: v or "" for k, v in (document.annotations or {}).items()}
     manifest = manifest._replace(layers=layers, annotations=annotations, config=document.config)
     if document.manifests is not None:
         return manifest._replace(kind="artifact" if layers else "index", entries=document.manifests)

@@ -62,7 +62,8 @@ def decode_job(kind: str, repository: str, digest: bytes, scanner: str) -> Job:
 
 class _Planner:
     def __init__(self, context: ControllerContext) -> None:
-        self._context, self._unreachable = context, frozenset[str]()
+        self._context = context
+        self._unreachable = frozenset[str]()
 
     async def follow_events(self, cursor: int) -> None:
         while True:
@@ -76,19 +77,20 @@ class _Planner:
             await asyncio.sleep(0 if batch.more else POLL_SECONDS)
 
     async def sweep_repeatedly(self) -> None:
-        read, version, due = self._context.read, -1, 0.0
+        read = self._context.read
+        version = -1
+        due = 0.0
         while True:
             current, is_active = await read(lambda txn: (_sweep_version(txn), ScanSettings(txn).is_active))
             if is_active and (current != version or clock.monotonic() > due):
-                version, due = current, clock.monotonic() + SWEEP_SECONDS
+                version = current
+                due = clock.monotonic() + SWEEP_SECONDS
                 await self._sweep()
             await asyncio.sleep(4 * POLL_SECONDS)
 
     async def replace_members(self) -> None:
-        context, query = (
-            self._context,
-            "SELECT member, count(*), min(iif(priority < ?, time_ms, NULL)) FROM jobs GROUP BY 1",
-        )
+        context = self._context
+        query = "SELECT member, count(*), min(iif(priority < ?, time_ms, NULL)) FROM jobs GROUP BY 1"
         while True:
             rows = await context.read(lambda txn: txn.query(query, JobPriority.BACKLOG.value))
             metrics().security.queued_jobs.set(sum(count for _, count, _ in rows))
@@ -102,9 +104,11 @@ class _Planner:
             await asyncio.sleep(CHECK_SECONDS)
 
     async def _sweep(self) -> None:
-        read, before = self._context.read, (2**62, 0)
+        read = self._context.read
+        before = (2**62, 0)
         while rows := await read(partial(_page, before)):
-            started, before = clock.monotonic(), rows[-1][:2]
+            started = clock.monotonic()
+            before = rows[-1][:2]
             manifests = [(RepositoryName(name), Digest.from_bytes(packed)) for *_, name, packed in rows]
             await self._carry_out(await read(partial(self._plan, manifests, JobPriority.BACKLOG)), JobPriority.BACKLOG)
             await throttle(started)
@@ -124,7 +128,9 @@ class _Planner:
         return batch, self._plan([*manifests], JobPriority.PUSH, txn)
 
     def _plan(self, manifests: list[_Manifest], priority: JobPriority, txn: ReadTxn) -> _Work:
-        settings, jobs, obsolete = ScanSettings(txn), list[Job](), list[_Manifest]()
+        settings = ScanSettings(txn)
+        jobs = list[Job]()
+        obsolete = list[_Manifest]()
         for repository, digest in manifests:
             reader = ManifestReader(txn, repository)
             with suppress(TooLarge):
@@ -168,7 +174,8 @@ def _sweep_version(txn: ReadTxn) -> int:
 
 
 def _needed_jobs(reader: ManifestReader, manifest: ManifestInfo, settings: ScanSettings, *, is_push: bool) -> list[Job]:
-    repository, needed = reader.repository, list[tuple[JobKind, str]]()
+    repository = reader.repository
+    needed = list[tuple[JobKind, str]]()
     if manifest.kind == "attachment" and _needs_verification(reader, manifest, settings):
         needed.append((JobKind.SIGNATURE, ""))
     if (manifest.kind == "image" or manifest.sbom_layers) and settings.scans_on_push(repository.value):
@@ -186,7 +193,8 @@ def _needed_jobs(reader: ManifestReader, manifest: ManifestInfo, settings: ScanS
 
 async def plan_scans(context: ControllerContext) -> None:
     """Keep the queue filled and assigned, until cancelled."""
-    planner, cursor = _Planner(context), await context.read(events.latest_cursor)
+    planner = _Planner(context)
+    cursor = await context.read(events.latest_cursor)
     await run_together(planner.follow_events(cursor), planner.sweep_repeatedly(), planner.replace_members())
 
 

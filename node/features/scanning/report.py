@@ -112,15 +112,22 @@ class ReportBuilder:
     def __init__(
         self, reader: ManifestReader, digest: Digest, settings: ScanSettings, now_ms: int, target: str = ""
     ) -> None:
-        self._reader, self._digest, self._settings, self._now_ms = reader, digest, settings, now_ms
+        self._reader = reader
+        self._digest = digest
+        self._settings = settings
+        self._now_ms = now_ms
         self._scope = target or reader.repository.value
-        self.jobs, self.missing, self.packages = dict[Job, None](), dict[Job, None](), set[str]()
+        self.jobs = dict[Job, None]()
+        self.missing = dict[Job, None]()
+        self.packages = set[str]()
         self.scanned_packages = set[str]()
         self.expires_ms: int | None = None
         self.awaits_statements = False
         self._findings: dict[tuple[str, str, str], ScanFinding] = {}
         self._not_covered: dict[str, set[str]] = {}  # Each reason, with the packages to which it applies.
-        self._results, self._errors, self._warnings = list[tuple[ScanResult, int]](), list[str](), list[str]()
+        self._results = list[tuple[ScanResult, int]]()
+        self._errors = list[str]()
+        self._warnings = list[str]()
         self._is_pending = self._is_matching = False
         self._rows = 0
         leaves = reader.leaves(digest)
@@ -135,7 +142,8 @@ class ReportBuilder:
 
     def build(self) -> ScanReport:
         """Return the report."""
-        ranked, txn = sorted(self._findings.values(), key=rank), self._reader.txn
+        ranked = sorted(self._findings.values(), key=rank)
+        txn = self._reader.txn
         findings = tuple(each for each in ranked if not each.suppressed_by)
         counts = Counter(each.severity for each in findings)
         status: ScanStatus = "failed" if self._errors else "pending" if self._is_pending else "completed"

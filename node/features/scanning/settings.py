@@ -39,11 +39,14 @@ class ScanSettings:
 
     def __init__(self, txn: ReadTxn) -> None:
         resources = txn.compiled(_OWN_KINDS, _Resources)
-        self.policy, self.exceptions = resources.policy, resources.exceptions
-        self.vex, self.statements = resources.vex, resources.statements
+        self.policy = resources.policy
+        self.exceptions = resources.exceptions
+        self.vex = resources.vex
+        self.statements = resources.statements
         self.policy_version = txn.kind_mod_index(kinds.SCAN_POLICY.name)
         self.trust = cluster_trust(txn)
-        self._scanners, self._replication = resources.scanners, txn.policy().policy
+        self._scanners = resources.scanners
+        self._replication = txn.policy().policy
         self._has_feeds = _has_resources(txn, FEED_KIND)
         self.has_admission_policies = _has_resources(txn, ADMISSION_KIND)
 

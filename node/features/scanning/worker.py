@@ -35,7 +35,8 @@ log = logging.getLogger(__name__)
 
 class _Worker:
     def __init__(self, context: ControllerContext) -> None:
-        self._context, self._running = context, set[Job]()
+        self._context = context
+        self._running = set[Job]()
         self._failed: dict[Job, tuple[float, float]] = {}  # The times of the first failure and of the next attempt.
 
     async def run(self) -> None:

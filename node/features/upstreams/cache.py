@@ -61,7 +61,9 @@ class UpstreamCache(UpstreamAccess):
         self, services: Services, jobs: IpcClient, blobs: NodeStore, replicator: ReplicatorClient | None
     ) -> None:
         self._jobs = jobs
-        self._services, self._state, self._replicator = services, services.state, replicator
+        self._services = services
+        self._state = services.state
+        self._replicator = replicator
         self._uploads = UploadTails(services.config.data / "uploads", blobs)
         self._mirrors = UploadTails(services.config.data / "upload-mirrors", blobs)
         self._fresh_until: dict[_Key, float] = {}
@@ -107,7 +109,8 @@ class UpstreamCache(UpstreamAccess):
             return bool(txn.resolve(repository, reference)), self.fresh_until(txn, repository, reference), is_checked
 
         is_stored, until_ms, is_checked = await self._services.read(read)
-        key, reply = _key(route, "manifest", repository, reference), None
+        key = _key(route, "manifest", repository, reference)
+        reply = None
         if not is_stored:
             try:
                 reply = await self._fetch(route, key, MANIFEST_SECONDS, accepts_early=not is_checked)
@@ -139,7 +142,8 @@ class UpstreamCache(UpstreamAccess):
 
     async def tags(self, repository: RepositoryName, after: str | None, limit: int, *, is_optional: bool) -> list[str]:
         """See `UpstreamAccess.tags`."""
-        route, tags = self._route(repository), list[str]()
+        route = self._route(repository)
+        tags = list[str]()
         while route and len(tags) < limit:
             request = replace(_key(route, "tags", repository, "")[2], after=tags[-1] if tags else (after or "")[:200])
             seconds = 2 * REVALIDATE_SECONDS if is_optional else MANIFEST_SECONDS
@@ -219,7 +223,8 @@ class UpstreamCache(UpstreamAccess):
     async def _poll(self, route: UpstreamRoute, request: JobRequest) -> JobReply:
         members = self._state.read(lambda txn: route.members(txn, request.repository))
         members = [self._services.local.member] if members is None else members
-        reason, now = "its regions have no member that may store this repository", clock.monotonic()
+        reason = "its regions have no member that may store this repository"
+        now = clock.monotonic()
         for member in sorted(members, key=lambda name: self._unreachable_until.get(name, 0) > now):
             reply = await self._follow(member, request, lambda reply: reply.early is not None)
             if isinstance(reply, JobReply):
@@ -243,9 +248,11 @@ class UpstreamCache(UpstreamAccess):
 
     async def _open_unstored(self, request: JobRequest, started: JobReply, start: int, stop: int) -> BlobReader:
         """Open a blob that a job is downloading. Another member's upload is read through this node's copy of it."""
-        early, registry = started.early, self._services.registry
+        early = started.early
+        registry = self._services.registry
         assert early
-        repository, digest = RepositoryName(request.repository), Digest.parse(request.reference)
+        repository = RepositoryName(request.repository)
+        digest = Digest.parse(request.reference)
         upload = RemoteUpload(started.member, early.repository, early.signed_upload_id)
         replicator = None if started.member == self._services.local.member else self._replicator
 

@@ -75,7 +75,8 @@ class UpstreamJobs:
 
     async def handle(self, message: bytes) -> bytes:
         """Decode a JobRequest, and return the encoded JobReply within POLL_SECONDS."""
-        request, local = msgspec.msgpack.decode(message, type=JobRequest), self._services.local
+        request = msgspec.msgpack.decode(message, type=JobRequest)
+        local = self._services.local
         reply = partial(JobReply, member=local.member, region=local.region)
         routes = await self._services.read(upstream_routes)
         await self._close_unused(routes)
@@ -121,7 +122,8 @@ class UpstreamJobs:
     def _is_fresh(self, job: _Job, request: JobRequest) -> bool:
         if clock.monotonic() >= job.fresh_until or request.type != "manifest":
             return clock.monotonic() < job.fresh_until
-        repository, reference = RepositoryName(request.repository), parse_reference(request.reference)
+        repository = RepositoryName(request.repository)
+        reference = parse_reference(request.reference)
         return self._services.state.read(lambda txn: txn.resolve(repository, reference)) is not None
 
     def _start(self, route: UpstreamRoute, request: JobRequest) -> _Job:
@@ -158,7 +160,8 @@ class UpstreamJobs:
         """Do the work, and return the number of seconds for which the result is fresh."""
         if (transfers := self._transfers.get(key := (route.name, route.stored))) is None:
             transfers = self._transfers[key] = UpstreamTransfers(self._services, route, self._blob_fetcher(route))
-        repository, ttl_seconds = RepositoryName(request.repository), route.spec.tag_ttl_seconds
+        repository = RepositoryName(request.repository)
+        ttl_seconds = route.spec.tag_ttl_seconds
         publish = partial(setattr, job, "early")
         match request.type:
             case "manifest":
@@ -211,7 +214,8 @@ class UpstreamJobs:
 class _BlobFailed(RemoteError):
     def __init__(self, digest: str, failure: JobFailure) -> None:
         super().__init__(failure.message)
-        self.digest, self.failure = digest, failure
+        self.digest = digest
+        self.failure = failure
 
 
 def _key(route: UpstreamRoute, request: JobRequest) -> _Key:
@@ -230,11 +234,14 @@ def _size(job: _Job) -> int:
 
 
 def _describe(route: UpstreamRoute, request: JobRequest, error: Exception) -> JobFailure:
-    status, reason, retry_seconds = 503, str(error), 0
+    status = 503
+    reason = str(error)
+    retry_seconds = 0
     match error:
         case RemoteError():
             status = {401: 403, 403: 403, 404: 404, 429: 429}.get(error.status, 503)
-            reason, retry_seconds = f"upstream {route.name} {error}", error.retry_seconds
+            reason = f"upstream {route.name} {error}"
+            retry_seconds = error.retry_seconds
         case DigestMismatch():
             reason = f"upstream {route.name} sent wrong bytes, which have the digest {error.actual}"
         case InvalidManifest():

@@ -65,7 +65,8 @@ class UpstreamRoute(NamedTuple):
 
     def remote_name(self, repository: RepositoryName) -> RepositoryName | None:
         """Return the upstream's name for a repository, or None if the repository does not cache this upstream."""
-        prefix, name = self.spec.prefix and f"{self.spec.prefix}/", repository.value
+        prefix = self.spec.prefix and f"{self.spec.prefix}/"
+        name = repository.value
         if not name.startswith(prefix) or name.startswith(_INTERNAL_PREFIX):
             return None
         name = name.removeprefix(prefix)
@@ -86,7 +87,8 @@ class UpstreamRoute(NamedTuple):
         """Return the members that may fetch a repository, most preferred first, or None on a standalone node."""
         if (membership := get_membership(txn)) is None:
             return None
-        denied, regions = denied_regions(txn.policy().policy, repository), self.spec.regions
+        denied = denied_regions(txn.policy().policy, repository)
+        regions = self.spec.regions
         ranked = sorted(
             (
                 regions.index(each.region) if regions else 0,
@@ -117,7 +119,8 @@ def _compile(rows: ResourceRows) -> list[UpstreamRoute]:
 
 
 async def _review(review: Review) -> None:
-    routes, changed = _compile(review.after), {name for _, name, _ in {*review.after} - {*review.before}}
+    routes = _compile(review.after)
+    changed = {name for _, name, _ in {*review.after} - {*review.before}}
     if len(defaults := [each.name for each in routes if each.spec.default]) > 1:
         raise ValueError(f"only one Upstream can be the default, but {' and '.join(defaults)} would be")
     for position, (name, spec, _) in enumerate(routes):

@@ -70,7 +70,9 @@ class UpstreamTransfers:
     """
 
     def __init__(self, services: Services, route: UpstreamRoute, fetch_blob: FetchBlob) -> None:
-        self.services, self.route, self.fetch_blob = services, route, fetch_blob
+        self.services = services
+        self.route = route
+        self.fetch_blob = fetch_blob
         self.unstored: dict[tuple[RepositoryName, Digest], RemoteManifest] = {}
         self._stack = AsyncExitStack()
         self._client: RegistryClient | None = None
@@ -201,7 +203,8 @@ class UpstreamTransfers:
                 publish(download.early)
 
         async with aclosing(chunks):
-            uploads, client_key = self.services.registry.uploads, f"{ACTOR}/{self.route.name}"
+            uploads = self.services.registry.uploads
+            client_key = f"{ACTOR}/{self.route.name}"
             body = counted(await authorize(size_bytes))
             await uploads.push(
                 repository, body, digest, client_key, size_bytes, on_start=on_start if size_bytes else None
@@ -218,8 +221,11 @@ class _ImageFetch:
     """The work of one job on the manifests of one repository."""
 
     def __init__(self, transfers: UpstreamTransfers, client: RegistryClient, repository: RepositoryName) -> None:
-        self._transfers, self._client, self._repository = transfers, client, repository
-        self._remote, self._read = transfers.remote_name(repository), transfers.services.read
+        self._transfers = transfers
+        self._client = client
+        self._repository = repository
+        self._remote = transfers.remote_name(repository)
+        self._read = transfers.services.read
         self._visited: set[Reference] = set()
 
     async def store(
@@ -229,7 +235,8 @@ class _ImageFetch:
 
         With `is_whole`, an index is stored with all of its entries, and a tag that the upstream lacks is not an error.
         """
-        repository, tag = self._repository, reference if isinstance(reference, Tag) else None
+        repository = self._repository
+        tag = reference if isinstance(reference, Tag) else None
         self._visited.add(reference)
         if len(self._visited) > MAX_MANIFESTS:
             raise RemoteError(f"has more than {MAX_MANIFESTS} platforms and attachments for one image")
@@ -243,7 +250,8 @@ class _ImageFetch:
             reference = current
         manifest = await self._get(reference)
         blobs = {each: manifest.parsed.sizes[each] for each in manifest.parsed.facts.blobs[:MAX_CHECKED_BLOBS]}
-        tags, sizes = {tag: manifest.digest} if tag else {}, {manifest.digest: len(manifest.content)}
+        tags = {tag: manifest.digest} if tag else {}
+        sizes = {manifest.digest: len(manifest.content)}
         # No client may get a manifest that its push is going to refuse.
         await self._transfers.services.registry.checks.authorize_add(
             self._transfers.requester(Purpose.CACHE_IMAGE), Addition(repository, tags, sizes, blobs), linearizable=True
@@ -278,12 +286,14 @@ class _ImageFetch:
         return manifest
 
     async def _store_references(self, manifest: RemoteManifest, old: RemoteManifest | None, *, is_whole: bool) -> None:
-        facts, repository = manifest.parsed.facts, self._repository
+        facts = manifest.parsed.facts
+        repository = self._repository
         blobs = await self._transfers.services.local.read(lambda txn: txn.missing(repository, facts.blobs, ()))
         children: Iterable[Digest] = facts.manifests
         if children and not is_whole and not await self._read(self._needs_all_platforms):
             # A tag must not move to an index whose platforms would fail to pull if the upstream then went down.
-            before, after = _platforms(old.content) if old else {}, _platforms(manifest.content)
+            before = _platforms(old.content) if old else {}
+            after = _platforms(manifest.content)
             absent = await self._transfers.services.local.read(lambda txn: txn.missing(repository, (), [*before]))
             used = {before[each] for each in before.keys() - absent}
             children = [each for each in children if after.get(each) in used]
@@ -305,7 +315,9 @@ class _ImageFetch:
 
     async def _store_attachments(self, subject: Digest) -> None:
         """Store as many attachments as possible, and then raise the first error."""
-        failures, name, referrers = list[Exception](), f"{subject.algorithm}-{subject.hex}", None
+        failures = list[Exception]()
+        name = f"{subject.algorithm}-{subject.hex}"
+        referrers = None
 
         async def store(reference: Reference) -> None:
             try:

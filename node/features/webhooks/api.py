@@ -140,7 +140,8 @@ async def replay_webhook(services: Services, request: ReplayRequest) -> WebhookS
 
     def check(txn: ReadTxn) -> int:
         _find(request.name, txn)
-        oldest, latest = events.anchor(txn).cursor, events.latest_cursor(txn)
+        oldest = events.anchor(txn).cursor
+        latest = events.latest_cursor(txn)
         cursor = latest if request.after == LATEST else int(request.after)
         if cursor < oldest:
             raise Gone(Problem(f"the events up to {oldest} have been trimmed. Replay after that cursor.", "after"))

@@ -43,10 +43,14 @@ class _Sender:
     def __init__(self, context: ControllerContext, group: asyncio.TaskGroup, name: str, saved: WebhookProgress) -> None:
         self.generation = saved.generation
         self.lag_since_ms = 0  # The time of the event that is being sent, or 0.
-        self._context, self._group, self._name = context, group, name
+        self._context = context
+        self._group = group
+        self._name = name
         self._cursor = self._saved = self._latest = saved.cursor
         self._attempts: list[DeliveryAttempt] = []  # Those that have not been saved.
-        self._has_events, self._must_save, self._has_saved = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._has_events = asyncio.Event()
+        self._must_save = asyncio.Event()
+        self._has_saved = asyncio.Event()
         self._version = 0
         for result in ("delivered", "failed"):
             metrics.metrics().lifecycle.webhook_attempts.labels(name, result)  # The series starts at 0.
@@ -57,7 +61,8 @@ class _Sender:
         if stored.version != self._version:
             if previous := self._tasks.get("deliver"):
                 previous.cancel()
-            self._version, self.lag_since_ms = stored.version, 0
+            self._version = stored.version
+            self.lag_since_ms = 0
             self._tasks["deliver"] = self._group.create_task(self._deliver_all(stored))
         if latest > self._latest:
             self._latest = latest
@@ -88,7 +93,8 @@ class _Sender:
             return (await self._context.read(partial(events.read_events, after=self._cursor, limit=limit))).events
         except CursorExpired:
             oldest = (await self._context.read(events.anchor)).cursor
-        missed, member = oldest - self._cursor, self._context.config.node.name
+        missed = oldest - self._cursor
+        member = self._context.config.node.name
         log.error("webhook_missed_events", extra={"webhook": self._name, "events": missed})
         metrics.metrics().controller_missed_events.labels(CONTROLLER.name).inc(missed)
         error = f"the events {self._cursor + 1} to {oldest} were trimmed before they could be sent"
@@ -98,7 +104,9 @@ class _Sender:
 
     async def _deliver(self, endpoint: WebhookEndpoint, event: events.Event) -> None:
         """Send an event until the receiver accepts it."""
-        self.lag_since_ms, backoff, last_error = event.time_ms, MIN_BACKOFF_SECONDS, ""
+        self.lag_since_ms = event.time_ms
+        backoff = MIN_BACKOFF_SECONDS
+        last_error = ""
         while True:
             while len(self._attempts) >= SAVE_ATTEMPTS:  # This also stops a leader that has lost its quorum.
                 self._has_saved.clear()
@@ -115,7 +123,8 @@ class _Sender:
                 return
             if attempt.error != last_error:
                 log.warning("webhook_failed", extra={"webhook": self._name, "reason": attempt.error})
-            backoff, last_error = min(backoff, endpoint.spec.max_backoff_seconds), attempt.error
+            backoff = min(backoff, endpoint.spec.max_backoff_seconds)
+            last_error = attempt.error
             await asyncio.sleep(backoff * (1 + entropy.fraction()) / 2)
             backoff *= 2
 
@@ -126,13 +135,15 @@ class _Sender:
                 async with asyncio.timeout(SAVE_SECONDS):
                     await self._must_save.wait()
             self._must_save.clear()
-            cursor, attempts = self._cursor, tuple(self._attempts)
+            cursor = self._cursor
+            attempts = tuple(self._attempts)
             max_unsaved = 0 if clock.monotonic() - saved_at > IDLE_SAVE_SECONDS else IDLE_SAVE_EVENTS
             if attempts or cursor - self._saved > max_unsaved:
                 with suppress(ConsensusError, RegistryError):  # The next round tries again.
                     await self._context.propose(RecordDeliveries(self._name, self.generation, cursor, attempts))
                     del self._attempts[: len(attempts)]
-                    self._saved, saved_at = cursor, clock.monotonic()
+                    self._saved = cursor
+                    saved_at = clock.monotonic()
                     self._has_saved.set()
 
 

@@ -27,7 +27,9 @@ class WebhookEndpoint:
 
     def __init__(self, config: Config, keyring: Keyring, stored: StoredResource) -> None:
         self.spec = public_spec(stored)
-        self._member, self._keyring, self._stored = config.node.name, keyring, stored
+        self._member = config.node.name
+        self._keyring = keyring
+        self._stored = stored
         self._decrypted: Webhook | None = None
         self._session = Outbound(config).session(self.spec.ca_certificate)
 
@@ -37,7 +39,10 @@ class WebhookEndpoint:
 
     async def send(self, event: Event, body: bytes) -> DeliveryAttempt:
         """Post an event's body once, and return the outcome. Only a 2xx status is a success."""
-        time_ms, started, status, error = clock.cluster_ms(), clock.monotonic(), 0, ""
+        time_ms = clock.cluster_ms()
+        started = clock.monotonic()
+        status = 0
+        error = ""
         try:
             headers = await self._headers(payload.message_id(event), body)
             status = await self._session.post(self.spec.url, headers, body, seconds=self.spec.timeout_seconds)
@@ -47,7 +52,8 @@ class WebhookEndpoint:
             error = f"the receiver did not respond within {self.spec.timeout_seconds:g} s"
         except (OutboundError, SecretUnavailable) as failure:
             error = str(failure).encode("unicode_escape").decode()[:255]
-        subject, duration_ms = payload.subject_of(event)[:400], round(1000 * (clock.monotonic() - started))
+        subject = payload.subject_of(event)[:400]
+        duration_ms = round(1000 * (clock.monotonic() - started))
         return DeliveryAttempt(
             time_ms, event.cursor, str(event.type), subject, status, error, duration_ms, self._member
         )

@@ -102,7 +102,8 @@ def _describe(event: Event, txn: ReadTxn) -> _Image | None:
     if not (rows := txn.rows(_MANIFEST, *key)):
         return None
     ((content, media_type, artifact_type, size_bytes, is_referenced),) = rows
-    manifest, parents = _parse(content), [packed for (packed,) in txn.rows(_PARENTS, *key, MAX_PARENTS)]
+    manifest = _parse(content)
+    parents = [packed for (packed,) in txn.rows(_PARENTS, *key, MAX_PARENTS)]
     siblings = _children(_parse(txn.rows(_MANIFEST, key[0], parents[0])[0][0])) if parents else []
     fields = {
         "media_type": media_type,

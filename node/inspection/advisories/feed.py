@@ -53,7 +53,8 @@ def _split(file: Any, max_bytes: int) -> Iterator[bytes]:
     if size > max_bytes or (magic == b"\x1f\x8b" and file.seek(max_bytes) == max_bytes):
         raise ValueError(f"it unpacks to more than {MAX_COMPRESSION_RATIO} times its size")
     if archive:  # zipfile cannot limit the output of other compression methods.
-        methods, entries = (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED), archive.infolist()
+        methods = (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
+        entries = archive.infolist()
         return (archive.open(each).read(MAX_RECORD_BYTES) if each.compress_type in methods else b"" for each in entries)
     file.seek(0)
     if (head := file.read(MAX_RECORD_BYTES).lstrip()).startswith(b"["):
@@ -68,12 +69,14 @@ def _split(file: Any, max_bytes: int) -> Iterator[bytes]:
 
 def _split_array(text: str, file: Any) -> Iterator[bytes]:
     """Split the JSON array that starts with `text`. Latin-1 maps each byte to one character and back."""
-    end, decoder = 1, json.JSONDecoder()
+    end = 1
+    decoder = json.JSONDecoder()
     while not text.startswith("]", start := next(_SEPARATOR.finditer(text, end)).end()):
         _, end = decoder.raw_decode(text, start)
         yield text[start:end].encode("latin-1")
         if len(text) - end < MAX_RECORD_BYTES and (more := file.read(MAX_RECORD_BYTES)):
-            text, end = text[end:] + more.decode("latin-1"), 0
+            text = text[end:] + more.decode("latin-1")
+            end = 0
 
 
 def _convert(text: bytes, counts: Counter[str]) -> bytes:
@@ -82,7 +85,8 @@ def _convert(text: bytes, counts: Counter[str]) -> bytes:
         record, labels = _parse(text)
         line = parts.encode_line(record)
     except (AttributeError, LookupError, TypeError, ValueError, RecursionError):
-        line, labels = b"", set()
+        line = b""
+        labels = set()
     counts.update(labels or [""])
     return line  # A record without supported packages still supersedes its older copies.
 

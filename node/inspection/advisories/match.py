@@ -21,7 +21,8 @@ from node.inspection.advisories.parts import CVE, ECOSYSTEMS, AffectedPackage, F
 from node.inspection.model import SEVERITIES, Advisory, MatchRequest, PackageMatches
 
 MAX_RESULT_BYTES = 800_000  # For one package.
-MAX_CALL_BYTES, MAX_CALL_SECONDS = 16_000_000, 20.0
+MAX_CALL_BYTES = 16_000_000
+MAX_CALL_SECONDS = 20.0
 
 # These substitutions bring versions into a form that univers orders correctly.
 _SUBSTITUTIONS = {
@@ -30,7 +31,8 @@ _SUBSTITUTIONS = {
     "Golang": {r"^go|[+ ].*": "", r"^(1\.\d+)(beta|rc)(\d+)$": r"\1.0-\2.\3"},
     "Gentoo": {r"_(cvs|svn|git|hg)": "_p0_p"},  # Alpine's snapshots sort between a release and its first patch.
 }
-_START, _NO_LIMIT = ("introduced", "0"), ("limit", "*")
+_START = ("introduced", "0")
+_NO_LIMIT = ("limit", "*")
 _ENTRIES = "SELECT r.body, a.body FROM affected a JOIN records r ON number = record WHERE ecosystem = ? AND name = ?"
 _Hit = tuple[FeedRecord, AffectedPackage, str]  # The last item is the fixed version.
 
@@ -40,7 +42,9 @@ def match_packages(request: MatchRequest, stream: object = None) -> list[Package
 
     The result ends early if it grows too large or takes too long, but it has at least one package.
     """
-    results, size_bytes, deadline = list[PackageMatches](), 0, clock.monotonic() + MAX_CALL_SECONDS
+    results = list[PackageMatches]()
+    size_bytes = 0
+    deadline = clock.monotonic() + MAX_CALL_SECONDS
     with closing(sqlite3.connect(f"{Path(request.path).absolute().as_uri()}?mode=ro&immutable=1", uri=True)) as db:
         for purl in request.packages:
             results.append(_match_url(db, purl))
@@ -60,7 +64,8 @@ def _match_url(db: sqlite3.Connection, purl: str) -> PackageMatches:
 
 def _identify(purl: Any) -> tuple[str, str, tuple[tuple[str, str], ...]]:
     """Return the package's ecosystem, its version scheme, and the names and versions that advisories use for it."""
-    qualifiers, version = purl.qualifiers, purl.version or ""
+    qualifiers = purl.qualifiers
+    version = purl.version or ""
     distro, _, release = qualifiers.get("distro", "").lower().partition("-")
     if not (candidates := [name for name, each in ECOSYSTEMS.items() if each.purl_type == purl.type]):
         raise LookupError(f"packages of type {purl.type} are not supported")
@@ -87,7 +92,9 @@ def _match(db: sqlite3.Connection, ecosystem: str, scheme: str, names: tuple[tup
         if _parse(scheme, version) is None:
             reasons.append(f"the version {version} cannot be parsed" if version else "the package has no version")
         for record, body in db.execute(_ENTRIES, index_key(ecosystem, name)):
-            entry, affected, fix = decode(body, type=AffectedPackage), None, ""
+            entry = decode(body, type=AffectedPackage)
+            affected = None
+            fix = ""
             with suppress(Exception):  # An error in one record must not hide the others.
                 affected, fix = _evaluate(entry, scheme, version)
             if affected:

@@ -127,11 +127,14 @@ def write_parts(lines: Iterator[bytes], directory: Path) -> None:
             batch += line
         member = gzip.compress(batch, 6, mtime=0)
         if size + len(member) > MAX_PART_BYTES or unpacked + len(batch) > MAX_UNPACKED_PART_BYTES:
-            number, size, unpacked = number + 1, 0, 0
+            number = number + 1
+            size = 0
+            unpacked = 0
         if number == MAX_PARTS:
             raise InspectionFailed(f"the advisories need more than {MAX_PARTS} parts; import each ecosystem separately")
         with (directory / str(number)).open("ab" if size else "wb") as file:
-            size, unpacked = size + file.write(member), unpacked + len(batch)
+            size = size + file.write(member)
+            unpacked = unpacked + len(batch)
 
 
 def read_part(path: str, feed: str) -> list[FeedRecord | ExploitRecord]:

@@ -27,7 +27,9 @@ class LayerReader:
 
     def __init__(self, request: LayerRequest, stream: IO[bytes]) -> None:
         self._limit = min(request.max_unpacked_bytes, FREE_BYTES + MAX_RATIO * request.size_bytes)
-        self._spent, self._position, self._last_read = 0, 0, b""
+        self._spent = 0
+        self._position = 0
+        self._last_read = b""
         self._header_end: int | None = MAX_HEADER_BYTES  # It is None while the content of an entry is being read.
         raw = io.BufferedReader(cast("io.RawIOBase", stream))
         self._source: Any = gzip.GzipFile(fileobj=raw) if raw.peek(2).startswith(b"\x1f\x8b") else raw

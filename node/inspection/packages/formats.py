@@ -61,7 +61,9 @@ def read_rpm(file: Path) -> Iterator[CatalogedPackage]:
             tags = {tag: header[start + offset : start + offset + 512] for tag, _, offset, _ in index if tag < 1045}
             text = {tag: value.partition(b"\0")[0].decode(errors="replace") for tag, value in tags.items()}
             epoch = str(int.from_bytes(tags[1003][:4])) if 1003 in tags else ""
-            terms, arch, source = text.get(1014, ""), text.get(1022, ""), text.get(1044, "").rsplit("-", 2)[0]
+            terms = text.get(1014, "")
+            arch = text.get(1022, "")
+            source = text.get(1044, "").rsplit("-", 2)[0]
             if text[1000] != "gpg-pubkey":
                 yield CatalogedPackage("rpm", text[1000], f"{text[1001]}-{text[1002]}", terms, arch, source, epoch)
 

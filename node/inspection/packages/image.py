@@ -23,7 +23,8 @@ def catalog_image(request: ImageRequest, _stream: IO[bytes]) -> PackageList:
     engine = f"meridian {RELEASE}"
     for body in request.layers:
         layer = msgspec.msgpack.decode(zlib.decompress(body), type=LayerCatalog)
-        hidden, engine = set(layer.hidden), f"meridian {RELEASE}, syft {layer.syft}" if layer.syft else engine
+        hidden = set(layer.hidden)
+        engine = f"meridian {RELEASE}, syft {layer.syft}" if layer.syft else engine
         files = {path: each for path, each in files.items() if hidden.isdisjoint((path, *parents(path)))} | layer.files
     sentences = [each for results in files.values() for each in results if isinstance(each, str)]
     packages = [(path, each) for path in sorted(files) for each in files[path] if not isinstance(each, str)]

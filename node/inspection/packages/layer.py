@@ -79,12 +79,18 @@ def catalog_layer(request: LayerRequest, stream: IO[bytes]) -> bytes:
 
 class _Cataloger:
     def __init__(self, directory: Path, request: LayerRequest, stream: IO[bytes]) -> None:
-        self.catalog, self.layer, self.for_syft = LayerCatalog(), LayerReader(request, stream), list[str]()
-        self._directory, self._file, self._size_bytes = directory, directory / "file", 0
+        self.catalog = LayerCatalog()
+        self.layer = LayerReader(request, stream)
+        self.for_syft = list[str]()
+        self._directory = directory
+        self._file = directory / "file"
+        self._size_bytes = 0
         self._syft = shutil.which("syft") if request.use_syft else None
 
     def add(self, path: str, entry: tarfile.TarInfo, content: IO[bytes] | None) -> None:
-        files, hidden, name = self.catalog.files, self.catalog.hidden, path.rpartition("/")[2]
+        files = self.catalog.files
+        hidden = self.catalog.hidden
+        name = path.rpartition("/")[2]
         if name.startswith(".wh."):
             hidden.append(self._count(path[: -len(name)] + ("" if name == ".wh..wh..opq" else name[4:])).rstrip("/"))
             return
@@ -114,7 +120,8 @@ class _Cataloger:
         self.catalog.syft = printable(report["descriptor"]["version"])
         for artifact in report["artifacts"]:
             path = self.for_syft[int(artifact["locations"][0]["path"].lstrip("/").partition("/")[0])]
-            found, package = self.catalog.files[path], parse_url(artifact["purl"])
+            found = self.catalog.files[path]
+            package = parse_url(artifact["purl"])
             known = {(each.name.rpartition("/")[2], each.version) for each in found if not isinstance(each, str)}
             if package and (package.name.rpartition("/")[2], package.version) not in known:
                 # syft guesses the group of a jar, so the sentence about an unidentified jar remains.

@@ -44,13 +44,17 @@ def parse_url(url: str, distro: str = "", upstream: str = "") -> CatalogedPackag
     """Parse another tool's package URL, or return None. `distro` and `upstream` stand in for missing qualifiers."""
     if len(url) > 4 * MAX_URL_LENGTH or not (match := _URL.fullmatch(url)):
         return None
-    kind, name, version, subpath = match[1].lower(), unquote(match[2]), unquote(match[3] or ""), unquote(match[5] or "")
+    kind = match[1].lower()
+    name = unquote(match[2])
+    version = unquote(match[3] or "")
+    subpath = unquote(match[5] or "")
     if kind not in OS_TYPES:
         name = f"{name}/{subpath}" if subpath and kind == "golang" else name
         return CatalogedPackage(kind, name, version.lstrip("gov") if name == "stdlib" else version)
     fields = {key: unquote(value) for key, value in re.findall(r"([^&=]+)=([^&]*)", match[4] or "")}
     namespace, _, name = name.rpartition("/")
-    distro, epoch = fields.get("distro") or distro or namespace, fields.get("epoch", "")
+    distro = fields.get("distro") or distro or namespace
+    epoch = fields.get("epoch", "")
     if namespace and "-" not in distro and distro != namespace:  # It is only a release, such as 3.18 or bookworm.
         distro = f"{namespace}-{distro}"
     version, epoch = (f"{epoch}:{version}", "") if kind == "deb" and epoch else (version, epoch)

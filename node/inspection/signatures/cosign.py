@@ -46,7 +46,8 @@ def read_layer(layer: Evidence, subject: str) -> _Signed:
 
 def verify_with_key(signed: _Signed, pem: str) -> Claim:
     """Return the claim if the key made one of the signatures."""
-    key, message = check_public_key(pem), signed.message or signed.digest
+    key = check_public_key(pem)
+    message = signed.message or signed.digest
     # Depending on its version and the format, cosign uses either SHA-256 or the hash that matches the curve.
     choices = (hashes.SHA256(), hashes.SHA384() if getattr(key, "key_size", 0) == 384 else hashes.SHA512())
     for text, digest in ((text, digest) for text in signed.signatures for digest in choices):

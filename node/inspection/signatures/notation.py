@@ -15,7 +15,8 @@ from node.inspection.signatures.payloads import lookup, signature_claim
 from node.inspection.signatures.trust import CURVES, check_notation_signer
 from node.inspection.signatures.vex import Time
 
-_SCHEME, _EXPIRY = "io.cncf.notary.signingScheme", "io.cncf.notary.expiry"
+_SCHEME = "io.cncf.notary.signingScheme"
+_EXPIRY = "io.cncf.notary.expiry"
 _CA = ExtensionPolicy.webpki_defaults_ca().may_be_present(x509.ExtendedKeyUsage, Criticality.AGNOSTIC, None)
 _LEAF = ExtensionPolicy.permit_all().require_present(x509.KeyUsage, Criticality.CRITICAL, None)
 _SIGNING_ONLY = [x509.KeyUsage(True, commitment, *[False] * 7) for commitment in (False, True)]
@@ -33,7 +34,8 @@ class OutsideValidity(ValueError):
 
 def verify(content: bytes, signer: NotationSigner, now_ms: int) -> Claim:
     """Return the claim of an envelope if the signer accepts it at the Unix time `now_ms`."""
-    envelope, authority = json.decode(content), signer.signing_authority
+    envelope = json.decode(content)
+    authority = signer.signing_authority
     parts = convert([lookup(envelope, key) for key in ("protected", "payload", "signature")], list[str])
     header, payload = (json.decode(urlsafe_b64decode(each + "=="), type=dict) for each in parts[:2])
     if header.get("cty") != "application/vnd.cncf.notary.payload.v1+json":
@@ -54,12 +56,14 @@ def verify(content: bytes, signer: NotationSigner, now_ms: int) -> Claim:
     start_ms = int(1000 * max(certificate.not_valid_before_utc for certificate in chain).timestamp())
     if now_ms < start_ms:
         raise OutsideValidity("one of the signature's certificates is not valid yet", until_ms=start_ms)
-    claim, name = signature_claim(lookup(payload, "targetArtifact", "digest")), chain[0].subject.rfc4514_string()
+    claim = signature_claim(lookup(payload, "targetArtifact", "digest"))
+    name = chain[0].subject.rfc4514_string()
     return replace(claim, format="notation", identity=name, expires_ms=int(min(ends).timestamp() * 1000) if ends else 0)
 
 
 def _verify_chain(encoded: list[bytes], signer: NotationSigner, time: datetime) -> list[x509.Certificate]:
-    (roots, subject), chain = check_notation_signer(signer), [*map(x509.load_der_x509_certificate, encoded)]
+    (roots, subject) = check_notation_signer(signer)
+    chain = [*map(x509.load_der_x509_certificate, encoded)]
     if not chain or chain[-1] not in roots:
         raise ValueError("the certificate chain does not end in a trusted root")
     policy = PolicyBuilder().store(Store(roots)).time(time.astimezone(UTC))
@@ -76,13 +80,15 @@ def _verify_chain(encoded: list[bytes], signer: NotationSigner, time: datetime) 
 
 
 def _verify_signature(certificate: x509.Certificate, algorithm: object, signature: bytes, message: bytes) -> None:
-    key, half = certificate.public_key(), len(signature) // 2
+    key = certificate.public_key()
+    half = len(signature) // 2
     bits = {384: 384, 3072: 384, 521: 512, 4096: 512}.get(getattr(key, "key_size", 0), 256)
     digest = {256: hashes.SHA256(), 384: hashes.SHA384(), 512: hashes.SHA512()}[bits]
     if isinstance(key, rsa.RSAPublicKey) and key.key_size == bits * 8 and algorithm == f"PS{bits}":
         key.verify(signature, message, padding.PSS(padding.MGF1(digest), padding.PSS.DIGEST_LENGTH), digest)
     elif isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name in CURVES and algorithm == f"ES{bits}":
-        r, s = int.from_bytes(signature[:half]), int.from_bytes(signature[half:])
+        r = int.from_bytes(signature[:half])
+        s = int.from_bytes(signature[half:])
         key.verify(utils.encode_dss_signature(r, s), message, ec.ECDSA(digest))
     else:
         raise ValueError(f"the algorithm {algorithm} is not the one that Notation requires for the certificate's key")

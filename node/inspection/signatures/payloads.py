@@ -30,7 +30,8 @@ def read_in_toto(payload: bytes) -> Claim:
     statement = json.decode(payload)
     if lookup(statement, "_type") not in ("https://in-toto.io/Statement/v0.1", "https://in-toto.io/Statement/v1"):
         raise ValueError("the payload is not an in-toto statement")
-    subjects, predicate = statement.get("subject") or (), statement.get("predicate")
+    subjects = statement.get("subject") or ()
+    predicate = statement.get("predicate")
     digests = (f"{name}:{lookup(each, 'digest', name)}" for each in subjects for name in ("sha256", "sha512"))
     claim = replace(signature_claim(*digests), predicate_type=convert(statement.get("predicateType"), Identifier))
     if claim.predicate_type == "https://slsa.dev/provenance/v0.2":

@@ -9,12 +9,16 @@ from node.inspection.model import Claim, Evidence, Verification, VerifyRequest
 from node.inspection.signatures import cosign, notation
 from node.inspection.signatures.vex import printable
 
-MAX_CLAIMS_BYTES, MAX_REASONS = 700_000, 50
+MAX_CLAIMS_BYTES = 700_000
+MAX_REASONS = 50
 
 
 def verify_attachment(request: VerifyRequest, stream: BinaryIO) -> Verification:
     """Verify each layer on its own. If the claims do not all fit in the result, the largest are rejected."""
-    found, reasons, claims, total_bytes = dict[Claim, int](), {}, [], 0
+    found = dict[Claim, int]()
+    reasons = {}
+    claims = []
+    total_bytes = 0
     validity_errors: list[notation.OutsideValidity] = []
     for number, layer in enumerate(request.layers, 1):
         try:
@@ -36,7 +40,10 @@ def verify_attachment(request: VerifyRequest, stream: BinaryIO) -> Verification:
 
 def _verify_layer(layer: Evidence, request: VerifyRequest, validity_errors: list[notation.OutsideValidity]) -> Claim:
     """Return a layer's claim, and append the rejections that depend on the time to `validity_errors`."""
-    signers, keyless, accepted, reasons = request.signers, request.signers.keyless.items(), {}, []
+    signers = request.signers
+    keyless = request.signers.keyless.items()
+    accepted = {}
+    reasons = []
     if layer.media_type == "application/cose":
         raise ValueError("COSE envelopes are not supported; sign with notation sign --signature-format jws")
     if layer.media_type == "application/jose+json":

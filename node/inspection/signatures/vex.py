@@ -60,14 +60,16 @@ def parse_vex(document: object) -> tuple[VexStatement, ...]:
 
 def _split(statement: _Statement, time: datetime | None) -> list[VexStatement]:
     """Return one statement for each group of products that have the same subcomponents."""
-    named, shared = statement.vulnerability, frozenset(statement.subcomponents)
+    named = statement.vulnerability
+    shared = frozenset(statement.subcomponents)
     names = (named,) if isinstance(named, str) else (named.name, *named.aliases)
     groups: dict[frozenset[str], list[str]] = {} if statement.products else {shared: []}
     for product in statement.products:
         own = () if isinstance(product, str) else product.subcomponents
         groups.setdefault(frozenset(name for each in own for name in _ids(each)) or shared, []).extend(_ids(product))
     reason = printable(statement.justification or statement.impact_statement)
-    status, time_ms = statement.status, max(0, int(time.timestamp() * 1000)) if time else 0
+    status = statement.status
+    time_ms = max(0, int(time.timestamp() * 1000)) if time else 0
     return [VexStatement(names, status, (*ids,), (*sorted(parts),), reason, time_ms) for parts, ids in groups.items()]
 
 

@@ -129,14 +129,16 @@ class DurabilityGate:
         rule: DurabilityRule,
         client: str,
     ) -> list[RecordBlobs]:
-        started_at, outcome = clock.monotonic(), "failed"
+        started_at = clock.monotonic()
+        outcome = "failed"
         try:
             blobs, drained = await self._local.read(
                 lambda txn: (_referenced_blobs(repository, facts, txn), active_drains(txn))
             )
             push = _Push(self._local, self._cluster, self._copy_holder, repository, rule=rule, blobs=blobs)
             with self._blobs.reserve(client, len(blobs), "blobs"):
-                location_commands, outcome = await push.run(policy, drained), "stored"
+                location_commands = await push.run(policy, drained)
+                outcome = "stored"
         except WriteQuorumNotMet as error:
             reasons = {entry.member: entry.reason for entry in error.missing_copies}
             fields = {"repository": repository.value, "copies": rule.copies, "reason": str(error), "members": reasons}

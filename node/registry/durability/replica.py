@@ -78,13 +78,16 @@ class CopyHolder:
             StoreError: the local store failed.
             StateRejected, sqlite3.Error: the state database cannot be read.
         """
-        local, reasons, started_at = self._local, list[str](), clock.monotonic()
+        local = self._local
+        reasons = list[str]()
+        started_at = clock.monotonic()
         make_reply = partial(StoreCopiesResponse, member=local.member, region=local.region, store_id=local.store_id)
         if await self._is_excluded(repository):
             return make_reply(denied=True, reason="the replication policy does not count copies in this region")
         if await local.read(lambda txn: is_leaving(txn, local.member)):
             return make_reply(denied=True, reason="the member is being removed")
-        missing, unchecked = {*blobs}, iter(blobs.items())
+        missing = {*blobs}
+        unchecked = iter(blobs.items())
         with suppress(TimeoutError):
             async with asyncio.timeout(max(wait_seconds, CONFIRM_SECONDS)):
                 while batch := await self._confirm_next(unchecked, missing):

@@ -45,7 +45,9 @@ class StoreReachability:
         await asyncio.gather(*self._probes.values(), return_exceptions=True)
 
     async def _probe(self, store: StoreId) -> bool:
-        directory, started_at, is_reachable = self._peers.directory, clock.monotonic(), False
+        directory = self._peers.directory
+        started_at = clock.monotonic()
+        is_reachable = False
         member = directory.find_cached_by_store(store)
         try:
             async with asyncio.timeout(IDENTITY_SECONDS):

@@ -131,7 +131,8 @@ class DownloadReader:
                 self._advance_limit(limit)
             case ("complete", download_id):
                 await self._open_complete(download_id)
-                self._limit, self._complete = self._stop, True
+                self._limit = self._stop
+                self._complete = True
 
     def _advance_limit(self, limit: int) -> None:
         if self._reader:

@@ -31,9 +31,11 @@ class UnverifiedReader:
         open_upload: Callable[[], Awaitable[UploadTailReader | None]],
         open_stored: Callable[[int], Awaitable[BlobReader]],
     ) -> None:
-        self.size_bytes, self._stop = size_bytes, stop
+        self.size_bytes = size_bytes
+        self._stop = stop
         self._stored = asyncio.create_task(stored)
-        self._open_upload, self._open_stored = open_upload, open_stored
+        self._open_upload = open_upload
+        self._open_stored = open_stored
         self._upload: UploadTailReader | None = None
         self._blob: BlobReader | None = None
 

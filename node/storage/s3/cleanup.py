@@ -60,7 +60,8 @@ class BucketCleanup:
         Raises:
             StoreFailed: a request to the service failed.
         """
-        multipart_uploads, names = await self._abort_stale_uploads(), KeySet()
+        multipart_uploads = await self._abort_stale_uploads()
+        names = KeySet()
         links = await self._remove_superseded_links(names)
         return CleanupResult(multipart_uploads, links, await self._remove_unlinked_objects(names))
 
@@ -70,14 +71,17 @@ class BucketCleanup:
         Some services do not report the start time, in which case the time at which the upload was first listed is used.
         The whole bucket is listed, because MinIO treats a prefix as a complete key.
         """
-        prefix, aborted, start_times = self._s3.settings.prefix + data_key(""), 0, dict[str, float]()
+        prefix = self._s3.settings.prefix + data_key("")
+        aborted = 0
+        start_times = dict[str, float]()
         markers: dict[str, Any] = {}
         more = True
         while more:
             response = await self._s3.call("list_multipart_uploads", **markers)
             now = response_time(response)
             for upload in response.get("Uploads", ()):
-                key, upload_id = upload["Key"], upload["UploadId"]
+                key = upload["Key"]
+                upload_id = upload["UploadId"]
                 if not key.startswith(prefix):
                     continue
                 started_at = (

@@ -138,7 +138,8 @@ class S3Connection:
             S3ErrorResponse: the service responded with an error.
             StoreUnavailable: the service did not respond in time.
         """
-        status, encryption = "no_response", self._encryption if operation in CREATE_OPERATIONS else {}
+        status = "no_response"
+        encryption = self._encryption if operation in CREATE_OPERATIONS else {}
         try:
             async with asyncio.timeout(seconds):
                 response: dict[str, Any] = await getattr(self._client, operation)(
@@ -205,7 +206,8 @@ class S3Connection:
             raise StoreFailed(f"invalid [s3] settings: {error}") from error
 
     async def _create_client(self, endpoint: str) -> Any:
-        settings, session = self.settings, AioSession()
+        settings = self.settings
+        session = AioSession()
         await _load_credentials(session, settings)
         config = AioConfig(
             signature_version="s3v4",
@@ -246,7 +248,8 @@ async def _load_credentials(session: AioSession, settings: S3Config) -> None:
     Raises:
         InvalidStore: there are no credentials. A client created without them would never look for them again.
     """
-    file, reason = settings.credentials, "none were found"
+    file = settings.credentials
+    reason = "none were found"
     try:
         session.set_config_variable("region", settings.region)  # Needed by services that issue credentials.
         if file:

@@ -144,7 +144,8 @@ def _read_marker(s3: S3Connection, location: str) -> _StoreMarker | None:
 def _create_marker(s3: S3Connection, location: str, cluster_id: str, region: str) -> _StoreMarker | None:
     """Create the marker object unless another node does so first, and return the stored marker."""
     marker = _StoreMarker(_FORMAT, entropy.token_bytes(16).hex(), cluster_id, region)
-    key, content = s3.settings.prefix + MARKER_KEY, msgspec.json.encode(marker)
+    key = s3.settings.prefix + MARKER_KEY
+    content = msgspec.json.encode(marker)
     try:
         s3.wait(s3.call("put_object", Key=key, Body=content, IfNoneMatch="*"))
     except S3ErrorResponse as error:
@@ -167,7 +168,8 @@ def _require_conditional_writes(s3: S3Connection, location: str, marker: _StoreM
         InvalidStore: the service ignored the condition.
         StoreUnavailable: the service did not respond.
     """
-    key, content = s3.settings.prefix + MARKER_KEY, msgspec.json.encode(marker)
+    key = s3.settings.prefix + MARKER_KEY
+    content = msgspec.json.encode(marker)
     try:
         s3.wait(s3.call("put_object", Key=key, Body=content, IfNoneMatch="*"))
     except S3ErrorResponse as error:

@@ -37,7 +37,8 @@ class MaintenanceLease:
             StoreFailed: a request to the service failed.
         """
         if clock.monotonic() - self._checked_at >= min(RENEW_SECONDS, self._ttl_seconds / 4):
-            was_held, self._is_held = self._is_held, await self._acquire_or_renew()
+            was_held = self._is_held
+            self._is_held = await self._acquire_or_renew()
             self._checked_at = clock.monotonic()
             if was_held != self._is_held:
                 log.info("bucket_lease_changed", extra={"held": self._is_held})

@@ -109,9 +109,11 @@ async def delete_objects(s3: S3Connection, keys: Iterable[str]) -> None:
 
 def _parse_links(s3: S3Connection, response: dict[str, Any]) -> list[Link]:
     """Parse the links in a page of a listing, skipping objects that are not links."""
-    now, links = response_time(response), []
+    now = response_time(response)
+    links = []
     for entry in response.get("Contents", ()):
-        key, created_at = entry["Key"].removeprefix(s3.settings.prefix), entry["LastModified"].timestamp()
+        key = entry["Key"].removeprefix(s3.settings.prefix)
+        created_at = entry["LastModified"].timestamp()
         match = _LINK_KEY.fullmatch(key)
         with suppress(InvalidName):
             if match:

@@ -140,15 +140,19 @@ class MultipartUpload:
                 log.info("multipart_retried", extra={"reason": str(error)})
                 await self.abort()
                 await self._finish(size_bytes)
-        name, self._upload_id = self._name, ""
+        name = self._name
+        self._upload_id = ""
         await self.abort()
         return name
 
     async def abort(self) -> None:
         """Abort the multipart upload and reset. The bucket cleanup removes it later if aborting fails."""
         await _cancel_and_wait(self._tasks.values())
-        key, upload_id = self._key, self._upload_id
-        self._name, self._upload_id, self._scheduled_bytes = entropy.new_uuid(), "", 0
+        key = self._key
+        upload_id = self._upload_id
+        self._name = entropy.new_uuid()
+        self._upload_id = ""
+        self._scheduled_bytes = 0
         self._tags.clear()
         self._update_sent_bytes()
         if upload_id:

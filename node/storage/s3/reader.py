@@ -66,7 +66,8 @@ class BucketReader:
 
     async def read(self, offset: int, length: int) -> bytes:
         """Read up to `length` bytes at `offset`. A non-sequential read discards the read-ahead."""
-        stop, chunks = min(offset + length, self._size_bytes), []
+        stop = min(offset + length, self._size_bytes)
+        chunks = []
         while offset < stop:
             if self._pieces and not self._pieces[0].start <= offset < self._pieces[0].stop:
                 self.close()

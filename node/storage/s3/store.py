@@ -118,7 +118,10 @@ class S3Store(NodeStore):
 
     async def digests(self) -> AsyncIterator[Digest]:
         """Yield the digest of every blob. A complete iteration also updates the cached listing."""
-        link_pages, last, listing, started = all_links(self.s3), None, KeySet(), clock.monotonic()
+        link_pages = all_links(self.s3)
+        last = None
+        listing = KeySet()
+        started = clock.monotonic()
 
         async def next_page() -> list[Link] | None:
             return await anext(link_pages, None)
@@ -138,7 +141,8 @@ class S3Store(NodeStore):
     def _install_listing(self, listing: KeySet, started: float) -> None:
         listing.freeze()
         if started > self._listing_started_at:  # Otherwise a listing that started later has already finished.
-            self._listing, self._listing_started_at = listing, started
+            self._listing = listing
+            self._listing_started_at = started
             for digest, changed_at in self._changed.copy().items():
                 if changed_at < started:
                     self._changed.pop(digest, None)

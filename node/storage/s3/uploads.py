@@ -39,7 +39,9 @@ class S3Upload:
         self._store = store
         self._staged = staged
         self._has_lock = True
-        self.is_contended, self.read, self.has_digest = staged.is_contended, staged.read, staged.has_digest
+        self.is_contended = staged.is_contended
+        self.read = staged.read
+        self.has_digest = staged.has_digest
         self._multipart = store.new_multipart_upload(staged.directory)
         self._max_lag_bytes = max(MAX_LAG_BYTES, (MAX_CONCURRENT_PARTS + 1) * store.s3.settings.part_bytes)
         self._stalled_at_bytes = -1  # The number of bytes that had been sent when a wait last timed out.
@@ -122,7 +124,8 @@ class S3Upload:
 
     def _mark_released(self) -> bool:
         """Mark the upload as released, and return whether this is the first call to do so."""
-        had_lock, self._has_lock = self._has_lock, False
+        had_lock = self._has_lock
+        self._has_lock = False
         return had_lock
 
     def _unregister(self) -> None:

@@ -23,8 +23,8 @@ from docs.generate import on_page_markdown
 from node.cli.main import cli
 from node.config.schema import Config
 from node.errors import InvalidRequest
+from node.features.content.history.events import EventRecord
 from node.features.enabled import KINDS, OPERATIONS
-from node.features.history.events import EventRecord
 from node.management.operation import PREFIX
 from node.resources.validation import validate
 from node.schemas.resources import ResourceDocument

@@ -16,9 +16,9 @@ from consensus.system import clock
 from node.cli.client import SLOW_TIMEOUT_SECONDS, ApiClient, pass_client, registry_option
 from node.cli.lifecycle.rules import show_rules
 from node.cli.output import json_option, row_of, show_json, show_table
-from node.features.catalog import api
-from node.features.history.events import TagHistoryQuery, list_tag_history
-from node.features.history.rollback import RollbackRequest, RollbackResult, roll_back_tags
+from node.features.content.catalog import api
+from node.features.content.history.events import TagHistoryQuery, list_tag_history
+from node.features.content.history.rollback import RollbackRequest, RollbackResult, roll_back_tags
 from node.units import format_size
 
 _UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}

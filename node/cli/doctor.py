@@ -22,8 +22,8 @@ from node.features.cluster import diagnosis
 from node.features.cluster.diagnosis import DiskFacts, Finding
 from node.features.cluster.links import probe_members
 from node.features.cluster.status import get_cluster_status
+from node.features.content.resources.api import ResourcesQuery, list_resources
 from node.features.gc.unknown import UnknownContentQuery, get_unknown_blobs
-from node.features.resources.api import ResourcesQuery, list_resources
 from node.pki import credentials
 from node.pki.tls import TlsConfigError, load_tls_context
 from node.runtime.alarm import read_alarm

@@ -13,7 +13,7 @@ import msgspec
 
 from node.cli.client import ApiClient, ApiUnavailable, RequestFailed, pass_client
 from node.cli.output import warn
-from node.features.history.events import HEARTBEAT_SECONDS, EventQuery, EventRecord, list_events
+from node.features.content.history.events import HEARTBEAT_SECONDS, EventQuery, EventRecord, list_events
 from node.schemas.api import MAX_PAGE_SIZE
 
 MIN_BACKOFF_SECONDS = 0.1

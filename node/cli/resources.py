@@ -15,7 +15,7 @@ import yaml
 from node.cli.client import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, pass_client
 from node.cli.documents import InvalidDocuments, SourceDocument, read_documents
 from node.cli.output import json_option, row_of, show_json, show_table, warn
-from node.features.resources import api
+from node.features.content.resources import api
 from node.schemas.api import ApiRequest
 from node.schemas.resources import ApplyRequest, ApplyResult, ResourceChange, ResourceDocument
 

@@ -17,7 +17,7 @@ from node.console.client import Refusal, SessionTokens
 from node.console.view import View, page
 from node.features.access import accounts, keys
 from node.features.access.sessions import PermissionQuery, check_permission
-from node.features.resources import api as resources
+from node.features.content.resources import api as resources
 from node.schemas.api import Page
 from node.schemas.resources import ApplyRequest, ResourceDocument
 from node.telemetry.logs import timestamp

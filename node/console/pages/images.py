@@ -11,8 +11,8 @@ from node.console.pages.repositories import copies_by_region
 from node.console.rendering import image_path, short_digest
 from node.console.view import View, page
 from node.features.access.sessions import PermissionQuery, check_permission
-from node.features.catalog import images
-from node.features.history import events, rollback
+from node.features.content.catalog import images
+from node.features.content.history import events, rollback
 from node.features.promotion.api import ImagePair, PromotionRequest, promote_images
 from node.features.replication import api as replication
 from node.features.replication.api import ImageQuery

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from starlette.responses import Response
 
 from node.console.view import View, page
-from node.features.catalog import images, search
+from node.features.content.catalog import images, search
 from node.features.replication.api import LocationsQuery, locate_images
 from node.schemas.replication import ImageStatus, MemberImageStatus
 

@@ -6,7 +6,7 @@ from starlette.responses import Response
 
 from consensus.model.rules import IMMUTABILITY_KIND, NAMING_KIND
 from node.console.view import View, page
-from node.features.resources import api as resources
+from node.features.content.resources import api as resources
 from node.features.rules.api import QuotaQuery, list_quotas
 from node.features.rules.kinds import MAX_RULES
 

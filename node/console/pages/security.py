@@ -6,7 +6,7 @@ from node.console.client import Refusal
 from node.console.pages.images import has_permission
 from node.console.view import View, page
 from node.features.admission import api as admission
-from node.features.resources.api import ResourcesQuery, list_resources
+from node.features.content.resources.api import ResourcesQuery, list_resources
 from node.features.scanning import api as scanning
 from node.inspection.model import SEVERITIES
 

@@ -10,7 +10,7 @@ from starlette.responses import Response
 from node.console import forms
 from node.console.client import Refusal
 from node.console.view import View, page
-from node.features.resources import api
+from node.features.content.resources import api
 from node.resources.kinds import SINGLETON_NAME
 from node.schemas.api import ApiRequest
 from node.schemas.resources import ApplyResult, ResourceDocument

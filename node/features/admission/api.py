@@ -16,7 +16,7 @@ from node.access import Action
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, TooLarge
 from node.features.admission.kind import AdmissionPolicy, admission_policies
 from node.features.admission.verdict import Criteria, PolicyViolation, decide
-from node.features.catalog.search import read_in_background
+from node.features.content.catalog.search import read_in_background
 from node.features.scanning.api import ImageSelector, require_version
 from node.features.scanning.manifests import ManifestReader
 from node.features.scanning.settings import ScanSettings

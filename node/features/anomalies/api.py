@@ -8,7 +8,7 @@ from consensus.model.spec import ResourceSpec
 from consensus.state.scans.commands import SCANS_VERSION
 from node.access import Action
 from node.errors import Conflict, UpgradeUnfinished
-from node.features.history.events import EventRecord, RecentEventQuery, list_recent_events
+from node.features.content.history.events import EventRecord, RecentEventQuery, list_recent_events
 from node.management.operation import operation
 from node.management.services import Services
 from node.resources.kinds import ResourceKind

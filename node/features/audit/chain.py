@@ -25,7 +25,7 @@ from node.cluster.calls import peer_call
 from node.cluster.client import UnreachableMember
 from node.cluster.local import LocalMember
 from node.errors import ChainBroken, Gone, MemberUnknown, MemberUnreachable, Problem
-from node.features.history.retention import history_policy
+from node.features.content.history.retention import history_policy
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Limit, NumberCursor

@@ -16,7 +16,7 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action
 from node.errors import Conflict, NotFound
-from node.features.catalog.search import read_in_background
+from node.features.content.catalog.search import read_in_background
 from node.features.retention import runs
 from node.features.retention.kinds import require_version
 from node.features.retention.planner import BATCH_STEPS, PlanInputs, RepositoryRemovals, RetentionPlan, RetentionRow

@@ -22,7 +22,7 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action, Caller
 from node.errors import Conflict, NotFound
-from node.features.catalog.search import read_in_background
+from node.features.content.catalog.search import read_in_background
 from node.features.retention.kinds import PIN, require_version
 from node.management.operation import operation
 from node.management.services import Services

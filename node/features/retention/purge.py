@@ -24,7 +24,7 @@ from consensus.state.view import ReadTxn
 from node.access import ALL_REPOSITORIES, Action
 from node.cluster.client import UnreachableMember
 from node.errors import Conflict, NotFound
-from node.features.catalog.search import read_in_background
+from node.features.content.catalog.search import read_in_background
 from node.features.gc.erasure import MemberPurge, call_member, purge_blobs
 from node.features.retention.graph import ImageGraph, Item
 from node.features.retention.kinds import require_version

@@ -18,7 +18,7 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action, Caller
 from node.errors import Conflict, InvalidRequest, ManifestUnknown, NotFound, TooLarge, UpgradeUnfinished
-from node.features.catalog.search import read_in_background
+from node.features.content.catalog.search import read_in_background
 from node.features.scanning.assignment import Assignments, assign, plan_jobs
 from node.features.scanning.exceptions import normalize_name, parse_package
 from node.features.scanning.manifests import ManifestReader

@@ -18,8 +18,8 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock, entropy
 from node.access import Action
 from node.errors import Gone, InvalidRequest, NotFound, Problem
-from node.features.catalog.search import read_in_background
-from node.features.history.events import LATEST
+from node.features.content.catalog.search import read_in_background
+from node.features.content.history.events import LATEST
 from node.features.webhooks.endpoint import WebhookEndpoint, public_spec
 from node.features.webhooks.kind import WEBHOOK
 from node.features.webhooks.payload import build_body

@@ -16,8 +16,8 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.cluster.local import LocalMember
 from node.errors import BlobUnknown, RegionDenied
-from node.features.catalog.content import JsonValue, kind_of, platform_of
-from node.features.catalog.images import MAX_DOCUMENT_BYTES
+from node.features.content.catalog.content import JsonValue, kind_of, platform_of
+from node.features.content.catalog.images import MAX_DOCUMENT_BYTES
 from node.metadata.background_reads import BackgroundReader
 from node.registry.checks import ContentChecks
 from node.registry.purposes import Exemption, Requester

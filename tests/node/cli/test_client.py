@@ -16,7 +16,7 @@ from node.cli import events
 from node.cli.catalog import parse_time
 from node.cli.client import ApiClient, ApiError, RequestFailed
 from node.cli.main import cli
-from node.features.history.events import EventQuery, EventRecord
+from node.features.content.history.events import EventQuery, EventRecord
 
 
 class ScriptedServer(HTTPServer):

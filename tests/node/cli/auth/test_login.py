@@ -18,7 +18,7 @@ from consensus.system import clock
 from node.cli.auth.store import logins_file, read_logins, server_url
 from node.cli.client import open_client
 from node.cli.events import follow_events
-from node.features.history.events import EventQuery
+from node.features.content.history.events import EventQuery
 from tests.support.identity.issuer import CLIENT_ID, FakeIssuer, running_issuer
 from tests.support.management import document
 from tests.support.terminal import Terminal

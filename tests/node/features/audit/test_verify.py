@@ -23,7 +23,7 @@ from node.cli.audit import members
 from node.cluster.local import LocalMember
 from node.config.schema import AuthConfig, Config, NodeConfig
 from node.features.audit import chain, checkpoints
-from node.features.history.retention import plan_trim
+from node.features.content.history.retention import plan_trim
 from node.telemetry.audit import AuditType
 from replication.peers.messages import PeerRequest, PeerResponse
 from tests.support.access import advance_wall_clock

@@ -13,7 +13,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.state.commands import LastPull, RaiseClusterVersion, RecordPulls
 from consensus.system import clock
 from consensus.version import MAX_CLUSTER_VERSION
-from node.features.catalog.queries import Listing, find_tags
+from node.features.content.catalog.queries import Listing, find_tags
 from tests.support.access import advance_wall_clock
 from tests.support.lifecycle.retention import Repo, policy
 from tests.support.management import managed_node

@@ -22,7 +22,7 @@ from consensus.state.commands import (
     TrimEvents,
 )
 from consensus.system import clock
-from node.features.history import rollback
+from node.features.content.history import rollback
 from node.metadata.outcomes import propose
 from node.telemetry.logs import timestamp
 from tests.support.access import advance_wall_clock

@@ -12,8 +12,8 @@ from msgspec import Meta
 
 from consensus.state.view import ReadTxn
 from node.access import Action, Caller
-from node.features.catalog import queries
-from node.features.catalog.api import RepositorySummary, TagSummary, repository_summary, tag_summary
+from node.features.content.catalog import queries
+from node.features.content.catalog.api import RepositorySummary, TagSummary, repository_summary, tag_summary
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, NumberCursor, Page

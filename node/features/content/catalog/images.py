@@ -19,10 +19,10 @@ from consensus.state.view import ReadTxn
 from node import errors
 from node.access import Action, ReadGrant
 from node.errors import Conflict, NotFound
-from node.features.catalog import content, queries
-from node.features.catalog.api import require_repository
-from node.features.catalog.content import ImageKind, ImageLayer, JsonValue
-from node.features.catalog.search import SortedQuery, read_in_background
+from node.features.content.catalog import content, queries
+from node.features.content.catalog.api import require_repository
+from node.features.content.catalog.content import ImageKind, ImageLayer, JsonValue
+from node.features.content.catalog.search import SortedQuery, read_in_background
 from node.features.replication.api import ImageQuery
 from node.management.operation import operation
 from node.management.services import Services

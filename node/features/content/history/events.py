@@ -19,8 +19,8 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, AccessDenied, Action, Caller, RateLimited
 from node.errors import Gone, InvalidRequest, NotFound, Problem, RegistryError
-from node.features.catalog.api import require_repository
-from node.features.catalog.search import read_in_background
+from node.features.content.catalog.api import require_repository
+from node.features.content.catalog.search import read_in_background
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.lease_reads import read_options

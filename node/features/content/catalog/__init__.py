@@ -1,6 +1,6 @@
 """Listings and searches of repositories, tags and manifests, and the description and deletion of images."""
 
-from node.features.catalog import api, images, search
+from node.features.content.catalog import api, images, search
 from node.management.feature import Feature
 
 FEATURE = Feature(

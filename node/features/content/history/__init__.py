@@ -1,6 +1,6 @@
 """Events, tag history and rollback, and the controller that trims old events."""
 
-from node.features.history import events, retention, rollback
+from node.features.content.history import events, retention, rollback
 from node.management.feature import Feature
 
 FEATURE = Feature(

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from chaos.harness.access import binding
-from node.features.catalog.content import MAX_ITEMS, MAX_TEXT_CHARACTERS
+from node.features.content.catalog.content import MAX_ITEMS, MAX_TEXT_CHARACTERS
 from node.local import artifacts
 from node.local.artifacts import CONFIG_TYPE, BuiltBlob, build_config, build_index, build_manifest, json_blob
 from tests.support.access import SecuredNode

@@ -1,6 +1,6 @@
 """The operations that read and change resources of any kind."""
 
-from node.features.resources import api
+from node.features.content.resources import api
 from node.management.feature import Feature
 
 FEATURE = Feature(

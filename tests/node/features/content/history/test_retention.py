@@ -15,8 +15,8 @@ from consensus.state.commands import Command, SaveCursor, TrimEvents
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.controllers import ControllerContext
-from node.features.history import retention
-from node.features.history.retention import Trim, plan_trim, trim_events
+from node.features.content.history import retention
+from node.features.content.history.retention import Trim, plan_trim, trim_events
 from node.telemetry import metrics
 from tests.support.consensus.state_node import StateNode
 from tests.support.consensus.timeline import DAY_MS, START_MS, Timeline

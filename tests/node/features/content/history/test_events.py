@@ -8,8 +8,8 @@ import json
 import pytest
 
 from consensus.state.commands import TrimEvents
-from node.features.history import events
-from node.features.history.events import EventQuery, stream_events
+from node.features.content.history import events
+from node.features.content.history.events import EventQuery, stream_events
 from tests.support.management import ManagedNode, problems
 from tests.support.waiting import TIMEOUT_SECONDS
 

@@ -1,0 +1,1 @@
+"""The catalog of repositories, their history, and the API for resources."""

@@ -17,13 +17,13 @@ from node.cli.client import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, RequestFa
 from node.cli.output import json_option, show_json
 from node.cluster.membership import MemberView
 from node.config.schema import Config
-from node.features.blob_safety.api import get_blob_safety
 from node.features.cluster import diagnosis
 from node.features.cluster.diagnosis import DiskFacts, Finding
 from node.features.cluster.links import probe_members
 from node.features.cluster.status import get_cluster_status
 from node.features.content.resources.api import ResourcesQuery, list_resources
-from node.features.gc.unknown import UnknownContentQuery, get_unknown_blobs
+from node.features.placement.copies.api import get_blob_safety
+from node.features.placement.gc.unknown import UnknownContentQuery, get_unknown_blobs
 from node.pki import credentials
 from node.pki.tls import TlsConfigError, load_tls_context
 from node.runtime.alarm import read_alarm

@@ -9,9 +9,14 @@ import click
 from consensus.model.members import MAX_MEMBERS
 from node.cli.client import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, pass_client
 from node.cli.output import json_option, row_of, show_json, show_table, warn
-from node.features.gc.erasure import ERASE_SECONDS
-from node.features.gc.preview import get_gc_status
-from node.features.gc.unknown import UnknownContentQuery, UnknownContentReport, delete_unknown_blobs, get_unknown_blobs
+from node.features.placement.gc.erasure import ERASE_SECONDS
+from node.features.placement.gc.preview import get_gc_status
+from node.features.placement.gc.unknown import (
+    UnknownContentQuery,
+    UnknownContentReport,
+    delete_unknown_blobs,
+    get_unknown_blobs,
+)
 from node.schemas.api import ApiRequest
 from node.units import format_duration, format_size
 

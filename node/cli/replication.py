@@ -26,7 +26,7 @@ from node.cli.progress import (
     transfer_row,
 )
 from node.cli.wait import ImageWaiter, print_timeout_report
-from node.features.replication.api import BlobQuery, get_blob, get_cluster_replication, get_replication
+from node.features.placement.replication.api import BlobQuery, get_blob, get_cluster_replication, get_replication
 from node.schemas.api import ApiRequest
 from node.schemas.replication import MemberStatus, MemberStatuses
 from node.telemetry.logs import timestamp

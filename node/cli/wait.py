@@ -13,7 +13,7 @@ from consensus.model.names import Digest, Reference, RepositoryName
 from consensus.system import clock
 from node.cli.client import REQUEST_TIMEOUT_SECONDS, ApiClient, ApiUnavailable, RequestFailed
 from node.cli.progress import image_progress, member_label
-from node.features.replication.api import FetchImageRequest, ImageQuery, fetch_image, get_image
+from node.features.placement.replication.api import FetchImageRequest, ImageQuery, fetch_image, get_image
 from node.schemas.replication import ImageStatus, MemberImageStatus
 from node.units import format_size
 

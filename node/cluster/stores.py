@@ -1,6 +1,6 @@
 """The record of which blob store each member uses, which the log does not otherwise relate to members.
 
-It is one internal resource, which the leader maintains (`node.features.blob_safety`). Several members may share a
+It is one internal resource, which the leader maintains (`node.features.placement.copies`). Several members may share a
 store, and a node that rejoins with its disk has a new member id but the same store.
 """
 

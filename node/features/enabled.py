@@ -8,7 +8,6 @@ from node.features.advisories import FEATURE as ADVISORIES
 from node.features.anomalies import FEATURE as ANOMALIES
 from node.features.audit import FEATURE as AUDIT
 from node.features.backup import FEATURE as BACKUP
-from node.features.blob_safety import FEATURE as BLOB_SAFETY
 from node.features.cluster import FEATURE as CLUSTER
 from node.features.content.catalog import FEATURE as CATALOG
 from node.features.content.history import FEATURE as HISTORY
@@ -17,12 +16,13 @@ from node.features.divergence import FEATURE as DIVERGENCE
 from node.features.drills import FEATURE as DRILLS
 from node.features.enrollment import FEATURE as ENROLLMENT
 from node.features.faults import FEATURE as FAULTS
-from node.features.gc import FEATURE as GC
 from node.features.migration import FEATURE as MIGRATION
 from node.features.mirrors import FEATURE as MIRRORS
+from node.features.placement.copies import FEATURE as BLOB_SAFETY
+from node.features.placement.gc import FEATURE as GC
+from node.features.placement.replication import FEATURE as REPLICATION
 from node.features.promotion import FEATURE as PROMOTION
 from node.features.regions import FEATURE as REGIONS
-from node.features.replication import FEATURE as REPLICATION
 from node.features.retention import FEATURE as RETENTION
 from node.features.rules import FEATURE as RULES
 from node.features.scanning import FEATURE as SCANNING

@@ -32,8 +32,8 @@ from node.features.enabled import PEER_CALLS
 from node.features.enrollment.authority import member_trust
 from node.features.enrollment.join import serve_join
 from node.features.faults.member import CALLS as FAULT_CALLS
-from node.features.gc.erasure import purge_blobs
-from node.features.gc.unknown import scan_store
+from node.features.placement.gc.erasure import purge_blobs
+from node.features.placement.gc.unknown import scan_store
 from node.features.regions.report import member_health
 from node.features.upstreams.messages import upstream_job
 from node.http.request import Observer

@@ -1,8 +1,8 @@
 """The part of garbage collection that each node runs: deleting from its store the blobs that belong to no repository.
 
-`node.features.gc` removes unreferenced blobs from their repositories, and `consensus.state.gc` explains the steps.
+`node.features.placement.gc` removes unreferenced blobs from their repositories, and `consensus.state.gc` explains the steps.
 
-Only a blob whose removal the log has recorded is deleted. Others are counted (see `node.features.gc.unknown`). A file
+Only a blob whose removal the log has recorded is deleted. Others are counted (see `node.features.placement.gc.unknown`). A file
 that was recently stored, or recently confirmed by a push, is kept because that push may not be in the log yet.
 
 Ages depend on clocks, so a node whose clock disagrees with the other members deletes only purged blobs.
@@ -25,14 +25,14 @@ from consensus.state.gc_queries import grace_seconds, orphaned_blobs, unlinked_a
 from consensus.state.view import ReadTxn
 from consensus.system import atomic_file, clock
 from node.cluster.store_owner import StoreGuard
-from node.features.gc.controller import (
+from node.features.placement.gc.controller import (
     MAX_ROUND_SECONDS,
     PAGE_SIZE,
     UNCONFIRMED_CLOCK,
     round_seconds,
 )
-from node.features.gc.erasure import BlobEraser
-from node.features.gc.unknown import UnknownContentScan
+from node.features.placement.gc.erasure import BlobEraser
+from node.features.placement.gc.unknown import UnknownContentScan
 from node.maintenance.sweep import sweep
 from node.metadata.background_reads import BackgroundReader, run_with_reader, throttle
 from node.metadata.rpc import MetadataClient

@@ -24,8 +24,8 @@ from node.schemas.api import ApiRequest
 from node.units import format_duration, format_size
 
 if TYPE_CHECKING:
-    from node.features.blob_safety.api import BlobSafety
     from node.features.cluster.status import ClusterStatus, MemberRow
+    from node.features.placement.copies.api import BlobSafety
 
 _COLUMNS = ["member", "region", "role", "state", "release", "applied", "lag", "lease", "blobs", "certificate"]
 _GUIDE = "docs/how-to/check-a-cluster.md"
@@ -47,8 +47,8 @@ def status(client: ApiClient, as_json: bool) -> None:
     Example:
       meridian cluster status
     """
-    from node.features.blob_safety.api import get_blob_safety
     from node.features.cluster.status import get_cluster_status
+    from node.features.placement.copies.api import get_blob_safety
 
     client.timeout = SLOW_TIMEOUT_SECONDS
     result = client.call(get_cluster_status, ApiRequest())

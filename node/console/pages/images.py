@@ -13,9 +13,9 @@ from node.console.view import View, page
 from node.features.access.sessions import PermissionQuery, check_permission
 from node.features.content.catalog import images
 from node.features.content.history import events, rollback
+from node.features.placement.replication import api as replication
+from node.features.placement.replication.api import ImageQuery
 from node.features.promotion.api import ImagePair, PromotionRequest, promote_images
-from node.features.replication import api as replication
-from node.features.replication.api import ImageQuery
 from node.features.retention.pins import PinQuery, list_pins
 from node.features.rules.api import RulesQuery, get_repository_rules
 from node.units import format_count

@@ -8,7 +8,7 @@ from starlette.responses import Response
 
 from node.console.view import View, page
 from node.features.content.catalog import images, search
-from node.features.replication.api import LocationsQuery, locate_images
+from node.features.placement.replication.api import LocationsQuery, locate_images
 from node.schemas.replication import ImageStatus, MemberImageStatus
 
 

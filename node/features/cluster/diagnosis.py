@@ -12,10 +12,10 @@ from node.cluster.store_owner import FOREIGN
 from node.config.addresses import is_loopback
 from node.config.loader import unreachable_listeners
 from node.config.schema import Config
-from node.features.blob_safety.api import BlobSafety
 from node.features.cluster.links import PORT_NAMES, PortProbe
 from node.features.cluster.status import ClusterStatus
-from node.features.gc.unknown import UnknownContentReport
+from node.features.placement.copies.api import BlobSafety
+from node.features.placement.gc.unknown import UnknownContentReport
 
 SKEW_WARNING_SECONDS, SKEW_ERROR_SECONDS = 5.0, 300.0  # Garbage collection stops at the latter.
 SLOW_SYNC_SECONDS = 0.05

@@ -31,8 +31,8 @@ from node.access import Action
 from node.cluster.client import UnreachableMember
 from node.config.addresses import member_addresses, member_entry
 from node.errors import Conflict, InvalidRequest, MemberUnknown, SecretUnavailable
-from node.features.blob_safety.removal import remove_by_force
 from node.features.enrollment.authority import Authority, member_trust, require_authority
+from node.features.placement.copies.removal import remove_by_force
 from node.management.operation import operation
 from node.management.services import Services
 from node.pki.ca import RENEWED_VALIDITY_DAYS, CertificateAuthorityError, valid_from

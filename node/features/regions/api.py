@@ -22,9 +22,9 @@ from node.cluster.client import UnreachableMember
 from node.cluster.drains import DRAIN_KIND, DRAIN_VERSION, Drain, active_drains, stored_drains
 from node.config.addresses import parse_ip, split_address
 from node.errors import Conflict, NotFound
-from node.features.blob_safety.plan import Layout
-from node.features.blob_safety.queries import load_blobs, scan
-from node.features.blob_safety.survey import read_layout, survey
+from node.features.placement.copies.plan import Layout
+from node.features.placement.copies.queries import load_blobs, scan
+from node.features.placement.copies.survey import read_layout, survey
 from node.features.regions.plan import DrainProgress, next_drain
 from node.features.regions.report import HealthRequest, MemberHealth, member_health
 from node.management.operation import operation

@@ -25,7 +25,7 @@ from node.access import ALL_REPOSITORIES, Action
 from node.cluster.client import UnreachableMember
 from node.errors import Conflict, NotFound
 from node.features.content.catalog.search import read_in_background
-from node.features.gc.erasure import MemberPurge, call_member, purge_blobs
+from node.features.placement.gc.erasure import MemberPurge, call_member, purge_blobs
 from node.features.retention.graph import ImageGraph, Item
 from node.features.retention.kinds import require_version
 from node.features.retention.planner import BATCH_STEPS

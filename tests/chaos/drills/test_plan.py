@@ -6,8 +6,8 @@ import pytest
 
 from chaos.drills.plan import Step, check_step, select_regions
 from chaos.drills.spec import Action, ClusterNotReady, Fault, InvalidDrill
-from node.features.blob_safety.api import BlobSafety, MemberBlobs
 from node.features.cluster.status import ClusterStatus, MemberRow
+from node.features.placement.copies.api import BlobSafety, MemberBlobs
 
 pytestmark = pytest.mark.fast
 

@@ -27,7 +27,7 @@ from consensus.model.names import Digest
 from consensus.state.commands import DeleteBlob, MarkBlobs, ResourceWrite, WriteResources
 from consensus.state.view import StateReader
 from consensus.system import clock
-from node.features.gc import controller
+from node.features.placement.gc import controller
 from node.maintenance.clock_skew import ClockSkewCheck
 from node.storage.filesystem import FilesystemStore
 from replication.peers.directory import PeerUnreachable

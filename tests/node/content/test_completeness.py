@@ -66,7 +66,7 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "features/backup/source.py": (3, "Purpose.BACKUP"),
     "features/backup/state.py": (1, "verifies the files of a backup"),
     "features/backup/verify.py": (1, "verifies the files of a backup"),
-    "features/blob_safety/copier.py": (1, "records locations, and adds nothing to a repository"),
+    "features/placement/copies/copier.py": (1, "records locations, and adds nothing to a repository"),
     "features/content/catalog/images.py": (1, "Purpose.DESCRIPTION"),
     "features/content/catalog/queries.py": (1, "Purpose.DESCRIPTION"),
     "features/divergence/salvage.py": (2, "pushes to the OCI API of the cluster"),

@@ -20,7 +20,7 @@ from node.cluster import drains
 from node.config.schema import Config, NodeConfig
 from node.features.access import signing
 from node.features.backup import schedule
-from node.features.gc.controller import _expire_manifests, _mark, _sweep_marked
+from node.features.placement.gc.controller import _expire_manifests, _mark, _sweep_marked
 from node.features.regions.report import read_activity
 from node.maintenance import clock_skew, upload_purge
 from node.storage.upload_session import discard
@@ -146,7 +146,7 @@ async def test_mark_from_a_fast_clock_starts_its_grace_period_again(api: Managed
 
 
 async def test_jump_does_not_shorten_the_grace_periods(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("node.features.gc.controller", "node.maintenance.gc"):
+    for module in ("node.features.placement.gc.controller", "node.maintenance.gc"):
         monkeypatch.setattr(f"{module}.round_seconds", lambda _: 0.01)
     async with store_with_log(tmp_path) as node, node.collecting(3600) as rounds:
         marked, unlinked = await node.push(b"marked", b"unlinked")

@@ -328,7 +328,7 @@ async def test_invalid_requests_are_rejected(cluster: InProcessCluster) -> None:
 async def test_image_with_too_many_blobs_is_rejected(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.features.replication.status.MAX_IMAGE_BLOBS", 2)
+    monkeypatch.setattr("node.features.placement.replication.status.MAX_IMAGE_BLOBS", 2)
     async with first_region(cluster) as eu, management_client(eu) as client:
         await push_image(eu, "v1", b"1", b"2")
         answer = await client.get(f"{REPLICATION_PATH}/images/{REPOSITORY}/manifests/v1")

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from consensus.model.names import Digest
-from node.features.blob_safety.copier import KeepRequest, keep_blobs
+from node.features.placement.copies.copier import KeepRequest, keep_blobs
 from node.registry.remote import reachability
 from replication.peers.client import PeerClient
 from replication.peers.directory import PeerIdentity

@@ -19,7 +19,7 @@ from node.cluster.client import ClusterClient
 from node.cluster.local import LocalMember
 from node.config.schema import Config, GcConfig, NodeConfig
 from node.controllers import ControllerContext
-from node.features.gc.controller import CONTROLLER
+from node.features.placement.gc.controller import CONTROLLER
 from node.maintenance.gc import AsyncPredicate, GarbageCollector
 from node.metadata.consistency import StandaloneConsistency
 from node.metadata.rpc import MetadataClient

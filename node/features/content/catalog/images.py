@@ -23,7 +23,7 @@ from node.features.content.catalog import content, queries
 from node.features.content.catalog.api import require_repository
 from node.features.content.catalog.content import ImageKind, ImageLayer, JsonValue
 from node.features.content.catalog.search import SortedQuery, read_in_background
-from node.features.replication.api import ImageQuery
+from node.features.placement.replication.api import ImageQuery
 from node.management.operation import operation
 from node.management.services import Services
 from node.registry.conditions import UNCONDITIONAL, Condition

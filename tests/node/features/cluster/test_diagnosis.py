@@ -11,11 +11,11 @@ import pytest
 
 from consensus.model.members import Member, Membership
 from node.config.schema import Config
-from node.features.blob_safety.api import BlobSafety
 from node.features.cluster import diagnosis
 from node.features.cluster.diagnosis import DiskFacts, Finding
 from node.features.cluster.links import PortProbe
 from node.features.cluster.status import ClusterStatus, MemberRow
+from node.features.placement.copies.api import BlobSafety
 from node.runtime.alarm import Alarm
 
 EU, US = "node-1=10.0.0.1:5200", "us=10.0.0.2:5200"

@@ -5,7 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from node.cluster.client import PresenceReply
-from node.features.replication.explain import BlobDetails, lost_stores, member_blob_status, member_image_status
+from node.features.placement.replication.explain import (
+    BlobDetails,
+    lost_stores,
+    member_blob_status,
+    member_image_status,
+)
 from node.schemas.replication import MAX_LISTED, BlobPresence
 from replication.reports import FailureReport, SourceReport, TransferReport
 

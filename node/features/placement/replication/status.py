@@ -15,8 +15,13 @@ from node.cluster import calls
 from node.cluster.client import PresenceReply, UnreachableMember
 from node.cluster.local import BlobRecord
 from node.errors import MemberUnknown, NotFound, StateUnconfirmed, TooLarge
-from node.features.replication.explain import BlobDetails, lost_stores, member_blob_status, member_image_status
-from node.features.replication.placement import explain_placement, policy_warnings
+from node.features.placement.replication.explain import (
+    BlobDetails,
+    lost_stores,
+    member_blob_status,
+    member_image_status,
+)
+from node.features.placement.replication.placement import explain_placement, policy_warnings
 from node.management.services import Services
 from node.metadata.lease_reads import read_options
 from node.registry.checks import denying_rules

@@ -24,8 +24,8 @@ from consensus.model.policy import (
 )
 from consensus.state.commands import Command, CommandResult, ResultStatus
 from consensus.state.view import ReadTxn, ResourceRows
-from node.features.replication import placement
-from node.features.replication.policy import review_policy
+from node.features.placement.replication import placement
+from node.features.placement.replication.policy import review_policy
 from node.resources.kinds import Review
 from tests.support.consensus.policies import write_policy
 from tests.support.gateway.cluster import ClusterNode, InProcessCluster, first_region, two_regions
@@ -246,7 +246,9 @@ async def test_review_of_largest_policy_is_bounded_and_leaves_event_loop_free(
         review = Review(before, rows, False, eu.services.local, eu.services.cluster)
         with pytest.raises(InvalidPolicy, match=r"would have \d+ bytes, and the limit is 500000"):
             await review_policy(review)
-        monkeypatch.setattr("node.features.replication.policy.MAX_POLICY_BYTES", 1 << 30)  # The other bounds remain.
+        monkeypatch.setattr(
+            "node.features.placement.replication.policy.MAX_POLICY_BYTES", 1 << 30
+        )  # The other bounds remain.
         started = time.thread_time()
         await review_policy(review)
         assert time.thread_time() - started < 1.0

@@ -1,6 +1,6 @@
 """The resource kinds of the replication policy, and the operations and events that show where blobs and images are."""
 
-from node.features.replication import api, policy, replicated
+from node.features.placement.replication import api, policy, replicated
 from node.management.feature import Feature
 
 FEATURE = Feature(

@@ -17,7 +17,7 @@ from consensus.state.view import ReadTxn
 from node.cluster import calls
 from node.cluster.calls import PeerCall, Q, R, peer_call
 from node.cluster.client import UnreachableMember
-from node.features.gc.controller import DIGESTS_PER_COMMAND
+from node.features.placement.gc.controller import DIGESTS_PER_COMMAND
 from node.management.services import Services
 from node.metadata.background_reads import BackgroundReader
 from node.runtime import threads

@@ -21,11 +21,11 @@ from node.access import Action
 from node.auth import signing_keys
 from node.controllers import ControllerContext
 from node.errors import Conflict, InvalidRequest, MemberUnknown, SecretUnavailable
-from node.features.blob_safety.api import AffectedImage, assess
-from node.features.blob_safety.plan import Layout
-from node.features.blob_safety.queries import load_blobs, scan
-from node.features.blob_safety.survey import read_layout, survey
 from node.features.cluster.members import change_membership, require_member, voter_warnings
+from node.features.placement.copies.api import AffectedImage, assess
+from node.features.placement.copies.plan import Layout
+from node.features.placement.copies.queries import load_blobs, scan
+from node.features.placement.copies.survey import read_layout, survey
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import BackgroundReader

@@ -23,7 +23,7 @@ from node.access import Action
 from node.cluster.calls import peer_call
 from node.cluster.client import UnreachableMember
 from node.errors import NotFound
-from node.features.gc.erasure import ERASE_SECONDS, BlobEraser, call_member
+from node.features.placement.gc.erasure import ERASE_SECONDS, BlobEraser, call_member
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import throttle

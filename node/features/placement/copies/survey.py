@@ -15,7 +15,7 @@ from node.cluster.client import ClusterClient
 from node.cluster.drains import active_drains
 from node.cluster.stores import STORES_KIND, MemberStore, member_stores
 from node.config.schema import Config
-from node.features.blob_safety.plan import COPY_RULE, Holder, Layout, decode_rules
+from node.features.placement.copies.plan import COPY_RULE, Holder, Layout, decode_rules
 from node.schemas.replication import BlobPresence, DigestsRequest
 
 Replies = Mapping[str, BlobPresence | None]  # By member name. None stands for a member that did not respond.

@@ -1,6 +1,6 @@
 """Background copies of blobs in further regions, the report of the blobs at risk, and the removal of members."""
 
-from node.features.blob_safety import api, controller, copier, plan, removal
+from node.features.placement.copies import api, controller, copier, plan, removal
 from node.management.feature import Feature
 
 FEATURE = Feature(

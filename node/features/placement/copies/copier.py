@@ -17,8 +17,8 @@ from consensus.system import clock
 from node.cluster.calls import peer_call
 from node.cluster.local import LocalMember
 from node.controllers import ControllerContext
-from node.features.blob_safety.plan import Blob, Holder, Layout
-from node.features.blob_safety.queries import load_blobs
+from node.features.placement.copies.plan import Blob, Holder, Layout
+from node.features.placement.copies.queries import load_blobs
 from node.schemas.replication import MAX_DIGESTS, DigestText, Schema, StoreCopiesResponse
 from node.telemetry import metrics
 from replication.stores import StoreError

@@ -11,7 +11,7 @@ from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, build
 from consensus.model.names import Digest
 from consensus.state.commands import BlobDescriptor, RecordBlobs
 from consensus.state.queries import OWN_BLOBS
-from node.features.blob_safety import api, queries
+from node.features.placement.copies import api, queries
 from tests.support.consensus.commands import REPOSITORY, STORE
 from tests.support.management import ManagedNode, managed_node
 

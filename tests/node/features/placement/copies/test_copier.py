@@ -8,8 +8,8 @@ import pytest
 from prometheus_client import REGISTRY
 
 from consensus.model.names import Digest
-from node.features.blob_safety import copier
-from node.features.blob_safety.plan import Blob, CopyRule, Holder, Layout
+from node.features.placement.copies import copier
+from node.features.placement.copies.plan import Blob, CopyRule, Holder, Layout
 
 
 async def test_only_a_blob_that_needs_a_copy_counts_as_timed_out(monkeypatch: pytest.MonkeyPatch) -> None:

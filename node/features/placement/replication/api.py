@@ -1,4 +1,4 @@
-"""The operations that inspect replication and its policy. `node.features.replication.status` implements them."""
+"""The operations that inspect replication and its policy. `node.features.placement.replication.status` implements them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from consensus.model.names import Digest, Reference, RepositoryName, parse_refer
 from consensus.model.policy import ReplicationPolicy
 from node.access import Action
 from node.errors import NotFound, TooLarge
-from node.features.replication.status import ReplicationStatus
+from node.features.placement.replication.status import ReplicationStatus
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Page, Repository

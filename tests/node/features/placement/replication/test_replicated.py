@@ -18,7 +18,7 @@ from consensus.state.commands import RaiseClusterVersion, RecordReplicated, Tagg
 from consensus.system import clock
 from node.cluster.inventory_db import Inventory
 from node.features.divergence.salvage import Salvage
-from node.features.replication import replicated
+from node.features.placement.replication import replicated
 from tests.support.content import typed_digest
 from tests.support.gateway.audit import controller_context, tamper
 from tests.support.lifecycle.webhooks import put_blob, put_manifest, set_tags

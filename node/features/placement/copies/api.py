@@ -14,9 +14,9 @@ from consensus.system import clock
 from node.access import Action
 from node.cluster import calls
 from node.cluster.client import ClusterClient
-from node.features.blob_safety.plan import Blob, Layout
-from node.features.blob_safety.queries import load_blobs, scan
-from node.features.blob_safety.survey import read_layout, survey
+from node.features.placement.copies.plan import Blob, Layout
+from node.features.placement.copies.queries import load_blobs, scan
+from node.features.placement.copies.survey import read_layout, survey
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import BackgroundReader

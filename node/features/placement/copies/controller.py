@@ -16,11 +16,11 @@ from consensus.state.cluster import get_membership
 from consensus.system import clock
 from node.controllers import POLL_SECONDS, Controller, ControllerContext
 from node.errors import Conflict
-from node.features.blob_safety.api import assess
-from node.features.blob_safety.copier import BATCH_SIZE, Copier
-from node.features.blob_safety.queries import changed_blobs, scan
-from node.features.blob_safety.removal import finish_removal
-from node.features.blob_safety.survey import Replies, read_layout, record_stores, survey
+from node.features.placement.copies.api import assess
+from node.features.placement.copies.copier import BATCH_SIZE, Copier
+from node.features.placement.copies.queries import changed_blobs, scan
+from node.features.placement.copies.removal import finish_removal
+from node.features.placement.copies.survey import Replies, read_layout, record_stores, survey
 from node.telemetry import metrics
 
 SURVEY_SECONDS = 3.0

@@ -9,7 +9,7 @@ import pytest
 from consensus.model.members import Member, Membership
 from consensus.model.names import Digest
 from consensus.model.policy import DurabilityRule, ReplicationPolicy, ReplicationRule, ResidencyRule
-from node.features.blob_safety.plan import Blob, CopyRule, Holder, Layout
+from node.features.placement.copies.plan import Blob, CopyRule, Holder, Layout
 
 EU, US, AP = (Holder(f"{region}-1", region, region) for region in ("eu", "us", "ap"))
 THREE = Layout((EU, US, AP), former={"old": "sa-1"})

@@ -1,6 +1,6 @@
 """The cluster-wide part of garbage collection, and its preview. `node.maintenance.gc` deletes blobs from each store."""
 
-from node.features.gc import controller, preview, unknown
+from node.features.placement.gc import controller, preview, unknown
 from node.management.feature import Feature
 
 FEATURE = Feature(

@@ -13,7 +13,7 @@ from consensus.model.policy import MAX_RULES, POLICY_KINDS, ReplicationPolicy, b
 from consensus.state import catalog
 from consensus.state.view import ReadTxn
 from node.cluster import calls
-from node.features.replication.placement import policy_warnings, warning_lines
+from node.features.placement.replication.placement import policy_warnings, warning_lines
 from node.resources.kinds import ResourceKind, Review
 from node.schemas.replication import MemberPlan, PolicyDraft
 from replication.placement.rules import denied_regions

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from consensus.model.names import Digest
 from consensus.state.view import ReadTxn
 from consensus.system import clock
-from node.features.blob_safety.plan import Blob
+from node.features.placement.copies.plan import Blob
 from node.metadata.background_reads import BackgroundReader, throttle
 
 PAGE_SIZE = 10_000  # Row ids per query.

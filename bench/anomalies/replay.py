@@ -11,7 +11,7 @@ from itertools import groupby
 
 from bench.anomalies.trace import START_MS, Attack, Trace
 from consensus.state.events import Event
-from node.features.anomalies.detector import (
+from node.features.identity.anomalies.detector import (
     DAY_MS,
     RELEASE_TAG,
     SIGNALS,
@@ -20,7 +20,7 @@ from node.features.anomalies.detector import (
     ActivityDetector,
     Alarm,
 )
-from node.features.anomalies.summary import summarize
+from node.features.identity.anomalies.summary import summarize
 from node.telemetry.audit import AuditRecord
 
 INTERVAL_MS = 10_000

@@ -35,7 +35,7 @@ from node.console.pages import (
 from node.console.rendering import STATIC_FILES, STATIC_VERSION
 from node.console.session import BrowserSession
 from node.console.view import PREFIX, ConsolePage, View, page
-from node.features.access.sessions import get_identity
+from node.features.identity.access.sessions import get_identity
 from node.http import request as http
 from node.http.errors import ClientClosedRequest
 from node.schemas.api import ApiRequest

@@ -17,7 +17,7 @@ from node.config.schema import Config
 from node.console import rendering
 from node.console.client import ConsoleClient, Refusal
 from node.console.session import BrowserSession
-from node.features.access.sessions import CallerIdentity
+from node.features.identity.access.sessions import CallerIdentity
 from node.schemas.api import ErrorDetail
 
 PREFIX = "/ui"

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from node.features.access import FEATURE as ACCESS
 from node.features.admission import FEATURE as ADMISSION
 from node.features.advisories import FEATURE as ADVISORIES
-from node.features.anomalies import FEATURE as ANOMALIES
-from node.features.audit import FEATURE as AUDIT
 from node.features.backup import FEATURE as BACKUP
 from node.features.cluster import FEATURE as CLUSTER
 from node.features.content.catalog import FEATURE as CATALOG
@@ -16,6 +13,9 @@ from node.features.divergence import FEATURE as DIVERGENCE
 from node.features.drills import FEATURE as DRILLS
 from node.features.enrollment import FEATURE as ENROLLMENT
 from node.features.faults import FEATURE as FAULTS
+from node.features.identity.access import FEATURE as ACCESS
+from node.features.identity.anomalies import FEATURE as ANOMALIES
+from node.features.identity.audit import FEATURE as AUDIT
 from node.features.migration import FEATURE as MIGRATION
 from node.features.mirrors import FEATURE as MIRRORS
 from node.features.placement.copies import FEATURE as BLOB_SAFETY

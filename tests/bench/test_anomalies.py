@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bench.anomalies.replay import evaluate, format_results
 from bench.anomalies.trace import generate
-from node.features.anomalies.detector import DAY_MS, SIGNALS
+from node.features.identity.anomalies.detector import DAY_MS, SIGNALS
 
 
 def test_short_trace() -> None:

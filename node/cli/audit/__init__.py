@@ -17,8 +17,8 @@ from node.cli.audit.verify import export_header, verify
 from node.cli.catalog import parse_time
 from node.cli.client import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, parse_principal, pass_client
 from node.cli.output import warn
-from node.features.audit.checkpoints import create_checkpoint, list_checkpoints
-from node.features.audit.query import AuditQuery, list_audit_records
+from node.features.identity.audit.checkpoints import create_checkpoint, list_checkpoints
+from node.features.identity.audit.query import AuditQuery, list_audit_records
 from node.schemas.api import ApiRequest
 from node.telemetry.audit import AuditRecord, AuditType
 

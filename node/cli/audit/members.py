@@ -10,7 +10,7 @@ from itertools import combinations
 
 from consensus.system import clock
 from node.cli.client import ApiClient, ApiUnavailable
-from node.features.audit.chain import ChainPage, ChainQuery, list_audit_chain
+from node.features.identity.audit.chain import ChainPage, ChainQuery, list_audit_chain
 from node.schemas.api import MAX_PAGE_SIZE, ErrorDetail
 from node.telemetry.audit import AuditRecord
 

@@ -15,8 +15,8 @@ from node.cli.audit.members import MemberCopy, compare_ends, compare_hashes
 from node.cli.client import NOT_READY, ApiClient, ApiError, ApiUnavailable, pass_client
 from node.cli.output import warn
 from node.errors import ChainBroken, Gone
-from node.features.audit.chain import as_anchor, verify_chain
-from node.features.audit.checkpoints import (
+from node.features.identity.audit.chain import as_anchor, verify_chain
+from node.features.identity.audit.checkpoints import (
     CHECKPOINT_KIND,
     AuditCheckpoint,
     AuditCheckpoints,

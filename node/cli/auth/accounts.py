@@ -20,8 +20,8 @@ from node.cli.replication import parse_duration
 from node.config.loader import environment
 from node.config.schema import MIN_PASSWORD_CHARACTERS
 from node.errors import Conflict, InvalidRequest, NotFound
-from node.features.access import accounts, keys, sessions
 from node.features.content.resources import api
+from node.features.identity.access import accounts, keys, sessions
 from node.local.cluster import ADMIN, LocalCluster
 from node.schemas.api import ApiRequest
 from node.schemas.resources import ApplyRequest, ResourceDocument

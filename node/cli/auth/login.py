@@ -29,7 +29,7 @@ from node.cli.client import (
 )
 from node.cli.output import json_option, row_of, show_json, show_table, warn
 from node.config.loader import ConfigError, environment
-from node.features.access import sessions, signing
+from node.features.identity.access import sessions, signing
 from node.schemas.api import ApiRequest
 
 password_stdin_option = click.option("--password-stdin", is_flag=True, help="Read the password from standard input.")

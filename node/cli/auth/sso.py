@@ -15,7 +15,7 @@ import click
 
 from consensus.system import clock, entropy
 from node.cli.client import ApiClient, ApiError, ApiUnavailable
-from node.features.access import sessions
+from node.features.identity.access import sessions
 
 BROWSER_SECONDS = 600.0
 SLOW_DOWN_SECONDS = 5

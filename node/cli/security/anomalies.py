@@ -4,7 +4,7 @@ import click
 
 from node.cli.client import ApiClient, pass_client
 from node.cli.output import row_of, show_json, show_table
-from node.features.anomalies.api import AnomalyQuery, list_anomalies
+from node.features.identity.anomalies.api import AnomalyQuery, list_anomalies
 
 
 @click.command("anomalies")

@@ -15,9 +15,9 @@ from node.auth.kinds import BUILT_IN_ROLES
 from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS
 from node.console.client import Refusal, SessionTokens
 from node.console.view import View, page
-from node.features.access import accounts, keys
-from node.features.access.sessions import PermissionQuery, check_permission
 from node.features.content.resources import api as resources
+from node.features.identity.access import accounts, keys
+from node.features.identity.access.sessions import PermissionQuery, check_permission
 from node.schemas.api import Page
 from node.schemas.resources import ApplyRequest, ResourceDocument
 from node.telemetry.logs import timestamp

@@ -9,9 +9,9 @@ from starlette.responses import Response
 
 from consensus.system import clock
 from node.console.view import View, page
-from node.features.anomalies.api import AnomalyQuery, list_anomalies
-from node.features.audit.query import AuditPage, AuditQuery, list_audit_records
 from node.features.content.history.events import RecentEventQuery, list_recent_events
+from node.features.identity.anomalies.api import AnomalyQuery, list_anomalies
+from node.features.identity.audit.query import AuditPage, AuditQuery, list_audit_records
 from node.schemas.api import MAX_PAGE_SIZE
 from node.telemetry.audit import AuditRecord
 from node.telemetry.logs import timestamp

@@ -10,9 +10,9 @@ from node.console.client import Refusal
 from node.console.pages.repositories import copies_by_region
 from node.console.rendering import image_path, short_digest
 from node.console.view import View, page
-from node.features.access.sessions import PermissionQuery, check_permission
 from node.features.content.catalog import images
 from node.features.content.history import events, rollback
+from node.features.identity.access.sessions import PermissionQuery, check_permission
 from node.features.placement.replication import api as replication
 from node.features.placement.replication.api import ImageQuery
 from node.features.promotion.api import ImagePair, PromotionRequest, promote_images

@@ -14,7 +14,7 @@ from starlette.responses import RedirectResponse, Response
 from consensus.system import entropy
 from node.console.client import Refusal, SessionTokens
 from node.console.view import PREFIX, View, page
-from node.features.access import sessions
+from node.features.identity.access import sessions
 from node.schemas.api import ApiRequest
 
 SSO_SECONDS = 600

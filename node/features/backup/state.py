@@ -34,8 +34,8 @@ from consensus.version import INITIAL_CLUSTER_VERSION
 from node.auth.state import EXTERNAL_USER
 from node.errors import RegionDenied
 from node.features.advisories.feeds import TASK_KIND
-from node.features.audit.checkpoints import CHECKPOINT_KIND, SIGNER_KIND
 from node.features.backup.streams import DamagedContent
+from node.features.identity.audit.checkpoints import CHECKPOINT_KIND, SIGNER_KIND
 from node.registry.checks import ContentChecks
 from node.resources.keys import KEY_KIND
 

@@ -22,8 +22,8 @@ from chaos.harness.cluster import ProcessCluster
 from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
 from node.api.management.openapi import openapi_document
-from node.features.access import FEATURE as ACCESS
 from node.features.enabled import KINDS, OPERATIONS
+from node.features.identity.access import FEATURE as ACCESS
 from node.management.operation import PREFIX
 from tests.support.consensus.etcd import ENGINE
 from tests.support.identity.issuer import CLIENT_ID, running_issuer

@@ -54,7 +54,7 @@ async def test_lifetime_of_a_token_is_limited(admin: Terminal) -> None:
 
 async def test_failed_creation_leaves_nothing_behind(admin: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "needs the role typo" in await admin.run("robot create ci --role typo", code=1)
-    monkeypatch.setattr("node.features.access.keys.MAX_KEYS", 0)
+    monkeypatch.setattr("node.features.identity.access.keys.MAX_KEYS", 0)
     assert "at most 0 keys" in await admin.run("robot create ci --role writer", code=1)
     assert (await names(admin, "Robot"), await names(admin, "RoleBinding")) == ([], ["user-root"])
 

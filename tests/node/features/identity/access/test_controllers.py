@@ -14,7 +14,7 @@ from node.auth import signing_keys
 from node.auth.providers.identity import ExternalIdentity
 from node.auth.state import EXTERNAL_USER
 from node.controllers import Controller, ControllerContext
-from node.features.access import accounts, first_admin, signing
+from node.features.identity.access import accounts, first_admin, signing
 from tests.support.access import SecuredNode, advance_wall_clock, secured_node
 from tests.support.management import Json, document
 from tests.support.waiting import until

@@ -114,7 +114,7 @@ async def test_a_personal_token_cannot_escape_its_limits(secured: SecuredNode, m
 
 
 async def test_personal_tokens_belong_to_their_user(secured: SecuredNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.features.access.keys.MAX_KEYS", 2)
+    monkeypatch.setattr("node.features.identity.access.keys.MAX_KEYS", 2)
     alice, bob = await secured.user("alice", "reader"), await secured.user("bob", "maintainer")
     first = await personal_token(secured, alice, "first", actions=["pull", "push", "manage"])
     assert (await secured.client.post("/v2/team/a/blobs/uploads/", auth=first)).status_code == 403
@@ -145,7 +145,7 @@ async def test_rotation_under_a_fast_clock(secured: SecuredNode, overlap_seconds
 async def test_expired_tokens_give_up_their_name_and_place(
     secured: SecuredNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.features.access.keys.MAX_KEYS", 2)
+    monkeypatch.setattr("node.features.identity.access.keys.MAX_KEYS", 2)
     alice = await secured.user("alice", "reader")
     for name in ("first", "second", "second", "third"):
         await personal_token(secured, alice, name, ttl_seconds=600)

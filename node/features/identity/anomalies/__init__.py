@@ -1,6 +1,6 @@
 """The detection of unusual activity in the audit files and the events."""
 
-from node.features.anomalies import api, controller, summary
+from node.features.identity.anomalies import api, controller, summary
 from node.management.feature import Feature
 
 FEATURE = Feature(

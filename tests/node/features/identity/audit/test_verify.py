@@ -22,8 +22,8 @@ from consensus.system import clock
 from node.cli.audit import members
 from node.cluster.local import LocalMember
 from node.config.schema import AuthConfig, Config, NodeConfig
-from node.features.audit import chain, checkpoints
 from node.features.content.history.retention import plan_trim
+from node.features.identity.audit import chain, checkpoints
 from node.telemetry.audit import AuditType
 from replication.peers.messages import PeerRequest, PeerResponse
 from tests.support.access import advance_wall_clock

@@ -16,8 +16,8 @@ from consensus.system import clock
 from node.access import Action, Caller
 from node.cluster.local import LocalMember
 from node.config.schema import Config, NodeConfig
-from node.features.audit import FEATURE, files, query
-from node.features.audit.query import AuditPage, AuditQuery, list_audit_records
+from node.features.identity.audit import FEATURE, files, query
+from node.features.identity.audit.query import AuditPage, AuditQuery, list_audit_records
 from node.telemetry.audit import AuditType, audit_files
 from node.telemetry.logs import timestamp
 from replication.peers.client import MAX_RESPONSE_BYTES

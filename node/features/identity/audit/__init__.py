@@ -1,6 +1,6 @@
 """The audit trail: queries across regions, signed checkpoints of the events, verification, and export over OTLP."""
 
-from node.features.audit import chain, checkpoints, export, files, query
+from node.features.identity.audit import chain, checkpoints, export, files, query
 from node.management.feature import Feature
 
 FEATURE = Feature(

@@ -31,7 +31,7 @@ async def test_a_new_password_needs_the_old_one_and_ends_all_sessions(secured: S
 
 
 async def test_logout_ends_one_session_or_all(secured: SecuredNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.features.access.sessions.MAX_ENDED_SESSIONS", 2)
+    monkeypatch.setattr("node.features.identity.access.sessions.MAX_ENDED_SESSIONS", 2)
     alice = await secured.user("alice")
     sessions = [await secured.log_in(alice) for _ in range(4)]
     derived = await secured.log_in(("alice", sessions[0][1]))

@@ -16,9 +16,9 @@ from consensus.system import atomic_file, clock
 from node.cluster.calls import peer_call
 from node.cluster.local import LocalMember
 from node.controllers import Controller, ControllerContext
-from node.features.anomalies.api import POLICY, AnomalyPolicy
-from node.features.anomalies.detector import RELEASE_TAG, TAG_EVENTS, ActivityDetector, PrincipalProfile
-from node.features.anomalies.summary import ActivityCursor, MemberActivity, recent_activity, summarize
+from node.features.identity.anomalies.api import POLICY, AnomalyPolicy
+from node.features.identity.anomalies.detector import RELEASE_TAG, TAG_EVENTS, ActivityDetector, PrincipalProfile
+from node.features.identity.anomalies.summary import ActivityCursor, MemberActivity, recent_activity, summarize
 from node.schemas.replication import MAX_BODY_BYTES, Schema
 from node.telemetry.audit import AuditRecord
 from node.telemetry.metrics import metrics

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from consensus.state.commands import MAX_TIME_MS
-from node.features.audit import files
+from node.features.identity.audit import files
 from node.telemetry.audit import AuditRecord
 from node.telemetry.logs import timestamp
 

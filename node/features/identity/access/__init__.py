@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from node.auth import kinds
 from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY
-from node.features.access import accounts, first_admin, keys, sessions, signing
+from node.features.identity.access import accounts, first_admin, keys, sessions, signing
 from node.management.feature import Feature
 
 _PROVIDERS = (OIDC_PROVIDER, LDAP_PROVIDER)

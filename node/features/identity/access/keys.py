@@ -18,7 +18,7 @@ from node.auth.kinds import ACTIONS_SINCE, ROBOT, ActionName
 from node.auth.principal import Principal
 from node.auth.state import Account
 from node.errors import Conflict, NotFound
-from node.features.access.accounts import AccountChanged, UserName, change_credentials, find_account
+from node.features.identity.access.accounts import AccountChanged, UserName, change_credentials, find_account
 from node.management.operation import operation
 from node.management.services import Services
 from node.resources.validation import check_items

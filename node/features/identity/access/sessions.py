@@ -20,7 +20,7 @@ from node.auth.rules import Decision
 from node.auth.state import Account
 from node.config.schema import MAX_SESSION_SECONDS
 from node.errors import Conflict, NotFound
-from node.features.access.accounts import AccountChanged, change_credentials, find_account
+from node.features.identity.access.accounts import AccountChanged, change_credentials, find_account
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Page

@@ -15,8 +15,8 @@ from consensus.errors import DECODE_ERRORS
 from node.access import ANONYMOUS
 from node.cluster.calls import peer_call
 from node.cluster.local import LocalMember
-from node.features.audit.chain import MAX_REPLY_BYTES
-from node.features.audit.files import START, Position
+from node.features.identity.audit.chain import MAX_REPLY_BYTES
+from node.features.identity.audit.files import START, Position
 from node.schemas.replication import Schema
 from node.telemetry.audit import AUDIT_DIRECTORY, AuditRecord, audit_files
 

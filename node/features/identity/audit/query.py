@@ -28,8 +28,8 @@ from node.cluster.calls import peer_call
 from node.cluster.client import UnreachableMember
 from node.cluster.local import LocalMember
 from node.errors import InvalidRequest, Problem
-from node.features.audit.chain import MAX_REPLY_BYTES, cursor_range, read_changes, to_milliseconds
-from node.features.audit.files import MAX_DELAY_MS, START, AuditScan, Position, scan_files
+from node.features.identity.audit.chain import MAX_REPLY_BYTES, cursor_range, read_changes, to_milliseconds
+from node.features.identity.audit.files import MAX_DELAY_MS, START, AuditScan, Position, scan_files
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import MAX_PAGE_SIZE, ApiRequest, Limit

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from consensus.state.events import Event
-from node.features.anomalies.summary import ActivitySummary
+from node.features.identity.anomalies.summary import ActivitySummary
 
 Alarm = tuple[str, str, str]  # The signal, the principal, and the reason.
 SIGNALS = ("mass-pull", "mass-delete", "denials", "new-network", "new-region", "release-moved")

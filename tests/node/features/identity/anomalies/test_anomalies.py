@@ -15,9 +15,9 @@ import pytest
 
 from consensus.state.events import Event
 from consensus.state.scans.commands import Notice, RecordNotices
-from node.features.anomalies import controller, detector, summary
-from node.features.anomalies.detector import DAY_MS, HOUR_MS, WEEK_MS, ActivityDetector, PrincipalProfile
-from node.features.anomalies.summary import ActivityCursor, ActivitySummary, recent_activity, summarize
+from node.features.identity.anomalies import controller, detector, summary
+from node.features.identity.anomalies.detector import DAY_MS, HOUR_MS, WEEK_MS, ActivityDetector, PrincipalProfile
+from node.features.identity.anomalies.summary import ActivityCursor, ActivitySummary, recent_activity, summarize
 from node.telemetry.audit import AuditRecord, AuditType
 from tests.support.access import advance_wall_clock
 from tests.support.console.client import Browser, Document

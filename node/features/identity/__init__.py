@@ -1,0 +1,1 @@
+"""Accounts and logins, the audit trail, and the detection of unusual activity."""

@@ -113,7 +113,7 @@ BOUNDARIES = (
     ),
     Boundary(
         frozenset({"os.environ", "os.environb", "os.getenv", "os.putenv", "os.unsetenv"}),
-        ("node/config/loader.py", "node/cli/*.py", "node/inspection/sandbox.py"),
+        ("node/config/loader.py", "node/cli/*.py", "node/features/security/inspection/sandbox.py"),
     ),
     Boundary(frozenset({"os.fsync", "os.fdatasync", "os.sync"}), ("consensus/system/disk.py",)),
     Boundary(frozenset({"ssl.create_default_context"}), ("consensus/system/tls.py", "node/pki/tls.py")),
@@ -397,7 +397,7 @@ BAD_EXAMPLES = {
         "import uuid\nx = uuid.uuid4\n",
     ),
     "node/a.py:2: os.environ is allowed only in node/config/loader.py and node/cli/*.py and "
-    "node/inspection/sandbox.py": (
+    "node/features/security/inspection/sandbox.py": (
         check_boundaries,
         "import os\nos.environ['A']\n",
     ),

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from node.features.admission import FEATURE as ADMISSION
-from node.features.advisories import FEATURE as ADVISORIES
 from node.features.backup import FEATURE as BACKUP
 from node.features.cluster import FEATURE as CLUSTER
 from node.features.content.catalog import FEATURE as CATALOG
@@ -25,7 +23,9 @@ from node.features.promotion import FEATURE as PROMOTION
 from node.features.regions import FEATURE as REGIONS
 from node.features.retention import FEATURE as RETENTION
 from node.features.rules import FEATURE as RULES
-from node.features.scanning import FEATURE as SCANNING
+from node.features.security.admission import FEATURE as ADMISSION
+from node.features.security.advisories import FEATURE as ADVISORIES
+from node.features.security.scanning import FEATURE as SCANNING
 from node.features.upstreams import FEATURE as UPSTREAMS
 from node.features.webhooks import FEATURE as WEBHOOKS
 

@@ -37,9 +37,9 @@ from node.cluster.membership import MemberView
 from node.cluster.store_owner import StoreGuard
 from node.config.schema import Config, LimitsConfig
 from node.console.app import with_console
-from node.features.admission.gate import AdmissionGate
 from node.features.enabled import KINDS, OPERATIONS
 from node.features.retention.pulls import PullRecorder
+from node.features.security.admission.gate import AdmissionGate
 from node.features.upstreams.cache import start_cache
 from node.gateway.initial_metrics import initialize_metrics
 from node.http.forwarded import TrustedProxies

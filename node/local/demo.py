@@ -18,7 +18,7 @@ from types import FrameType
 import httpx
 
 from consensus.system import clock, entropy
-from node.inspection.model import ConvertRequest
+from node.features.security.inspection.model import ConvertRequest
 from node.local import access
 from node.local.artifacts import MANIFEST_TYPE, BuiltManifest, build_config, build_layer, build_manifest
 from node.local.cluster import ADMIN, LocalCluster, LocalClusterError, LocalRegion, stop, wait_ready
@@ -109,7 +109,7 @@ def _apply_samples(cluster: LocalCluster, region: LocalRegion, region_names: Seq
 
 def _import_advisories(client: httpx.Client, url: str, password: str) -> None:
     """Import the sample advisories, which fit in one part."""
-    from node.inspection.advisories.feed import convert_feed
+    from node.features.security.inspection.advisories.feed import convert_feed
 
     with tempfile.TemporaryDirectory() as directory:
         (path := Path(directory, "demo.jsonl")).write_text("\n".join(map(json.dumps, sample_advisories())))

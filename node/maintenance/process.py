@@ -33,7 +33,7 @@ from node.features.divergence.compare import compare_periodically
 from node.features.enabled import CONTROLLERS
 from node.features.enrollment.renewal import Renewal
 from node.features.regions.controller import hand_over
-from node.inspection.sandbox import SCRATCH_DIRECTORY
+from node.features.security.inspection.sandbox import SCRATCH_DIRECTORY
 from node.maintenance.certificate_expiry import report_certificate_expiry
 from node.maintenance.clock_skew import ClockSkewCheck
 from node.maintenance.gc import run_gc

@@ -1,4 +1,4 @@
-"""The interface through which pulls and promotions consult admission policies (`node.features.admission`)."""
+"""The interface through which pulls and promotions consult admission policies (`node.features.security.admission`)."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from chaos.harness.images import digest_of
-from node.inspection.model import Evidence
+from node.features.security.inspection.model import Evidence
 from tests.clients.workspace import find_program
 from tests.support.oci_client import push_image
 from tests.support.security.signing import REPOSITORY, SIGNATURE_ANNOTATION, SigningKey, verify_layers

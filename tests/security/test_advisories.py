@@ -12,8 +12,8 @@ from urllib.parse import quote
 
 import pytest
 
-from node.inspection.advisories.match import match_packages
-from node.inspection.model import MatchRequest
+from node.features.security.inspection.advisories.match import match_packages
+from node.features.security.inspection.model import MatchRequest
 from tests.support.security.advisories import convert_file, index_files, osv_zip
 
 RECORDS = {

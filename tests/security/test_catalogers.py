@@ -16,9 +16,9 @@ import pytest
 from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
 
-from node.inspection import model
-from node.inspection.packages.package import parse_url
-from node.inspection.sandbox import ProcessLimits
+from node.features.security.inspection import model
+from node.features.security.inspection.packages.package import parse_url
+from node.features.security.inspection.sandbox import ProcessLimits
 from tests.security import images
 from tests.support.security.catalog import DIGEST, MAX_UNPACKED_BYTES, catalog
 from tests.support.security.layers import layer

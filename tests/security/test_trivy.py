@@ -14,9 +14,9 @@ from chaos.harness.access import RBAC, create_robot
 from chaos.harness.images import IMAGE_MANIFEST, build_manifest, descriptor_of, digest_of
 from chaos.harness.node import NodeProcess
 from node.config.schema import Config, OutboundConfig
-from node.features.scanning.adapter import scan_externally
-from node.features.scanning.kinds import ExternalScanner
-from node.inspection.sandbox import InspectionFailed
+from node.features.security.inspection.sandbox import InspectionFailed
+from node.features.security.scanning.adapter import scan_externally
+from node.features.security.scanning.kinds import ExternalScanner
 from tests.security.images import reference_image
 from tests.security.trivy_adapter import running_trivy_adapter
 from tests.support.cli import succeeds

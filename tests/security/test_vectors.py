@@ -13,8 +13,15 @@ from pathlib import Path
 
 import pytest
 
-from node.inspection.model import Evidence, KeylessSigner, NotationSigner, TrustedSigners, Verification, VerifyRequest
-from node.inspection.signatures.verify import verify_attachment
+from node.features.security.inspection.model import (
+    Evidence,
+    KeylessSigner,
+    NotationSigner,
+    TrustedSigners,
+    Verification,
+    VerifyRequest,
+)
+from node.features.security.inspection.signatures.verify import verify_attachment
 from tests.support.security.signing import BUNDLE
 
 ISSUER = "https://token.actions.githubusercontent.com"

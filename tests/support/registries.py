@@ -16,7 +16,7 @@ from consensus.state.view import ReadTxn, StateReader
 from node.cluster.local import LocalMember
 from node.config.schema import Config
 from node.errors import StateUnconfirmed
-from node.features.admission.gate import AdmissionGate
+from node.features.security.admission.gate import AdmissionGate
 from node.metadata.consistency import Consistency, StandaloneConsistency
 from node.registry.conditions import UNCONDITIONAL, Condition
 from node.registry.manifest_push import ManifestPush

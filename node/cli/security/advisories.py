@@ -9,9 +9,9 @@ import click
 
 from node.cli.client import SLOW_TIMEOUT_SECONDS, ApiClient, pass_client
 from node.cli.output import json_option, row_of, show_json, show_table, warn
-from node.features.advisories import api, feeds
-from node.inspection.model import ConvertRequest
-from node.inspection.sandbox import InspectionFailed
+from node.features.security.advisories import api, feeds
+from node.features.security.inspection.model import ConvertRequest
+from node.features.security.inspection.sandbox import InspectionFailed
 from node.schemas.api import ApiRequest
 
 
@@ -35,7 +35,7 @@ def import_files(client: ApiClient, files: tuple[Path, ...], no_wait: bool, as_j
     Examples:
       meridian advisories import PyPI/all.zip Debian/all.zip epss_scores-current.csv.gz
     """
-    from node.inspection.advisories.feed import convert_feed
+    from node.features.security.inspection.advisories.feed import convert_feed
 
     client.timeout = SLOW_TIMEOUT_SECONDS
     summaries = []

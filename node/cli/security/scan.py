@@ -10,9 +10,9 @@ from consensus.system import clock
 from node.cli.client import NOT_READY, ApiClient, ApiError, ApiUnavailable, RequestFailed, parse_image, pass_client
 from node.cli.output import json_option, printable, row_of, show_json, show_table, warn
 from node.cli.replication import parse_duration
-from node.features.scanning import api
-from node.features.scanning.report import ScanReport
-from node.inspection.model import SEVERITIES, Severity
+from node.features.security.inspection.model import SEVERITIES, Severity
+from node.features.security.scanning import api
+from node.features.security.scanning.report import ScanReport
 from node.units import format_count
 
 POLL_SECONDS = 0.25

@@ -3,7 +3,7 @@
 from starlette.responses import Response
 
 from node.console.view import View, page
-from node.features.advisories import api
+from node.features.security.advisories import api
 from node.schemas.api import ApiRequest
 
 

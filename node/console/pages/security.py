@@ -5,10 +5,10 @@ from starlette.responses import Response
 from node.console.client import Refusal
 from node.console.pages.images import has_permission
 from node.console.view import View, page
-from node.features.admission import api as admission
 from node.features.content.resources.api import ResourcesQuery, list_resources
-from node.features.scanning import api as scanning
-from node.inspection.model import SEVERITIES
+from node.features.security.admission import api as admission
+from node.features.security.inspection.model import SEVERITIES
+from node.features.security.scanning import api as scanning
 
 PAGE_SIZE = 200
 

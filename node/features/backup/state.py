@@ -33,9 +33,9 @@ from consensus.system import clock
 from consensus.version import INITIAL_CLUSTER_VERSION
 from node.auth.state import EXTERNAL_USER
 from node.errors import RegionDenied
-from node.features.advisories.feeds import TASK_KIND
 from node.features.backup.streams import DamagedContent
 from node.features.identity.audit.checkpoints import CHECKPOINT_KIND, SIGNER_KIND
+from node.features.security.advisories.feeds import TASK_KIND
 from node.registry.checks import ContentChecks
 from node.resources.keys import KEY_KIND
 

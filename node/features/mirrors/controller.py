@@ -18,7 +18,7 @@ from node.controllers import POLL_SECONDS, Controller, ControllerContext
 from node.features.mirrors.kind import MIRROR, Mirror
 from node.features.mirrors.sender import MirrorSender
 from node.features.mirrors.status import MirrorReport, MirrorStatus, mirror_report, read_mirrors, write_report
-from node.features.scanning.settings import SETTINGS_KINDS
+from node.features.security.scanning.settings import SETTINGS_KINDS
 from node.schemas.replication import NoArguments
 from node.telemetry import metrics
 

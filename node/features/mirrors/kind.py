@@ -10,7 +10,7 @@ from consensus.model import globs
 from consensus.model.globs import Glob, RepositoryGlob
 from consensus.model.names import RepositoryName
 from node.distribution.spec import MIRROR_KIND, REMOTE_VERSION, SECRET_SCOPE, NamePrefix, RemoteRegistry
-from node.features.advisories.feeds import REPOSITORY as ADVISORY_REPOSITORY
+from node.features.security.advisories.feeds import REPOSITORY as ADVISORY_REPOSITORY
 from node.resources.kinds import ResourceKind, Review
 
 

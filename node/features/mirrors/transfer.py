@@ -19,9 +19,9 @@ from node.distribution.copy import ImageCopier
 from node.distribution.push import RegistryWriter
 from node.distribution.session import RegistrySession, RemoteError
 from node.errors import ImageRefused
-from node.features.admission.stored import StoredVerdicts
 from node.features.mirrors.kind import Mirror
 from node.features.mirrors.plan import ImageSkipped, MirroredTag, MirrorPlan, own_digest, plan_tag, tag_time
+from node.features.security.admission.stored import StoredVerdicts
 from node.registry.checks import ContentDestination
 from node.registry.purposes import Purpose
 from replication.stores import StoreError

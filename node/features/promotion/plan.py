@@ -23,10 +23,10 @@ from consensus.state.images.promotion import (
 )
 from consensus.state.view import ReadTxn
 from node.errors import Conflict, ManagementError, TooLarge, UpgradeUnfinished
-from node.features.admission.kind import AdmissionPolicy, admission_policies
-from node.features.admission.verdict import needs_scan
-from node.features.scanning.manifests import ManifestReader
-from node.features.scanning.settings import SETTINGS_KINDS
+from node.features.security.admission.kind import AdmissionPolicy, admission_policies
+from node.features.security.admission.verdict import needs_scan
+from node.features.security.scanning.manifests import ManifestReader
+from node.features.security.scanning.settings import SETTINGS_KINDS
 from node.registry.rules import Addition
 from node.schemas.replication import Schema
 

@@ -21,9 +21,9 @@ from consensus.state.commands import RemovalStep, RemoveImages, ResourceWrite, R
 from consensus.state.resources import list_resources
 from consensus.state.view import ReadTxn
 from consensus.system import clock
-from node.features.advisories.feeds import REPOSITORY as ADVISORY_REPOSITORY
 from node.features.retention.kinds import retention_policies
 from node.features.retention.planner import PlanInputs, RepositoryRemovals, RetentionPlan, make_plan
+from node.features.security.advisories.feeds import REPOSITORY as ADVISORY_REPOSITORY
 from node.metadata.background_reads import BackgroundReader, throttle
 from node.schemas.api import Time
 from node.schemas.replication import Schema

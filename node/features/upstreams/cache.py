@@ -19,7 +19,7 @@ from consensus.state.view import ManifestView, ReadTxn
 from consensus.system import clock
 from node.cluster.client import UnreachableMember
 from node.errors import BlobUnknown, ManifestUnknown, RegionDenied, UpstreamNotFound, UpstreamUnavailable
-from node.features.admission.kind import admission_policies
+from node.features.security.admission.kind import admission_policies
 from node.features.upstreams.jobs import UpstreamJobs
 from node.features.upstreams.kind import UpstreamRoute, route_of, upstream_routes
 from node.features.upstreams.messages import TAGS_PER_REPLY, JobReply, JobRequest, JobType, upstream_job

@@ -26,7 +26,7 @@ from node.access import SystemCaller
 from node.distribution.client import RegistryClient, RemoteManifest
 from node.distribution.session import RegistrySession, RemoteError
 from node.errors import RegistryError, TagConflict
-from node.features.admission.kind import admission_policies
+from node.features.security.admission.kind import admission_policies
 from node.features.upstreams.kind import ACTOR, UPSTREAM, UpstreamRoute
 from node.features.upstreams.messages import EarlyContent
 from node.management.services import Services

@@ -16,7 +16,7 @@ from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
 from consensus.model.manifest import OCI_MANIFEST
 from consensus.state.view import StateReader
-from node.inspection.model import PackageMatches
+from node.features.security.inspection.model import PackageMatches
 from tests.support.cli import fails, meridian, succeeds
 from tests.support.regions import isolated_regions
 from tests.support.security.advisories import osv_record, osv_zip

@@ -68,7 +68,7 @@ async def test_the_image_page_does_not_depend_on_scans(
     secured: SecuredNode, admin: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await secured.admin.node.push_image("team/app", "v1")
-    monkeypatch.setattr("node.features.scanning.api.SCANS_VERSION", 99)
+    monkeypatch.setattr("node.features.security.scanning.api.SCANS_VERSION", 99)
     elements = Document(await admin.get("/ui/images/team/app:v1")).elements
     (url,) = [each["data-url"] for _, each in elements if each.get("id") == "security"]
     assert "cluster version 99" in await text_of(admin, url)

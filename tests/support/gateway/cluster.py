@@ -31,8 +31,8 @@ from consensus.version import MAX_CLUSTER_VERSION
 from node.api.admin import Health
 from node.api.oci.app import create_app
 from node.config.schema import Config
-from node.features.admission.gate import AdmissionGate
 from node.features.enabled import KINDS
+from node.features.security.admission.gate import AdmissionGate
 from node.gateway.cluster_wiring import ClusterServices, connect, serve_peer_api
 from node.http.server import HttpServer
 from node.management.services import Services

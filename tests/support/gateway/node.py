@@ -32,7 +32,7 @@ from node.api.oci.app import OciApp, create_app
 from node.api.oci.context import AccessControl
 from node.cluster.local import LocalMember
 from node.config.schema import Config, NodeConfig, StorageConfig
-from node.features.admission.gate import AdmissionGate
+from node.features.security.admission.gate import AdmissionGate
 from node.http.server import HttpServer
 from node.metadata.consistency import StandaloneConsistency
 from node.registry.service import Registry

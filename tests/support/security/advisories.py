@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from node.inspection.advisories.feed import convert_feed
-from node.inspection.advisories.index import build_index
-from node.inspection.model import ConvertRequest, FeedSummary, IndexRequest
+from node.features.security.inspection.advisories.feed import convert_feed
+from node.features.security.inspection.advisories.index import build_index
+from node.features.security.inspection.model import ConvertRequest, FeedSummary, IndexRequest
 
 CVSS_VECTORS = {
     "low": "CVSS:3.1/AV:N/AC:H/PR:N/UI:N/S:U/C:L/I:N/A:N",  # 3.7

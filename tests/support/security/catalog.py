@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import io
 
-from node.inspection.model import ImageRequest, LayerRequest, PackageList
-from node.inspection.packages.image import catalog_image
-from node.inspection.packages.layer import catalog_layer
+from node.features.security.inspection.model import ImageRequest, LayerRequest, PackageList
+from node.features.security.inspection.packages.image import catalog_image
+from node.features.security.inspection.packages.layer import catalog_layer
 
 DIGEST = "sha256:" + "a" * 64
 MAX_UNPACKED_BYTES = 20 * 1024**3

@@ -17,8 +17,8 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.state.scans.commands import FEED_KIND, AssignJobs, FinishJob, Job, JobKind, JobPriority, Notice
 from consensus.state.view import ReadTxn
 from node.controllers import Controller, ControllerContext
-from node.features.advisories import feeds, matching
-from node.inspection.model import ConvertRequest, PackageMatches
+from node.features.security.advisories import feeds, matching
+from node.features.security.inspection.model import ConvertRequest, PackageMatches
 from tests.support.management import ManagedNode
 from tests.support.security.advisories import osv_zip
 from tests.support.waiting import until
@@ -26,7 +26,7 @@ from tests.support.waiting import until
 
 async def import_records(node: ManagedNode, *records: dict[str, Any]) -> str:
     """Import OSV records as one feed, and return its name. This does not match any package."""
-    from node.inspection.advisories.feed import convert_feed
+    from node.features.security.inspection.advisories.feed import convert_feed
 
     with tempfile.TemporaryDirectory() as work, tempfile.TemporaryDirectory() as directory:
         summary = convert_feed(ConvertRequest(str(osv_zip(Path(work, "all.zip"), *records)), directory), io.BytesIO())

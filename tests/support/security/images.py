@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from chaos.harness.images import IMAGE_MANIFEST, build_index, build_manifest, descriptor_of, digest_of
-from node.inspection.model import Evidence
+from node.features.security.inspection.model import Evidence
 from tests.support.security.layers import layer, python_package
 
 INDEX = "application/vnd.oci.image.index.v1+json"

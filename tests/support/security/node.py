@@ -14,10 +14,10 @@ from typing import Any
 import httpx
 import pytest
 
-from node.features.admission import gate
-from node.features.advisories import matching
-from node.features.scanning import planner, worker
-from node.inspection.sandbox import IsolatedCall, ProcessLimits
+from node.features.security.admission import gate
+from node.features.security.advisories import matching
+from node.features.security.inspection.sandbox import IsolatedCall, ProcessLimits
+from node.features.security.scanning import planner, worker
 from tests.support.management import Json, ManagedNode, managed_node
 from tests.support.security.feeds import import_records, is_matched, running_controller
 from tests.support.security.images import Pushable
@@ -95,7 +95,7 @@ def speed_up(monkeypatch: pytest.MonkeyPatch) -> None:
     ) -> Any:
         content = b"".join([chunk async for chunk in stream]) if stream else b""
         module, _, name = call.target.partition(":")
-        function = getattr(importlib.import_module(f"node.inspection.{module}"), name)
+        function = getattr(importlib.import_module(f"node.features.security.inspection.{module}"), name)
         return await asyncio.to_thread(function, request, io.BufferedReader(io.BytesIO(content)))
 
     monkeypatch.setattr(IsolatedCall, "run", run)

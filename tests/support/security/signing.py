@@ -12,8 +12,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from node.inspection.model import Evidence, TrustedSigners, Verification, VerifyRequest
-from node.inspection.signatures.verify import verify_attachment
+from node.features.security.inspection.model import Evidence, TrustedSigners, Verification, VerifyRequest
+from node.features.security.inspection.signatures.verify import verify_attachment
 
 SIMPLE_SIGNING = "application/vnd.dev.cosign.simplesigning.v1+json"
 DSSE_ENVELOPE = "application/vnd.dsse.envelope.v1+json"

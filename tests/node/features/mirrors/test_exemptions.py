@@ -8,7 +8,7 @@ import pytest
 from consensus.model.names import RepositoryName, Tag
 from node.features.mirrors.kind import Mirror
 from node.features.mirrors.plan import ImageSkipped, MirroredTag, own_digest, plan_tag
-from node.inspection.model import Evidence
+from node.features.security.inspection.model import Evidence
 from tests.support.access import secured_node
 from tests.support.management import document, managed_node
 from tests.support.security.images import image_of, index_of, referrer

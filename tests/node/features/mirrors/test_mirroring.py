@@ -24,7 +24,7 @@ from node.distribution.session import RegistrySession, RemoteError
 from node.distribution.spec import RemoteRegistry
 from node.features.mirrors import controller, sender
 from node.features.mirrors.status import list_mirrors
-from node.inspection.model import Evidence
+from node.features.security.inspection.model import Evidence
 from node.metadata.rpc import MetadataClient
 from node.outbound import Outbound
 from node.schemas.api import ApiRequest

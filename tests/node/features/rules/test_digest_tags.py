@@ -8,7 +8,7 @@ import pytest
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state.commands import ExpireManifests, RemovalStep, RemoveImages, RestoreImages
 from consensus.system import clock
-from node.inspection.model import Evidence
+from node.features.security.inspection.model import Evidence
 from tests.support.management import document, managed_node
 from tests.support.security.images import Pushable, image_of, index_of, referrer
 from tests.support.security.node import ScanningNode

@@ -1,0 +1,1 @@
+"""Advisories, vulnerability scans, and the policies that admit an image."""

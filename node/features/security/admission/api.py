@@ -1,0 +1,179 @@
+"""The operations that explain the verdict on an image, and preview what policies would block."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta
+
+from consensus.model import globs
+from consensus.model.names import Digest, RepositoryName
+from consensus.state.view import ReadTxn
+from consensus.system import clock
+from node.access import Action
+from node.errors import Conflict, InvalidRequest, NotFound, Problem, TooLarge
+from node.features.content.catalog.search import read_in_background
+from node.features.security.admission.kind import AdmissionPolicy, admission_policies
+from node.features.security.admission.verdict import Criteria, PolicyViolation, decide
+from node.features.security.scanning.api import ImageSelector, require_version
+from node.features.security.scanning.manifests import ManifestReader
+from node.features.security.scanning.settings import ScanSettings
+from node.features.security.scanning.signatures import read_claims, signer_ids
+from node.management.operation import operation
+from node.management.services import Services
+from node.schemas.api import ApiRequest, Limit
+from node.schemas.replication import Schema
+
+PAGE_SECONDS = 1.0
+MAX_LISTED = 100
+
+_TAGS = (
+    "SELECT r.name, t.name, c.digest FROM repositories r CROSS JOIN tags t ON t.repository = r.id"
+    " CROSS JOIN contents c ON c.id = t.content WHERE r.name = ? AND t.name > ? ORDER BY t.name LIMIT ?"
+)
+
+
+class VerifiedClaim(Schema, frozen=True):
+    """A valid signature or attestation by a signer that some policy trusts. Provenance has the last three fields."""
+
+    type: str
+    format: str
+    identity: str
+    predicate_type: str
+    source: str
+    revision: str
+    builder: str
+
+
+class AdmissionStatus(Schema, frozen=True):
+    """Whether an image can be pulled, and why.
+
+    Attributes:
+        policies: The policies that select its repository.
+        verified: The signatures and attestations of the image and of the indexes that contain it.
+        rejected: The reasons why others were not accepted.
+    """
+
+    repository: str
+    digest: str
+    admitted: bool
+    policies: tuple[str, ...]
+    violations: tuple[PolicyViolation, ...]
+    verified: tuple[VerifiedClaim, ...]
+    rejected: tuple[str, ...]
+
+
+class AdmissionPreviewQuery(ApiRequest, frozen=True):
+    """A request for one page of a preview, which checks up to `limit` tags."""
+
+    name: Annotated[str, Meta(max_length=63, description="The name of the policy. The default is all policies.")] = ""
+    after: Annotated[str, Meta(max_length=400, description="The `next` value of the previous page.")] = ""
+    limit: Limit = 500
+
+
+class AdmissionDraft(AdmissionPreviewQuery, frozen=True, kw_only=True):
+    """A request for one page of the preview of an AdmissionPolicy that has not been applied."""
+
+    spec: dict[str, Any]
+
+
+class ViolatingImage(Schema, frozen=True):
+    """A tag whose image breaks a policy."""
+
+    repository: str
+    tag: str
+    digest: str
+    violations: tuple[PolicyViolation, ...]
+
+
+class AdmissionPreview(Schema, frozen=True):
+    """One page of a preview. `checked` counts its tags, and `items` can be empty although `next` is not null."""
+
+    checked: int
+    items: tuple[ViolatingImage, ...]
+    warnings: tuple[str, ...]
+    next: str | None
+
+
+@operation("GET", "/admissions/{repository}", Action.PULL, NotFound, Conflict, TooLarge)
+async def get_admission(services: Services, query: ImageSelector) -> AdmissionStatus:
+    """Get the verdict of the admission policies on an image, with its verified signatures and provenance."""
+
+    def read(txn: ReadTxn) -> AdmissionStatus:
+        (repository, digest) = query.resolve(txn)
+        settings = ScanSettings(txn)
+        now_ms = clock.cluster_ms()
+        policies = admission_policies(txn).of(repository.value)
+        verdict = decide(Criteria(policies, settings, now_ms), repository, digest, txn)
+        found = read_claims(ManifestReader(txn, repository), digest, settings.trust.fingerprint, now_ms)
+        claims = (each for each in found.claims if settings.trust.ids.intersection(each.signers))
+        verified = dict.fromkeys(msgspec.convert(each, VerifiedClaim, from_attributes=True) for each in claims)
+        return AdmissionStatus(
+            repository=repository.value,
+            digest=str(digest),
+            admitted=not verdict.enforced,
+            policies=tuple(policies),
+            violations=verdict.violations,
+            verified=tuple(verified)[:MAX_LISTED],
+            rejected=tuple(dict.fromkeys(found.rejected))[:MAX_LISTED],
+        )
+
+    return await read_in_background(services, read)
+
+
+@operation("GET", "/admission-preview", Action.INSPECT, NotFound, Conflict)
+async def preview_admission(services: Services, query: AdmissionPreviewQuery) -> AdmissionPreview:
+    """List the tags that break the policies, whatever their mode, in the repositories that the caller may list."""
+    return await read_in_background(services, partial(_preview, services, query, None))
+
+
+@operation("POST", "/admission-preview", Action.MANAGE, Conflict)
+async def preview_admission_draft(services: Services, request: AdmissionDraft) -> AdmissionPreview:
+    """List the tags that would break a policy. This changes nothing."""
+    try:
+        draft = msgspec.convert(request.spec, AdmissionPolicy)
+    except msgspec.ValidationError as error:
+        raise InvalidRequest(Problem(str(error), "spec")) from error
+    return await read_in_background(services, partial(_preview, services, request, draft))
+
+
+def _preview(
+    services: Services, request: AdmissionPreviewQuery, draft: AdmissionPolicy | None, txn: ReadTxn
+) -> AdmissionPreview:
+    require_version(txn)
+    stored = admission_policies(txn).all
+    settings = ScanSettings(txn)
+    deadline = clock.monotonic() + PAGE_SECONDS
+    policies = (
+        {request.name or "draft": draft} if draft else {n: p for n, p in stored.items() if request.name in ("", n)}
+    )
+    if request.name and not policies:
+        raise NotFound(f"AdmissionPolicy {request.name} not found")
+    (first, _, after) = request.after.partition(":")
+    checked = 0
+    items = list[ViolatingImage]()
+    for (name,) in txn.query("SELECT name FROM repositories WHERE name >= ? AND tags > 0 ORDER BY name", first):
+        selected = {key: each for key, each in policies.items() if globs.matches(each.repositories, name)}
+        if not selected or not services.caller.allows(Action.LIST, name):
+            continue
+        criteria = Criteria(selected, settings, clock.cluster_ms())
+        for _, tag, packed in txn.query(_TAGS, name, after if name == first else "", request.limit):
+            digest = Digest.from_bytes(packed)
+            checked = checked + 1
+            if violations := decide(criteria, RepositoryName(name), digest, txn).violations:
+                items.append(ViolatingImage(name, tag, str(digest), violations))
+            if checked == request.limit or clock.monotonic() > deadline:
+                return AdmissionPreview(checked, tuple(items), _warnings(draft, settings), f"{name}:{tag}")
+    return AdmissionPreview(checked, tuple(items), _warnings(draft, settings), None)
+
+
+def _warnings(draft: AdmissionPolicy | None, settings: ScanSettings) -> tuple[str, ...]:
+    groups = filter(None, (draft.require_signature, draft.require_provenance) if draft else ())
+    if all(signer_ids(each) <= settings.trust.ids for each in groups):
+        return ()
+    return (
+        "no signature has been verified against some of the draft's signers, so their images appear to be unsigned. "
+        "Apply the policy with mode: warn, and preview it again.",
+    )

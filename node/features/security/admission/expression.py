@@ -1,0 +1,70 @@
+"""The CEL expressions of admission policies (https://cel.dev). The library is imported on first use."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Any
+
+from node.features.security.scanning.exceptions import PackageName
+from node.features.security.scanning.report import ScanFinding
+
+VARIABLES = ("image", "scan", "signatures")
+SIGNATURE_FIELDS = ("type", "format", "identity", "predicate_type", "source", "revision", "builder")
+
+_FIELDS = {
+    *("repository", "digest", "type", "media_type", "annotations", "pushed_by", "age_seconds"),
+    *("os", "packages", "findings", "not_covered"),
+    *(*SIGNATURE_FIELDS, *PackageName._fields, *ScanFinding.__struct_fields__),
+}
+_STRING = re.compile(r""""(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'""")
+_SELECTION = re.compile(r"(?<!annotations)\.([A-Za-z_]\w*)\b(?!\s*\()")
+
+
+class ExpressionFailed(Exception):
+    """An expression has no Boolean value, for example because it uses a missing field."""
+
+
+@lru_cache(maxsize=512)
+def compile_expression(text: str) -> Any:
+    """Compile an expression, and raise ValueError if it is invalid or cannot be Boolean."""
+    from cel_expr_python import cel
+
+    try:
+        compiled = cel.NewEnv(variables=dict.fromkeys(VARIABLES, cel.Type.DYN)).compile(text)
+    except RuntimeError as error:
+        raise ValueError(f"expression is invalid: {_reason(error)}") from None
+    if compiled.return_type() not in (cel.Type.BOOL, cel.Type.DYN):
+        raise ValueError("expression must be true or false")
+    return compiled
+
+
+def unknown_fields(text: str) -> list[str]:
+    """Return the names that an expression selects although no variable has them. The compiler cannot check this."""
+    return sorted({*_SELECTION.findall(_STRING.sub("", text))} - _FIELDS)
+
+
+def evaluate(text: str, variables: Mapping[str, object]) -> bool:
+    """Return the value of an expression, or raise ExpressionFailed."""
+    try:
+        result = compile_expression(text).eval(data=_without_nul(variables))
+        value = result.value()  # The value of an error is its message.
+    except RuntimeError as error:
+        raise ExpressionFailed(_reason(error)) from None
+    if not isinstance(value, bool):
+        raise ExpressionFailed(_reason(value) if result.type().name() == "ERROR" else "its value is not true or false")
+    return value
+
+
+def _without_nul(value: object) -> object:
+    """The library cuts strings at a NUL character, which would hide the rest of an annotation from the expression."""
+    if isinstance(value, Mapping):
+        return {_without_nul(key): _without_nul(each) for key, each in value.items()}
+    if isinstance(value, list):
+        return [*map(_without_nul, value)]
+    return value.replace("\0", "\N{REPLACEMENT CHARACTER}") if isinstance(value, str) else value
+
+
+def _reason(error: object) -> str:
+    return str(error).partition("\n")[0].partition(": ")[2].removeprefix("ERROR: <input>:")[:200]

@@ -1,0 +1,162 @@
+"""The enforcement of admission policies in a gateway.
+
+A verdict is computed in a thread and cached with the mod index of everything that it read. A pull reads that index
+together with the manifest, so a cached verdict is used only if computing it again would give the same result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import cache, partial
+from typing import NamedTuple
+from weakref import WeakValueDictionary
+
+from consensus.errors import LogError
+from consensus.model.names import Digest, RepositoryName
+from consensus.proposer import Proposer
+from consensus.state.scans.commands import JobPriority
+from consensus.state.view import ReadTxn
+from consensus.system import clock
+from consensus.system.coalesce import result_of
+from node.cluster.local import LocalMember
+from node.errors import ImageRefused
+from node.features.security.admission.kind import AdmissionPolicy, admission_policies
+from node.features.security.admission.verdict import Criteria, PolicyViolation, Verdict, decide, needs_scan
+from node.features.security.scanning.assignment import assign, plan_jobs
+from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
+from node.metadata.background_reads import BackgroundReader
+from node.metadata.lease_reads import is_stale_request
+from node.telemetry.metrics import metrics
+
+WAIT_SECONDS = 8.0  # How long a request waits for a verification or scan that could admit its image.
+PROPOSE_SECONDS = 2.0
+POLL_SECONDS = 0.1
+MAX_WAITING = 1000
+MAX_CACHED = 20_000
+MAX_REASON_CHARACTERS = 1500
+
+_CHANGES = "SELECT changed_index, (SELECT mod_index FROM matching WHERE one = 1) FROM repositories WHERE name = ?"
+
+
+class _Key(NamedTuple):
+    repository: RepositoryName
+    digest: Digest
+    target: str = ""  # The repository whose policies apply, if the image is being promoted.
+
+
+class AdmissionGate:
+    """The implementation of `node.registry.admission.AdmissionCheck`. `read` makes linearizable reads."""
+
+    def __init__(self, read: BackgroundReader, local: LocalMember, proposer: Proposer) -> None:
+        self._read = read
+        self._local = local
+        self._proposer = proposer
+        self._verdicts: dict[_Key, tuple[int, Verdict]] = {}
+        self._clock = clock.CacheClock(self._verdicts.clear)
+        self._computing: dict[tuple[_Key, int], asyncio.Task[Verdict]] = {}
+        self._locks = WeakValueDictionary[RepositoryName, asyncio.Lock]()
+        self._waiting = 0
+
+    def admitted_until(self, txn: ReadTxn, repository: RepositoryName, digest: Digest) -> int | None:
+        """See `AdmissionCheck.admitted_until`."""
+        if not (policies := admission_policies(txn).of(repository.value)):
+            return None
+        verdict = self._cached(_Key(repository, digest), _version(txn, repository, policies))
+        return verdict.expires_ms if verdict and not verdict.violations else 0
+
+    async def check(
+        self, repository: RepositoryName, digest: Digest, name: str, *, target: str = "", is_exempt: bool = False
+    ) -> str:
+        """See `AdmissionCheck.check`."""
+        key = _Key(repository, digest, target)
+        deadline = clock.monotonic() + WAIT_SECONDS
+        verdict = await self.verdict(*key)
+        self._waiting += 1
+        try:
+            while (enforced := verdict.enforced) and all(each.pending for each in enforced) and not is_exempt:
+                if clock.monotonic() > deadline or self._waiting > MAX_WAITING or is_stale_request():
+                    break
+                await asyncio.sleep(POLL_SECONDS)
+                verdict = await self.verdict(*key)
+        finally:
+            self._waiting -= 1
+        if not verdict.violations:
+            return ""
+        metrics().security.violations.labels("warned" if not enforced else "bypassed" if is_exempt else "denied").inc()
+        if enforced and not is_exempt:
+            advice = "Nothing was promoted." if target else "See `meridian admission check`."
+            is_pending = all(violation.pending for violation in enforced)
+            reason = f"{name} is blocked by {_describe(enforced).removesuffix('.')}"
+            raise ImageRefused(reason, "Retry shortly." if is_pending else advice, is_pending=is_pending)
+        return f"{name} does not meet {_describe([*verdict.violations])}"
+
+    async def verdict(self, repository: RepositoryName, digest: Digest, target: str = "") -> Verdict:
+        """Return the current verdict, and queue the jobs that it lacks."""
+        key = _Key(repository, digest, target)
+
+        def read(txn: ReadTxn) -> tuple[int, Criteria | None]:
+            if not (policies := admission_policies(txn).of(target or repository.value)):
+                return 0, None
+            return _version(txn, repository, policies), Criteria(
+                policies, ScanSettings(txn), clock.cluster_ms(), target
+            )
+
+        version, criteria = await self._read(read)
+        if criteria is None:
+            return Verdict()
+        if verdict := self._cached(key, version):
+            return verdict
+        if (task := self._computing.get((key, version))) is None:
+            task = self._computing[key, version] = asyncio.create_task(self._compute(key, version, criteria))
+            task.add_done_callback(partial(self._forget, (key, version)))
+        verdict = await result_of(task)
+        await self._read(read)  # The thread may have seen later changes. This waits until every region has them.
+        return verdict
+
+    def _cached(self, key: _Key, version: int) -> Verdict | None:
+        now_ms = self._clock.now_ms()
+        cached_version, verdict = self._verdicts.get(key, (-1, None))
+        return verdict if verdict and cached_version == version and now_ms < verdict.expires_ms else None
+
+    async def _compute(self, key: _Key, version: int, criteria: Criteria) -> Verdict:
+        async with self._locks.setdefault(key.repository, asyncio.Lock()):  # One repository must not take all threads.
+            verdict = await self._local.read(partial(decide, criteria, key.repository, key.digest), _executor())
+        if verdict.missing:  # The verdict expires soon, so that the request is repeated if it is lost.
+            verdict = verdict._replace(
+                expires_ms=min(verdict.expires_ms, clock.cluster_ms() + int(1000 * WAIT_SECONDS))
+            )
+            plan = partial(plan_jobs, jobs=verdict.missing, priority=JobPriority.REQUEST, own_name=self._local.member)
+            with suppress(LogError, TimeoutError):
+                async with asyncio.timeout(0 if is_stale_request() else PROPOSE_SECONDS):
+                    await assign(self._proposer, await self._local.read(plan, _executor()), JobPriority.REQUEST)
+        if len(self._verdicts) >= MAX_CACHED:
+            del self._verdicts[next(iter(self._verdicts))]
+        self._verdicts[key] = version, verdict
+        return verdict
+
+    def _forget(self, key: tuple[_Key, int], task: asyncio.Task[Verdict]) -> None:
+        del self._computing[key]
+        if not task.cancelled():
+            task.exception()  # Every request that waited for the task may have been cancelled.
+
+
+def _version(txn: ReadTxn, repository: RepositoryName, policies: Mapping[str, AdmissionPolicy]) -> int:
+    """Return the index of the last change that can affect a verdict in the repository."""
+    changed, matched = next(iter(txn.rows(_CHANGES, repository.value)), (0, 0))
+    version: int = max(changed, matched * any(map(needs_scan, policies.values())), txn.kind_mod_index(*SETTINGS_KINDS))
+    txn.observe(version)
+    return version
+
+
+def _describe(violations: list[PolicyViolation]) -> str:
+    reasons = {each.policy: "; ".join(v.reason for v in violations if v.policy == each.policy) for each in violations}
+    text = ", and ".join(f"AdmissionPolicy {name}: {reason}" for name, reason in reasons.items())
+    return "".join(each if each.isprintable() else "?" for each in text[:MAX_REASON_CHARACTERS])
+
+
+@cache
+def _executor() -> ThreadPoolExecutor:
+    return ThreadPoolExecutor(2, thread_name_prefix="admission")

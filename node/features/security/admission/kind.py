@@ -1,0 +1,98 @@
+"""The resource kind of admission policies."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from msgspec import Meta
+
+from consensus.model.globs import ends_in_single_star
+from consensus.model.rules import RuleIndex, ScopedSpec
+from consensus.model.spec import ResourceSpec
+from consensus.state.scans.commands import SCANS_VERSION
+from consensus.state.view import ReadTxn, ResourceRows
+from node.features.security.admission.expression import compile_expression, unknown_fields
+from node.features.security.scanning.kinds import DigestText, Signers, Text
+from node.features.security.scanning.signatures import ADMISSION_KIND
+from node.resources.kinds import ResourceKind, Review
+
+_Choice = Literal["deny", "allow"]
+_Globs = Annotated[tuple[Text, ...], Meta(max_length=32)]
+
+
+class ProvenanceRule(Signers, frozen=True):
+    """A requirement of SLSA provenance that one of these signers has signed."""
+
+    builders: Annotated[_Globs, Meta(description="Globs of the allowed builder ids. The default is all.")] = ()
+    sources: Annotated[_Globs, Meta(description="Globs of the allowed source repositories. The default is all.")] = ()
+
+
+class VulnerabilityRule(ResourceSpec, frozen=True):
+    """A limit on an image's vulnerabilities. An image whose scan has failed always breaks it."""
+
+    deny_severity: Annotated[
+        Literal["low", "medium", "high", "critical"], Meta(description="The lowest severity that blocks an image.")
+    ] = "critical"
+    unknown_severity: Annotated[_Choice, Meta(description="What to do with a finding that has no severity.")] = "deny"
+    unscanned: Annotated[_Choice, Meta(description="What to do with an image until it has been scanned.")] = "deny"
+    not_covered: Annotated[_Choice, Meta(description="What to do with content that the scanner cannot judge.")] = "deny"
+    only_fixable: Annotated[bool, Meta(description="Whether to ignore findings for which no fix exists.")] = False
+    grace_period_seconds: Annotated[
+        int, Meta(ge=0, le=10**9, description="How long to ignore a finding that became known after the image's push.")
+    ] = 0
+
+
+class AdmissionPolicy(ScopedSpec, frozen=True):
+    """Conditions for pulling an image from some repositories, or promoting it into them. All policies must be met."""
+
+    mode: Annotated[
+        Literal["enforce", "warn"], Meta(description="Whether to refuse the request, or only to warn the client.")
+    ] = "enforce"
+    require_signature: Annotated[Signers | None, Meta(description="The signers, one of which must have signed.")] = None
+    require_provenance: Annotated[ProvenanceRule | None, Meta(description="The required build provenance.")] = None
+    vulnerabilities: Annotated[VulnerabilityRule | None, Meta(description="The limit on vulnerabilities.")] = None
+    blocked_digests: Annotated[
+        tuple[DigestText, ...], Meta(max_length=1000, description="The images and indexes to refuse.")
+    ] = ()
+    expression: Annotated[str, Meta(max_length=4096, description="A CEL expression that must be true.")] = ""
+    message: Annotated[
+        str, Meta(max_length=200, description="A text to add to each refusal, such as whom to contact.")
+    ] = ""
+
+    def __post_init__(self) -> None:
+        rules = (self.require_signature, self.require_provenance, self.vulnerabilities)
+        if not (any(rules) or self.blocked_digests or self.expression):
+            raise ValueError(
+                "require_signature, require_provenance, vulnerabilities, blocked_digests or expression is required"
+            )
+        for field in ("require_signature", "require_provenance"):
+            if signers := getattr(self, field):
+                signers.check(field)
+        if self.expression:
+            compile_expression(self.expression)
+
+
+def admission_policies(txn: ReadTxn) -> RuleIndex[AdmissionPolicy]:
+    """Return all policies."""
+    return txn.compiled((ADMISSION_KIND,), _index)
+
+
+def _index(rows: ResourceRows) -> RuleIndex[AdmissionPolicy]:
+    return RuleIndex(rows, ADMISSION_KIND, AdmissionPolicy)
+
+
+async def _review(review: Review) -> None:
+    for name, policy in _index([*{*review.after} - {*review.before}]).all.items():
+        for glob in filter(ends_in_single_star, policy.repositories):
+            review.warnings.append(
+                f"{ADMISSION_KIND} {name} does not cover the repositories nested below {glob}; use {glob}* for those"
+            )
+        if unknown := ", ".join(unknown_fields(policy.expression)):
+            review.warnings.append(
+                f"the expression of {ADMISSION_KIND} {name} uses unknown fields, so it may refuse all images: {unknown}"
+            )
+
+
+ADMISSION_POLICY = ResourceKind(
+    ADMISSION_KIND, AdmissionPolicy, since=SCANS_VERSION, max_count=500, review=_review, related=(ADMISSION_KIND,)
+)

@@ -1,0 +1,40 @@
+"""Verdicts for controllers, which check many images and retry later instead of waiting for scans."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from consensus.model.names import Digest, RepositoryName
+from consensus.state.view import ReadTxn
+from consensus.system import clock
+from node.errors import ImageRefused
+from node.features.security.admission.kind import admission_policies
+from node.features.security.admission.verdict import Criteria, Verdict, decide
+from node.features.security.scanning.settings import ScanSettings
+from node.metadata.background_reads import BackgroundReader
+
+
+@dataclass(frozen=True, slots=True)
+class StoredVerdicts:
+    """An `AdmissionCheck` that uses only the stored results of scans and verifications. It returns no warnings."""
+
+    read: BackgroundReader
+
+    def admitted_until(self, txn: ReadTxn, repository: RepositoryName, digest: Digest) -> int | None:
+        """See `AdmissionCheck.admitted_until`."""
+        return 0 if admission_policies(txn).of(repository.value) else None
+
+    async def check(
+        self, repository: RepositoryName, digest: Digest, name: str, *, target: str = "", is_exempt: bool = False
+    ) -> str:
+        """See `AdmissionCheck.check`."""
+
+        def compute(txn: ReadTxn) -> Verdict:
+            policies = admission_policies(txn).of(target or repository.value)
+            return decide(Criteria(policies, ScanSettings(txn), clock.cluster_ms(), target), repository, digest, txn)
+
+        violations = (await self.read(compute)).enforced
+        if violations and not is_exempt:
+            reason = f"AdmissionPolicy {violations[0].policy} blocks it: {violations[0].reason}"
+            raise ImageRefused(reason, is_pending=any(violation.pending for violation in violations))
+        return ""

@@ -1,0 +1,360 @@
+"""The decision whether an image meets admission policies. It is a function of the state and the time."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import cache, cached_property
+from typing import Any, Literal, NamedTuple
+
+import msgspec
+
+from consensus.model import globs
+from consensus.model.names import Digest, RepositoryName
+from consensus.state.scans.commands import Job
+from consensus.state.view import ReadTxn
+from consensus.system import clock
+from node.errors import TooLarge
+from node.features.security.admission.expression import SIGNATURE_FIELDS, ExpressionFailed, evaluate
+from node.features.security.admission.kind import AdmissionPolicy, ProvenanceRule, VulnerabilityRule
+from node.features.security.inspection.model import SEVERITIES, Claim
+from node.features.security.scanning.exceptions import parse_package
+from node.features.security.scanning.kinds import Signers
+from node.features.security.scanning.manifests import ManifestInfo, ManifestReader
+from node.features.security.scanning.report import ATTACHED_SBOM, ReportBuilder, ScanFinding, ScanReport
+from node.features.security.scanning.settings import ScanSettings
+from node.features.security.scanning.signatures import ImageClaims, read_claims
+from node.schemas.replication import Schema
+
+NEVER_MS = 1 << 62
+AGE_STEP_MS = 60_000  # How long the verdict of an expression that uses an image's age stays valid.
+MAX_NAMED = 3  # Findings in one reason.
+
+_Rule = Literal["blocked_digests", "require_signature", "require_provenance", "vulnerabilities", "expression", "error"]
+
+
+class PolicyViolation(Schema, frozen=True):
+    """A rule that an image breaks. `pending` means that a scan or a verification may still change that."""
+
+    policy: str
+    mode: Literal["enforce", "warn"]
+    rule: _Rule
+    reason: str
+    pending: bool
+
+
+class Verdict(NamedTuple):
+    """The violations of an image, the jobs whose results are missing, and the time at which the verdict expires."""
+
+    violations: tuple[PolicyViolation, ...] = ()
+    missing: tuple[Job, ...] = ()
+    expires_ms: int = NEVER_MS
+
+    @property
+    def enforced(self) -> list[PolicyViolation]:
+        """The violations that refuse the image."""
+        return [each for each in self.violations if each.mode == "enforce"]
+
+
+class Criteria(NamedTuple):
+    """The policies to check by name, and the other settings. `target` is set for a promotion into that repository."""
+
+    policies: Mapping[str, AdmissionPolicy]
+    settings: ScanSettings
+    now_ms: int
+    target: str = ""
+
+
+def decide(criteria: Criteria, repository: RepositoryName, digest: Digest, txn: ReadTxn) -> Verdict:
+    """Check a manifest of a repository against the policies, whether or not they select that repository."""
+    decision = _Decision(ManifestReader(txn, repository), digest, criteria)
+    violations = []
+    for name, policy in criteria.policies.items():
+        try:
+            broken = [*decision.check(policy)]
+        except TooLarge as error:
+            broken = [_BrokenRule("error", str(error))]
+        note = f" ({policy.message})" if policy.message else ""
+        violations += [PolicyViolation(name, policy.mode, rule, why + note, waits) for rule, why, waits in broken]
+    return Verdict(tuple(violations), tuple(decision.dependencies.missing), decision.dependencies.expires_ms)
+
+
+def needs_scan(policy: AdmissionPolicy) -> bool:
+    """Return whether the policy's verdicts depend on scans."""
+    return bool(policy.vulnerabilities or re.search(r"\bscan\b", policy.expression))
+
+
+class _BrokenRule(NamedTuple):
+    rule: _Rule
+    reason: str
+    pending: bool = False
+
+
+@dataclass
+class _Dependencies:
+    """The jobs whose results a decision lacks, and the time until which its facts hold."""
+
+    missing: dict[Job, None] = field(default_factory=dict)
+    expires_ms: int = NEVER_MS
+
+
+class _Decision:
+    """The decision on a manifest, which includes that on each manifest that a copy of it would take along."""
+
+    def __init__(self, reader: ManifestReader, digest: Digest, criteria: Criteria) -> None:
+        self._reader = reader
+        self._digest = digest
+        self._criteria = criteria
+        self.dependencies = _Dependencies()
+        self._facts_of = cache(self._new_facts)
+
+    def check(self, policy: AdmissionPolicy) -> Iterator[_BrokenRule]:
+        """Yield the rules that the manifest breaks, or else those that one of its entries breaks."""
+        reader = self._reader
+        parts = reader.with_referenced(self._digest)
+        if not parts:
+            yield _BrokenRule("error", "it has just been deleted")
+            return
+        if self._criteria.target not in ("", reader.repository.value):
+            reader.limit_to(self._digest)
+
+        if policy.blocked_digests:
+            relatives = {*map(str, reader.with_relatives(self._digest)), *reader.absent_entries(self._digest)}
+            blocked = relatives.intersection(policy.blocked_digests)
+            if blocked:
+                yield _BrokenRule("blocked_digests", f"the digest {min(blocked)} is blocked")
+
+        manifest, *entries = parts
+        if reader.is_referrers_list(self._digest):
+            yield from self._check_unless_documents(manifest, entries, policy) or self._check_entries(entries, policy)
+        else:
+            yield from self._check_part(manifest, policy) or self._check_entries(entries, policy)
+
+    def _check_entries(self, entries: list[ManifestInfo], policy: AdmissionPolicy) -> list[_BrokenRule]:
+        """Return the broken rules of one entry, and prefer an entry that no pending job can admit."""
+        pending: list[_BrokenRule] = []
+        for entry in entries:
+            prefix = f"its manifest {str(entry.digest)[:19]} is refused, because "
+            broken = [rule._replace(reason=prefix + rule.reason) for rule in self._check_part(entry, policy)]
+            if not all(rule.pending for rule in broken):
+                return broken
+            pending = pending or broken
+        return pending
+
+    def _check_part(self, part: ManifestInfo, policy: AdmissionPolicy) -> list[_BrokenRule]:
+        if part.kind == "attachment":
+            return self._check_unless_documents(part, [part], policy)
+        return [*self._facts_of(part.digest).check(policy)]
+
+    def _check_unless_documents(
+        self, manifest: ManifestInfo, attachments: list[ManifestInfo], policy: AdmissionPolicy
+    ) -> list[_BrokenRule]:
+        """Exempt a manifest if its attachments are known to be only documents, which clients must be able to read."""
+        problems = [self._reader.content_problem(attachment) for attachment in attachments]
+        if all(problem == "" for problem in problems):
+            return []
+
+        broken = [*self._facts_of(manifest.digest).check(policy)]
+        if not broken:
+            return []
+        problem = next(filter(None, problems), "")
+        if problem:
+            return [*broken, _BrokenRule("error", f"it is not exempt as an attachment: {problem}", broken[0].pending)]
+
+        for attachment, outcome in zip(attachments, problems, strict=True):
+            if outcome is None:
+                self.dependencies.missing[self._reader.verification_job(attachment)] = None
+        return [_BrokenRule(broken[0].rule, "its layers are still being checked", pending=True)]
+
+    def _new_facts(self, digest: Digest) -> _Facts:
+        return _Facts(self._reader, digest, self._criteria, self.dependencies)
+
+
+class _Facts:
+    """The facts about one manifest. Each fact is read when the first rule needs it."""
+
+    def __init__(self, reader: ManifestReader, digest: Digest, criteria: Criteria, dependencies: _Dependencies) -> None:
+        self._reader = reader
+        self._digest = digest
+        self._criteria = criteria
+        self._dependencies = dependencies
+        self._claims_of = cache(self._read_claims)
+
+    def check(self, policy: AdmissionPolicy) -> Iterator[_BrokenRule]:
+        """Yield each broken rule, apart from `blocked_digests`."""
+        if policy.require_signature and (reason := self._check_signature(policy.require_signature)):
+            yield _BrokenRule("require_signature", reason, bool(self._claims.pending))
+
+        if (rule := policy.require_provenance) and (reason := self._check_provenance(rule, self._claims)):
+            platforms = [self._claims_of(leaf.digest) for leaf in self._reader.leaves(self._digest)]
+            has_all_platforms = bool(platforms) and not self._reader.absent_entries(self._digest)
+            if not has_all_platforms or any(self._check_provenance(rule, claims) for claims in platforms):
+                is_pending = any(claims.pending for claims in (self._claims, *platforms))
+                yield _BrokenRule("require_provenance", reason, is_pending)
+
+        if policy.vulnerabilities:
+            for reason in self._check_vulnerabilities(policy.vulnerabilities):
+                yield _BrokenRule("vulnerabilities", reason, self._is_scan_pending)
+
+        if policy.expression and (reason := self._check_expression(policy)):
+            waits_for_signatures = "signatures" in policy.expression and bool(self._claims.pending)
+            waits_for_scan = needs_scan(policy) and self._is_scan_pending
+            yield _BrokenRule("expression", reason, waits_for_signatures or waits_for_scan)
+
+    @cached_property
+    def _claims(self) -> ImageClaims:
+        return self._claims_of(self._digest)
+
+    @cached_property
+    def _builder(self) -> ReportBuilder:
+        criteria = self._criteria
+        builder = ReportBuilder(self._reader, self._digest, criteria.settings, criteria.now_ms, criteria.target)
+        self._dependencies.missing |= builder.missing
+        self._expire_at(builder.expires_ms)
+        return builder
+
+    @cached_property
+    def _report(self) -> ScanReport:
+        return self._builder.build()
+
+    @property
+    def _is_scan_pending(self) -> bool:
+        return self._report.status == "pending" or self._builder.awaits_statements
+
+    def _read_claims(self, digest: Digest) -> ImageClaims:
+        found = read_claims(self._reader, digest, self._criteria.settings.trust.fingerprint, self._criteria.now_ms)
+        self._dependencies.missing |= dict.fromkeys(found.pending)
+        for claim in found.claims:
+            self._expire_at(claim.expires_ms)
+        self._expire_at(min(found.starts_ms, default=None))
+        return found
+
+    def _expire_at(self, time_ms: int | None) -> None:
+        self._dependencies.expires_ms = min(self._dependencies.expires_ms, time_ms or NEVER_MS)
+
+    def _check_signature(self, signers: Signers) -> str:
+        found = self._claims
+        if any(each.type == "signature" for each in found.by(signers)):
+            return ""
+        if found.pending:
+            return "its signatures are still being verified"
+        if found.by(signers):
+            return "it has an attestation from a trusted signer, but no signature"
+        if found.claims or found.rejected:
+            return "it has no valid signature from a trusted signer" + "".join(f": {e}" for e in found.rejected[:1])
+        return "it is not signed"
+
+    def _check_provenance(self, rule: ProvenanceRule, found: ImageClaims) -> str:
+        reasons = [_mismatch(rule, each) for each in found.by(rule) if each.type == "provenance"]
+        if "" in reasons:
+            return ""
+        if found.pending:
+            return "its attestations are still being verified"
+        return reasons[0] if reasons else "it has no SLSA provenance from a trusted signer"
+
+    def _check_vulnerabilities(self, rule: VulnerabilityRule) -> Iterator[str]:
+        report = self._report
+        if report.status == "failed":
+            yield f"its scan failed: {report.reason}"
+        elif report.status == "pending" and rule.unscanned == "deny":
+            yield "it has not been scanned yet"
+        if blocking := [each for each in report.findings if self._blocks(rule, each)]:
+            named = ", ".join(map(_describe, blocking[:MAX_NAMED]))
+            more = f" and {len(blocking) - MAX_NAMED} more" if len(blocking) > MAX_NAMED else ""
+            yield f"it has vulnerabilities that the policy does not allow: {named}{more}"
+        if report.not_covered and rule.not_covered == "deny":
+            yield f"the scan does not cover all of it: {report.not_covered[0]}"
+
+    def _blocks(self, rule: VulnerabilityRule, finding: ScanFinding) -> bool:
+        is_severe = SEVERITIES.index(finding.severity) >= SEVERITIES.index(rule.deny_severity)
+        if not (rule.unknown_severity == "deny" if finding.severity == "unknown" else is_severe):
+            return False
+        if rule.only_fixable and not finding.fixed_in:
+            return False
+        if finding.found and rule.grace_period_seconds and self._criteria.target in ("", self._reader.repository.value):
+            found_ms = int(1000 * datetime.fromisoformat(finding.found).timestamp())
+            ends_ms = found_ms + 1000 * rule.grace_period_seconds
+            if self._criteria.now_ms < ends_ms and not clock.is_future(found_ms, self._criteria.now_ms):
+                self._expire_at(ends_ms)
+                return False
+        return True
+
+    def _check_expression(self, policy: AdmissionPolicy) -> str:
+        manifest = self._reader.get(self._digest)
+        assert manifest
+        problem = self._reader.content_problem(manifest)
+        if problem != "":  # Its type and annotations may not be those that a client sees.
+            return f"the policy's expression cannot be evaluated: {problem or 'its layers have not been checked'}"
+
+        absent = self._reader.absent_entries(self._digest)
+        if absent:
+            reason = f"its entry {absent[0][:19]} is not a manifest in this repository"
+            return f"the policy's expression cannot be evaluated: {reason}"
+
+        variables = {"image": self._image_variable(manifest, policy)}
+        if "signatures" in policy.expression:
+            groups = filter(None, (policy.require_signature, policy.require_provenance))
+            claims = dict.fromkeys(each for group in groups for each in self._claims.by(group))
+            variables["signatures"] = [{name: getattr(each, name) for name in SIGNATURE_FIELDS} for each in claims]
+        if not re.search(r"\bscan\b", policy.expression):
+            return _why_false(policy.expression, variables)
+
+        report = self._report
+        if report.status != "completed":
+            return "it has not been scanned yet" if report.status == "pending" else f"its scan failed: {report.reason}"
+        variables["scan"] = self._scan_variable(self._builder.packages, report.findings)
+        reason = _why_false(policy.expression, variables)
+        if reason or self._builder.packages == self._builder.scanned_packages:
+            return reason
+
+        # Any writer can attach an SBOM, so the expression must also be true without it.
+        findings = [finding for finding in report.findings if finding.scanners != (ATTACHED_SBOM,)]
+        variables["scan"] = self._scan_variable(self._builder.scanned_packages, findings)
+        return _why_false(policy.expression, variables)
+
+    def _image_variable(self, manifest: ManifestInfo, policy: AdmissionPolicy) -> Any:
+        now_ms = self._criteria.now_ms
+        if "age_seconds" in policy.expression:
+            self._expire_at(now_ms + AGE_STEP_MS)
+        return {
+            "repository": self._criteria.target or self._reader.repository.value,
+            "digest": str(self._digest),
+            "type": manifest.kind,
+            "media_type": manifest.media_type,
+            "annotations": manifest.annotations,
+            "pushed_by": manifest.pushed_by,
+            "age_seconds": max(0, now_ms - manifest.pushed_ms) // 1000,
+        }
+
+    def _scan_variable(self, package_urls: set[str], found: Iterable[ScanFinding]) -> Any:
+        report = self._report
+        findings = [msgspec.structs.asdict(e) | {"score": e.score or 0.0, "epss": e.epss or 0.0} for e in found]
+        return {
+            "os": report.os,
+            "packages": [each._asdict() for each in sorted({*map(parse_package, package_urls)})],
+            "findings": [each | {key: [*each[key]] for key in ("aliases", "scanners")} for each in findings],
+            "not_covered": [*report.not_covered],
+        }
+
+
+def _why_false(expression: str, variables: Mapping[str, object]) -> str:
+    try:
+        return "" if evaluate(expression, variables) else "the policy's expression is false"
+    except ExpressionFailed as error:
+        return f"the policy's expression cannot be evaluated: {error}"
+
+
+def _mismatch(rule: ProvenanceRule, claim: Claim) -> str:
+    if rule.builders and not globs.matches(rule.builders, claim.builder):
+        return f"its provenance names the builder {claim.builder!r}, which the policy does not allow"
+    if rule.sources and not globs.matches(rule.sources, claim.source):
+        return f"its provenance names the source {claim.source!r}, which the policy does not allow"
+    return ""
+
+
+def _describe(finding: ScanFinding) -> str:
+    fix = f", fixed in {finding.fixed_in}" if finding.fixed_in else ""
+    severity = "unknown severity" if finding.severity == "unknown" else finding.severity
+    return f"{finding.id} in {finding.package} {finding.version} ({severity}{fix})"

@@ -1,0 +1,147 @@
+"""The operations that import and remove feeds, and that show the state of feeds, sources and matching."""
+
+from hashlib import sha256
+from typing import Annotated, Literal
+
+from msgspec import Meta
+
+from consensus.state.resources import list_resources
+from consensus.state.scans.commands import FEED_KIND, SCANS_VERSION
+from consensus.state.view import ReadTxn
+from node.access import Action
+from node.errors import Conflict, NotFound, RegionDenied, UpgradeUnfinished
+from node.features.security.advisories import feeds
+from node.features.security.advisories.feeds import FeedContent
+from node.features.security.advisories.sources import SOURCE
+from node.features.security.inspection.model import MAX_PART_BYTES
+from node.management.operation import operation
+from node.management.services import Services
+from node.registry.purposes import CONTINUATION
+from node.registry.rules import Addition
+from node.schemas.api import ApiRequest, Page, Time
+from node.schemas.replication import Schema
+from node.telemetry.logs import timestamp
+
+MAX_IMPORTED_FEEDS = 100
+
+
+class FeedStatus(Schema, frozen=True):
+    """A feed, or a source that has none yet. `checked` is the time of a source's last attempt to sync."""
+
+    name: str
+    is_synced: bool
+    origin: str
+    records: dict[str, int]
+    skipped: int
+    updated: Time | None
+    checked: Time | None
+    problem: str
+
+
+class AdvisoryStatus(Schema, frozen=True):
+    """The feeds, and whether all packages have been matched against them. `error` is the reason if that fails."""
+
+    feeds: tuple[FeedStatus, ...]
+    matching: Literal["done", "running", "failing"]
+    error: str
+
+
+class FeedPart(ApiRequest, frozen=True):
+    """One part of a converted file."""
+
+    content: Annotated[bytes, Meta(min_length=1, max_length=MAX_PART_BYTES)]
+
+
+class StoredFeedPart(Schema, frozen=True):
+    """The digest by which a feed refers to a part."""
+
+    digest: str
+
+
+class PublishFeedsRequest(ApiRequest, frozen=True):
+    """The feeds to add."""
+
+    feeds: Annotated[tuple[FeedContent, ...], Meta(min_length=1, max_length=MAX_IMPORTED_FEEDS)]
+
+
+class FeedRequest(ApiRequest, frozen=True):
+    """The name of a feed."""
+
+    name: Annotated[str, Meta(max_length=255)]
+
+
+@operation("GET", "/advisories", Action.INSPECT, Conflict)
+async def get_advisory_status(services: Services, _: ApiRequest) -> AdvisoryStatus:
+    """Get the feeds of advisories, and the state of their sources and of matching."""
+    return await services.read(_status)
+
+
+@operation("POST", "/advisories/parts", Action.MANAGE, Conflict)
+async def upload_feed_part(services: Services, request: FeedPart) -> StoredFeedPart:
+    """Store one part of a feed. It has no effect until the feed is published."""
+    await _prepare_write(services)
+    return StoredFeedPart(str(await services.registry.artifacts.put_blob(feeds.REPOSITORY, request.content)))
+
+
+@operation("POST", "/advisories/feeds", Action.MANAGE, Conflict)
+async def publish_feeds(services: Services, request: PublishFeedsRequest) -> Page[str]:
+    """Add feeds atomically, and return their names, which depend only on their parts. Existing feeds are repaired."""
+    await _prepare_write(services)
+    named = [(f"import-{sha256(' '.join(each.parts).encode()).hexdigest()[:16]}", each) for each in request.feeds]
+    imported = {name for name, each in (await services.read(feeds.read_feeds)).items() if not each.is_synced}
+    if len(imported.union(dict(named))) > MAX_IMPORTED_FEEDS:
+        raise Conflict(f"at most {MAX_IMPORTED_FEEDS} feeds can be imported. Remove some, or import fewer files.")
+    new = {name: await feeds.put_feed(services.read, services.registry.artifacts, name, each) for name, each in named}
+    await feeds.change_feeds(services.read, services.proposer, new)
+    await services.proposer.propose(feeds.write_task(feeds.MATCHING, None))  # Failed matching is retried at once.
+    return Page(items=tuple(name for name, _ in named), next=None)
+
+
+@operation("DELETE", "/advisories/feeds/{name}", Action.MANAGE, NotFound, Conflict)
+async def remove_feed(services: Services, request: FeedRequest) -> FeedStatus:
+    """Remove an imported feed. All packages are then matched again."""
+    if not (feed := {each.name: each for each in (await services.read(_status)).feeds}.get(request.name)):
+        raise NotFound(f"there is no feed named {request.name!r}. `meridian advisories status` lists the feeds.")
+    if feed.is_synced:
+        raise Conflict(f"the feed {feed.name} is synced from a URL. Delete AdvisorySource/{feed.name} to remove it.")
+    await feeds.change_feeds(services.read, services.proposer, {feed.name: None})
+    return feed
+
+
+def _require_version(txn: ReadTxn) -> None:
+    txn.observe(txn.applied)
+    if txn.cluster_version < SCANS_VERSION:
+        raise Conflict(str(UpgradeUnfinished("using advisories", SCANS_VERSION)))
+
+
+async def _prepare_write(services: Services) -> None:
+    await services.read(_require_version)
+    try:
+        await services.registry.checks.authorize_add(CONTINUATION, Addition(feeds.REPOSITORY))
+    except RegionDenied as error:
+        raise Conflict(str(error)) from error
+
+
+def _status(txn: ReadTxn) -> AdvisoryStatus:
+    _require_version(txn)
+    stored = feeds.read_feeds(txn)
+    sources = {each.name for each in list_resources(txn, SOURCE.name)}
+    rows = []
+    for name in sorted(stored.keys() | sources):
+        feed = stored.get(name)
+        task = feeds.read_task(name, txn)
+        source = SOURCE.get(txn, name)
+        content = feed.content if feed else FeedContent("", (), {})
+        problem = task.error
+        if feed and not problem and not feeds.is_intact(name, feed, txn):
+            repair = "The next sync repairs it." if source else "Import the file again to repair it."
+            problem = f"the tag {feeds.REPOSITORY}:{name} was moved or deleted, so the feed may be lost. {repair}"
+        updated = timestamp(feed.time_ms) if feed else None
+        checked = timestamp(task.time_ms) if task.time_ms else None
+        origin = source.url if source else content.origin
+        rows.append(FeedStatus(name, bool(source), origin, content.records, content.skipped, updated, checked, problem))
+    task = feeds.read_task(feeds.MATCHING, txn)
+    version = txn.kind_mod_index(FEED_KIND)
+    error = task.error if task.version == version else ""
+    is_done = txn.rows("SELECT feeds_version FROM matching") == [(version,)]
+    return AdvisoryStatus(tuple(rows), "failing" if error else "done" if is_done else "running", error)

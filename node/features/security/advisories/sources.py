@@ -1,0 +1,115 @@
+"""The resource kind AdvisorySource, and the controller that syncs each source into the feed of the same name."""
+
+import asyncio
+import math
+import tempfile
+from functools import partial
+from pathlib import Path
+from typing import Annotated
+
+from msgspec import Meta
+from msgspec.structs import replace
+
+from consensus.model.globs import END
+from consensus.model.spec import ResourceSpec
+from consensus.state.resources import list_resources
+from consensus.state.scans.commands import SCANS_VERSION
+from consensus.system import clock
+from node.controllers import Controller, ControllerContext
+from node.errors import RegistryError
+from node.features.security.advisories import feeds
+from node.features.security.inspection.model import CONVERT_FEED, ConvertRequest
+from node.features.security.inspection.sandbox import SCRATCH_DIRECTORY, InspectionFailed, ProcessLimits
+from node.outbound import Outbound, OutboundError
+from node.registry.purposes import Purpose
+from node.registry.rules import Addition
+from node.resources.kinds import ResourceKind
+from node.telemetry.metrics import metrics, replace_series
+from replication.stores import StoreError
+
+POLL_SECONDS = 1.0
+RETRY_SECONDS = 30.0
+SYNC_SECONDS = 1800.0
+MAX_DOWNLOAD_BYTES = 4 * 1024**3
+
+
+class AdvisorySource(ResourceSpec, frozen=True):
+    """A URL from which the leader downloads an OSV export, the EPSS scores or the KEV catalog on a schedule."""
+
+    url: Annotated[
+        str,
+        Meta(max_length=2048, pattern=f"^https?://[!-.0-?A-~]+(/[!-~]*)?{END}", examples=["https://example.com/a.zip"]),
+        Meta(description="The URL of the file, without credentials. Anyone with the permission inspect can read it."),
+    ]
+    interval_seconds: Annotated[int, Meta(ge=1, le=10**8, description="The time between two downloads.")] = 6 * 3600
+
+
+SOURCE = ResourceKind("AdvisorySource", AdvisorySource, since=SCANS_VERSION, max_count=64)
+
+
+async def sync_sources(context: ControllerContext) -> None:
+    """Sync the sources that are due, one at a time, remove what deleted sources leave, and report the metrics."""
+    gauges = metrics().security
+    kinds = (SOURCE.name, feeds.TASK_KIND)
+    try:
+        while True:
+            await asyncio.sleep(POLL_SECONDS)
+            versions, recorded = await context.read(
+                lambda txn: [{each.name: each.version for each in list_resources(txn, kind)} for kind in kinds]
+            )
+            stored = await context.read(feeds.read_feeds)
+            failures = {}
+            if orphans := {name: None for name, feed in stored.items() if feed.is_synced and name not in versions}:
+                await feeds.change_feeds(context.read, context.proposer, orphans)
+            for name in recorded.keys() - {*versions, feeds.MATCHING, feeds.ANNOUNCED}:
+                await context.propose(feeds.write_task(name, None))
+            for name, source in (await context.resources(SOURCE) if versions else {}).items():
+                if name in versions:
+                    failures[name] = await _sync_if_due(context, name, source, versions[name], stored.get(name))
+            replace_series(gauges.source_failures, failures)
+            gauges.matching_failures.set((await context.read(partial(feeds.read_task, feeds.MATCHING))).failures)
+            gauges.advisories_age.set(min((clock.age_ms(feed.time_ms) / 1000 for feed in stored.values()), default=0))
+    finally:
+        replace_series(gauges.source_failures, {})  # The next leader reports them.
+        for gauge in (gauges.matching_failures, gauges.advisories_age, gauges.matching_seconds):
+            gauge.set(math.nan)
+
+
+async def _sync_if_due(
+    context: ControllerContext, name: str, source: AdvisorySource, version: int, feed: feeds.Feed | None
+) -> int:
+    """Return the number of failures in a row. A changed source and a damaged feed are due at once."""
+    task = await context.read(partial(feeds.read_task, name))
+    task = task if task.version == version else feeds.AdvisoryTask(version)
+    is_intact = feed is not None and await context.read(partial(feeds.is_intact, name, feed))
+    delay = RETRY_SECONDS * 2 ** min(task.failures - 1, 30) if task.failures else math.inf if is_intact else 0
+    if clock.age_ms(task.time_ms) >= 1000 * min(delay, source.interval_seconds):
+        try:
+            conditions = await _sync(context, name, source.url, task.conditions if is_intact else {})
+            task = feeds.AdvisoryTask(version, clock.cluster_ms(), conditions=conditions)
+        except (OutboundError, InspectionFailed, RegistryError, StoreError, OSError) as error:
+            task = replace(task, time_ms=clock.cluster_ms(), failures=task.failures + 1, error=f"cannot sync: {error}")
+        await context.propose(feeds.write_task(name, task))
+    return task.failures
+
+
+async def _sync(context: ControllerContext, name: str, url: str, conditions: dict[str, str]) -> dict[str, str]:
+    """Replace the feed if its content has changed, and return the headers for the next conditional request."""
+    assert context.artifacts
+    await context.checks.authorize_add(context.requester(Purpose.OWN_ARTIFACT), Addition(feeds.REPOSITORY))
+    (scratch := context.config.data.absolute() / SCRATCH_DIRECTORY).mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=scratch) as work, tempfile.TemporaryDirectory(dir=scratch) as parts:
+        path = Path(work, "download")
+        new = await Outbound(context.config).download(url, path, conditions, SYNC_SECONDS, MAX_DOWNLOAD_BYTES)
+        if new is None:
+            return conditions
+        summary = await CONVERT_FEED.run(ConvertRequest(str(path), parts), scratch, ProcessLimits(SYNC_SECONDS))
+        put = partial(context.artifacts.put_blob, feeds.REPOSITORY)
+        digests = [str(await put(await asyncio.to_thread(each.read_bytes))) for each in feeds.part_files(parts)]
+    converted = feeds.FeedContent(url, tuple(digests), summary.records, summary.skipped)
+    feed = await feeds.put_feed(context.read, context.artifacts, name, converted)
+    await feeds.change_feeds(context.read, context.proposer, {name: replace(feed, is_synced=True)})
+    return new
+
+
+CONTROLLER = Controller("advisory-sources", sync_sources, since=SCANS_VERSION)

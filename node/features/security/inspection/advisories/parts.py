@@ -1,0 +1,149 @@
+"""The supported ecosystems and the format of feeds.
+
+A part is a gzip file with one JSON array per line. Parts are stored, so fields are only ever appended.
+"""
+
+import gzip
+import re
+import zlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated, Literal, NamedTuple
+
+from msgspec import Meta, Struct, json
+
+from node.features.security.inspection.model import MAX_PART_BYTES, SEVERITIES
+from node.features.security.inspection.sandbox import InspectionFailed
+
+MAX_PARTS = 400
+MAX_UNPACKED_PART_BYTES = 16 * 1024**2
+ID = re.compile(r"\A[A-Za-z0-9][A-Za-z0-9_.:-]{0,99}\Z")
+CVE = re.compile(r"\ACVE-[0-9]{4}-[0-9]{1,19}\Z")
+# Corrupt gzip, zip and JSON data raise these. msgspec's errors are ValueErrors, and RecursionError is a RuntimeError.
+DECODING_ERRORS = (ValueError, OSError, EOFError, RuntimeError, zlib.error)
+
+
+class OsvEcosystem(NamedTuple):
+    """The relation between an OSV ecosystem and package URLs.
+
+    Attributes:
+        scheme: The class that orders its versions, such as "Pypi" for `univers.versions.PypiVersion`.
+        distro: For a distribution, its ID in /etc/os-release.
+        release_parts: The number of components of the distribution's version that identify a release.
+        names: Whether a distribution's advisories name binary packages, source packages or both.
+    """
+
+    purl_type: str
+    scheme: str
+    distro: str = ""
+    release_parts: int = 0
+    names: tuple[str, ...] = ("source",)
+
+
+ECOSYSTEMS = {
+    "PyPI": OsvEcosystem("pypi", "Pypi"),
+    "npm": OsvEcosystem("npm", "Semver"),
+    "Go": OsvEcosystem("golang", "Golang"),
+    "Maven": OsvEcosystem("maven", "Maven"),
+    "RubyGems": OsvEcosystem("gem", "Rubygems"),
+    "crates.io": OsvEcosystem("cargo", "Semver"),
+    "NuGet": OsvEcosystem("nuget", "Nuget"),
+    "Packagist": OsvEcosystem("composer", "Maven"),  # Unlike SemVer, Maven sorts 2.4.3-p1 after 2.4.3, as PHP does.
+    "Debian": OsvEcosystem("deb", "Debian", "debian", 1),
+    "Ubuntu": OsvEcosystem("deb", "Debian", "ubuntu", 2),
+    "Alpine": OsvEcosystem("apk", "Gentoo", "alpine", 2),
+    "Wolfi": OsvEcosystem("apk", "Gentoo", "wolfi", 0, ("binary", "source")),
+    "Chainguard": OsvEcosystem("apk", "Gentoo", "chainguard", 0, ("binary", "source")),
+    "AlmaLinux": OsvEcosystem("rpm", "Rpm", "almalinux", 1, ("binary",)),
+    "Rocky Linux": OsvEcosystem("rpm", "Rpm", "rocky", 1, ("binary", "source")),
+}
+
+_Id = Annotated[str, Meta(pattern=ID.pattern)]
+_Name = Annotated[str, Meta(max_length=512)]
+# A position in SEVERITIES, and a CVSS score or -1.
+Rating = tuple[Annotated[int, Meta(ge=0, lt=len(SEVERITIES))], Annotated[float, Meta(ge=-1, le=10)]]
+RangeEvents = tuple[tuple[Literal["introduced", "fixed", "last_affected", "limit"], _Name], ...]
+
+
+class AffectedPackage(Struct, frozen=True, array_like=True):
+    """The affected versions of a package, with its names as `index_key` returns them."""
+
+    ecosystem: _Name
+    name: _Name
+    rating: Rating
+    ranges: tuple[tuple[Literal["ECOSYSTEM", "SEMVER"], RangeEvents], ...]
+    versions: tuple[_Name, ...]
+
+
+class FeedRecord(Struct, frozen=True, array_like=True, tag="osv"):
+    """An OSV record. A withdrawn record affects nothing.
+
+    Attributes:
+        modified: The Unix time in seconds.
+        covers: The CVEs of a distribution's advisory, which are not aliases of each other.
+    """
+
+    id: _Id
+    modified: float
+    aliases: tuple[_Id, ...] = ()
+    covers: tuple[_Id, ...] = ()
+    summary: _Name = ""
+    affected: tuple[AffectedPackage, ...] = ()
+
+
+class ExploitRecord(Struct, frozen=True, array_like=True, tag="exploit"):
+    """A CVE's EPSS score or, if `epss` is None, its entry in CISA's catalog of known exploited vulnerabilities."""
+
+    id: Annotated[str, Meta(pattern=CVE.pattern)]
+    epss: Annotated[float, Meta(ge=0, le=1)] | None
+
+
+_DECODER: json.Decoder[FeedRecord | ExploitRecord] = json.Decoder(FeedRecord | ExploitRecord)
+
+
+def index_key(ecosystem: str, package: str) -> tuple[str, str]:
+    """Normalize the names of an ecosystem and a package. Package URLs do not always preserve case.
+
+    Ubuntu:Pro:18.04:LTS becomes Ubuntu:18.04. Variants with packages of their own, such as FIPS, stay distinct.
+    """
+    name = re.sub(r"[-_.]+", "-", package) if ecosystem == "PyPI" else package
+    return re.sub(r":Pro\b|:LTS\b|(?<=^Alpine:)v", "", ecosystem), name.lower()
+
+
+def encode_line(record: FeedRecord | ExploitRecord) -> bytes:
+    """Return the line for a record. Raise ValueError if it is too large, or if `read_part` would reject it."""
+    _DECODER.decode(line := json.encode(record) + b"\n")
+    limit = MAX_PART_BYTES * 3 // 4  # The rest of its batch must also fit.
+    if len(line) > MAX_UNPACKED_PART_BYTES // 2 or (len(line) > limit and len(zlib.compress(line)) > limit):
+        raise ValueError("the record does not fit in a part")
+    return line
+
+
+def write_parts(lines: Iterator[bytes], directory: Path) -> None:
+    """Write lines, which must not be empty, to files named 0, 1 and so on. Each batch of lines is one gzip member."""
+    number = size = unpacked = 0
+    for batch in map(bytearray, lines):
+        while len(batch) < MAX_PART_BYTES // 8 and (line := next(lines, b"")):
+            batch += line
+        member = gzip.compress(batch, 6, mtime=0)
+        if size + len(member) > MAX_PART_BYTES or unpacked + len(batch) > MAX_UNPACKED_PART_BYTES:
+            number = number + 1
+            size = 0
+            unpacked = 0
+        if number == MAX_PARTS:
+            raise InspectionFailed(f"the advisories need more than {MAX_PARTS} parts; import each ecosystem separately")
+        with (directory / str(number)).open("ab" if size else "wb") as file:
+            size = size + file.write(member)
+            unpacked = unpacked + len(batch)
+
+
+def read_part(path: str, feed: str) -> list[FeedRecord | ExploitRecord]:
+    """Return the records of a part. Raise InspectionFailed, with the name of the feed, if it is malformed."""
+    reason = "it is empty or too large"
+    try:
+        with gzip.open(path) as file:
+            if 0 < len(content := file.read(MAX_UNPACKED_PART_BYTES + 1)) <= MAX_UNPACKED_PART_BYTES:
+                return _DECODER.decode_lines(content)
+    except DECODING_ERRORS as error:
+        reason = str(error)
+    raise InspectionFailed(f"feed {feed} has a malformed part ({reason[:100]}); delete the feed and import it again")

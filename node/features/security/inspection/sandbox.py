@@ -1,0 +1,168 @@
+"""Calls that run in a process of their own, with limits on time, memory and file size.
+
+A crash or an exceeded limit ends only that process. This is not a security boundary, because the process has the node's
+user. It runs no code from the content that it reads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import errno
+import importlib
+import os
+import resource
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import AsyncIterable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Generic, TypeVar
+
+import msgspec
+
+SCRATCH_DIRECTORY = "scratch"  # In the data directory.
+NICENESS = 5
+POLL_SECONDS = 0.02
+
+Q = TypeVar("Q")
+R = TypeVar("R")
+
+_MAIN = "from node.features.security.inspection.sandbox import main; main()"
+_PR_SET_PDEATHSIG = 1
+_CRASH_SIGNALS = (signal.SIGABRT, signal.SIGBUS, signal.SIGSEGV, signal.SIGXFSZ)
+
+
+class InspectionFailed(Exception):
+    """The content is malformed or exceeds a limit. The message gives the reason in words for users."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessLimits:
+    """The limits of one call. `file_bytes` applies to each file that it writes."""
+
+    seconds: float = 600.0
+    memory_bytes: int = 2 * 1024**3
+    file_bytes: int = 8 * 1024**3
+
+
+@dataclass(frozen=True, slots=True)
+class IsolatedCall(Generic[Q, R]):
+    """The function `module:name` in this package, which takes a request `Q` and a binary stream and returns `R`.
+
+    The function may raise InspectionFailed. Its working directory is empty, and is deleted afterwards.
+    """
+
+    target: str
+    request_type: type[Q]
+    result_type: type[R]
+
+    async def run(
+        self, request: Q, scratch: Path, limits: ProcessLimits, stream: AsyncIterable[bytes] | None = None
+    ) -> R:
+        """Run the function in a new directory below `scratch`. Errors from `stream` propagate.
+
+        Raises:
+            InspectionFailed: the function failed, crashed or exceeded a limit.
+            OSError: the process could not be started, was killed, or found the disk full. The call can be repeated.
+        """
+        directory = await asyncio.to_thread(_prepare, scratch, msgspec.msgpack.encode(request))
+        try:
+            async with asyncio.timeout(limits.seconds) as timeout:
+                status = await _run_process(self.target, directory, limits, stream)
+            return await asyncio.to_thread(_read_result, directory, status, self.result_type)
+        except TimeoutError:
+            if timeout.expired():
+                raise InspectionFailed(f"the time limit of {limits.seconds:g} s was exceeded") from None
+            raise
+        finally:
+            await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
+
+
+def _prepare(scratch: Path, request: bytes) -> Path:
+    scratch.mkdir(parents=True, exist_ok=True)
+    directory = Path(tempfile.mkdtemp(dir=scratch)).absolute()
+    (directory / "work").mkdir()
+    (directory / "request").write_bytes(request)
+    return directory
+
+
+async def _run_process(target: str, directory: Path, limits: ProcessLimits, stream: AsyncIterable[bytes] | None) -> int:
+    # The node's environment can hold credentials, so the process gets only what it needs.
+    environment = {name: os.environ[name] for name in ("PATH", "LANG", "PYTHONDONTWRITEBYTECODE") if name in os.environ}
+    environment |= dict.fromkeys(("HOME", "TMPDIR"), str(directory / "work"))
+    environment["PYTHONPATH"] = os.pathsep.join(filter(None, sys.path))
+    command = [sys.executable, "-P", "-c", _MAIN, target, str(limits.memory_bytes), str(limits.file_bytes)]
+    # Unlike the event loop's own function, Popen does not copy this process, which has threads.
+    process = subprocess.Popen(  # noqa: ASYNC220
+        command,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        cwd=directory / "work",
+        env=environment,
+        start_new_session=True,
+    )
+    assert process.stdin
+    try:
+        if stream:
+            async for chunk in stream:
+                try:
+                    await asyncio.to_thread(process.stdin.write, chunk)
+                except BrokenPipeError:  # The function need not read the whole stream.
+                    break
+        with suppress(BrokenPipeError):
+            await asyncio.to_thread(process.stdin.close)
+        while not os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):  # noqa: ASYNC110, ASYNC222
+            await asyncio.sleep(POLL_SECONDS)
+    finally:
+        os.killpg(process.pid, signal.SIGKILL)  # The process has not been reaped yet, so the id is still its own.
+        process.wait()
+        with suppress(BrokenPipeError):
+            process.stdin.close()
+    return process.returncode
+
+
+def _read_result(directory: Path, status: int, result_type: type[R]) -> R:
+    if -status in _CRASH_SIGNALS:
+        raise InspectionFailed(f"the inspecting process crashed with status {status}, possibly for lack of memory")
+    if status:
+        raise OSError(f"the inspecting process was killed or ran out of disk space (status {status})")
+    if (directory / "error").exists():
+        raise InspectionFailed((directory / "error").read_text())
+    return msgspec.msgpack.decode((directory / "result").read_bytes(), type=result_type)
+
+
+def main() -> None:
+    """Run the call that the command line names, and write the file `result` or `error` beside the request."""
+    from node.features.security.inspection.model import CALLS
+
+    target = sys.argv[1]
+    memory_bytes = int(sys.argv[2])
+    file_bytes = int(sys.argv[3])
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    os.nice(NICENESS)
+    for limit, value in ((resource.RLIMIT_DATA, memory_bytes), (resource.RLIMIT_FSIZE, file_bytes)):
+        resource.setrlimit(limit, (value, value))
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    directory = Path.cwd().parent
+    (module, _, name) = target.partition(":")
+    try:
+        request = msgspec.msgpack.decode((directory / "request").read_bytes(), type=CALLS[target].request_type)
+        result = getattr(importlib.import_module(f"node.features.security.inspection.{module}"), name)(
+            request, sys.stdin.buffer
+        )
+        (directory / "result").write_bytes(msgspec.msgpack.encode(result))
+        return  # noqa: TRY300
+    except InspectionFailed as error:
+        reason = str(error)
+    except MemoryError:
+        reason = f"the memory limit of {memory_bytes // 1024**2} MiB was exceeded"
+    except Exception as error:
+        if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise SystemExit(os.EX_TEMPFAIL) from error
+        reason = f"unexpected error: {error!r}"
+    (directory / "error").write_text("".join(each if each.isprintable() else "?" for each in reason[:400]))

@@ -1,0 +1,336 @@
+"""The three kinds of job. Content that is at fault leads to a stored failure, and any other error to a retry."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from functools import partial
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from consensus.errors import InvalidCommand, InvalidName
+from consensus.model.names import Digest
+from consensus.state.commands import DeleteManifest
+from consensus.state.scans import commands
+from consensus.state.scans.commands import FinishJob, Job, JobKind, JobPriority, Notice, NoticeType, RecordLayer
+from consensus.state.view import ReadTxn
+from consensus.system import clock
+from node.access import ReadGrant
+from node.controllers import ControllerContext
+from node.errors import BlobUnknown, RegionDenied, RuleViolated
+from node.features.security.inspection import model
+from node.features.security.inspection.model import SEVERITIES, PackageList, Verification
+from node.features.security.inspection.packages.package import within_limits
+from node.features.security.inspection.sandbox import SCRATCH_DIRECTORY, InspectionFailed, ProcessLimits
+from node.features.security.scanning.adapter import scan_externally
+from node.features.security.scanning.assignment import assign, choose_member, queued_priority
+from node.features.security.scanning.kinds import EXTERNAL_SCANNER
+from node.features.security.scanning.manifests import (
+    OWN_SBOM_ANNOTATION,
+    SIGNATURE_TYPE,
+    ManifestInfo,
+    ManifestReader,
+)
+from node.features.security.scanning.results import ExternalReport, ScanResult, SignatureResult
+from node.features.security.scanning.settings import ScanSettings
+from node.registry.artifacts import descriptor
+from node.registry.checks import ContentDestination
+from node.registry.purposes import Purpose
+from node.telemetry.metrics import metrics
+from replication.placement.rules import denied_regions
+from replication.stores import StoreError
+
+CYCLONEDX_TYPE = "application/vnd.cyclonedx+json"
+MAX_LAYERS = 256
+MAX_SBOMS = 16  # In one attachment.
+MAX_SIGNATURES_BYTES = 32 * 1024 * 1024  # In one attachment.
+MAX_DOCUMENTS_BYTES = 128 * 1024 * 1024  # In one attachment.
+VERIFY_LIMITS = ProcessLimits(seconds=60, memory_bytes=1024**3)
+
+_LAYER = "SELECT body FROM blobs CROSS JOIN layer_results ON blob = id WHERE digest = ?"
+
+
+class _Outcome(NamedTuple):
+    result: ScanResult | SignatureResult | ExternalReport
+    event: NoticeType | None
+    detail: str
+    packages: tuple[str, ...] = ()
+
+
+class JobRun:
+    """One attempt at a job on this member."""
+
+    def __init__(self, context: ControllerContext, job: Job) -> None:
+        self._context = context
+        self._job = job
+        self._local = context.cluster.local
+        self._scratch = context.config.data / SCRATCH_DIRECTORY
+        self._fetch = partial(context.fetch_blobs, Purpose.SCAN, job.repository)
+
+    async def run(self, *, is_last_attempt: bool) -> None:
+        """Finish the job, or hand it over if a residency rule now denies this region.
+
+        Raises:
+            StoreError, OSError: a blob is unavailable or this machine failed, and this is not the last attempt.
+            ConsensusError, RegistryError: the log failed.
+        """
+        context = self._context
+        job = self._job
+        if await context.read(partial(queued_priority, job)) is None:
+            return
+        manifest, self._settings, successor = await context.read(self._load)
+        if successor is not None:
+            await assign(context.proposer, [(job, successor)], JobPriority.BACKLOG, context.config.node.name)
+            return
+        work = {JobKind.SCAN: self._scan, JobKind.SIGNATURE: self._verify, JobKind.EXTERNAL: self._ask_scanner}
+        try:
+            await self._finish(await work[job.kind](manifest) if manifest else None)
+        except (InspectionFailed, InvalidName, BlobUnknown) as error:
+            await self._finish(await self._failure(str(error), is_temporary=False))
+        except InvalidCommand:
+            await self._finish(await self._failure("the result is too large to store", is_temporary=False))
+        except (StoreError, OSError, RegionDenied) as error:
+            if not is_last_attempt:
+                raise
+            await self._finish(await self._failure(str(error), is_temporary=True))
+
+    def _load(self, txn: ReadTxn) -> tuple[ManifestInfo | None, ScanSettings, str | None]:
+        job = self._job
+        manifest = ManifestReader(txn, job.repository).get(job.digest)
+        is_denied = self._local.region in denied_regions(txn.policy().policy, job.repository.value)
+        return manifest, ScanSettings(txn), choose_member(txn, job) if manifest and is_denied else None
+
+    async def _finish(self, outcome: _Outcome | None) -> None:
+        job = self._job
+        if outcome is None:
+            await self._context.propose(FinishJob(job, None))
+            return
+        detail = "".join(each if each.isprintable() else "?" for each in outcome.detail[:1000])
+        resource = f"{EXTERNAL_SCANNER.name}/{job.scanner}" if job.scanner else ""
+        notices = (Notice(outcome.event, detail, job.repository, job.digest, resource),) if outcome.event else ()
+        await self._context.propose(FinishJob(job, msgspec.msgpack.encode(outcome.result), outcome.packages, notices))
+        is_failure = outcome.event in ("scan.failed", "signature.rejected")
+        metrics().security.jobs.labels(job.kind.value, "failed" if is_failure else "ok").inc()
+
+    async def _failure(self, reason: str, *, is_temporary: bool) -> _Outcome:
+        if self._job.kind is JobKind.SIGNATURE:
+            # Earlier claims are still true. Without a fingerprint, the job is queued again.
+            earlier = await self._context.read(self._earlier_verification)
+            verification = Verification(earlier.verification.claims, (reason,))
+            signers = "" if is_temporary else self._settings.trust.fingerprint
+            return _Outcome(replace(earlier, signers=signers, verification=verification), "signature.rejected", reason)
+        if self._job.kind is JobKind.SCAN:
+            version = -1 if is_temporary else self._settings.policy_version
+            return _Outcome(ScanResult(error=reason, policy_version=version), "scan.failed", reason)
+        previous = await self._previous_report()  # A scanner's outage must not block the images that it has passed.
+        report = replace(previous, rescan_error=reason) if previous else ExternalReport(error=reason)
+        return _Outcome(report, "scan.failed", reason)
+
+    async def _scan(self, manifest: ManifestInfo) -> _Outcome | None:
+        policy = self._settings.policy
+        limits = ProcessLimits(policy.timeout_seconds, policy.max_memory_bytes, policy.max_unpacked_bytes + 2**26)
+        if manifest.sbom_layers:
+            return await self._read_sboms(manifest, limits)
+        if manifest.kind != "image":
+            return None
+        previous, stored_layers = await self._context.read(partial(self._earlier_results, manifest))
+        inventory = await self._catalog(manifest, stored_layers, limits)
+        sbom = await self._store_sbom(manifest, inventory) if policy.store_sbom else ""
+        sbom = sbom or (previous.sbom if previous else "")  # Other repositories share the result and keep their SBOM.
+        result = ScanResult(not_covered=inventory.not_covered, os=inventory.os, engine=inventory.engine, sbom=sbom)
+        return _Outcome(result, "scan.cataloged", f"{len(inventory.packages)} packages", inventory.packages)
+
+    async def _read_sboms(self, manifest: ManifestInfo, limits: ProcessLimits) -> _Outcome:
+        layers = manifest.sbom_layers
+        packages = set[str]()
+        notes = list[str]()
+        grants = await self._fetch([Digest.parse(layer.digest) for layer in layers[:MAX_SBOMS]])
+        for layer, grant in zip(layers, grants, strict=False):
+            async with aclosing(self._local.stream_blob(grant)) as stream:
+                inventory = await model.READ_SBOM.run(layer.media_type or "", self._scratch, limits, stream)
+            packages.update(inventory.packages)
+            notes += inventory.not_covered
+        notes += [f"Only its first {MAX_SBOMS} documents are read."] * (len(layers) > MAX_SBOMS)
+        urls, not_covered = within_limits(packages, notes)
+        return _Outcome(ScanResult(not_covered=not_covered), None, "", urls)
+
+    def _earlier_results(self, image: ManifestInfo, txn: ReadTxn) -> tuple[ScanResult | None, dict[Digest, bytes]]:
+        """Return the image's last result and those of its layers. A request to repeat a scan reuses no layer."""
+        previous, _ = ManifestReader(txn, self._job.repository).result(image, JobKind.SCAN, ScanResult) or (None, 0)
+        if previous and not previous.error and queued_priority(self._job, txn) is JobPriority.REQUEST:
+            return previous, {}
+        digests = (Digest.parse(each.digest) for each in image.layers[:MAX_LAYERS] if not each.is_foreign)
+        return previous, {each: body for each in digests for (body,) in txn.query(_LAYER, each.packed)}
+
+    async def _catalog(self, image: ManifestInfo, results: dict[Digest, bytes], limits: ProcessLimits) -> PackageList:
+        """List an image's packages, reading only the layers that `results` lacks."""
+        if len(image.layers) > MAX_LAYERS:
+            raise InspectionFailed(f"the image has {len(image.layers)} layers, and the limit is {MAX_LAYERS}")
+        layers = [(Digest.parse(each.digest), each.size) for each in image.layers if not each.is_foreign]
+        unscanned = {digest: size_bytes for digest, size_bytes in layers if digest not in results}
+        for digest in results:  # The stored result of a layer reveals as much as reading it again.
+            requester = self._context.requester(Purpose.SCAN)
+            await self._context.checks.authorize_read(requester, self._job.repository, blob=digest)
+        grants = await self._fetch([*unscanned])
+        try:
+            async with asyncio.timeout(limits.seconds):
+                for grant in grants:
+                    results[grant.digest] = await self._catalog_layer(grant, unscanned[grant.digest], limits)
+                request = model.ImageRequest(str(image.digest), tuple(results[digest] for digest, _ in layers))
+                inventory = await model.CATALOG_IMAGE.run(request, self._scratch, limits)
+        except TimeoutError:
+            raise InspectionFailed(f"the time limit of {limits.seconds:g} s was exceeded") from None
+        notes = [f"layer {e.digest[:19]} is a foreign layer, which is not read" for e in image.layers if e.is_foreign]
+        return replace(inventory, not_covered=(*inventory.not_covered, *notes[:5]))
+
+    async def _catalog_layer(self, grant: ReadGrant, size_bytes: int, limits: ProcessLimits) -> bytes:
+        request = model.LayerRequest(
+            size_bytes, self._settings.policy.max_unpacked_bytes, self._settings.policy.use_syft
+        )
+        metrics().security.layers.inc()
+        try:
+            async with aclosing(self._local.stream_blob(grant)) as stream:
+                body = await model.CATALOG_LAYER.run(request, self._scratch, limits, stream)
+        except InspectionFailed as error:
+            raise InspectionFailed(f"layer {str(grant.digest)[:19]}: {error}") from error
+        await self._context.propose(RecordLayer(grant.digest, body))
+        return body
+
+    async def _store_sbom(self, image: ManifestInfo, inventory: PackageList) -> str:
+        """Attach the SBOM in place of earlier ones. Return its manifest's digest, or "" if a quota is full."""
+        repository = self._job.repository
+        writer = self._context.artifacts
+        assert writer
+        try:
+            layer = descriptor(CYCLONEDX_TYPE, await writer.put_blob(repository, inventory.sbom), len(inventory.sbom))
+            digest = await writer.put_artifact(
+                repository,
+                CYCLONEDX_TYPE,
+                [{**layer, "annotations": {"org.opencontainers.image.title": "sbom.cdx.json"}}],
+                subject=descriptor(image.media_type, image.digest, image.size_bytes),
+                annotations={OWN_SBOM_ANNOTATION: inventory.engine},
+            )
+        except RuleViolated:
+            return ""
+        for old in await self._context.read(partial(self._obsolete_sboms, digest)):
+            await self._context.proposer.propose(DeleteManifest(repository, old))
+        return str(digest)
+
+    def _obsolete_sboms(self, current: Digest, txn: ReadTxn) -> list[Digest]:
+        repository = self._job.repository
+        image = self._job.digest
+        if not txn.resolve(repository, image):  # It was deleted during the scan.
+            return [current]
+        found = txn.referrers(repository, image, CYCLONEDX_TYPE, None, 100)
+        return [each.digest for each in found if each.digest != current and OWN_SBOM_ANNOTATION in each.annotations]
+
+    async def _verify(self, manifest: ManifestInfo) -> _Outcome | None:
+        """Check an attachment's content and verify its signatures, as far as its earlier result lacks either."""
+        if manifest.kind != "attachment":  # It was pushed again with another type, but repositories share the result.
+            return None
+
+        result = await self._context.read(self._earlier_verification)
+        if result.content_problem != "":
+            result = replace(result, content_problem=await self._check_content(manifest))
+
+        fingerprint = self._settings.trust.fingerprint
+        is_current = result.signers == fingerprint and result.verification.applies_at(clock.cluster_ms())
+        is_verified = is_current and bool(result.verification.claims)
+        if is_verified or not fingerprint or not manifest.has_signatures:
+            return _Outcome(result, None, "")
+
+        try:
+            found = await self._verify_signatures(manifest)
+        except InspectionFailed as error:
+            found = Verification(rejected=(str(error),))
+        claims = [f"{claim.type} of {claim.subjects[0]} by {claim.identity}" for claim in found.claims]
+        event: NoticeType = "signature.verified" if claims else "signature.rejected"
+        result = replace(result, signers=fingerprint, verification=found)
+        return _Outcome(result, event, "; ".join(claims or found.rejected))
+
+    def _earlier_verification(self, txn: ReadTxn) -> SignatureResult:
+        reader = ManifestReader(txn, self._job.repository)
+        manifest = reader.get(self._job.digest)
+        stored = reader.result(manifest, JobKind.SIGNATURE, SignatureResult) if manifest else None
+        return stored[0] if stored else SignatureResult("", Verification())
+
+    async def _check_content(self, attachment: ManifestInfo) -> str:
+        """Return why an attachment has content other than documents, or ""."""
+        assert attachment.config
+        blobs = [attachment.config, *attachment.layers]
+        if sum(blob.size for blob in blobs) > MAX_DOCUMENTS_BYTES:
+            return f"its layers are larger than {MAX_DOCUMENTS_BYTES // 1024**2} MiB, which is the limit for documents"
+
+        request = model.AttachmentBlobs(
+            config_bytes=attachment.config.size,
+            layer_bytes=tuple(layer.size for layer in attachment.layers),
+            layer_digests=tuple(layer.digest for layer in attachment.layers),
+        )
+        grants = await self._fetch([Digest.parse(blob.digest) for blob in blobs])
+        try:
+            async with aclosing(self._concatenate(grants)) as stream:
+                return await model.CHECK_DOCUMENTS.run(request, self._scratch, VERIFY_LIMITS, stream)
+        except InspectionFailed as error:
+            return f"its layers cannot be read: {error}"
+
+    async def _concatenate(self, grants: list[ReadGrant]) -> AsyncGenerator[bytes]:
+        for grant in grants:
+            async with aclosing(self._local.stream_blob(grant)) as stream:
+                async for chunk in stream:
+                    yield chunk
+
+    async def _verify_signatures(self, manifest: ManifestInfo) -> Verification:
+        layers = [each for each in manifest.layers if each.has_type(SIGNATURE_TYPE)]
+        trust = self._settings.trust
+        digests = [Digest.parse(each.digest) for each in layers]
+        if sum(each.size for each in layers) > MAX_SIGNATURES_BYTES:
+            raise InspectionFailed(f"the signatures are larger than {MAX_SIGNATURES_BYTES // 1024**2} MiB")
+        grants = await self._fetch(digests)
+        evidence = [
+            model.Evidence(
+                each.media_type or "",
+                {name: value or "" for name, value in (each.annotations or {}).items()},
+                await self._local.read_blob(grant, each.size),
+            )
+            for each, grant in zip(layers, grants, strict=True)
+        ]
+        request = model.VerifyRequest(tuple(evidence), str(manifest.subject or ""), trust.signers)
+        return await model.VERIFY.run(request, self._scratch, VERIFY_LIMITS)
+
+    async def _ask_scanner(self, manifest: ManifestInfo) -> _Outcome | None:
+        job = self._job
+        scanner = (await self._context.resources(EXTERNAL_SCANNER)).get(job.scanner)
+        if scanner is None or manifest.kind != "image":
+            return None
+        requester = self._context.requester(Purpose.EXTERNAL_SCAN)
+        target = ContentDestination(scanner.region or "", name=job.scanner)
+        try:
+            await self._context.checks.authorize_read(
+                requester, job.repository, manifest=job.digest, destination=target
+            )
+        except RegionDenied:
+            return None
+        config = self._context.config
+        previous = await self._previous_report()
+        report = await scan_externally(config, scanner, job.repository.value, str(job.digest), manifest.media_type)
+        if previous:
+            now_ms = clock.cluster_ms()
+            times = {(each.id, each.package, each.severity): each.found_ms for each in previous.findings}
+            dated = (replace(e, found_ms=times.get((e.id, e.package, e.severity), now_ms)) for e in report.findings)
+            report = replace(report, findings=tuple(dated))
+        if len(msgspec.msgpack.encode(report)) > commands.MAX_BODY_BYTES:
+            report = replace(report, findings=tuple(replace(each, summary="") for each in report.findings))
+        worst = max((each.severity for each in report.findings), key=SEVERITIES.index, default="none")
+        return _Outcome(report, "scan.completed", f"{len(report.findings)} findings; the highest severity is {worst}")
+
+    async def _previous_report(self) -> ExternalReport | None:
+        def read(txn: ReadTxn) -> ExternalReport | None:
+            reader = ManifestReader(txn, self._job.repository)
+            manifest = reader.get(self._job.digest)
+            stored = manifest and reader.result(manifest, JobKind.EXTERNAL, ExternalReport, self._job.scanner)
+            return stored[0] if stored and not stored[0].error else None
+
+        return await self._context.read(read)

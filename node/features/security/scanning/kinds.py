@@ -1,0 +1,161 @@
+"""The resource kinds of scanning."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from consensus.errors import DECODE_ERRORS
+from consensus.model.globs import END, RepositoryGlob
+from consensus.model.rules import ScopedSpec
+from consensus.model.spec import ResourceSpec
+from consensus.state.scans.commands import SCANS_VERSION
+from consensus.system import clock
+from node.features.security.inspection.model import KeylessSigner, NotationSigner, Pem, VexStatement
+from node.features.security.inspection.signatures.trust import (
+    check_notation_signer,
+    check_public_key,
+    check_trusted_root,
+)
+from node.features.security.inspection.signatures.vex import parse_vex
+from node.outbound import is_valid_url
+from node.resources.kinds import ResourceKind, Review, Secret
+
+GIB = 1024**3
+_EXCEPTION_KIND = "VulnerabilityException"
+
+DigestText = Annotated[
+    str, Meta(pattern=f"^(sha256:[0-9a-f]{{64}}|sha512:[0-9a-f]{{128}}){END}", examples=["sha256:" + "0" * 64])
+]
+Text = Annotated[str, Meta(min_length=1, max_length=200, pattern=f"^[^\\x00-\\x1f]+{END}")]
+_Url = Annotated[str, Meta(max_length=2048, pattern=f"^https?://[!-~]+{END}", examples=["https://host.example.com"])]
+
+
+class ScanPolicy(ResourceSpec, frozen=True):
+    """The settings of the built-in scanner."""
+
+    repositories: Annotated[
+        Annotated[tuple[RepositoryGlob, ...], Meta(max_length=64)] | None,
+        Meta(description="The repositories to scan on push. The default is all, once the cluster has advisories."),
+    ] = None
+    store_sbom: Annotated[bool, Meta(description="Whether to attach a CycloneDX SBOM to each scanned image.")] = True
+    use_syft: Annotated[bool, Meta(description="Whether to use syft as well, on members that have it.")] = True
+    timeout_seconds: Annotated[float, Meta(ge=1, le=86_400, description="The time limit for one image.")] = 900
+    max_memory_bytes: Annotated[
+        int, Meta(ge=GIB // 4, le=1024 * GIB, description="The memory limit of the scanning process.")
+    ] = 2 * GIB
+    max_unpacked_bytes: Annotated[
+        int, Meta(ge=1024, le=2**50, description="The limit on the uncompressed size of one layer.")
+    ] = 20 * GIB
+
+
+class ExternalScanner(ScopedSpec, frozen=True):
+    """A scanner that implements Harbor's scanner adapter API. Its findings are added to the built-in scanner's."""
+
+    url: Annotated[_Url, Meta(description="The adapter's URL, without /api/v1.")]
+    registry_url: Annotated[_Url, Meta(description="The URL at which the scanner reaches this registry.")]
+    authorization: Annotated[Secret, Meta(description="The Authorization header to send to the adapter.")] = ""
+    registry_username: Annotated[
+        str, Meta(max_length=255, description="The robot as which the scanner pulls. It needs pull-unverified.")
+    ] = ""
+    registry_password: Annotated[Secret, Meta(description="That robot's secret.")] = ""
+    region: Annotated[
+        str,
+        Meta(
+            max_length=63,
+            description="The region in which the scanner runs. Without it, the scanner skips all repositories that "
+            "have a residency rule.",
+        ),
+    ] = ""
+    timeout_seconds: Annotated[float, Meta(ge=1, le=86_400, description="The time limit for one image.")] = 900
+    rescan_seconds: Annotated[
+        int, Meta(ge=3600, le=10**9, description="The age at which an image's findings are requested again.")
+    ] = 86_400
+
+    def __post_init__(self) -> None:
+        for field in ("url", "registry_url"):
+            if not is_valid_url(getattr(self, field)):
+                raise ValueError(f"{field} must have a valid host and port, and no user name or password")
+        if not (self.authorization.isascii() and self.authorization.isprintable()):
+            raise ValueError("authorization must be one line of ASCII text")
+
+
+class VulnerabilityException(ScopedSpec, frozen=True):
+    """An accepted risk. Until it expires, admission policies ignore the findings that it selects."""
+
+    vulnerabilities: Annotated[
+        tuple[Text, ...], Meta(min_length=1, max_length=256, description="Ids or aliases, such as CVE-2021-44228.")
+    ]
+    owner: Annotated[Text, Meta(description="The person or team that accepts the risk.")]
+    reason: Annotated[Text, Meta(description="Why the risk is acceptable.")]
+    expires: Annotated[datetime, Meta(tz=True, description="The time at which the exception ends.")]
+    packages: Annotated[
+        tuple[Text, ...], Meta(max_length=64, description="The names of the packages. The default is all.")
+    ] = ()
+    digests: Annotated[
+        tuple[DigestText, ...], Meta(max_length=64, description="The images or indexes. The default is all.")
+    ] = ()
+
+
+class Signers(ResourceSpec, frozen=True):
+    """A set of trusted signers. A signature by any one of them is enough."""
+
+    public_keys: Annotated[tuple[Pem, ...], Meta(max_length=32, description="cosign public keys, in PEM format.")] = ()
+    keyless: Annotated[tuple[KeylessSigner, ...], Meta(max_length=32, description="Sigstore identities.")] = ()
+    notation: Annotated[tuple[NotationSigner, ...], Meta(max_length=32, description="Notation authorities.")] = ()
+
+    def check(self, field: str) -> None:
+        """Raise ValueError, with a message that starts with `field`, if a signer is unusable or there is none."""
+        if not (self.public_keys or self.keyless or self.notation):
+            raise ValueError(f"{field} needs public_keys, keyless or notation")
+        try:
+            for key in self.public_keys:
+                check_public_key(key)
+            for root in filter(None, (each.trusted_root for each in self.keyless)):
+                check_trusted_root(root)
+            for each in self.notation:
+                check_notation_signer(each)
+        except ValueError as error:
+            raise ValueError(f"{field} has an unusable signer: {error}") from error
+
+
+class VexSource(ScopedSpec, frozen=True):
+    """Trusted OpenVEX statements. Admission policies ignore the findings that they declare not affected or fixed."""
+
+    document: Annotated[str, Meta(max_length=500_000, description="An OpenVEX document, as JSON text.")] = ""
+    signers: Annotated[
+        Signers | None, Meta(description="The signers whose OpenVEX attestations on an image are trusted.")
+    ] = None
+
+    def __post_init__(self) -> None:
+        if not (self.document or self.signers):
+            raise ValueError("document or signers is required")
+        if self.signers:
+            self.signers.check("signers")
+        self.statements()
+
+    def statements(self) -> tuple[VexStatement, ...]:
+        """Return the statements of the document."""
+        try:
+            return parse_vex(msgspec.json.decode(self.document)) if self.document else ()
+        except (*DECODE_ERRORS, ValueError) as error:
+            raise ValueError(f"document is not valid OpenVEX: {error}") from error
+
+
+async def _review_exceptions(review: Review) -> None:
+    for kind, name, spec in sorted({*review.after} - {*review.before}):
+        if 1000 * msgspec.json.decode(spec, type=VulnerabilityException).expires.timestamp() <= clock.cluster_ms():
+            review.warnings.append(f"{kind} {name} has already expired, so it has no effect")
+
+
+SCAN_POLICY = ResourceKind("ScanPolicy", ScanPolicy, since=SCANS_VERSION, singleton=True)
+EXTERNAL_SCANNER = ResourceKind(
+    "ExternalScanner", ExternalScanner, since=SCANS_VERSION, max_count=8, secret_scope=("url", "registry_url")
+)
+EXCEPTION = ResourceKind(
+    _EXCEPTION_KIND, VulnerabilityException, since=SCANS_VERSION, review=_review_exceptions, related=(_EXCEPTION_KIND,)
+)
+VEX_SOURCE = ResourceKind("VexSource", VexSource, since=SCANS_VERSION, max_count=200)

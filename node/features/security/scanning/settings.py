@@ -1,0 +1,70 @@
+"""The resources on which scans and reports depend, compiled once for each change to them."""
+
+from __future__ import annotations
+
+from functools import cache
+
+import msgspec
+
+from consensus.model import globs
+from consensus.model.policy import RESIDENCY_KIND
+from consensus.model.rules import RuleIndex
+from consensus.state.scans.commands import FEED_KIND
+from consensus.state.view import ReadTxn, ResourceRows
+from node.features.security.scanning import kinds
+from node.features.security.scanning.kinds import ExternalScanner, ScanPolicy, VexSource, VulnerabilityException
+from node.features.security.scanning.signatures import ADMISSION_KIND, SIGNER_KINDS, cluster_trust
+from node.registry.checks import is_region_allowed
+
+_OWN_KINDS = (kinds.SCAN_POLICY.name, kinds.EXTERNAL_SCANNER.name, kinds.EXCEPTION.name, kinds.VEX_SOURCE.name)
+SETTINGS_KINDS = (*_OWN_KINDS, *SIGNER_KINDS, RESIDENCY_KIND)  # Everything that a report depends on.
+
+
+def _has_resources(txn: ReadTxn, kind: str) -> bool:
+    return bool(txn.rows("SELECT 1 FROM resources WHERE kind = ? LIMIT 1", kind))
+
+
+class _Resources:
+    def __init__(self, rows: ResourceRows) -> None:
+        policies = (msgspec.json.decode(spec, type=ScanPolicy) for kind, _, spec in rows if kind == _OWN_KINDS[0])
+        self.policy = next(policies, ScanPolicy())
+        self.scanners = RuleIndex(rows, kinds.EXTERNAL_SCANNER.name, ExternalScanner)
+        self.exceptions = RuleIndex(rows, kinds.EXCEPTION.name, VulnerabilityException)
+        self.vex = RuleIndex(rows, kinds.VEX_SOURCE.name, VexSource)
+        self.statements = cache(lambda name: self.vex.all[name].statements())
+
+
+class ScanSettings:
+    """The settings as of one transaction. The object can be used after it, and in any thread."""
+
+    def __init__(self, txn: ReadTxn) -> None:
+        resources = txn.compiled(_OWN_KINDS, _Resources)
+        self.policy = resources.policy
+        self.exceptions = resources.exceptions
+        self.vex = resources.vex
+        self.statements = resources.statements
+        self.policy_version = txn.kind_mod_index(kinds.SCAN_POLICY.name)
+        self.trust = cluster_trust(txn)
+        self._scanners = resources.scanners
+        self._replication = txn.policy().policy
+        self._has_feeds = _has_resources(txn, FEED_KIND)
+        self.has_admission_policies = _has_resources(txn, ADMISSION_KIND)
+
+    @property
+    def is_active(self) -> bool:
+        """Whether any push can lead to a job."""
+        scans = self._has_feeds if self.policy.repositories is None else self.policy.repositories
+        return bool(scans or self._scanners.all or self.trust.fingerprint or self.has_admission_policies)
+
+    def scans_on_push(self, repository: str) -> bool:
+        """Return whether the built-in scanner scans the repository's images without being asked."""
+        selected = self.policy.repositories
+        return self._has_feeds if selected is None else bool(selected) and globs.matches(selected, repository)
+
+    def scanners(self, repository: str) -> dict[str, ExternalScanner]:
+        """Return the external scanners that select the repository and may read it."""
+        return {name: each for name, each in self._scanners.of(repository).items() if self.may_read(each, repository)}
+
+    def may_read(self, scanner: ExternalScanner, repository: str) -> bool:
+        """Return whether the repository's residency rules allow the scanner's region."""
+        return is_region_allowed(self._replication, repository, scanner.region or "")

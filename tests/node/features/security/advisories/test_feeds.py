@@ -1,0 +1,108 @@
+"""Feeds are imported, repaired, superseded and removed through the API."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from consensus.model.names import Tag
+from consensus.state.commands import DeleteTag
+from consensus.state.scans.commands import FEED_KIND
+from node.features.backup.state import detach
+from node.features.retention import runs
+from node.features.security.advisories import api, feeds
+from tests.support.management import ManagedNode, document, managed_node, problems
+from tests.support.security.advisories import osv_record
+from tests.support.security.feeds import import_records, match_all, record_scan, stored_matches
+
+FIRST, SECOND = osv_record("CVE-2024-1", "PyPI", "a"), osv_record("CVE-2024-2", "PyPI", "a")
+PACKAGE = "pkg:pypi/a@1.0"
+
+
+async def listed(node: ManagedNode, field: str = "name") -> list[Any]:
+    return [each[field] for each in (await node.get("/advisories"))["feeds"]]
+
+
+async def tags(node: ManagedNode) -> list[str] | None:
+    return await node.services.read(lambda txn: txn.tags(feeds.REPOSITORY, None, 10))
+
+
+async def test_imports_add_up_and_a_repeated_one_changes_nothing(node: ManagedNode) -> None:
+    assert not await node.services.read(feeds.has_feeds)
+    names = [await import_records(node, FIRST), await import_records(node, SECOND)]
+    await match_all(node)
+    before = await node.get("/advisories"), await node.get("/events", after="latest")
+    assert await import_records(node, FIRST) == names[0]
+    assert (await node.get("/advisories"), await node.get("/events", after="latest")) == before
+    assert await listed(node) == await tags(node) == sorted(names)
+    assert await node.services.read(feeds.has_feeds)
+
+
+async def test_a_deleted_tag_is_reported_and_repaired(node: ManagedNode) -> None:
+    name = await import_records(node, FIRST)
+    await node.services.proposer.propose(DeleteTag(feeds.REPOSITORY, Tag(name), None))
+    await record_scan(node, "team/app", PACKAGE)
+    await match_all(node)
+    assert (await stored_matches(node))[PACKAGE].advisories
+    assert "Import the file again" in (await listed(node, "problem"))[0]
+    await import_records(node, FIRST)
+    assert await listed(node, "problem") == [""]
+
+
+async def test_superseded_and_removed_feeds_leave_nothing(node: ManagedNode) -> None:
+    await record_scan(node, "team/app", PACKAGE)
+    await import_records(node, FIRST)
+    name = await import_records(node, FIRST, SECOND)
+    await match_all(node)
+    assert await listed(node) == await tags(node) == [name]
+    assert len((await stored_matches(node))[PACKAGE].advisories) == 2
+
+    statuses = [(await node.client.delete(f"/advisories/feeds/{name}")).status_code for _ in range(2)]
+    await match_all(node)
+    assert (statuses, await listed(node), await tags(node)) == ([200, 404], [], [])
+    assert (await stored_matches(node))[PACKAGE].not_covered
+    assert await node.services.read(lambda txn: txn.query("SELECT feeds_digest FROM matching")) == [("",)]
+
+
+async def test_unknown_parts_and_too_many_feeds_are_refused(node: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    request = {"feeds": [{"origin": "", "parts": [f"sha256:{'0' * 64}"], "records": {}}]}
+    assert "Upload it first" in problems(await node.client.post("/advisories/feeds", json=request))[""]
+    monkeypatch.setattr(api, "MAX_IMPORTED_FEEDS", 1)
+    assert await import_records(node, FIRST) == await import_records(node, FIRST)
+    assert "at most 1 feeds" in problems(await node.client.post("/advisories/feeds", json=request), 409)[""]
+
+
+async def test_retention_policies_skip_the_repository(node: ManagedNode) -> None:
+    await import_records(node, FIRST)
+    await node.node.push_image("team/app", "v1")
+    await node.apply(document("RetentionPolicy", "all", {"repositories": ["**"], "keep_last": 1}))
+    assert (await node.services.read(lambda txn: runs.select(lambda _: True, txn))).repositories == ["team/app"]
+
+
+async def test_a_denied_region_stores_no_part(node: ManagedNode) -> None:
+    await node.apply(document("ResidencyRule", "not-here", {"repositories": ["meridian/**"], "regions": ["eu"]}))
+    response = await node.client.post("/advisories/parts", json={"content": "YQ=="})
+    assert "meridian/advisories" in problems(response, 409)[""]
+
+
+async def test_every_operation_needs_the_cluster_version(data_dir: Path) -> None:
+    async with managed_node(data_dir, cluster_version=7) as old:
+        for response in (
+            await old.client.get("/advisories"),
+            await old.client.post("/advisories/parts", json={"content": "YQ=="}),
+            await old.client.post("/advisories/feeds", json={"feeds": [{"origin": "", "parts": [], "records": {}}]}),
+            await old.client.delete("/advisories/feeds/a"),
+        ):
+            assert "needs cluster version 8" in problems(response, 409)[""]
+
+
+async def test_a_restored_state_keeps_the_feeds(node: ManagedNode, data_dir: Path) -> None:
+    name = await import_records(node, FIRST)
+    await node.services.read(lambda txn: (data_dir / "copy").write_bytes(txn.inspect(sqlite3.Connection.serialize)))
+    detach(data_dir / "copy", ())
+    with closing(sqlite3.connect(data_dir / "copy")) as copy:
+        assert copy.execute("SELECT name FROM resources WHERE kind = ?", (FEED_KIND,)).fetchall() == [(name,)]

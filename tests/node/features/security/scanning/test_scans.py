@@ -1,0 +1,300 @@
+"""Scans on an in-process node: the queue, stored layers, SBOMs, reports and searches."""
+
+import json
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from chaos.harness.images import build_index, digest_of
+from consensus.model.names import Digest
+from node.features.security.inspection import model
+from node.features.security.inspection.model import Evidence
+from node.features.security.inspection.sandbox import InspectionFailed, IsolatedCall
+from node.features.security.scanning import jobs, worker
+from node.features.security.scanning.results import ExternalFinding, ExternalReport
+from tests.support.management import document, managed_node, problems
+from tests.support.security.advisories import osv_record
+from tests.support.security.images import (
+    INDEX,
+    Pushable,
+    image_of,
+    index_of,
+    python_image,
+    referrer,
+    tag_attachment,
+    with_foreign_layer,
+)
+from tests.support.security.layers import layer, python_package
+from tests.support.security.node import ScanningNode, scanning_node
+from tests.support.security.signing import SigningKey, in_toto_statement
+from tests.support.waiting import until
+
+IMAGE = python_image(flask="1.0", jinja2="2.10")
+RECORDS = (
+    osv_record("PYSEC-1", "PyPI", "flask", fixed="2.0", severity="medium", aliases=["CVE-2030-0001"]),
+    osv_record("PYSEC-2", "PyPI", "jinja2", severity="high"),
+    osv_record("PYSEC-3", "PyPI", "jinja2", fixed="3.0", severity="high"),
+    osv_record("PYSEC-4", "PyPI", "hidden", severity="low"),
+)
+HIDDEN = {"bomFormat": "CycloneDX", "components": [{"purl": "pkg:pypi/hidden@1"}]}
+CYCLONEDX = "https://cyclonedx.org/bom"
+SCANNER = {"repositories": ["**"], "url": "http://scanner.example.com", "registry_url": "http://registry.example.com"}
+
+
+@pytest.fixture
+async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ScanningNode]:
+    async with scanning_node(tmp_path, monkeypatch) as node:
+        yield node
+
+
+@pytest.fixture
+def layers_read(node: ScanningNode, monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    calls, run = list[object](), IsolatedCall.run
+
+    async def count(call: IsolatedCall[Any, Any], *arguments: Any) -> Any:
+        calls.extend([call] * (call is model.CATALOG_LAYER))
+        return await run(call, *arguments)
+
+    monkeypatch.setattr(IsolatedCall, "run", count)
+    return calls
+
+
+def ids(report: dict[str, Any]) -> list[str]:
+    return [each["id"] for each in report["findings"]]
+
+
+async def referrers(node: ScanningNode, repository: str, digest: str) -> list[str]:
+    response = await node.api.node.client.get(f"/v2/{repository}/referrers/{digest}")
+    return [each["digest"] for each in response.json()["manifests"]]
+
+
+async def count_rows(node: ScanningNode, table: str) -> int:
+    return int((await node.api.services.read(lambda txn: txn.query(f"SELECT count(*) FROM {table}")))[0][0])
+
+
+async def test_push_is_scanned_and_gets_an_sbom(node: ScanningNode) -> None:
+    await node.advise(*RECORDS)
+    await node.push("team/app", IMAGE, "v1")
+    report = await node.report("team/app", "v1")
+    assert (report["status"], report["packages"], report["not_covered"]) == ("completed", 2, [])
+    assert ids(report) == ["PYSEC-3", "PYSEC-2", "CVE-2030-0001"]  # By severity, and then by available fix.
+    assert report["advisories"].startswith("sha256:")
+    assert await referrers(node, "team/app", IMAGE.digest) == report["sboms"]
+    (blob,) = (await node.pull("team/app", report["sboms"][0])).json()["layers"]
+    sbom = (await node.api.node.client.get(f"/v2/team/app/blobs/{blob['digest']}")).json()
+    assert "pkg:pypi/flask@1.0" in [each.get("purl") for each in sbom["components"]]
+
+
+async def test_without_advisories_nothing_is_clean_and_older_images_are_scanned_later(node: ScanningNode) -> None:
+    await node.push("team/app", IMAGE, "v1")
+    await node.push("team/app", python_image(hidden="1"), "v2")
+    report = await node.scan("team/app", "v1")
+    assert (ids(report), len(report["not_covered"])) == ([], 1)
+    assert await count_rows(node, "job_results") + await count_rows(node, "jobs") == 1
+    await node.advise(*RECORDS)
+    assert ids(await node.report("team/app", "v2")) == ["PYSEC-4"]
+
+
+async def test_each_layer_is_read_once_unless_a_rescan_is_requested(
+    node: ScanningNode, layers_read: list[object]
+) -> None:
+    await node.advise(RECORDS[0])
+    for repository, image in (("a", IMAGE), ("b", IMAGE), ("b", python_image(flask="1.0", other="1"))):
+        await node.push(repository, image, "v1")
+        await until(lambda: referrers(node, repository, image.digest))  # noqa: B023
+        await node.report(repository, "v1")
+    await node.advise(*RECORDS)
+    assert (len(ids(await node.report("a", "v1"))), len(layers_read)) == (3, 3)
+    await node.scan("a", "v1", rescan=True)
+    assert len(layers_read) == 5
+    assert len(await referrers(node, "a", IMAGE.digest)) == 1
+
+
+async def test_attached_sbom_can_only_add_findings(node: ScanningNode) -> None:
+    await node.advise(*RECORDS)
+    await node.push("team/app", IMAGE, "v1")
+    components = [{"purl": "pkg:pypi/hidden@1"}, {"purl": "pkg:pypi/flask@9"}, {"purl": "pkg:cran/unknown@1"}]
+    for content in (json.dumps({"bomFormat": "CycloneDX", "components": components}).encode(), b"garbage"):
+        await node.push("team/app", referrer(IMAGE, Evidence("application/vnd.cyclonedx+json", {}, content)))
+    report = await node.scan("team/app", "v1")
+    assert (report["status"], report["not_covered"], len(report["warnings"])) == ("completed", [], 1)
+    assert [(each["id"], each["scanners"]) for each in report["findings"][2:]] == [
+        ("CVE-2030-0001", ["meridian"]),
+        ("PYSEC-4", ["sbom"]),
+    ]
+    (found,) = (await node.api.get("/search/contents", vulnerability="PYSEC-4"))["items"]
+    assert (found["digest"], found["tags"]) == (IMAGE.digest, ["v1"])
+
+
+@pytest.mark.parametrize(
+    ("query", "tags"),
+    [
+        ({"vulnerability": "cve-2030-0001"}, ["old"]),
+        ({"vulnerability": "PYSEC-1"}, ["old"]),
+        ({"vulnerability": "CVE-2030-000"}, []),
+        ({"package": "Flask"}, ["new", "old"]),
+        ({"package": "flask@3.0"}, ["new"]),
+        ({"package": "flask==3.0"}, ["new"]),
+        ({"package": "Zope.Interface"}, ["new"]),
+        ({"package": "flas"}, []),
+        ({"severity": "high"}, ["old"]),
+        ({"severity": "high", "package": "flask"}, []),
+    ],
+)
+async def test_search(node: ScanningNode, query: dict[str, str], tags: list[str]) -> None:
+    await node.advise(*RECORDS)
+    for tag, image in (("old", index_of(IMAGE)), ("new", python_image(flask="3.0", zope_interface="1"))):
+        await node.push("team/app", image, tag)
+        await node.report("team/app", tag)
+    assert (
+        sorted(tag for each in await node.api.items("/search/contents", limit=1, **query) for tag in each["tags"])
+        == tags
+    )
+
+
+def sbom_of(content: object) -> Evidence:
+    return Evidence(jobs.CYCLONEDX_TYPE, {}, json.dumps(content).encode())
+
+
+@pytest.mark.parametrize("form", ["tag", "bundle", "buildkit", "second layer"])
+async def test_sbom_is_read_in_every_form_and_on_request(node: ScanningNode, form: str) -> None:
+    await node.api.apply(document("ScanPolicy", "default", {"repositories": []}))
+    await node.advise(*RECORDS)
+    await node.push("team/app", IMAGE, "v1")
+    assert not (await node.scan("team/app", "v1"))["needs_request"]
+    key, statement = SigningKey(), in_toto_statement(IMAGE.digest, CYCLONEDX, HIDDEN)
+    in_toto = Evidence("application/vnd.in-toto+json", {"in-toto.io/predicate-type": CYCLONEDX}, statement)
+    buildkit = tag_attachment(IMAGE, in_toto)._replace(tag="")
+    entry = buildkit.descriptor | {"annotations": {"vnd.docker.reference.digest": IMAGE.digest}}
+    annotations = {"dev.sigstore.bundle.predicateType": CYCLONEDX}
+    forms = {
+        "tag": tag_attachment(IMAGE, key.tag_attestation(IMAGE.digest, CYCLONEDX, HIDDEN), suffix="att"),
+        "bundle": referrer(IMAGE, key.bundle_attestation(IMAGE.digest, CYCLONEDX, HIDDEN), annotations=annotations),
+        "buildkit": Pushable(build_index([IMAGE.descriptor, entry]), INDEX, children=(buildkit,), tag="v1"),
+        "second layer": referrer(IMAGE, sbom_of({"bomFormat": "CycloneDX"}), sbom_of(HIDDEN)),
+    }
+    await node.push("team/app", forms[form])
+    before = await node.api.get("/scans/team/app", reference="v1")
+    assert before["needs_request"]
+    assert before["status"] == ("pending" if form == "buildkit" else "completed")  # An entry could be an image.
+    report = await node.scan("team/app", "v1")
+    assert ("PYSEC-4" in ids(report), len(report["warnings"])) == (True, form == "second layer")
+    assert [each["tags"] for each in await node.api.items("/search/contents", package="hidden")] == [["v1"]]
+
+
+async def test_foreign_layers_are_never_read(node: ScanningNode) -> None:
+    await node.advise(*RECORDS)
+    secret, foreign = referrer(IMAGE, sbom_of(HIDDEN)), with_foreign_layer(IMAGE)
+    for each in (IMAGE, secret, foreign):
+        await node.push("secret/app", each)
+    for each in (IMAGE, with_foreign_layer(secret), foreign):
+        await node.push("evil/app", each)
+    assert "PYSEC-4" not in ids(await node.scan("evil/app", IMAGE.digest))
+    for repository in ("secret/app", "evil/app"):  # They share the result, so it must not depend on their blobs.
+        report = await node.scan(repository, foreign.digest, rescan=True)
+        assert (report["packages"], "is a foreign layer" in report["not_covered"][0]) == (1, True)
+
+
+async def test_deleted_image_leaves_nothing_behind(node: ScanningNode) -> None:
+    await node.advise(*RECORDS)
+    await node.push("team/app", IMAGE, "v1")
+    await node.report("team/app", "v1")
+    await node.api.node.client.delete(f"/v2/team/app/manifests/{IMAGE.digest}")
+
+    async def is_unlisted() -> bool:
+        return "team/app" not in (await node.api.node.client.get("/v2/_catalog")).json()["repositories"]
+
+    await until(is_unlisted)
+    assert not await node.api.items("/search/contents", package="flask")
+
+
+async def test_failed_scan_is_repeated_when_the_limits_change(node: ScanningNode) -> None:
+    await node.api.apply(document("ScanPolicy", "default", {"repositories": ["team/**"], "max_unpacked_bytes": 1024}))
+    await node.push("team/app", image_of(layer(python_package("flask", "1.0") | {"big": "x" * 100_000})), "v1")
+    report = await node.report("team/app", "v1")
+    assert (report["status"], report["reason"][:13]) == ("failed", "layer sha256:")
+    assert "scan.failed" in [each["type"] for each in (await node.api.get("/events"))["items"]]
+    await node.api.apply(document("ScanPolicy", "default", {"repositories": ["team/**"]}))
+
+    async def is_completed() -> bool:
+        return bool((await node.report("team/app", "v1"))["status"] == "completed")
+
+    await until(is_completed)
+
+
+async def test_full_quota_only_omits_the_sbom(node: ScanningNode) -> None:
+    await node.push("team/app", IMAGE, "v1")
+    await node.api.apply(document("Quota", "team", {"repositories": ["team/**"], "max_bytes": 1}))
+    report = await node.scan("team/app", "v1")
+    assert (report["status"], report["sboms"]) == ("completed", [])
+    await node.advise(*RECORDS)
+    await node.push("other/app", IMAGE, "v1")
+    await until(lambda: referrers(node, "other/app", IMAGE.digest))
+    assert (await node.report("other/app", "v1"))["sboms"]
+    assert not (await node.scan("team/app", "v1", rescan=True))["sboms"]
+    assert (await node.report("other/app", "v1"))["sboms"]
+
+
+async def test_lost_layer_does_not_hold_up_other_scans_and_finally_fails(
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await node.push("team/app", IMAGE, "lost")
+    await node.api.node.blobs.delete(Digest.parse(digest_of(IMAGE.blobs[1])))
+    await node.api.post("/scans/team/app", reference="lost")
+    await node.push("team/app", python_image(other="1"), "v1")
+    assert (await node.scan("team/app", "v1"))["status"] == "completed"
+    assert (await node.api.get("/scans/team/app", reference="lost"))["status"] == "pending"
+    monkeypatch.setattr(worker, "GIVE_UP_SECONDS", 0)
+    assert "could not be fetched" in (await node.report("team/app", "lost"))["reason"]
+
+
+async def test_external_scanner_adds_findings_and_keeps_them_through_an_outage(
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    findings: list[ExternalFinding] = []
+
+    async def scan_externally(*_: object) -> ExternalReport:
+        if not findings:
+            raise InspectionFailed("the adapter is down")
+        return ExternalReport("Scanner 1.0", tuple(findings))
+
+    monkeypatch.setattr(jobs, "scan_externally", scan_externally)
+    await node.advise(RECORDS[0])
+    await node.api.apply(document("ExternalScanner", "other", SCANNER))
+    await node.push("team/app", IMAGE, "v1")
+    report = await node.report("team/app", "v1")
+    assert (report["status"], report["reason"]) == ("failed", "ExternalScanner other: the adapter is down")
+    findings += [ExternalFinding("PYSEC-1", "Flask", "1.0", "critical"), ExternalFinding("X-1", "zlib", "1", "low")]
+    await node.scan("team/app", "v1", rescan=True)
+    findings.clear()
+    report = await node.scan("team/app", "v1", rescan=True)
+    assert [(each["id"], each["severity"], each["scanners"]) for each in report["findings"]] == [
+        ("CVE-2030-0001", "critical", ["meridian", "other"]),
+        ("X-1", "low", ["other"]),
+    ]
+    assert (report["status"], "the adapter is down" in report["warnings"][0]) == ("completed", True)
+    assert len(await node.api.items("/search/contents", vulnerability="x-1")) == 1
+
+
+async def test_promotion_asks_the_scanners_of_its_target(node: ScanningNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scan_externally(*_: object) -> ExternalReport:
+        return ExternalReport("Scanner 1.0", (ExternalFinding("X-1", "zlib", "1", "critical"),))
+
+    monkeypatch.setattr(jobs, "scan_externally", scan_externally)
+    await node.advise(RECORDS[0])
+    scope = {"repositories": ["prod/**"]}
+    policy = document("AdmissionPolicy", "safe", scope | {"vulnerabilities": {}})
+    await node.api.apply(policy, document("ExternalScanner", "other", SCANNER | scope))
+    await node.push("dev/app", IMAGE, "v1")
+    request = {"images": [{"source": "dev/app:v1", "target": "prod/app"}]}
+    assert "X-1 in zlib" in problems(await node.api.client.post("/promotions", json=request), 403)[""]
+
+
+async def test_operations_wait_for_the_upgrade(tmp_path: Path) -> None:
+    async with managed_node(tmp_path, cluster_version=7) as api:
+        await ScanningNode(api).push("team/app", IMAGE, "v1")
+        assert not await ScanningNode(api).refusal("team/app", "v1")
+        for path in ("/scans/team/app?reference=v1", "/admissions/team/app?reference=v1", "/search/contents?package=a"):
+            assert "version 8" in problems(await api.client.get(path), 409)[""]

@@ -23,7 +23,7 @@ from bench.harness import load
 from bench.harness.report import add_page_option, replace_section
 from chaos.harness.node import NodeProcess
 from consensus.system import clock
-from node.features.retention.api import MAX_ROWS
+from node.features.lifecycle.retention.api import MAX_ROWS
 
 HEADING = "Preview and run"
 ROUNDS = 3

@@ -38,7 +38,7 @@ from node.cluster.store_owner import StoreGuard
 from node.config.schema import Config, LimitsConfig
 from node.console.app import with_console
 from node.features.enabled import KINDS, OPERATIONS
-from node.features.retention.pulls import PullRecorder
+from node.features.lifecycle.retention.pulls import PullRecorder
 from node.features.security.admission.gate import AdmissionGate
 from node.features.upstreams.cache import start_cache
 from node.gateway.initial_metrics import initialize_metrics

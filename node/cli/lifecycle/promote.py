@@ -8,7 +8,7 @@ import click
 
 from node.cli.client import SLOW_TIMEOUT_SECONDS, ApiClient, pass_client
 from node.cli.output import json_option, row_of, show_json, show_table, warn
-from node.features.promotion.api import ImagePair, PromotionRequest, promote_images
+from node.features.lifecycle.promotion.api import ImagePair, PromotionRequest, promote_images
 
 
 @click.command("promote")

@@ -13,9 +13,9 @@ from node.access import ALL_REPOSITORIES
 from node.cli.client import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, parse_image, pass_client
 from node.cli.output import json_option, row_of, show_json, show_table, warn
 from node.cli.replication import parse_duration
-from node.features.retention import api, pins
-from node.features.retention.planner import RepositoryRemovals
-from node.features.retention.purge import PurgeRequest, PurgeResult, purge_digest
+from node.features.lifecycle.retention import api, pins
+from node.features.lifecycle.retention.planner import RepositoryRemovals
+from node.features.lifecycle.retention.purge import PurgeRequest, PurgeResult, purge_digest
 from node.schemas.api import ApiRequest
 from node.units import format_count, format_size
 

@@ -9,7 +9,7 @@ import click
 from consensus.model.names import RepositoryName, Tag
 from node.cli.client import ApiClient, pass_client
 from node.cli.output import json_option, row_of, show_json, show_table
-from node.features.rules import api
+from node.features.lifecycle.rules import api
 from node.units import format_size
 
 

@@ -8,7 +8,7 @@ import click
 
 from node.cli.client import ApiClient, pass_client
 from node.cli.output import json_option, row_of, show_json, show_table
-from node.features.webhooks import api
+from node.features.lifecycle.webhooks import api
 from node.schemas.api import ApiRequest
 
 TEST_TIMEOUT_SECONDS = 90.0  # Longer than any webhook's `timeout_seconds`.

@@ -13,11 +13,11 @@ from node.console.view import View, page
 from node.features.content.catalog import images
 from node.features.content.history import events, rollback
 from node.features.identity.access.sessions import PermissionQuery, check_permission
+from node.features.lifecycle.promotion.api import ImagePair, PromotionRequest, promote_images
+from node.features.lifecycle.retention.pins import PinQuery, list_pins
+from node.features.lifecycle.rules.api import RulesQuery, get_repository_rules
 from node.features.placement.replication import api as replication
 from node.features.placement.replication.api import ImageQuery
-from node.features.promotion.api import ImagePair, PromotionRequest, promote_images
-from node.features.retention.pins import PinQuery, list_pins
-from node.features.rules.api import RulesQuery, get_repository_rules
 from node.units import format_count
 
 HISTORY_LENGTH = 5

@@ -10,8 +10,8 @@ from node.access import ALL_REPOSITORIES
 from node.console.rendering import image_path
 from node.console.view import View, page
 from node.features.content.resources.api import ResourcesQuery, list_resources
-from node.features.retention import api, pins
-from node.features.retention.purge import PurgeRequest, purge_digest
+from node.features.lifecycle.retention import api, pins
+from node.features.lifecycle.retention.purge import PurgeRequest, purge_digest
 from node.schemas.api import MAX_PAGE_SIZE, ApiRequest
 from node.units import format_count
 

@@ -7,8 +7,8 @@ from starlette.responses import Response
 from consensus.model.rules import IMMUTABILITY_KIND, NAMING_KIND
 from node.console.view import View, page
 from node.features.content.resources import api as resources
-from node.features.rules.api import QuotaQuery, list_quotas
-from node.features.rules.kinds import MAX_RULES
+from node.features.lifecycle.rules.api import QuotaQuery, list_quotas
+from node.features.lifecycle.rules.kinds import MAX_RULES
 
 
 @page("GET", "/policies/tags")

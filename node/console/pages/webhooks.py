@@ -7,7 +7,7 @@ from starlette.responses import Response
 from node.console.client import Refusal
 from node.console.view import View, page
 from node.features.content.history.events import LATEST
-from node.features.webhooks import api
+from node.features.lifecycle.webhooks import api
 from node.schemas.api import ApiRequest
 
 _PATH = "/policies/webhooks"

@@ -27,9 +27,9 @@ from node.features.backup.create import CreatedBackup, create_backup
 from node.features.backup.restore import restore_backup
 from node.features.backup.source import BackupSource
 from node.features.divergence.salvage import Salvage
+from node.features.lifecycle.webhooks.controller import deliver_webhooks
 from node.features.mirrors.controller import run_mirrors
 from node.features.security.scanning.jobs import JobRun
-from node.features.webhooks.controller import deliver_webhooks
 from tests.support.console.client import Browser
 from tests.support.content_paths.site import Site
 from tests.support.lifecycle.receiver import SECRET, running_receiver

@@ -12,7 +12,7 @@ from typing import Any, cast
 import httpx
 
 from chaos.harness.images import digest_of
-from node.features.webhooks.controller import deliver_webhooks
+from node.features.lifecycle.webhooks.controller import deliver_webhooks
 from node.metadata.rpc import MetadataClient
 from tests.support.gateway.audit import controller_context
 from tests.support.lifecycle.receiver import SECRET

@@ -7,7 +7,7 @@ from typing import Any
 import httpx
 import pytest
 
-from node.features.promotion import api as promotion_api
+from node.features.lifecycle.promotion import api as promotion_api
 from tests.support.management import document, managed_node, problems
 from tests.support.security.images import image_of, index_of, referrer
 from tests.support.security.node import ScanningNode, scanning_node

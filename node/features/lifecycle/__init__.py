@@ -1,0 +1,1 @@
+"""What happens to an image after its push: tag rules, promotion, webhooks and retention."""

@@ -1,0 +1,238 @@
+"""The operation that promotes images. One `PromoteImages` command makes all of the changes, or none of them."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections import defaultdict
+from functools import partial
+from typing import Annotated, NamedTuple
+
+from msgspec import Meta
+from msgspec.structs import replace
+
+from consensus.errors import InvalidName
+from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.state.commands import PromoteImages, Promotion, RecordBlobs, ResultReason, ResultStatus
+from consensus.state.view import ReadTxn
+from node import errors
+from node.access import Action
+from node.errors import Conflict, InvalidRequest, NotDurable, NotFound, Problem
+from node.features.lifecycle.promotion.plan import PromotedImage, PromotionPreview, preview_promotion, refusal_error
+from node.http.errors import ClientLimitExceeded, Overloaded
+from node.management.operation import operation
+from node.management.services import Services
+from node.registry.checks import ContentDestination, record_read, require_access
+from node.registry.purposes import Purpose
+from node.registry.rules import Addition
+from node.schemas.api import ApiRequest
+from node.schemas.replication import Schema
+from node.telemetry.metrics import metrics
+from replication.placement.rules import durability_of
+
+MAX_IMAGES = 100
+CONCURRENT_VERDICTS = 32
+MAX_ATTEMPTS = 8  # For attachments, scan results or policies that keep changing.
+COPY_WAIT_SECONDS = 45.0  # For all targets together. A durability rule can have a shorter deadline.
+
+
+class ImagePair(ApiRequest, frozen=True):
+    """An image and its destination.
+
+    Attributes:
+        source: `REPOSITORY:TAG`, `REPOSITORY@DIGEST`, or `REPOSITORY:TAG@DIGEST` to check where the tag points.
+        target: `REPOSITORY:TAG`, or `REPOSITORY` to keep the source's tag, if it has one.
+    """
+
+    source: Annotated[str, Meta(max_length=600, examples=["staging/app:v1"])]
+    target: Annotated[str, Meta(max_length=400, examples=["prod/app"])]
+
+
+class PromotionRequest(ApiRequest, frozen=True):
+    """A request to promote images. Repeat a source to give it several tags."""
+
+    images: Annotated[tuple[ImagePair, ...], Meta(min_length=1, max_length=MAX_IMAGES)]
+    dry_run: bool = False
+
+
+class PromotionResult(Schema, frozen=True):
+    """The images that were promoted, or would be if it is a dry run."""
+
+    dry_run: bool
+    images: tuple[PromotedImage, ...]
+
+
+class _Pair(NamedTuple):
+    source: RepositoryName
+    reference: Tag | Digest
+    expected: Digest | None
+    target: RepositoryName
+    tag: Tag | None
+
+
+@operation("POST", "/promotions", Action.PUSH, NotFound, Conflict, NotDurable, delegated=Action.PUSH)
+async def promote_images(services: Services, request: PromotionRequest) -> PromotionResult:
+    """Copy or retag images, with their children and attachments, as one atomic change that uploads nothing.
+
+    The caller needs the permission pull on each source and push on each target. Each image must meet the admission
+    policies of both, and counts as a pull in the audit records of its source.
+    """
+    pairs = [_parse(pair, f"images[{number}]") for number, pair in enumerate(request.images)]
+    requester = services.requester(Purpose.PROMOTION)
+    for pair in pairs:
+        require_access(requester, pair.source.value, Action.PULL)
+        require_access(requester, pair.target.value, Action.PUSH)
+    _check_distinct(request, pairs)
+    for _ in range(MAX_ATTEMPTS):
+        images = await services.read(partial(_resolve, pairs))
+        sparse = services.config.registry.sparse_indexes
+        preview = await services.local.read(partial(preview_promotion, images, sparse=sparse))
+        withheld = await _blocked_attachments(services, preview)
+        if withheld:
+            preview = await services.local.read(partial(preview_promotion, images, sparse=sparse, withheld=withheld))
+            if await _blocked_attachments(services, preview):  # One was attached after the first preview.
+                continue
+        promoted = await _authorize(services, preview)
+        if request.dry_run:
+            return PromotionResult(dry_run=True, images=promoted)
+
+        locations = []
+        if any(durability_of(preview.policy, pair.target.value) for pair in pairs):
+            locations = await _wait_for_copies(services, preview)
+            if await _blocked_attachments(services, preview):  # A verdict may have changed during the wait.
+                continue
+            promoted = await _authorize(services, preview)
+        if await _commit(services, preview, locations):
+            return PromotionResult(dry_run=False, images=promoted)
+    raise Conflict("an image, its scan or a policy keeps changing, so nothing was promoted. Retry later.")
+
+
+async def _blocked_attachments(services: Services, preview: PromotionPreview) -> dict[tuple[int, Digest], str]:
+    """Return the attachments that the source or the target blocks, with the reasons. Any image can be attached.
+
+    Raises:
+        ImageRefused: an attachment is still being checked.
+    """
+    requester = services.requester(Purpose.PROMOTION)
+    checks = services.registry.checks
+    blocked = {}
+
+    async def check(position: int, attachment: Digest) -> None:
+        image = preview.command.images[position]
+        try:
+            await checks.authorize_read(requester, image.source, manifest=attachment, dry_run=True)
+            await checks.authorize_add(requester, Addition(image.target, copies=[(image.source, attachment)]))
+        except errors.ImageRefused as error:
+            if error.is_pending:
+                raise
+            blocked[position, attachment] = error.reason
+
+    for start in range(0, len(preview.attachments), CONCURRENT_VERDICTS):
+        batch = preview.attachments[start : start + CONCURRENT_VERDICTS]
+        await asyncio.gather(*(check(position, attachment) for position, attachment in batch))
+    return blocked
+
+
+async def _authorize(services: Services, preview: PromotionPreview) -> tuple[PromotedImage, ...]:
+    """Authorize reading the sources and adding to the targets. Return the images with the targets' warnings."""
+    requester = services.requester(Purpose.PROMOTION)
+    checks = services.registry.checks
+
+    async def authorize_source(image: Promotion) -> None:
+        target = ContentDestination(repository=image.target)
+        try:
+            await checks.authorize_read(
+                requester, image.source, manifest=image.digest, destination=target, dry_run=True
+            )
+        except errors.TargetLessRestricted as error:
+            raise Conflict(f"cannot promote from {image.source} to {image.target}: {error}") from error
+
+    await asyncio.gather(*map(authorize_source, preview.command.images))
+    in_thread = dataclasses.replace(checks, read=services.local.read, confirm=None)  # There can be thousands of layers.
+    grant = await in_thread.authorize_add(requester, *preview.additions)
+
+    promoted = []
+    for image, described in zip(preview.command.images, preview.images, strict=True):
+        warning = grant.warnings.get((image.target, image.digest))
+        promoted.append(replace(described, warnings=(*described.warnings, warning)) if warning else described)
+    return tuple(promoted)
+
+
+def _parse(pair: ImagePair, field: str) -> _Pair:
+    name, has_digest, digest = pair.source.partition("@")
+    (source, has_tag, tag) = name.partition(":")
+    (target, has_new_tag, new_tag) = pair.target.partition(":")
+    try:
+        expected = Digest.parse(digest) if has_digest else None
+        source_tag = Tag.parse(tag) if has_tag else None
+        if not (reference := source_tag or expected):
+            raise InvalidRequest(Problem(f"the source {pair.source!r} needs a tag or a digest", f"{field}.source"))
+        target_tag = Tag.parse(new_tag) if has_new_tag else source_tag
+        return _Pair(RepositoryName.parse(source), reference, expected, RepositoryName.parse(target), target_tag)
+    except InvalidName as error:
+        raise InvalidRequest(Problem(str(error), field)) from error
+
+
+def _check_distinct(request: PromotionRequest, pairs: list[_Pair]) -> None:
+    first: dict[tuple[RepositoryName, Tag], int] = {}
+    for number, pair in enumerate(pairs):
+        if pair.tag and (other := first.setdefault((pair.target, pair.tag), number)) != number:
+            sources = f"{request.images[other].source} and {request.images[number].source}"
+            message = f"{sources} would both set {pair.target}:{pair.tag}. Give them different targets."
+            raise InvalidRequest(Problem(message, f"images[{number}].target"))
+
+
+def _resolve(pairs: list[_Pair], txn: ReadTxn) -> tuple[Promotion, ...]:
+    txn.observe(txn.applied)  # The preview that follows relies on the whole local state being up to date.
+    if txn.cluster_version < PromoteImages.since:
+        raise Conflict(str(errors.UpgradeUnfinished("promotion", PromoteImages.since)))
+    tags = defaultdict[tuple[RepositoryName, Digest, RepositoryName], list[Tag]](list)
+    for pair in pairs:
+        if (view := txn.resolve(pair.source, pair.reference)) is None:
+            raise NotFound(str(errors.ManifestUnknown(pair.source, pair.reference)))
+        if pair.expected not in (None, view.digest):
+            raise Conflict(
+                f"{pair.source}:{pair.reference} points to {view.digest} and not to {pair.expected}, so nothing was "
+                "promoted. Check which image you want."
+            )
+        tags[pair.source, view.digest, pair.target] += [pair.tag] if pair.tag else []
+    return tuple(Promotion(*image, tuple(names)) for image, names in tags.items())
+
+
+async def _wait_for_copies(services: Services, preview: PromotionPreview) -> list[RecordBlobs]:
+    """Wait for the copies that durability rules require, and return the commands that record them."""
+    ensure_copies = services.registry.ensure_copies
+    locations = list[RecordBlobs]()
+    try:
+        async with asyncio.timeout(COPY_WAIT_SECONDS):
+            for each in preview.additions:
+                locations += await ensure_copies(each.repository, (*each.blobs,), preview.policy, services.address)
+    except (TimeoutError, errors.WriteQuorumNotMet) as error:
+        raise NotDurable(
+            f"nothing was promoted: the blobs are not yet in as many regions as the durability rule of "
+            f"{each.repository} requires. Check that enough regions are up, and retry; copied data is kept."
+        ) from error
+    except (Overloaded, ClientLimitExceeded) as error:
+        raise errors.TooManyRequests(str(error)) from error
+    return locations
+
+
+async def _commit(services: Services, preview: PromotionPreview, locations: list[RecordBlobs]) -> bool:
+    """Propose the promotion, and then the new locations of its blobs. Return False if the preview is out of date."""
+    for image in preview.command.images:  # A proposal can take effect although it fails, so the records come first.
+        target = ContentDestination(repository=image.target)
+        record_read(services.requester(Purpose.PROMOTION), image.source, manifest=image.digest, destination=target)
+    result = await services.proposer.propose(preview.command)
+    if result.status is ResultStatus.DONE:
+        metrics().lifecycle.promoted_images.inc(len(preview.images))
+        for command in locations:  # These apply only to blobs that the target has.
+            await services.proposer.propose(command)
+    elif result.violation:
+        targets = [addition.repository for addition in preview.additions]
+        async with services.registry.checks.recording_refusal(services.requester(Purpose.PROMOTION), targets):
+            raise errors.RuleViolated(result.violation, services.state.read(ReadTxn.rules))
+    elif result.digests:
+        raise refusal_error(result.reason, result.digests[0])
+    elif result.reason is not ResultReason.RESOURCE_CHANGED:
+        raise errors.OutcomeUnknown(f"the command was rejected: {result.reason}")
+    return result.status is ResultStatus.DONE

@@ -1,0 +1,180 @@
+"""The operations that create, renew, list and remove pins for callers who cannot manage resources."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from functools import partial
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from consensus.model import globs
+from consensus.model.history import DAY_SECONDS
+from consensus.model.names import Digest, RepositoryName, parse_reference
+from consensus.model.rules import PIN_KIND, Pin
+from consensus.state.commands import MAX_TIME_MS, ResourceWrite, WriteResources
+from consensus.state.resources import StoredResource, get_resource
+from consensus.state.view import ReadTxn
+from consensus.system import clock
+from node.access import ALL_REPOSITORIES, Action, Caller
+from node.errors import Conflict, NotFound
+from node.features.content.catalog.search import read_in_background
+from node.features.lifecycle.retention.kinds import PIN, require_version
+from node.management.operation import operation
+from node.management.services import Services
+from node.schemas.api import ApiRequest, Page, Repository, Time
+from node.schemas.replication import Schema
+from node.telemetry.logs import timestamp
+
+MAX_PINS_PER_PRINCIPAL = 2000  # For callers without the permission manage, so that one cannot use up all pins.
+MAX_DELETIONS = 1000
+_PINS = "SELECT kind, name, spec, version, owner, time_ms, actor FROM resources WHERE kind = ? AND instr(spec, ?)"
+_PREFIX = "auto-"  # Of the names of the pins that these operations create. Only those are deleted when they expire.
+
+
+class PinnedImage(ApiRequest, frozen=True):
+    """An image, given by a tag or a digest."""
+
+    repository: Repository
+    reference: Annotated[str, Meta(max_length=255)]
+
+
+class PinRequest(ApiRequest, frozen=True):
+    """A request to pin images for `seconds` from now. A tag stands for the image that it points to now."""
+
+    images: Annotated[tuple[PinnedImage, ...], Meta(min_length=1, max_length=200)]
+    seconds: Annotated[int, Meta(ge=1, le=366 * DAY_SECONDS)] = 30 * DAY_SECONDS
+    reason: Annotated[str, Meta(max_length=200)] = ""
+
+
+class PinQuery(ApiRequest, frozen=True):
+    """A request for the pins in the repositories that match a glob."""
+
+    repositories: globs.RepositoryGlob = ALL_REPOSITORIES
+
+
+class UnpinRequest(ApiRequest, frozen=True):
+    """A request to remove a pin."""
+
+    name: Annotated[str, Meta(max_length=63)]
+
+
+class PinRecord(Schema, frozen=True):
+    """A pin. `name` is the name of its resource, and `actor` is the principal that last changed it."""
+
+    name: str
+    repository: str
+    digest: str
+    expires: Time
+    reason: str
+    actor: str
+
+
+class PinResult(Schema, frozen=True):
+    """The pins that were created or renewed, and the reason for each image that could not be pinned."""
+
+    items: tuple[PinRecord, ...]
+    problems: tuple[str, ...]
+
+
+@operation("POST", "/pins", Action.PUSH, NotFound, Conflict, delegated=Action.PUSH)
+async def pin_images(services: Services, request: PinRequest) -> PinResult:
+    """Protect images from retention policies until a time. The caller needs the permissions pull and push on them.
+
+    Each principal has its own pin on an image, and pinning it again sets the new expiry. An image that is missing or
+    forbidden does not keep the others from being pinned. The request fails only if that is true of all images.
+    """
+    caller = services.caller
+    pins = dict[str, Pin]()
+    expires = datetime.fromtimestamp((clock.cluster_ms() + 999) // 1000 + request.seconds, UTC)
+    resolved = await services.read(partial(_resolve, caller, request.images))
+    for image, digest in zip(request.images, resolved, strict=True):
+        if isinstance(digest, Digest):
+            name = _PREFIX + hashlib.sha256(f"{caller.name} {image.repository} {digest}".encode()).hexdigest()[:24]
+            pins[name] = Pin(repository=image.repository, digest=str(digest), expires=expires, reason=request.reason)
+    if not pins and isinstance(resolved[0], Exception):
+        raise resolved[0]
+    actors = await read_in_background(services, _actors) | dict.fromkeys(pins, caller.name)
+    if len(actors) > PIN.max_count:
+        raise Conflict(f"a cluster can have at most {PIN.max_count} pins; remove some with `meridian pin remove`")
+    if Counter(actors.values())[caller.name] > MAX_PINS_PER_PRINCIPAL and not caller.allows(Action.MANAGE):
+        raise Conflict(f"{caller.name} can have at most {MAX_PINS_PER_PRINCIPAL} pins; remove some or let them expire")
+    writes = tuple(ResourceWrite(PIN_KIND, name, msgspec.json.encode(pin)) for name, pin in pins.items())
+    await services.proposer.propose(WriteResources(writes))
+    # A run may have removed an image just before its pin took effect.
+    pinned = [PinnedImage(pin.repository, pin.digest) for pin in pins.values()]
+    resolved += await services.read(partial(_resolve, caller, pinned))
+    problems = tuple(str(each) for each in resolved if isinstance(each, Exception))
+    return PinResult(tuple(_record(name, pin, caller.name) for name, pin in pins.items()), problems)
+
+
+@operation("GET", "/pins", Action.PULL, delegated=Action.PULL)
+async def list_pins(services: Services, query: PinQuery) -> Page[PinRecord]:
+    """List the pins in the repositories that the caller may pull, in one page. Some of them may have expired."""
+
+    def read(txn: ReadTxn) -> list[PinRecord]:
+        records = (
+            _record(stored.name, pin, stored.actor)
+            for stored, pin in _pins(txn, globs.literal_prefix(query.repositories))
+        )
+        matching = (each for each in records if globs.matches((query.repositories,), each.repository))
+        visible = (each for each in matching if services.caller.allows(Action.PULL, each.repository))
+        return sorted(visible, key=lambda each: (each.repository, each.digest, each.name))
+
+    return Page(items=tuple(await read_in_background(services, read)), next=None)
+
+
+@operation("DELETE", "/pins/{name}", Action.PUSH, NotFound, delegated=Action.PUSH)
+async def remove_pin(services: Services, request: UnpinRequest) -> PinRecord:
+    """Remove a pin. Removing that of another principal needs the permission delete on its repository."""
+    caller = services.caller
+    stored = await services.read(lambda txn: get_resource(txn, PIN_KIND, request.name))
+    pin = msgspec.json.decode(stored.spec, type=Pin) if stored else None
+    if stored is None or pin is None or not caller.allows(Action.PULL, pin.repository):
+        raise NotFound(f"pin {request.name} not found")
+    caller.authorize(Action.PUSH if stored.actor == caller.name else Action.DELETE, pin.repository)
+    if not stored.name.startswith(_PREFIX):  # An administrator has applied it as a resource.
+        caller.authorize(Action.MANAGE)
+    await services.proposer.propose(WriteResources((ResourceWrite(PIN_KIND, stored.name, None),)))
+    return _record(stored.name, pin, stored.actor)
+
+
+def expired_pins(now_ms: int, txn: ReadTxn) -> WriteResources | None:
+    """Return a command that deletes expired pins unless they are renewed first, or None if there are none."""
+    expired = [stored for stored, pin in _pins(txn) if stored.name.startswith(_PREFIX) and pin.expires_ms < now_ms]
+    writes = tuple(ResourceWrite(PIN_KIND, each.name, None, each.version) for each in expired[:MAX_DELETIONS])
+    return WriteResources(writes) if writes else None
+
+
+def _resolve(caller: Caller, images: Sequence[PinnedImage], txn: ReadTxn) -> list[Digest | Exception]:
+    require_version(txn)
+    results: list[Digest | Exception] = []
+    for image in images:
+        repository = RepositoryName.parse(image.repository)
+        reference = parse_reference(image.reference)
+        if lacking := [each for each in (Action.PULL, Action.PUSH) if not caller.allows(each, repository.value)]:
+            results.append(caller.denial(lacking[0], repository.value))
+        elif view := txn.resolve(repository, reference):
+            results.append(view.digest)
+        else:
+            results.append(NotFound(f"image {reference} not found in repository {repository}"))
+    return results
+
+
+def _actors(txn: ReadTxn) -> dict[str, str]:
+    return dict(txn.query("SELECT name, actor FROM resources WHERE kind = ?", PIN_KIND))
+
+
+def _pins(txn: ReadTxn, text: str = "") -> list[tuple[StoredResource, Pin]]:
+    """Return the pins whose stored spec contains a text."""
+    rows = txn.query(_PINS, PIN_KIND, b'"' + text.encode())
+    return [(StoredResource(*row), msgspec.json.decode(row[2], type=Pin)) for row in rows]
+
+
+def _record(name: str, pin: Pin, actor: str) -> PinRecord:
+    expires = timestamp(min(max(pin.expires_ms, 0), MAX_TIME_MS))
+    return PinRecord(name, pin.repository, pin.digest, expires, pin.reason, actor)

@@ -1,0 +1,205 @@
+"""The plan of a retention run: the decisions about all repositories, as rows for people and as batches for the log.
+
+A large plan takes seconds of CPU time. It is made in a process of its own, because a thread would compete with pulls
+for the global interpreter lock. That process runs this module, and exchanges JSON over its standard streams.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from consensus.model.names import Digest
+from consensus.model.rules import PIN_KIND, RETENTION_KIND, pin_expiries
+from consensus.state.view import ReadTxn, StateReader
+from node.features.lifecycle.retention.decisions import Circumstances, Decisions
+from node.features.lifecycle.retention.graph import ImageGraph, Item
+from node.features.lifecycle.retention.kinds import retention_policies
+from node.features.lifecycle.retention.timeline import Timeline
+from node.schemas.api import Time
+from node.schemas.replication import Schema
+from node.telemetry.logs import timestamp
+
+BATCH_STEPS = 100  # A batch ends at the next image after this many steps. Larger batches would delay pushes.
+MAX_BATCH_STEPS = 500
+
+_DELETED_MS = (
+    "SELECT d.time_ms FROM contents c CROSS JOIN deleted_manifests d ON d.content = c.id AND d.repository = ?"
+    " WHERE c.digest = ?"
+)
+_IS_STORED = "SELECT 1 FROM contents c CROSS JOIN manifests m ON m.content = c.id WHERE c.digest = ? LIMIT 1"
+_RELEASED_BYTES = (
+    "SELECT total(size_bytes) FROM blobs WHERE id IN (SELECT blob FROM manifest_blobs WHERE repository = ?"
+    " GROUP BY blob HAVING min(content IN (SELECT value FROM json_each(?))))"
+)
+
+
+class RetentionRow(Schema, frozen=True, gc=False):
+    """The decision about one tag or, if `tag` is empty, about a manifest that no remaining tag points to."""
+
+    repository: str
+    tag: str
+    digest: str
+    action: Literal["keep", "remove"]
+    reason: str
+    last_pulled: Time | None
+
+
+class RepositoryRemovals(Schema, frozen=True):
+    """The totals of a repository from which something is removed.
+
+    Attributes:
+        size_bytes: The size of the blobs that the repository no longer needs. Other repositories may still do.
+        policies: The policies that apply to the repository.
+        unusual: The reason why these removals need confirmation, or "".
+    """
+
+    repository: str
+    tags: int
+    manifests: int
+    size_bytes: int
+    policies: tuple[str, ...]
+    unusual: str
+
+
+class PlanInputs(msgspec.Struct, frozen=True, kw_only=True):
+    """The inputs of a plan, besides the state. `Circumstances` describes most fields.
+
+    Attributes:
+        active: The policies that may remove things, or None for all.
+        pulls: The last-pull times that are not in the log yet, by repository and digest.
+        show, limit: The rows to return, and their maximum number.
+    """
+
+    repositories: list[str]
+    index: int
+    now_ms: int
+    active: frozenset[str] | None = None
+    pulls: dict[str, dict[str, int]] = {}
+    unknown_regions: list[str] = []
+    show: Literal["all", "remove"] = "all"
+    limit: int = 0
+
+
+class RetentionPlan(msgspec.Struct, kw_only=True):
+    """A plan. Its bulky parts stay encoded, so that the process that requested it does little work.
+
+    Attributes:
+        rows: A JSON array of `RetentionRow`. `total_rows` includes those beyond the limit.
+        batches: Repositories, each with a JSON array of steps. A step is a tag or null, and a digest.
+        checksum: A hash of all steps.
+        undated_tags: The number of tags that stay because they have no usable time.
+    """
+
+    policy_version: int
+    repositories: list[RepositoryRemovals] = []
+    rows: msgspec.Raw = msgspec.Raw(b"[]")
+    total_rows: int = 0
+    batches: list[tuple[str, msgspec.Raw]] = []
+    checksum: str = ""
+    undated_tags: int = 0
+
+
+def make_plan(request: PlanInputs, txn: ReadTxn) -> RetentionPlan:
+    """Decide about the requested repositories. The time taken is proportional to their content."""
+    plan = RetentionPlan(policy_version=txn.kind_mod_index(RETENTION_KIND))
+    rows = list[RetentionRow]()
+    checksum = hashlib.sha256()
+    timeline = Timeline(txn, request.now_ms)
+    for name in request.repositories:
+        found = txn.rows("SELECT id FROM repositories WHERE name = ?", name)
+        given = _circumstances(request, txn, timeline, name, found[0][0]) if found else None
+        if given is None:
+            continue
+        graph = ImageGraph(txn, found[0][0])
+        decisions = Decisions(graph, given)
+        items = [*decisions.removed, *(_kept_items(graph, decisions) if request.show == "all" else ())]
+        rows += [_row(name, graph, decisions, item) for item in items[: request.limit - len(rows)]]
+        plan.total_rows += len(items)
+        plan.undated_tags += len(decisions.undated)
+        for batch in _batches(graph, decisions):
+            plan.batches.append((name, msgspec.Raw(batch)))
+            checksum.update(name.encode() + batch)
+        if decisions.removed:
+            contents = [graph.manifests[item].content for item in decisions.removed if isinstance(item, bytes)]
+            ((size_bytes,),) = txn.rows(_RELEASED_BYTES, found[0][0], msgspec.json.encode(contents).decode())
+            counts = (len(decisions.removed) - len(contents), len(contents), int(size_bytes))
+            plan.repositories.append(RepositoryRemovals(name, *counts, (*given.policies,), decisions.unusual))
+    plan.rows, plan.checksum = msgspec.Raw(msgspec.json.encode(rows)), checksum.hexdigest()[:16]
+    return plan
+
+
+def _circumstances(
+    request: PlanInputs, txn: ReadTxn, timeline: Timeline, name: str, repository: int
+) -> Circumstances | None:
+    """Return the circumstances of a repository, or None if no active policy applies to it."""
+    policies = retention_policies(txn).of(name)
+    rules = txn.rules()
+    active = policies.keys() if request.active is None else policies.keys() & request.active
+    if not active:
+        return None
+    expiries = txn.compiled((PIN_KIND,), pin_expiries)
+    return Circumstances(
+        policies=policies,
+        active=active,
+        index=request.index,
+        now_ms=request.now_ms,
+        timeline=timeline,
+        tracked_since_ms=timeline.tracked_since_ms,
+        pulls={Digest.parse(text).packed: time_ms for text, time_ms in request.pulls.get(name, {}).items()},
+        unknown_regions=request.unknown_regions,
+        is_pinned=lambda digest: expiries.get((name, digest), 0) > request.now_ms,
+        protecting_rule=lambda tag: (
+            violation.rule if rules and (violation := txn.check_tag(name, tag, "delete")) else ""
+        ),
+        deleted_ms=lambda digest: rows[0][0] if (rows := txn.rows(_DELETED_MS, repository, digest)) else None,
+        is_stored=lambda digest: bool(txn.rows(_IS_STORED, digest)),
+    )
+
+
+def _kept_items(graph: ImageGraph, decisions: Decisions) -> list[Item]:
+    tags = [name for name in graph.tags if name not in decisions.removed]
+    tagged = {graph.tags[name].digest for name in tags}
+    return [*tags, *(key for key in graph.manifests if key not in tagged and key not in decisions.removed)]
+
+
+def _row(repository: str, graph: ImageGraph, decisions: Decisions, item: Item) -> RetentionRow:
+    tag, packed = (item, graph.tags[item].digest) if isinstance(item, str) else ("", item)
+    removal = decisions.removed.get(item)
+    pulled_ms = decisions.pulled_ms(packed)
+    return RetentionRow(
+        repository=repository,
+        tag=tag,
+        digest=str(Digest.from_bytes(packed)),
+        action="remove" if removal else "keep",
+        reason=removal or decisions.reason_to_keep(item),
+        last_pulled=timestamp(pulled_ms) if pulled_ms else None,
+    )
+
+
+def _batches(graph: ImageGraph, decisions: Decisions) -> Iterator[bytes]:
+    """Yield the steps in batches. An image is rarely split, so an interrupted run leaves no parts of it behind."""
+    steps: list[tuple[str | None, str]] = []
+    for item in decisions.removed:
+        if len(steps) >= (MAX_BATCH_STEPS if item in graph.referenced_by else BATCH_STEPS):
+            yield msgspec.json.encode(steps)
+            steps = []
+        tag, packed = (item, graph.tags[item].digest) if isinstance(item, str) else (None, item)
+        steps.append((tag, str(Digest.from_bytes(packed))))
+    if steps:
+        yield msgspec.json.encode(steps)
+
+
+def main() -> None:
+    """Read `PlanInputs` from standard input, and print the plan for the state directory given as the argument."""
+    os.nice(19)
+    request = msgspec.json.decode(sys.stdin.buffer.read(), type=PlanInputs)
+    with closing(StateReader(Path(sys.argv[1]))) as reader:
+        sys.stdout.buffer.write(msgspec.json.encode(reader.read(lambda txn: make_plan(request, txn))))

@@ -1,0 +1,235 @@
+"""Last-pull times, from the gateways to the log.
+
+The gateways of a member write each manifest's last pull to a small SQLite file, which also works without a quorum.
+The member moves those times to the log once an hour. Before a retention run, every member is asked for the times that
+are still in its file, so a run sees every pull or knows which regions have not responded.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sqlite3
+import statistics
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+from consensus.errors import StateRejected
+from consensus.model.names import Digest, RepositoryName
+from consensus.model.rules import RULES_VERSION
+from consensus.state.commands import MAX_TIME_MS, LastPull, RecordPulls
+from consensus.state.view import StateReader
+from consensus.system import clock
+from node.cluster.calls import peer_call
+from node.cluster.client import ClusterClient, UnreachableMember
+from node.cluster.local import LocalMember
+from node.controllers import Controller, ControllerContext
+from node.features.lifecycle.retention.kinds import retention_policies
+from node.schemas.replication import Schema
+from node.telemetry.audit import Auditor, AuditType
+from node.telemetry.logs import Debounce
+
+PULLS_FILE = "pulls.sqlite"
+FLUSH_SECONDS = 0.2  # How long a gateway buffers pulls.
+CHECK_SECONDS = 60.0
+LOG_INTERVAL_MS = 3_600_000
+BATCH_SIZE = 300  # Pulls per command.
+PAGE_SIZE = 600  # Pulls per reply. With the longest names, a reply still fits in the peer client's limit.
+
+_SCHEMA = (
+    "CREATE TABLE IF NOT EXISTS pulls (repository TEXT, digest TEXT, time_ms INTEGER, first_ms INTEGER,"
+    " PRIMARY KEY (repository, digest)) WITHOUT ROWID"
+)
+_WRITE = "INSERT INTO pulls VALUES (?1, ?2, ?3, ?3) ON CONFLICT DO UPDATE SET time_ms = max(time_ms, excluded.time_ms)"
+_READ = (
+    "SELECT repository, digest, time_ms FROM pulls WHERE (repository, digest) > (?, ?)"
+    " AND (first_ms <= ? OR time_ms > ?) ORDER BY repository, digest LIMIT ?"
+)
+_FORGET = "DELETE FROM pulls WHERE repository = ? AND digest = ? AND time_ms = ?"
+_POSTPONE = "UPDATE pulls SET first_ms = time_ms WHERE repository = ? AND digest = ? AND time_ms > ?"
+
+T = TypeVar("T")
+Pull = tuple[str, str, int]  # A repository, a digest and a Unix time in milliseconds.
+
+log = logging.getLogger(__name__)
+
+
+class PullRecorder:
+    """An `Auditor` that records manifest pulls in a member's file, and passes every request on to `audit`.
+
+    Call it from one event loop's thread only. Pulls that cannot be written stay in memory and are written later.
+    """
+
+    def __init__(self, audit: Auditor, data_dir: Path, state: StateReader) -> None:
+        self._audit = audit
+        self._path = data_dir / PULLS_FILE
+        self._state = state
+        self._buffer: dict[tuple[str, str, str], int] = {}
+        self._debounce = Debounce(self._submit, FLUSH_SECONDS)
+        self._writer = ThreadPoolExecutor(1, thread_name_prefix="pulls")
+        self._connection: sqlite3.Connection | None = None  # Only the writer uses this and the attributes below.
+        self._has_failed = False
+        self._unwritten: dict[tuple[str, str], int] = {}
+
+    def __call__(
+        self,
+        type_: AuditType,
+        principal: str,
+        address: str,
+        repository: str = "",
+        *,
+        tag: str = "",
+        digest: str = "",
+        detail: str = "",
+    ) -> None:
+        """Record a request."""
+        self._audit(type_, principal, address, repository, tag=tag, digest=digest, detail=detail)
+        if type_ is AuditType.MANIFEST_PULLED:
+            self._buffer[repository, digest, principal] = clock.cluster_ms()
+            self._debounce.trigger()
+
+    def close(self) -> None:
+        """Write the buffered pulls, and wait for the writer."""
+        self._debounce.flush()
+        self._writer.submit(lambda: self._connection.close() if self._connection else None)
+        self._writer.shutdown()
+
+    def _submit(self) -> None:
+        buffer = self._buffer
+        self._buffer = {}
+        with suppress(sqlite3.Error, StateRejected):  # Without the policies, every pull counts.
+            policies = self._state.read(retention_policies)
+            if ignoring := {name for name, policy in policies.all.items() if policy.ignore_pulls_by}:
+                buffer = {
+                    (repository, digest, principal): time_ms
+                    for (repository, digest, principal), time_ms in buffer.items()
+                    if not any(
+                        principal in policies.all[name].ignore_pulls_by
+                        for name in ignoring & policies.of(repository).keys()
+                    )
+                }
+        with suppress(RuntimeError):  # The recorder has been closed.
+            self._writer.submit(self._write, buffer)
+
+    def _write(self, buffer: dict[tuple[str, str, str], int]) -> None:
+        for (repository, digest, _), time_ms in buffer.items():
+            self._unwritten[repository, digest] = max(time_ms, self._unwritten.get((repository, digest), 0))
+        if self._unwritten:
+            try:
+                self._connection = self._connection or _open(self._path)
+                with self._connection:
+                    self._connection.executemany(_WRITE, [(*key, time_ms) for key, time_ms in self._unwritten.items()])
+                self._unwritten.clear()
+                self._has_failed = False
+            except sqlite3.Error as error:
+                if not self._has_failed:
+                    log.warning("pulls_not_recorded", extra={"reason": str(error)})
+                self._connection = None
+                self._has_failed = True
+
+
+class PullQuery(Schema, frozen=True):
+    """A request for the pulls that follow a repository and digest."""
+
+    after: tuple[str, str] = ("", "")
+
+
+class PendingPulls(Schema, frozen=True):
+    """A page of the pulls that a member has not moved to the log, which is None if its file cannot be read."""
+
+    member: str
+    region: str
+    now_ms: int
+    pulls: list[Pull] | None
+
+
+class ClusterPulls(NamedTuple):
+    """The pulls that are not in the log by repository and digest, and the regions that have not reported theirs.
+
+    `now_ms` is this member's time, unless most members report an earlier one.
+    """
+
+    pulls: dict[str, dict[str, int]]
+    unknown_regions: list[str]
+    now_ms: int
+
+
+@peer_call("pulls")
+async def pending_pulls(local: LocalMember, query: PullQuery) -> PendingPulls:
+    """Return a page of the pulls that the member has served until now and has not moved to the log."""
+    now_ms = clock.cluster_ms()
+    pulls = None
+    await asyncio.sleep(0 if query.after[0] else 2 * FLUSH_SECONDS)
+    with suppress(sqlite3.Error):
+        pulls = await _use(local.state_dir.parent, partial(_read, (*query.after, MAX_TIME_MS, MAX_TIME_MS, PAGE_SIZE)))
+    return PendingPulls(local.member, local.region, now_ms, pulls)
+
+
+async def collect_pulls(cluster: ClusterClient) -> ClusterPulls:
+    """Ask all members for their pulls. Read the state afterwards, because members keep moving pulls to the log."""
+    pulls = defaultdict[str, dict[str, int]](dict)
+    unknown = set[str]()
+    times = [clock.cluster_ms()]
+    for first in await cluster.call_all(pending_pulls, PullQuery()):
+        reply = first
+        times += [first.now_ms] if isinstance(first, PendingPulls) else []
+        while isinstance(reply, PendingPulls) and reply.pulls:
+            for repository, digest, time_ms in reply.pulls:
+                pulls[repository][digest] = max(time_ms, pulls[repository].get(digest, 0))
+            if len(reply.pulls) < PAGE_SIZE:
+                break
+            (reply,) = await cluster.call_each([reply.member], pending_pulls, PullQuery(reply.pulls[-1][:2]))
+        if isinstance(reply, UnreachableMember) or reply.pulls is None:
+            unknown.add(reply.region or reply.member)
+    return ClusterPulls(pulls, sorted(unknown), min(times[0], statistics.median_low(times[1:])))
+
+
+async def log_pulls(context: ControllerContext) -> None:
+    """Move each pull to the log once it has waited for LOG_INTERVAL_MS, until cancelled."""
+    data_dir = context.config.data
+    while True:
+        await asyncio.sleep(CHECK_SECONDS)
+        after = ("", "")
+        cutoff_ms = clock.cluster_ms() - LOG_INTERVAL_MS
+        future_ms = clock.cluster_ms() + clock.MAX_CLOCK_SKEW_MS  # A pull that a fast clock has dated does not wait.
+        while pulls := await _use(data_dir, partial(_read, (*after, cutoff_ms, future_ms, BATCH_SIZE))):
+            last_pulls = (LastPull(RepositoryName(name), Digest.parse(text), time_ms) for name, text, time_ms in pulls)
+            await context.propose(RecordPulls(tuple(last_pulls)))
+            await _use(data_dir, partial(_forget, pulls))
+            after = pulls[-1][:2]
+
+
+def _read(values: Sequence[object], connection: sqlite3.Connection) -> list[Pull]:
+    return connection.execute(_READ, values).fetchall()
+
+
+def _forget(pulls: Sequence[Pull], connection: sqlite3.Connection) -> None:
+    """Delete the pulls that are now in the log. A manifest that was pulled again meanwhile starts a new wait."""
+    connection.executemany(_FORGET, pulls)
+    connection.executemany(_POSTPONE, pulls)
+
+
+async def _use(data_dir: Path, function: Callable[[sqlite3.Connection], T]) -> T:
+    def run() -> T:
+        with closing(_open(data_dir / PULLS_FILE)) as connection, connection:
+            return function(connection)
+
+    return await asyncio.to_thread(run)
+
+
+def _open(path: Path) -> sqlite3.Connection:
+    connection = sqlite3.connect(path)
+    try:
+        connection.executescript(f"PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; {_SCHEMA}")
+    except sqlite3.Error:
+        connection.close()
+        raise
+    return connection
+
+
+CONTROLLER = Controller("pulls", log_pulls, since=RULES_VERSION, on_every_member=True)

@@ -1,0 +1,258 @@
+"""The operation that permanently deletes a manifest or a blob, and every image that contains it.
+
+The operation has every member delete the bytes, and reports the members that did not confirm that. The garbage
+collector of such a member deletes them when it sees the event `blob.purged`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from graphlib import TopologicalSorter
+from hashlib import sha256
+from typing import Annotated, NamedTuple
+
+import msgspec
+from msgspec import Meta
+
+from consensus.model import globs
+from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.state.commands import PurgeImages, RemovalStep
+from consensus.state.gc_queries import blobs_purged_with, unlinked_and_unknown_blobs
+from consensus.state.resources import list_resources
+from consensus.state.view import ReadTxn
+from node.access import ALL_REPOSITORIES, Action
+from node.cluster.client import UnreachableMember
+from node.errors import Conflict, NotFound
+from node.features.content.catalog.search import read_in_background
+from node.features.lifecycle.retention.graph import ImageGraph, Item
+from node.features.lifecycle.retention.kinds import require_version
+from node.features.lifecycle.retention.planner import BATCH_STEPS
+from node.features.placement.gc.erasure import MemberPurge, call_member, purge_blobs
+from node.management.operation import operation
+from node.management.services import Services
+from node.metadata.outcomes import propose
+from node.schemas.api import ApiRequest
+from node.schemas.replication import MAX_DIGESTS, DigestsRequest, DigestText, Schema
+from node.telemetry.metrics import metrics
+
+MAX_ATTEMPTS = 3
+MAX_SHARED_BLOBS = 100
+MAX_REPEATED_BLOBS = 10_000  # The most blobs of earlier purges that a repeated purge checks.
+OUT_OF_REACH = (
+    "the text of manifests, such as annotations, can remain in each member's wal/, state/, snapshots/ and previous/",
+    "unfinished uploads, and copies of uploads that other members are still receiving, remain until they expire",
+    "a purge does not reach existing backups, mirrors, the stores of removed or replaced members, or clients' caches",
+)
+
+_EMPTY_JSON = f"sha256:{sha256(b'{}').hexdigest()}"
+_REFERENCES = "(SELECT * FROM manifest_blobs UNION ALL SELECT * FROM deleted_manifest_blobs)"
+_REPOSITORIES = (
+    "WITH c AS (SELECT id FROM contents WHERE digest = ?1) SELECT id, name FROM repositories WHERE id IN ("
+    "SELECT repository FROM manifests WHERE content IN c UNION SELECT repository FROM deleted_manifests"
+    " WHERE content IN c UNION SELECT repository FROM links WHERE blob = (SELECT id FROM blobs WHERE digest = ?1))"
+    " ORDER BY name"
+)
+_USERS = f"SELECT content FROM {_REFERENCES} WHERE repository = ? AND blob = (SELECT id FROM blobs WHERE digest = ?)"  # noqa: S608
+_BLOBS = (
+    "SELECT b.digest, min(n.content IN (SELECT value FROM json_each(?2))) AS is_unused"  # noqa: S608
+    f" FROM {_REFERENCES} n CROSS JOIN blobs b ON b.id = n.blob WHERE n.repository = ?1 GROUP BY n.blob"
+    " HAVING max(n.content IN (SELECT value FROM json_each(?2)))"
+)
+
+
+class PurgeRequest(ApiRequest, frozen=True):
+    """A request to purge a digest.
+
+    Attributes:
+        digest: The digest of a manifest, an index or a blob.
+        repositories: A glob that limits the repositories.
+        force: Whether to delete immutable tags too.
+        dry_run: Whether to only return what would be deleted.
+    """
+
+    digest: DigestText
+    repositories: Annotated[globs.RepositoryGlob, Meta(description="A repository glob.")] = ALL_REPOSITORIES
+    force: bool = False
+    dry_run: bool = False
+
+
+class PurgedContent(Schema, frozen=True):
+    """The content that is deleted from one repository. `immutable_tags` lists the tags that need `force`."""
+
+    repository: str
+    tags: tuple[str, ...]
+    immutable_tags: tuple[str, ...]
+    manifests: tuple[str, ...]
+    blobs: tuple[str, ...]
+
+
+class SharedBlob(Schema, frozen=True):
+    """A blob of a purged image that stays in the registry, and one of the repositories that still have it."""
+
+    digest: str
+    repository: str
+
+
+class PendingPurge(Schema, frozen=True):
+    """A member that has not confirmed the deletion of the bytes, and the reason."""
+
+    member: str
+    reason: str
+
+
+class PurgeResult(Schema, frozen=True):
+    """The content that was deleted, or would be if it is a dry run.
+
+    Attributes:
+        shared_blobs: Up to 100 blobs of that content that stay.
+        pending: The members that may still have the bytes. Repeat the purge to check them again.
+        other_copies: Descriptions of the copies that a purge cannot delete, such as backups and object versions.
+    """
+
+    dry_run: bool
+    repositories: tuple[PurgedContent, ...]
+    shared_blobs: tuple[SharedBlob, ...]
+    pending: tuple[PendingPurge, ...] = ()
+    other_copies: tuple[str, ...] = ()
+
+
+class _Purge(NamedTuple):
+    content: PurgedContent
+    deletions: list[RemovalStep]
+    expiries: list[RemovalStep]
+    shared: list[Digest]  # The blobs that other manifests of the repository need.
+
+
+@operation("POST", "/purges", Action.MANAGE, NotFound, Conflict)
+async def purge_digest(services: Services, request: PurgeRequest) -> PurgeResult:
+    """Permanently delete a digest, for example because it contains a secret. This cannot be undone.
+
+    The images that contain the digest are deleted too, with their tags, attachments and the children and blobs that
+    nothing else uses. That includes deleted manifests which could still be restored. Pins do not prevent a purge.
+    """
+    await services.read(require_version)
+    purges, shared = await read_in_background(services, partial(_plan, request))
+    contents = tuple(purge.content for purge in purges)
+    digest = Digest.parse(request.digest)
+    other_copies = await services.read(_other_copies)
+    not_found = f"no repository that matches {request.repositories} has {request.digest}"
+    if request.dry_run:
+        if not purges and not await read_in_background(services, partial(_may_have_left_bytes, digest)):
+            raise NotFound(not_found)
+        return PurgeResult(dry_run=True, repositories=contents, shared_blobs=shared, other_copies=other_copies)
+
+    await _remove_from_repositories(services, request, purges)
+    earlier = await read_in_background(services, partial(blobs_purged_with, digest=digest, limit=MAX_REPEATED_BLOBS))
+    blobs = sorted({request.digest, *map(str, earlier), *(blob for content in contents for blob in content.blobs)})
+    replies = await _erase_everywhere(services, blobs)
+    pending = {reply.member: PendingPurge(reply.member, reply.problem) for reply in replies if reply.problem}
+    if not (purges or pending or any(reply.erased_blobs for reply in replies)):
+        raise NotFound(f"{not_found}, and no current member's store has bytes that are left to purge")
+    retained = sorted({reply.retained_copies for reply in replies if reply.retained_copies})
+    return PurgeResult(request.dry_run, contents, shared, tuple(pending.values()), (*retained, *other_copies))
+
+
+def _other_copies(txn: ReadTxn) -> tuple[str, ...]:
+    destinations = [
+        f"the destination of {kind} {resource.name} may have a copy: delete it there"
+        for kind in ("BackupSchedule", "Mirror")
+        for resource in list_resources(txn, kind)
+    ]
+    return (*destinations, *OUT_OF_REACH)
+
+
+def _may_have_left_bytes(digest: Digest, txn: ReadTxn) -> bool:
+    """Return whether an earlier deletion or purge of the digest may still have bytes in a store."""
+    unlinked, _ = unlinked_and_unknown_blobs(txn, [digest])
+    return bool(unlinked or blobs_purged_with(txn, digest, limit=1))
+
+
+async def _erase_everywhere(services: Services, blobs: list[str]) -> list[MemberPurge]:
+    """Have all members delete those of the blobs that belong to no repository. A member replies once per batch."""
+    members = [services.local.member, *services.cluster.others]
+    results = []
+    for start in range(0, len(blobs), MAX_DIGESTS):
+        request = DigestsRequest(digests=tuple(blobs[start : start + MAX_DIGESTS]))
+        for reply in await asyncio.gather(*(call_member(services, name, purge_blobs, request) for name in members)):
+            if isinstance(reply, UnreachableMember):
+                results.append(MemberPurge(reply.member, reply.region, problem=reply.reason))
+            else:
+                results.append(reply)
+    return results
+
+
+async def _remove_from_repositories(services: Services, request: PurgeRequest, purges: list[_Purge]) -> None:
+    for _ in range(MAX_ATTEMPTS):
+        if not purges:
+            return
+        immutable = [f"{each.content.repository}:{tag}" for each in purges for tag in each.content.immutable_tags]
+        if immutable and not request.force:
+            raise Conflict(f"cannot purge {request.digest}: {immutable[0]} is immutable. Use `meridian purge --force`")
+        for purge in purges:
+            await _apply(services, purge, Digest.parse(request.digest), force=request.force)
+        purges, _ = await read_in_background(services, partial(_plan, request))  # A client may have pushed meanwhile.
+    raise Conflict(f"clients keep pushing {request.digest}; revoke their access and purge it again")
+
+
+async def _apply(services: Services, purge: _Purge, digest: Digest, *, force: bool) -> None:
+    """Delete the images, and then forget them and their blobs. The digest goes last, so a retry finds what remains."""
+    repository = RepositoryName(purge.content.repository)
+    for steps, delete_only in ((purge.deletions, True), (purge.expiries, False)):
+        for start in range(0, len(steps), BATCH_STEPS):
+            batch = tuple(steps[start : start + BATCH_STEPS])
+            await propose(services.proposer, PurgeImages(repository, batch, (), force, delete_only))
+    await propose(services.proposer, PurgeImages(repository, (), (digest,)))
+    metrics().lifecycle.purged_manifests.inc(len(purge.content.manifests))
+
+
+def _plan(request: PurgeRequest, txn: ReadTxn) -> tuple[list[_Purge], tuple[SharedBlob, ...]]:
+    digest = Digest.parse(request.digest)
+    purges = [
+        _plan_repository(txn, repository, name, digest)
+        for repository, name in txn.query(_REPOSITORIES, digest.packed)
+        if globs.matches((request.repositories,), name)
+    ]
+    shared = {str(blob): each.content.repository for each in purges for blob in each.shared}
+    unlinked = {(each.content.repository, blob) for each in purges for blob in each.content.blobs}
+    for blob in {blob for _, blob in unlinked} - shared.keys():
+        names = txn.repositories_with(Digest.parse(blob), len(purges) + 1)
+        if other := next((name for name in names if (name, blob) not in unlinked), None):
+            shared[blob] = other
+    shared.pop(_EMPTY_JSON, None)  # It holds no secret, and purging it would delete most signatures and SBOMs.
+    return purges, tuple(SharedBlob(*each) for each in sorted(shared.items())[:MAX_SHARED_BLOBS])
+
+
+def _plan_repository(txn: ReadTxn, repository: int, name: str, digest: Digest) -> _Purge:
+    graph = ImageGraph(txn, repository, with_deleted=True)
+    users = {content for (content,) in txn.query(_USERS, repository, digest.packed)}
+    pending = [key for key, each in graph.manifests.items() if key == digest.packed or each.content in users]
+    containing: dict[bytes, list[bytes]] = {}  # The manifests that contain the digest, each with its parents.
+    while pending:
+        if (key := pending.pop()) not in containing:
+            containing[key] = graph.parents[key]
+            pending += graph.parents[key]
+    roots = [*TopologicalSorter(containing).static_order()]
+    root_tags = [tag.name for tag in graph.tags.values() if tag.digest in containing]
+    other_images = set(graph.named_like_attachments)
+    removed = [*graph.cascade([*root_tags, *roots], lambda item: item not in other_images)]
+    tags = sorted(item for item in removed if isinstance(item, str))
+    manifests = [*(item for item in reversed(removed) if isinstance(item, bytes) and item not in containing), *roots]
+    contents = msgspec.json.encode([graph.manifests[key].content for key in manifests]).decode()
+    is_unused = {Digest.from_bytes(packed): bool(flag) for packed, flag in txn.query(_BLOBS, repository, contents)}
+    is_unused |= {digest: True} if txn.blob(RepositoryName(name), digest) else {}
+    content = PurgedContent(
+        repository=name,
+        tags=tuple(tags),
+        immutable_tags=tuple(tag for tag in tags if txn.check_tag(name, tag, "delete")),
+        manifests=tuple(str(Digest.from_bytes(key)) for key in manifests),
+        blobs=tuple(str(blob) for blob, flag in is_unused.items() if flag),
+    )
+    shared = [blob for blob, flag in is_unused.items() if not flag]
+    return _Purge(content, [_step(graph, each) for each in removed], [_step(graph, each) for each in manifests], shared)
+
+
+def _step(graph: ImageGraph, item: Item) -> RemovalStep:
+    if isinstance(item, str):
+        return RemovalStep(Tag(item), Digest.from_bytes(graph.tags[item].digest))
+    return RemovalStep(None, Digest.from_bytes(item))

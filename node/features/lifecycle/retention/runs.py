@@ -1,0 +1,203 @@
+"""Retention runs: preparing a plan, applying it, and the records of past runs."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache, partial
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.proposer import Proposer, current_actor
+from consensus.state import events
+from consensus.state.commands import RemovalStep, RemoveImages, ResourceWrite, ResultStatus, WriteResources
+from consensus.state.resources import list_resources
+from consensus.state.view import ReadTxn
+from consensus.system import clock
+from node.features.lifecycle.retention.kinds import retention_policies
+from node.features.lifecycle.retention.planner import PlanInputs, RepositoryRemovals, RetentionPlan, make_plan
+from node.features.security.advisories.feeds import REPOSITORY as ADVISORY_REPOSITORY
+from node.metadata.background_reads import BackgroundReader, throttle
+from node.schemas.api import Time
+from node.schemas.replication import Schema
+from node.telemetry.logs import timestamp
+from node.telemetry.metrics import metrics
+
+RUN_KIND = "RetentionRun"  # An internal kind. The name of a resource is the run's id, padded with zeros.
+MAX_RUNS = 100
+MAX_HELD = 20
+MAX_IN_THREAD = 500  # Tags and manifests. A larger plan is made in a process of its own.
+PLAN_TIMEOUT_SECONDS = 600.0
+
+_PLANNER = "from node.features.lifecycle.retention.planner import main; main()"
+
+
+class RetentionRun(Schema, frozen=True):
+    """The record of a run.
+
+    Attributes:
+        id: The id that undoes the run. It is null if there was nothing to remove.
+        tags, manifests: The numbers that were removed.
+        skipped: The number of planned removals that were not made, because something changed during the run.
+        held: Up to 20 repositories that a scheduled run left alone, because their removals need confirmation.
+        held_policies: The policies that apply to any such repository.
+        unknown_regions: The regions that had not reported their pulls, so that last-pull rules removed nothing.
+        finished: Whether the run has ended. It stays false if the run was interrupted.
+        undone: Whether the run has been undone in all of its repositories.
+    """
+
+    id: int | None
+    started: Time
+    actor: str
+    policies: tuple[str, ...]
+    tags: int = 0
+    manifests: int = 0
+    skipped: int = 0
+    held: tuple[RepositoryRemovals, ...] = ()
+    held_policies: tuple[str, ...] = ()
+    unknown_regions: tuple[str, ...] = ()
+    finished: bool = False
+    undone: bool = False
+
+
+class Selection(NamedTuple):
+    """The repositories of a run, their number of tags and manifests, and whether any of their rules depends on time."""
+
+    repositories: list[str]
+    size: int
+    uses_time: bool
+
+
+def select(is_wanted: Callable[[str], bool], txn: ReadTxn) -> Selection:
+    """Return the wanted repositories to which a policy applies. This examines all repositories."""
+    policies = retention_policies(txn)
+    query = "SELECT name, tags + manifests FROM repositories WHERE manifests > 0 AND name <> ? ORDER BY name"
+    rows = txn.query(query, ADVISORY_REPOSITORY.value)  # Its content is in use for as long as its feeds exist.
+    sizes = {name: size for name, size in (rows if policies.all else ()) if is_wanted(name) and policies.of(name)}
+    uses_time = any(
+        each.keep_pulled_within_seconds or each.keep_younger_than_seconds or each.remove_untagged_after_seconds
+        for name in sizes
+        for each in policies.of(name).values()
+    )
+    return Selection([*sizes], sum(sizes.values()), uses_time)
+
+
+async def compute_plan(state_dir: Path, read: BackgroundReader, request: PlanInputs, size: int) -> RetentionPlan:
+    """Make a plan for repositories that have `size` tags and manifests. A process makes one large plan at a time.
+
+    Raises:
+        OSError: the planning process failed.
+    """
+    if size <= MAX_IN_THREAD:
+        return await read(partial(make_plan, request))
+    return await asyncio.get_running_loop().run_in_executor(_executor(), _plan_in_process, state_dir, request)
+
+
+def _plan_in_process(state_dir: Path, request: PlanInputs) -> RetentionPlan:
+    command = [sys.executable, "-P", "-c", _PLANNER, str(state_dir)]
+    try:
+        done = subprocess.run(  # noqa: S603
+            command,
+            input=msgspec.json.encode(request),
+            stdout=subprocess.PIPE,
+            timeout=PLAN_TIMEOUT_SECONDS,
+            check=True,
+        )
+    except subprocess.SubprocessError as error:
+        raise OSError(f"the process that plans a retention run failed: {error}") from error
+    return msgspec.json.decode(done.stdout, type=RetentionPlan)
+
+
+@cache
+def _executor() -> ThreadPoolExecutor:
+    return ThreadPoolExecutor(1, thread_name_prefix="retention")
+
+
+async def execute(
+    proposer: Proposer, read: BackgroundReader, request: PlanInputs, plan: RetentionPlan, *, is_confirmed: bool
+) -> RetentionRun:
+    """Apply a plan and record the run. Unless it `is_confirmed`, repositories with unusual removals are left alone.
+
+    The run ends early if a retention policy changes.
+    """
+    held = {each.repository: each for each in plan.repositories if each.unusual and not is_confirmed}
+    applied = [each for each in plan.repositories if each.repository not in held]
+    run = RetentionRun(
+        id=None,
+        started=timestamp(clock.cluster_ms()),
+        actor=current_actor.get().name,
+        policies=_policies_of(plan.repositories, request),
+        held=(*held.values(),)[:MAX_HELD],
+        held_policies=_policies_of([*held.values()], request),
+        unknown_regions=tuple(request.unknown_regions),
+    )
+    if not plan.batches:
+        return replace(run, finished=True)
+    while not run.id or not await _record(proposer, read, run, expected=0):  # Another run may take the id first.
+        run = replace(run, id=max(await read(events.latest_cursor), run.id or 0) + 1)
+    for name, batch in plan.batches:
+        if name not in held:
+            started = clock.monotonic()
+            conditions = (request.index, request.now_ms, plan.policy_version)
+            command = RemoveImages(RepositoryName(name), _steps(batch), *conditions, reason_of(run.id))
+            if (await proposer.propose(command)).status is not ResultStatus.DONE:
+                break
+            await throttle(started)
+    counts = await read(partial(count_events, run.id, reason_of(run.id)))
+    tags = counts.get(events.EventType.TAG_DELETED, 0)
+    manifests = counts.get(events.EventType.MANIFEST_DELETED, 0)
+    skipped = sum(each.tags + each.manifests for each in applied) - tags - manifests
+    metrics().lifecycle.retention_removed.labels("tag").inc(tags)
+    metrics().lifecycle.retention_removed.labels("manifest").inc(manifests)
+    run = replace(run, tags=tags, manifests=manifests, skipped=skipped, finished=True)
+    await _record(proposer, read, run, expected=None)
+    return run
+
+
+def reason_of(run_id: int) -> str:
+    """Return the detail of a run's events. None of them has a cursor below the run's id."""
+    return f"retention run {run_id}"
+
+
+def count_events(first_cursor: int, detail: str, txn: ReadTxn) -> dict[str, int]:
+    """Count the events with a detail by their type, starting at a cursor."""
+    query = "SELECT type, count(*) FROM events WHERE cursor >= ? AND detail = ? GROUP BY type"
+    return dict(txn.query(query, first_cursor, detail))
+
+
+def recorded_runs(txn: ReadTxn) -> list[RetentionRun]:
+    """Return the records of the last runs, newest first."""
+    return [msgspec.json.decode(each.spec, type=RetentionRun) for each in reversed(list_resources(txn, RUN_KIND))]
+
+
+async def mark_undone(proposer: Proposer, read: BackgroundReader, run_id: int) -> None:
+    """Update the record of a run, if it is still kept."""
+    for run in await read(recorded_runs):
+        if run.id == run_id:
+            await _record(proposer, read, replace(run, undone=True), expected=None)
+
+
+async def _record(proposer: Proposer, read: BackgroundReader, run: RetentionRun, expected: int | None) -> bool:
+    """Store a run's record if it has the expected version, and delete the oldest records. Return whether it had."""
+    name = f"{run.id:018d}"
+    others = [each.name for each in await read(lambda txn: list_resources(txn, RUN_KIND)) if each.name != name]
+    deletions = (ResourceWrite(RUN_KIND, each, None) for each in others[: 1 - MAX_RUNS])
+    write = ResourceWrite(RUN_KIND, name, msgspec.json.encode(run), expected)
+    return (await proposer.propose(WriteResources((write, *deletions)))).status is ResultStatus.DONE
+
+
+def _policies_of(repositories: Sequence[RepositoryRemovals], request: PlanInputs) -> tuple[str, ...]:
+    names = {name for each in repositories for name in each.policies}
+    return tuple(sorted(names if request.active is None else names & request.active))
+
+
+def _steps(batch: msgspec.Raw) -> tuple[RemovalStep, ...]:
+    steps = msgspec.json.decode(batch, type=list[tuple[str | None, str]])
+    return tuple(RemovalStep(Tag(tag) if tag else None, Digest.parse(digest)) for tag, digest in steps)

@@ -1,0 +1,32 @@
+"""The controller that reports the usage and the limits of quotas as metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from consensus.model.rules import RULES_VERSION
+from node.controllers import Controller, ControllerContext
+from node.features.lifecycle.rules.api import QuotaStatus, quota_statuses
+from node.telemetry.metrics import metrics, replace_series
+
+INTERVAL_SECONDS = 5.0
+
+
+async def report_quotas(context: ControllerContext) -> None:
+    """Keep the gauges up to date while this member is the leader."""
+    try:
+        async for _ in context.every(INTERVAL_SECONDS):
+            _report(await context.read(lambda txn: [*quota_statuses(txn)]))
+    finally:
+        _report(())  # The next leader reports the quotas.
+
+
+def _report(statuses: Sequence[QuotaStatus]) -> None:
+    gauges = metrics().lifecycle
+    replace_series(gauges.quota_used_bytes, {each.name: each.size_bytes for each in statuses})
+    replace_series(gauges.quota_used_tags, {each.name: each.tags for each in statuses})
+    replace_series(gauges.quota_limit_bytes, {s.name: s.max_bytes for s in statuses if s.max_bytes is not None})
+    replace_series(gauges.quota_limit_tags, {s.name: s.max_tags for s in statuses if s.max_tags is not None})
+
+
+CONTROLLER = Controller("quotas", report_quotas, since=RULES_VERSION)

@@ -1,0 +1,190 @@
+"""The operations that show the state of webhooks, test them, and replay events."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Annotated, Literal
+from urllib.parse import urlsplit
+
+from msgspec import Meta
+
+from consensus.model.globs import END
+from consensus.model.spec import ResourceName
+from consensus.state import events
+from consensus.state.commands import DeliveryAttempt, MoveWebhookCursor, RecordDeliveries
+from consensus.state.notifications.webhooks import WebhookProgress, delivery_log, webhook_progress
+from consensus.state.resources import StoredResource, get_resource, list_resources
+from consensus.state.view import ReadTxn
+from consensus.system import clock, entropy
+from node.access import Action
+from node.errors import Gone, InvalidRequest, NotFound, Problem
+from node.features.content.catalog.search import read_in_background
+from node.features.content.history.events import LATEST
+from node.features.lifecycle.webhooks.endpoint import WebhookEndpoint, public_spec
+from node.features.lifecycle.webhooks.kind import WEBHOOK
+from node.features.lifecycle.webhooks.payload import build_body
+from node.management.operation import operation
+from node.management.services import Services
+from node.metadata.outcomes import propose
+from node.registry.purposes import Purpose
+from node.schemas.api import ApiRequest, Page, Time
+from node.schemas.replication import Schema
+from node.telemetry.logs import timestamp
+
+TEST_EVENT = "webhook.test"
+MAX_COUNTED_EVENTS = 2000
+
+_PENDING = "SELECT type, repository, tag FROM events WHERE cursor > ? ORDER BY cursor LIMIT ?"
+
+
+class WebhookRequest(ApiRequest, frozen=True):
+    """A request about one webhook."""
+
+    name: ResourceName
+
+
+class ReplayRequest(WebhookRequest, frozen=True):
+    """A request to make a webhook continue after another cursor."""
+
+    after: Annotated[
+        str,
+        Meta(pattern=f"^([0-9]{{1,18}}|{LATEST}){END}", examples=["4711", LATEST]),
+        Meta(description='The cursor of the last event that is not sent, or "latest" to skip all pending events.'),
+    ]
+
+
+class WebhookStatus(Schema, frozen=True):
+    """The state of a webhook. It can be a second behind the deliveries.
+
+    Attributes:
+        host: The host and port in the URL.
+        cursor: All events up to this one have been delivered or filtered out.
+        pending: The number of matching events among the next 2,000.
+        more_pending: Whether there are further events that were not examined.
+        failing_since: The time of the first failed attempt to send the next event, or null.
+        error: The reason why the last attempt to send the next event failed.
+    """
+
+    name: str
+    host: str
+    state: Literal["ok", "failing", "paused"]
+    cursor: str
+    pending: int
+    more_pending: bool
+    failing_since: Time | None
+    error: str
+
+
+class WebhookDelivery(Schema, frozen=True):
+    """One attempt to send an event.
+
+    Attributes:
+        cursor: The cursor of the event, which is 0 for a test.
+        subject: What the event is about. It is empty for a repository that the caller may neither pull nor audit.
+        status: The HTTP status, or 0 if there was no response.
+        error: The reason why the attempt failed. It is empty after a success.
+        member: The member that sent the request.
+    """
+
+    time: Time
+    cursor: str
+    type: str
+    subject: str
+    status: int
+    error: str
+    duration_ms: int
+    member: str
+
+
+@operation("GET", "/webhooks", Action.INSPECT)
+async def list_webhooks(services: Services, _: ApiRequest) -> Page[WebhookStatus]:
+    """List the state of all webhooks."""
+
+    def read(txn: ReadTxn) -> tuple[WebhookStatus, ...]:
+        progress = webhook_progress(txn)
+        return tuple(_status(txn, each, progress[each.name]) for each in list_resources(txn, WEBHOOK.name))
+
+    return Page(items=await read_in_background(services, read), next=None)
+
+
+@operation("GET", "/webhooks/{name}/deliveries", Action.INSPECT, NotFound)
+async def list_webhook_deliveries(services: Services, request: WebhookRequest) -> Page[WebhookDelivery]:
+    """List the last 100 attempts of a webhook, newest first."""
+    attempts = await services.read(lambda txn: delivery_log(txn, _find(request.name, txn)[0].name))
+    return Page(items=tuple(_to_delivery(services, each) for each in attempts), next=None)
+
+
+@operation("POST", "/webhooks/{name}/test", Action.MANAGE, NotFound)
+async def send_webhook_test(services: Services, request: WebhookRequest) -> WebhookDelivery:
+    """Send a `webhook.test` event from this member now, whatever the filters, and even if the webhook is paused.
+
+    The status is 200 even if the attempt fails. The attempt is added to the delivery log, and is not repeated.
+    """
+    stored, progress = await services.read(partial(_find, request.name))
+    origin = (services.caller.name, "", services.config.node.region)
+    subject = ("", "", "", "", f"{WEBHOOK.name}/{stored.name}", "")
+    event = events.Event(0, 0, clock.cluster_ms(), TEST_EVENT, *origin, *subject, entropy.token_bytes(32))
+    endpoint = WebhookEndpoint(services.config, services.keyring, stored)
+    try:
+        body = await build_body(services.read, services.local, services.requester(Purpose.WEBHOOK), event)
+        attempt = await endpoint.send(event, body)
+    finally:
+        await endpoint.close()
+    await propose(services.proposer, RecordDeliveries(stored.name, progress.generation, 0, (attempt,)))
+    return _to_delivery(services, attempt)
+
+
+@operation("POST", "/webhooks/{name}/replay", Action.MANAGE, NotFound, Gone)
+async def replay_webhook(services: Services, request: ReplayRequest) -> WebhookStatus:
+    """Make a webhook continue after a cursor. An earlier cursor repeats events, and a later one skips events."""
+
+    def check(txn: ReadTxn) -> int:
+        _find(request.name, txn)
+        oldest = events.anchor(txn).cursor
+        latest = events.latest_cursor(txn)
+        cursor = latest if request.after == LATEST else int(request.after)
+        if cursor < oldest:
+            raise Gone(Problem(f"the events up to {oldest} have been trimmed. Replay after that cursor.", "after"))
+        if cursor > latest:
+            raise InvalidRequest(Problem(f"cursor {cursor} does not exist: the newest event is {latest}", "after"))
+        return cursor
+
+    cursor = await services.read(check)
+    await propose(services.proposer, MoveWebhookCursor(request.name, cursor))
+    return await read_in_background(services, lambda txn: _status(txn, *_find(request.name, txn)))
+
+
+def _find(name: str, txn: ReadTxn) -> tuple[StoredResource, WebhookProgress]:
+    if stored := get_resource(txn, WEBHOOK.name, name):
+        return stored, webhook_progress(txn)[name]
+    raise NotFound(f"webhook {name} not found. List the webhooks with `meridian webhook list`.")
+
+
+def _status(txn: ReadTxn, stored: StoredResource, progress: WebhookProgress) -> WebhookStatus:
+    spec = public_spec(stored)
+    rows = txn.query(_PENDING, max(progress.cursor, events.anchor(txn).cursor), MAX_COUNTED_EVENTS + 1)
+    return WebhookStatus(
+        name=stored.name,
+        host=urlsplit(spec.url).netloc,
+        state="paused" if spec.paused else "failing" if progress.error else "ok",
+        cursor=str(progress.cursor),
+        pending=sum(spec.selects(*row) for row in rows[:MAX_COUNTED_EVENTS]),
+        more_pending=len(rows) > MAX_COUNTED_EVENTS,
+        failing_since=timestamp(progress.failing_since_ms) if progress.error else None,
+        error=progress.error,
+    )
+
+
+def _to_delivery(services: Services, attempt: DeliveryAttempt) -> WebhookDelivery:
+    repository, separator, _ = attempt.subject.replace("@", ":").partition(":")
+    is_visible = not separator or any(services.caller.allows(each, repository) for each in (Action.PULL, Action.AUDIT))
+    return WebhookDelivery(
+        time=timestamp(attempt.time_ms),
+        cursor=str(attempt.cursor),
+        type=attempt.type,
+        subject=attempt.subject if is_visible else "",
+        status=attempt.status,
+        error=attempt.error,
+        duration_ms=attempt.duration_ms,
+        member=attempt.member,
+    )

@@ -1,0 +1,18 @@
+"""The fixture of the retention tests."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from node.features.lifecycle.retention import pulls
+from tests.support.lifecycle.retention import Repo
+from tests.support.management import managed_node
+
+
+@pytest.fixture
+async def repo(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Repo]:
+    """Yield the repository team/app of a new node."""
+    monkeypatch.setattr(pulls, "FLUSH_SECONDS", 0.001)
+    async with managed_node(tmp_path) as api:
+        yield Repo(api)

@@ -1,0 +1,126 @@
+"""Last-pull rules see every pull that counts, whether or not it has reached the log."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any, cast
+from unittest.mock import Mock
+
+import pytest
+
+from consensus.model.names import Digest, RepositoryName
+from consensus.state.commands import LastPull, RaiseClusterVersion, RecordPulls
+from consensus.system import clock
+from node.features.lifecycle.retention import pulls
+from node.features.lifecycle.retention.decisions import CANARY_TYPE
+from node.features.lifecycle.retention.pulls import PULLS_FILE, PullRecorder
+from node.telemetry.audit import AuditType, no_audit
+from tests.support.access import advance_wall_clock
+from tests.support.lifecycle.retention import Repo, policy, signature_tag
+from tests.support.management import managed_node
+from tests.support.waiting import until
+
+
+def record(repo: Repo, *digests: str, principal: str = "user:alice") -> None:
+    with closing(PullRecorder(no_audit, repo.api.node.directory, repo.api.node.state_reader)) as recorder:
+        for digest in digests:
+            recorder(AuditType.MANIFEST_PULLED, principal, "127.0.0.1", repo.name, digest=digest)
+
+
+def pending(repo: Repo) -> int:
+    with closing(sqlite3.connect(repo.api.node.directory / PULLS_FILE)) as connection:
+        return int(connection.execute("SELECT count(*) FROM pulls").fetchone()[0])
+
+
+async def test_only_pulls_by_users_keep_an_image(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
+    pulled, scanned, idle, child = await repo.images("pulled", "scanned", "idle", "")
+    canary, signature = await repo.image("canary", artifactType=CANARY_TYPE), await repo.image(signature_tag(idle))
+    await repo.index("index", child)
+    await repo.api.apply(policy(keep_pulled_within_seconds=1000, ignore_pulls_by=["robot:scanner"]))
+    advance_wall_clock(monkeypatch, 2000)
+    fresh = await repo.image("fresh")
+    monkeypatch.setattr(pulls, "PAGE_SIZE", 2)
+    record(repo, pulled, canary, child, signature)
+    record(repo, scanned, principal="robot:scanner")
+    assert (await repo.decisions())["pulled"].startswith("keep: pulled 0.")
+    await repo.run()
+    assert await repo.manifests() == {pulled, child, fresh}
+
+
+async def test_untagged_images_can_expire_by_pulls_alone(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
+    tagged, pulled, _ = await repo.images("v1", "", "")
+    await repo.api.apply(policy(tags=[], remove_untagged_after_seconds=1, keep_pulled_within_seconds=1000))
+    advance_wall_clock(monkeypatch, 2000)
+    record(repo, pulled)
+    await repo.run()
+    assert await repo.manifests() == {tagged, pulled}
+
+
+async def test_rules_wait_for_a_full_period_after_the_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with managed_node(tmp_path, cluster_version=6) as api:
+        repo = Repo(api)
+        await repo.image("old")
+        advance_wall_clock(monkeypatch, 5000)
+        await api.node.proposer.propose(RaiseClusterVersion(7))
+        new = await repo.image()
+        await api.apply(policy(keep_pulled_within_seconds=1000, remove_untagged_after_seconds=1))
+        advance_wall_clock(monkeypatch, 10)
+        decisions = await repo.decisions()
+        assert decisions["old"].startswith("keep: pulls are unknown before an upgrade or restore")
+        assert decisions[new].startswith("remove")
+        advance_wall_clock(monkeypatch, 1000)
+        assert (await repo.decisions())["old"].startswith("remove")
+
+
+async def test_restored_image_keeps_its_last_pull(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
+    pulled, _ = await repo.images("v1", "v2")
+    advance_wall_clock(monkeypatch, 5000)
+    pull = LastPull(RepositoryName(repo.name), Digest.parse(pulled), clock.wall_ms())
+    await repo.api.node.proposer.propose(RecordPulls((pull,)))
+    await repo.api.apply(policy(keep_last=1))
+    await repo.api.post("/retention/undo", run=(await repo.run())["id"])
+    await repo.api.apply(policy(keep_last=1, keep_pulled_within_seconds=1000))
+    assert (await repo.decisions())["v1"].startswith("keep: pulled")
+
+
+async def test_pulled_image_outlives_its_tag_under_a_rule_for_untagged_images(repo: Repo) -> None:
+    pulled, _, newest = await repo.images("ci-1", "ci-2", "ci-3")
+    untagged = policy("untagged", tags=[], remove_untagged_after_seconds=1000, keep_pulled_within_seconds=1000)
+    await repo.api.apply(policy(keep_last=1), untagged)
+    record(repo, pulled)
+    await repo.run()
+    assert ([*await repo.tags()], await repo.manifests()) == (["ci-3"], {pulled, newest})
+
+
+async def test_pulls_move_to_the_log_after_an_hour(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
+    first, second, _ = await repo.images("first", "second", "idle")
+    await repo.api.apply(policy(keep_pulled_within_seconds=10_000))
+    advance_wall_clock(monkeypatch, 20_000)
+    record(repo, first)
+    advance_wall_clock(monkeypatch, 3700)
+    record(repo, second)
+    monkeypatch.setattr(pulls, "CHECK_SECONDS", 0.01)
+    context = Mock(config=repo.api.node.config, propose=repo.api.node.proposer.propose)
+    task = asyncio.create_task(pulls.log_pulls(cast("Any", context)))
+    await until(lambda: pending(repo) == 1)
+    task.cancel()
+    with suppress(asyncio.CancelledError):
+        await task
+    await repo.run()
+    assert [*await repo.tags()] == ["first", "second"]
+
+
+async def test_unreadable_pulls_stop_only_last_pull_rules(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
+    await repo.images("app", "ci-1", "ci-2")
+    await repo.api.apply(
+        policy("a", tags=["app"], keep_pulled_within_seconds=1), policy("b", tags=["ci-*"], keep_last=1)
+    )
+    advance_wall_clock(monkeypatch, 10)
+    (repo.api.node.directory / PULLS_FILE).write_bytes(b"corrupt" * 1000)
+    record(repo, repo.pushed[0])  # A gateway keeps serving.
+    assert (await repo.decisions())["app"] == "keep: waiting for the pulls of region eu"
+    assert (await repo.run())["unknown_regions"] == ["eu"]
+    assert [*await repo.tags()] == ["app", "ci-2"]

@@ -19,15 +19,15 @@ from node.features.lifecycle.retention import FEATURE as RETENTION
 from node.features.lifecycle.rules import FEATURE as RULES
 from node.features.lifecycle.webhooks import FEATURE as WEBHOOKS
 from node.features.migration import FEATURE as MIGRATION
-from node.features.mirrors import FEATURE as MIRRORS
 from node.features.placement.copies import FEATURE as BLOB_SAFETY
 from node.features.placement.gc import FEATURE as GC
 from node.features.placement.replication import FEATURE as REPLICATION
 from node.features.regions import FEATURE as REGIONS
+from node.features.registries.mirrors import FEATURE as MIRRORS
+from node.features.registries.upstreams import FEATURE as UPSTREAMS
 from node.features.security.admission import FEATURE as ADMISSION
 from node.features.security.advisories import FEATURE as ADVISORIES
 from node.features.security.scanning import FEATURE as SCANNING
-from node.features.upstreams import FEATURE as UPSTREAMS
 
 FEATURES = (
     ACCESS,

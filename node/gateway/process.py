@@ -39,8 +39,8 @@ from node.config.schema import Config, LimitsConfig
 from node.console.app import with_console
 from node.features.enabled import KINDS, OPERATIONS
 from node.features.lifecycle.retention.pulls import PullRecorder
+from node.features.registries.upstreams.cache import start_cache
 from node.features.security.admission.gate import AdmissionGate
-from node.features.upstreams.cache import start_cache
 from node.gateway.initial_metrics import initialize_metrics
 from node.http.forwarded import TrustedProxies
 from node.http.server import HttpServer

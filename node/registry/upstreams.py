@@ -1,4 +1,4 @@
-"""The interface through which pulls use the pull-through cache (`node.features.upstreams`)."""
+"""The interface through which pulls use the pull-through cache (`node.features.registries.upstreams`)."""
 
 from __future__ import annotations
 

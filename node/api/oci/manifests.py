@@ -20,8 +20,8 @@ from node.api.oci.context import Context
 from node.api.oci.mirrors import has_mirror_header
 from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, require_match
 from node.api.oci.upstreams import may_be_pushing, precedes_push, skips_existing_images, upstreams_for
-from node.distribution.tag_times import TAG_TIME_HEADER, parse_time
 from node.errors import ContentTooLarge, ImageRefused, ManifestUnknown, UpgradeUnfinished, UpstreamUnavailable
+from node.features.registries.distribution.tag_times import TAG_TIME_HEADER, parse_time
 from node.http.errors import (
     BodyTimeout,
     ClientClosedRequest,

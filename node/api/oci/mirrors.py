@@ -8,7 +8,7 @@ from consensus.model import globs
 from consensus.state.view import ResourceRows
 from node.access import Forbidden
 from node.api.oci.context import Context
-from node.distribution.spec import MIRROR_HEADER, MIRROR_KIND, REMOTE_VERSION
+from node.features.registries.distribution.spec import MIRROR_HEADER, MIRROR_KIND, REMOTE_VERSION
 from node.http.request import Request
 
 _HEADER = MIRROR_HEADER.lower().encode()

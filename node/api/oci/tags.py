@@ -19,8 +19,8 @@ from node.api.oci.consistency import forbid_later_stale_reads
 from node.api.oci.context import Context
 from node.api.oci.pagination import PIECE_BYTES, PageRequest, next_link, parse_page
 from node.api.oci.upstreams import upstreams_for
-from node.distribution.listing import INCOMPLETE_HEADER
 from node.errors import RepositoryUnknown, UpstreamUnavailable
+from node.features.registries.distribution.listing import INCOMPLETE_HEADER
 from node.http.request import Request
 from node.http.response import JSON, Response, json_response
 

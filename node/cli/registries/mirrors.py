@@ -6,7 +6,7 @@ import click
 
 from node.cli.client import ApiClient, pass_client
 from node.cli.output import json_option, row_of, show_json, show_table
-from node.features.mirrors import status
+from node.features.registries.mirrors import status
 from node.schemas.api import ApiRequest
 
 

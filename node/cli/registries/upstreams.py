@@ -6,7 +6,7 @@ import click
 
 from node.cli.client import ApiClient, pass_client
 from node.cli.output import json_option, row_of, show_json, show_table
-from node.features.upstreams.api import list_upstreams
+from node.features.registries.upstreams.api import list_upstreams
 from node.schemas.api import ApiRequest
 
 CHECK_TIMEOUT_SECONDS = 40.0

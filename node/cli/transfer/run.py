@@ -19,13 +19,19 @@ from consensus.model.names import RepositoryName
 from consensus.system.tls import verifying_context
 from node.cli.client import NOT_READY, ApiClient, ApiUnavailable, RequestFailed, open_registry_client
 from node.cli.output import row_of, show_json, show_table, warn
-from node.distribution.bulk import BulkCopy, CopyFailure, CopyReport
-from node.distribution.client import RegistryClient
-from node.distribution.copy import CopyError, ImageCopier, ImageTarget
-from node.distribution.layout import UNNAMED, LayoutReader, LayoutWriter, check_export_directory, writing_layout
-from node.distribution.push import RegistryWriter
-from node.distribution.session import RegistrySession, RemoteError
-from node.distribution.spec import RemoteRegistry
+from node.features.registries.distribution.bulk import BulkCopy, CopyFailure, CopyReport
+from node.features.registries.distribution.client import RegistryClient
+from node.features.registries.distribution.copy import CopyError, ImageCopier, ImageTarget
+from node.features.registries.distribution.layout import (
+    UNNAMED,
+    LayoutReader,
+    LayoutWriter,
+    check_export_directory,
+    writing_layout,
+)
+from node.features.registries.distribution.push import RegistryWriter
+from node.features.registries.distribution.session import RegistrySession, RemoteError
+from node.features.registries.distribution.spec import RemoteRegistry
 from node.outbound import client_context
 from node.units import format_count, format_size
 

@@ -16,7 +16,7 @@ from node.cli.auth.docker import docker_config_file
 from node.cli.auth.store import is_local_url, server_url
 from node.cli.output import warn
 from node.config.loader import environment
-from node.distribution.spec import RemoteRegistry
+from node.features.registries.distribution.spec import RemoteRegistry
 
 TIMEOUT_SECONDS = 60
 

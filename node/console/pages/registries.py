@@ -5,7 +5,7 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from node.console.view import View, page
-from node.features.mirrors.status import list_mirrors
+from node.features.registries.mirrors.status import list_mirrors
 from node.schemas.api import ApiRequest
 
 

@@ -79,7 +79,7 @@ def test_every_fsync_call_has_a_power_cut_scenario() -> None:
         ("consensus/raft/identity.py", 3),
         ("node/storage/", 9),
         ("node/features/backup/", 1),
-        ("node/distribution/layout.py", 1),
+        ("node/features/registries/distribution/layout.py", 1),
     ],
 )
 def test_files_recover_from_power_cuts_between_changes(tmp_path: Path, path: str, stride: int) -> None:

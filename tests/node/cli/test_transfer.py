@@ -15,10 +15,10 @@ import pytest
 from consensus.model.names import RepositoryName, Tag
 from node.cli.auth.store import edit_logins
 from node.cli.transfer.source import source_registry
-from node.distribution import copy
-from node.distribution.listing import ListReader
-from node.distribution.push import referrers_tag
-from node.distribution.session import RegistrySession
+from node.features.registries.distribution import copy
+from node.features.registries.distribution.listing import ListReader
+from node.features.registries.distribution.push import referrers_tag
+from node.features.registries.distribution.session import RegistrySession
 from tests.support.content import typed_digest
 from tests.support.distribution.memory import MemorySource, registry_writer
 from tests.support.distribution.proxy import FaultyProxy, faulty_proxy

@@ -71,13 +71,13 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "features/content/catalog/queries.py": (1, "Purpose.DESCRIPTION"),
     "features/divergence/salvage.py": (2, "pushes to the OCI API of the cluster"),
     "features/content/history/rollback.py": (1, "Purpose.ROLLBACK"),
-    "features/mirrors/transfer.py": (2, "Purpose.MIRROR"),
+    "features/registries/mirrors/transfer.py": (2, "Purpose.MIRROR"),
     "features/lifecycle/promotion/plan.py": (1, "Purpose.PROMOTION"),
     "features/lifecycle/retention/api.py": (1, "Purpose.ROLLBACK"),
     "features/security/scanning/jobs.py": (6, "Purpose.SCAN and OWN_ARTIFACT"),
     "features/security/scanning/manifests.py": (1, "reads manifests for verdicts and reports"),
-    "features/upstreams/cache.py": (3, "continues a pull"),
-    "features/upstreams/transfer.py": (4, "Purpose.CACHE_IMAGE, CACHE_BLOB and MOUNT"),
+    "features/registries/upstreams/cache.py": (3, "continues a pull"),
+    "features/registries/upstreams/transfer.py": (4, "Purpose.CACHE_IMAGE, CACHE_BLOB and MOUNT"),
     "features/lifecycle/webhooks/payload.py": (2, "Purpose.WEBHOOK"),
     "gateway/cluster_wiring.py": (1, "opens the stores at start-up"),
     "gateway/process.py": (2, "opens the stores at start-up"),
@@ -95,7 +95,7 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "registry/uploads.py": (1, "continues a push"),
 }
 # These packages implement the stores, or move blobs between members, or are clients of the OCI API.
-BELOW_THE_CHECKS = ("storage/", "replicator/", "distribution/")
+BELOW_THE_CHECKS = ("storage/", "replicator/", "features/registries/distribution/")
 
 _ADDING_COMMANDS = "RecordBlobs|PutManifest|MountBlob\\w*|PromoteImages|MoveTags|RestoreImages"
 _CONTENT_CALL = re.compile(

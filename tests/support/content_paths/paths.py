@@ -28,7 +28,7 @@ from node.features.backup.restore import restore_backup
 from node.features.backup.source import BackupSource
 from node.features.divergence.salvage import Salvage
 from node.features.lifecycle.webhooks.controller import deliver_webhooks
-from node.features.mirrors.controller import run_mirrors
+from node.features.registries.mirrors.controller import run_mirrors
 from node.features.security.scanning.jobs import JobRun
 from tests.support.console.client import Browser
 from tests.support.content_paths.site import Site

@@ -13,11 +13,11 @@ import aiohttp
 from chaos.harness import images
 from consensus.model.manifest import parse_manifest
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
-from node.distribution.client import RemoteManifest
-from node.distribution.copy import ImageCopier, run_all
-from node.distribution.push import RegistryWriter
-from node.distribution.session import RegistrySession, RemoteError
-from node.distribution.spec import RemoteRegistry
+from node.features.registries.distribution.client import RemoteManifest
+from node.features.registries.distribution.copy import ImageCopier, run_all
+from node.features.registries.distribution.push import RegistryWriter
+from node.features.registries.distribution.session import RegistrySession, RemoteError
+from node.features.registries.distribution.spec import RemoteRegistry
 from tests.support.content import typed_digest
 
 CHUNK_BYTES = 64 * 1024

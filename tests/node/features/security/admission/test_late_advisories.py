@@ -16,9 +16,9 @@ from consensus.state.commands import Command, CommandResult, PromoteImages, Prom
 from consensus.state.scans.commands import AssignJobs, FinishJob, Job, JobKind, JobPriority
 from node.errors import ImageRefused
 from node.features.lifecycle.promotion.plan import preview_promotion
-from node.features.mirrors.kind import Mirror
-from node.features.mirrors.plan import MirroredTag
-from node.features.mirrors.transfer import MirrorTarget
+from node.features.registries.mirrors.kind import Mirror
+from node.features.registries.mirrors.plan import MirroredTag
+from node.features.registries.mirrors.transfer import MirrorTarget
 from node.features.security.inspection.model import Evidence
 from tests.support.distribution.memory import registry_writer
 from tests.support.gateway.audit import controller_context

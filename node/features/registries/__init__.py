@@ -1,0 +1,1 @@
+"""Work with other registries: the pull-through cache, mirrors, import and export."""

@@ -1,0 +1,213 @@
+"""Copying many repositories and verifying the result, for `meridian import` and `meridian export-layout`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial
+from typing import Literal
+
+import msgspec
+
+from consensus.errors import InvalidName
+from consensus.model import globs
+from consensus.model.names import Digest, Reference, RepositoryName, Tag
+from consensus.model.rules import attachment_subject
+from node.features.registries.distribution.copy import CopyError, ImageCopier, ImageCopy, TagCopy, run_all
+from node.features.registries.distribution.dating import TagDating
+from node.features.registries.distribution.layout import LayoutReader
+from node.features.registries.distribution.session import RemoteError
+
+MAX_CONSECUTIVE_OUTAGES = 32  # After this many transient failures without a success, the run stops.
+
+Phase = Literal["listing", "copying", "verifying"]
+_Item = tuple[RepositoryName, Reference | None]
+
+
+class CopyFailure(msgspec.Struct, frozen=True, order=True):
+    """A repository or image that failed. `status` is the HTTP status, or 0."""
+
+    name: str
+    phase: Phase
+    reason: str
+    status: int
+
+
+class TagDifference(msgspec.Struct, frozen=True, order=True):
+    """A tag that pointed to `previous` in the target and points to `digest` in the source."""
+
+    name: str
+    action: str
+    previous: str
+    digest: str
+
+
+class CopyReport(msgspec.Struct, frozen=True):
+    """The result of a run.
+
+    Attributes:
+        tags: The number of tags for each action.
+        not_attempted: The work that was left after an outage.
+        undated_tags: The tags without a usable time, as REPOSITORY:TAG. A dry run finds only those of earlier runs.
+        empty_repositories: The repositories of the catalog for which the source has no tags, or no list of tags.
+        unconfirmed_lists: The length of each list whose end the source could not confirm, by the path of its URL.
+    """
+
+    dry_run: bool
+    repositories: int
+    tags: dict[str, int]
+    manifests: int
+    copied_blobs: int
+    mounted_blobs: int
+    copied_bytes: int
+    verified_tags: int
+    verified_manifests: int
+    not_attempted: int
+    differences: list[TagDifference]
+    failures: list[CopyFailure]
+    undated_tags: list[str]
+    empty_repositories: list[str]
+    unconfirmed_lists: dict[str, int] = msgspec.field(default_factory=dict)
+
+
+class BulkCopy:
+    """One run over many repositories, with `workers` images in progress at a time.
+
+    `tags` are globs, and none means all tags. `progress` has the finished and total items of each phase so far.
+    With `reset_times`, the tags that the target already has get their source times too.
+    """
+
+    def __init__(
+        self, copier: ImageCopier, *, prefix: str, tags: tuple[str, ...], workers: int, reset_times: bool = False
+    ) -> None:
+        self.copier = copier
+        self.progress = dict[Phase, tuple[int, int]]()
+        self._prefix = prefix
+        self._tag_globs = tags
+        self._workers = workers
+        self._images: list[_Item] = []
+        self._tags: dict[_Item, TagCopy] = {}  # These and the following items have the names of the target.
+        self._manifests: set[tuple[RepositoryName, Digest]] = set()
+        self._verified: dict[_Item, Digest] = {}
+        self._failures: list[CopyFailure] = []
+        self._outages = 0
+        self._empty: list[str] = []
+        self._dating = TagDating(copier, reset=reset_times)
+
+    async def run(self, repositories: Collection[RepositoryName], required: Collection[RepositoryName]) -> CopyReport:
+        """Copy and verify the repositories. Those in `required` must have tags. A failure does not stop the others."""
+        await self._run_phase("listing", [(each, None) for each in repositories], partial(self._list, required))
+        # Most cosign tags arrive with their images, so they come last.
+        self._images.sort(key=lambda item: (str(item[1]).startswith("sha256-"), str(item[1]), item[0]))
+        await self._run_phase("copying", self._images, self._copy)
+        if not self.copier.dry_run:
+            tags = {item: each.digest for item, each in self._tags.items() if each.action != "kept"}
+            untagged = self._manifests - {(item[0], digest) for item, digest in tags.items()}
+            expected = tags | {item: item[1] for item in untagged}
+            targets = {(repository, None) for repository, _ in tags}
+            await self._run_phase("verifying", [*expected, *targets], partial(self._verify, expected))
+        return self._report(len({repository for repository, _ in self._images}))
+
+    async def _run_phase(
+        self, phase: Phase, items: Collection[_Item], handle: Callable[[_Item], Awaitable[None]]
+    ) -> None:
+        pending = iter(items)
+        self.progress[phase] = (0, len(items))
+
+        async def work() -> None:
+            while self._outages < MAX_CONSECUTIVE_OUTAGES and (item := next(pending, None)):
+                try:
+                    await handle(item)
+                    self._outages = 0
+                except CopyError as error:
+                    self._outages += error.is_transient
+                    self._failures.append(CopyFailure(_format(item), phase, str(error), error.status))
+                self.progress[phase] = self.progress[phase][0] + 1, len(items)
+
+        await run_all(work() for _ in range(self._workers))
+
+    async def _list(self, required: Collection[RepositoryName], item: _Item) -> None:
+        source = self.copier.source
+        repository = item[0]
+        references: list[Reference] = [*await self.copier.source_tags(repository)]
+        references += source.untagged(repository) if isinstance(source, LayoutReader) else []
+        if not references and repository in required:
+            raise CopyError("source", RemoteError("has no such repository, or no tags in it", 404))
+        if not references:
+            self._empty.append(repository.value)
+        if self._tag_globs:
+            references = [
+                tag for tag in references if isinstance(tag, Tag) and globs.matches(self._tag_globs, tag.value)
+            ]
+        if references:
+            await self._dating.load(repository, self._target_of(repository))
+        self._images += [(repository, reference) for reference in references]
+
+    def _target_of(self, repository: RepositoryName) -> RepositoryName:
+        try:
+            return RepositoryName.parse(f"{self._prefix}/{repository}".strip("/"))
+        except InvalidName as error:
+            raise CopyError("target", RemoteError(f"would get an {error}")) from None
+
+    async def _copy(self, item: _Item) -> None:
+        repository, reference = item
+        assert reference
+        target = self._target_of(repository)
+        if (target, reference) not in self._tags:
+            image = await self._copy_image(repository, reference, target)
+            self._manifests.update((target, digest) for digest in image.manifests)
+            for tag, result in image.tags.items():  # Images that share a digest also share their cosign tags.
+                if result.action != "unchanged" or (target, tag) not in self._tags:
+                    self._tags[target, tag] = result
+
+    async def _copy_image(self, source: RepositoryName, reference: Reference, target: RepositoryName) -> ImageCopy:
+        if isinstance(reference, Digest):
+            return await self.copier.copy(source, reference, target)
+
+        subject = attachment_subject(reference.value)
+        resolve = partial(self.copier.source.resolve, source, reference)
+        if subject and subject != await self.copier.call("source", resolve):  # An attachment stays with its subject.
+            return await self.copier.copy(source, reference, target, [reference])
+
+        image = await self.copier.copy(source, reference, target, [reference], self._dating.choose_time)
+        await self._dating.finish(image, reference)
+        return image
+
+    async def _verify(self, expected: dict[_Item, Digest], item: _Item) -> None:
+        repository, reference = item
+        if reference is None:
+            await self._dating.read_target(repository)
+            return
+        found = await self.copier.call("target", partial(self.copier.target.resolve, repository, reference))
+        if found != expected[item]:
+            raise CopyError("target", RemoteError(f"has {found or 'nothing'} instead of {expected[item]}"))
+        self._verified[item] = found
+
+    def _report(self, repositories: int) -> CopyReport:
+        actions = Counter(str(each.action) for each in self._tags.values())
+        totals = self.copier.totals
+        return CopyReport(
+            dry_run=self.copier.dry_run,
+            repositories=repositories,
+            tags={action: actions[action] for action in ("created", "moved", "unchanged", "kept")},
+            manifests=len(self._manifests),
+            copied_blobs=totals.blobs,
+            mounted_blobs=totals.mounted_blobs,
+            copied_bytes=totals.bytes,
+            verified_tags=sum(isinstance(reference, Tag) for _, reference in self._verified),
+            verified_manifests=len({(item[0], digest) for item, digest in self._verified.items()}),
+            not_attempted=sum(total - done for done, total in self.progress.values()),
+            differences=sorted(
+                TagDifference(_format(item), each.action, str(each.previous), str(each.digest))
+                for item, each in self._tags.items()
+                if each.action in ("moved", "kept")
+            ),
+            failures=sorted(self._failures),
+            undated_tags=sorted(_format(item) for item in self._dating.undated_tags() if item in self._tags),
+            empty_repositories=sorted(self._empty),
+        )
+
+
+def _format(item: _Item) -> str:
+    repository, reference = item
+    return f"{repository}{'@' if isinstance(reference, Digest) else ':'}{reference}" if reference else str(repository)

@@ -1,0 +1,214 @@
+"""Reading from another registry (OCI distribution specification 1.1, "Pull" and "Content Discovery").
+
+Nothing that the registry sends is trusted: manifests are checked against their digests, and all sizes are limited.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import AsyncGenerator, Callable
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+from consensus.errors import InvalidManifest, InvalidName
+from consensus.model import manifest as manifests
+from consensus.model.manifest import MAX_MANIFEST_BYTES, ParsedManifest, parse_manifest
+from consensus.model.names import Digest, Reference, RepositoryName, Tag, parse_media_type
+from node.features.registries.distribution.listing import MAX_LIST_ITEMS, ListReader
+from node.features.registries.distribution.session import RegistrySession, RemoteError
+from node.features.registries.distribution.tag_times import RecordedTag, read_recorded_tags
+
+MAX_RESUMPTIONS = 5  # Of one blob's download.
+
+_ACCEPT = {
+    "Accept": ", ".join(
+        (manifests.OCI_INDEX, manifests.OCI_MANIFEST, manifests.DOCKER_LIST, manifests.DOCKER_MANIFEST, "*/*")
+    )
+}
+
+Name = TypeVar("Name", Tag, RepositoryName)
+
+
+class RemoteManifest(NamedTuple):
+    """The exact bytes of a manifest, their digest, and what they reference."""
+
+    digest: Digest
+    content: bytes
+    parsed: ParsedManifest
+
+    @property
+    def media_type(self) -> str:
+        """The type to send as Content-Type."""
+        return self.parsed.facts.media_type
+
+
+def pull_scope(repository: RepositoryName) -> str:
+    """Return the token scope for reading a repository."""
+    return f"repository:{repository}:pull"
+
+
+class RegistryClient:
+    """The read operations of one registry. All methods raise RemoteError, also for a list that may be incomplete.
+
+    `trust_lists` and `on_unconfirmed_list` are passed to `ListReader`. `on_invalid_name` receives each REPOSITORY or
+    REPOSITORY:TAG that is left out of a list because the specification does not allow its name.
+    """
+
+    def __init__(
+        self,
+        session: RegistrySession,
+        *,
+        trust_lists: bool = False,
+        on_invalid_name: Callable[[str], None] | None = None,
+        on_unconfirmed_list: Callable[[str, int], None] | None = None,
+    ) -> None:
+        self.session = session
+        self._is_meridian: bool | None = None
+        self._trust_lists = trust_lists
+        self._list_reader = partial(ListReader, session, is_trusted=trust_lists, on_unconfirmed=on_unconfirmed_list)
+        self._catalog: frozenset[RepositoryName] = frozenset()  # The last result of `repositories`.
+        self._on_invalid_name = on_invalid_name
+
+    async def ping(self) -> None:
+        """Check that the registry responds, and that it accepts the credentials."""
+        async with self.session.request("GET", "/v2/") as response:
+            spec = self.session.spec  # Many registries serve public images, but refuse this request without a login.
+            await self.session.require(
+                response, 200, *([] if spec.username or spec.token or spec.ecr_region else [401])
+            )
+
+    async def resolve(self, repository: RepositoryName, reference: Reference) -> Digest | None:
+        """Return the digest of a manifest, or None if it does not exist. Rate limits rarely count this HEAD request."""
+        path = f"/v2/{repository}/manifests/{reference}"
+        async with self.session.request("HEAD", path, pull_scope(repository), headers=_ACCEPT) as response:
+            await self.session.require(response, 200, 404, 405)
+            if response.status == 404:
+                return None
+            with suppress(InvalidName):
+                return Digest.parse(response.headers.get("Docker-Content-Digest", ""))
+        found = await self.manifest(repository, reference)
+        return found.digest if found else None
+
+    async def manifest(self, repository: RepositoryName, reference: Reference) -> RemoteManifest | None:
+        """Return a verified manifest, or None if it does not exist."""
+        path = f"/v2/{repository}/manifests/{reference}"
+        async with self.session.request("GET", path, pull_scope(repository), headers=_ACCEPT) as response:
+            await self.session.require(response, 200, 404)
+            if response.status == 404:
+                return None
+            content = await self.session.read(response, MAX_MANIFEST_BYTES)
+        declared = response.headers.get("Docker-Content-Digest")
+        content_type = response.headers.get("Content-Type")
+        try:
+            parsed = parse_manifest(content, parse_media_type(content_type) if content_type else "")
+            expected = reference if isinstance(reference, Digest) else Digest.parse(declared) if declared else None
+        except (InvalidManifest, InvalidName) as error:
+            raise RemoteError(f"sent an invalid manifest: {error}"[:400]) from None
+        algorithm = expected.algorithm if expected else "sha256"
+        digest = Digest(algorithm, hashlib.new(algorithm, content).hexdigest())
+        if expected not in (None, digest):
+            raise RemoteError(f"sent a manifest with the digest {digest} instead of {expected}")
+        return RemoteManifest(digest, content, parsed)
+
+    async def has_blob(self, repository: RepositoryName, digest: Digest) -> bool:
+        """Return whether the repository has the blob."""
+        async with self.session.request("HEAD", f"/v2/{repository}/blobs/{digest}", pull_scope(repository)) as response:
+            await self.session.require(response, 200, 404)
+            return response.status == 200
+
+    async def blob(self, repository: RepositoryName, digest: Digest) -> tuple[int | None, AsyncGenerator[bytes]]:
+        """Start a download, and return the declared size, if any, and the content. A missing blob has status 404.
+
+        The caller must verify the content and close the generator. A broken download continues with a range request.
+        """
+        sizes: list[int | None] = []
+        chunks = self._download(repository, digest, sizes)
+        await anext(chunks)
+        return sizes[0], chunks
+
+    async def tags(self, repository: RepositoryName, max_items: int = MAX_LIST_ITEMS) -> list[Tag]:
+        """Return all valid tags of a repository. A missing repository has status 404."""
+        path = f"/v2/{repository}/tags/list"
+        listing = self._list_reader(path, pull_scope(repository), "tags", max_items=max_items)
+        try:
+            names = await listing.read()
+        except RemoteError as error:
+            # The catalog of distribution has repositories without any tag, for which it returns NAME_UNKNOWN.
+            is_unexplained = error.status == 404 and error.code != "NAME_UNKNOWN"
+            if is_unexplained and repository in self._catalog and not self._trust_lists:
+                raise RemoteError(
+                    f"has the repository in its catalog, but {error} for its tags. If it has none, use --trust-lists"
+                ) from None
+            raise
+        return self._valid_names(Tag, names, f"{repository}:")
+
+    async def recorded_tags(self, repository: RepositoryName) -> list[RecordedTag]:
+        """Return the tags with their times if the registry is Meridian. Other registries have none."""
+        if self._is_meridian is None:
+            with suppress(RemoteError):  # Another product may respond to this path in any way.
+                async with self.session.request("GET", "/healthz?scope=local", pull_scope(repository)) as response:
+                    self._is_meridian = "Meridian-Region" in response.headers
+        if not self._is_meridian:
+            return []
+        return await read_recorded_tags(self.session, repository)
+
+    async def repositories(self) -> list[RepositoryName]:
+        """Return all valid names in the catalog. Many registries have none, or show it only to administrators."""
+        listing = self._list_reader("/v2/_catalog", "registry:catalog:*", "repositories")
+        repositories = self._valid_names(RepositoryName, await listing.read())
+        self._catalog = frozenset(repositories)
+        return repositories
+
+    async def referrers(self, repository: RepositoryName, subject: Digest) -> list[Digest] | None:
+        """Return the manifests that refer to `subject`, or None if the registry has no referrers API."""
+        listing = self._list_reader(f"/v2/{repository}/referrers/{subject}", pull_scope(repository), "manifests")
+        try:
+            return [Digest.parse(text) for text in await listing.read()]
+        except InvalidName as error:
+            raise RemoteError(f"lists a referrer with an {error}"[:400]) from None
+        except RemoteError as error:
+            if error.status in (400, 404, 405, 406):
+                return None
+            raise
+
+    async def _download(
+        self, repository: RepositoryName, digest: Digest, sizes: list[int | None]
+    ) -> AsyncGenerator[bytes]:
+        """Add the declared size to `sizes`, yield b"", and then yield the content."""
+        from aiohttp import ClientPayloadError
+
+        path = f"/v2/{repository}/blobs/{digest}"
+        offset = 0
+        for remaining in reversed(range(MAX_RESUMPTIONS + 1)):
+            start = offset
+            headers = {"Range": f"bytes={offset}-"} if sizes else {}
+            response = None
+            try:
+                async with self.session.request("GET", path, pull_scope(repository), headers=headers) as response:
+                    await self.session.require(response, 200, *([206] if sizes else []))
+                    if not response.headers.get("Content-Range", "bytes 0-").startswith(f"bytes {offset}-"):
+                        reason = f"broke off the download of {digest}, and did not resume it"
+                        raise RemoteError(reason, is_transient=True)  # noqa: TRY301
+                    if not sizes:
+                        sizes.append(response.content_length)
+                        yield b""
+                    async for chunk in response.content.iter_any():
+                        offset += len(chunk)
+                        yield chunk
+                    return
+            except RemoteError:
+                # aiohttp discards the unread bytes of a broken connection, so a busy reader may have received none.
+                is_broken = response and response.ok and isinstance(response.content.exception(), ClientPayloadError)
+                if not remaining or (offset == start and not is_broken):
+                    raise
+
+    def _valid_names(self, kind: type[Name], texts: list[str], prefix: str = "") -> list[Name]:
+        names = []
+        for text in texts:
+            try:
+                names.append(kind.parse(text))
+            except InvalidName:
+                if self._on_invalid_name:
+                    self._on_invalid_name(prefix + text)
+        return names

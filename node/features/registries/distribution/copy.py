@@ -1,0 +1,383 @@
+"""Copying images, with everything that belongs to them and with unchanged digests.
+
+Content is written before the manifests that reference it, and tags are written last. An interrupted copy therefore
+leaves no broken image, and repeating it transfers only what the target still lacks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Literal, NamedTuple, Protocol, TypeVar
+from weakref import WeakValueDictionary
+
+from consensus.model.manifest import is_opaque
+from consensus.model.names import Digest, Reference, RepositoryName, Tag
+from consensus.model.rules import COSIGN_SUFFIXES
+from consensus.system import entropy
+from node.features.registries.distribution.client import RemoteManifest
+from node.features.registries.distribution.push import referrers_tag
+from node.features.registries.distribution.session import RemoteError
+
+MAX_DEPTH = 16  # Of indexes within indexes, and of referrers of referrers.
+MAX_MANIFESTS, MAX_MANIFESTS_BYTES = 10_000, 64 * 1024 * 1024  # Of one image with its descendants and referrers.
+BACKOFF_SECONDS = 0.5
+MAX_BACKOFF_SECONDS = 120.0
+
+Side = Literal["source", "target"]
+T = TypeVar("T")
+
+
+class ImageSource(Protocol):
+    """The place from which images are read, such as a `RegistryClient`. All methods raise RemoteError."""
+
+    async def resolve(self, repository: RepositoryName, reference: Reference) -> Digest | None:
+        """Return the digest of a manifest, or None if it does not exist."""
+
+    async def manifest(self, repository: RepositoryName, reference: Reference) -> RemoteManifest | None:
+        """Return a manifest that has been checked against its digest, or None if it does not exist."""
+
+    async def blob(self, repository: RepositoryName, digest: Digest) -> tuple[int | None, AsyncGenerator[bytes]]:
+        """Return a blob's size in bytes, if it is known, and its unverified content. A missing blob has status 404."""
+
+    async def tags(self, repository: RepositoryName) -> list[Tag]:
+        """Return all tags of a repository."""
+
+    async def referrers(self, repository: RepositoryName, subject: Digest) -> list[Digest] | None:
+        """Return the manifests that refer to `subject`, or None if the source has no referrers API."""
+
+
+class ImageTarget(Protocol):
+    """The place to which images are written, such as a `RegistryWriter`. All methods raise RemoteError."""
+
+    async def resolve(self, repository: RepositoryName, reference: Reference) -> Digest | None:
+        """Return the digest of a manifest, or None if it does not exist."""
+
+    async def manifest(self, repository: RepositoryName, reference: Reference) -> RemoteManifest | None:
+        """Return a verified manifest, or None. The source is not asked for it, which saves its rate limit."""
+
+    async def has_blob(self, repository: RepositoryName, digest: Digest) -> bool:
+        """Return whether the repository has the blob."""
+
+    async def put_blob(
+        self,
+        repository: RepositoryName,
+        digest: Digest,
+        size_bytes: int,
+        chunks: AsyncIterator[bytes],
+        mount_from: RepositoryName | None = None,
+    ) -> None:
+        """Store a blob, unless `chunks` raises an error. They are not read if the blob can be mounted."""
+
+    async def put_manifest(
+        self,
+        repository: RepositoryName,
+        manifest: RemoteManifest,
+        tag: Tag | None = None,
+        *,
+        replace: bool = True,
+        time_ms: int | None = None,
+    ) -> None:
+        """Store a manifest, and set the tag. Without `replace`, an existing tag is an error with status 412.
+
+        `time_ms` is the source time of the tag (see `node.features.registries.distribution.tag_times`).
+        """
+
+    async def link_referrer(self, repository: RepositoryName, manifest: RemoteManifest) -> None:
+        """List a stored manifest among the referrers of its subject, in case `put_manifest` was interrupted."""
+
+
+class CopyError(Exception):
+    """A copy has failed because of `side`. The message is a sentence, and the other fields are as in RemoteError."""
+
+    def __init__(self, side: Side, error: RemoteError) -> None:
+        super().__init__(f"the {side} {error}")
+        self.side = side
+        self.status = error.status
+        self.retry_seconds = error.retry_seconds
+        self.is_transient = error.is_transient
+
+
+class TagCopy(NamedTuple):
+    """A tag's digest in the source, its earlier digest in the target, and what the copy did about it."""
+
+    digest: Digest
+    previous: Digest | None
+    action: Literal["created", "moved", "unchanged", "kept"]
+
+
+@dataclass
+class ImageCopy:
+    """The result of one copy. `manifests` and `tags` include the image's descendants, referrers and cosign tags."""
+
+    source: RepositoryName
+    target: RepositoryName
+    manifests: dict[Digest, RemoteManifest] = field(default_factory=dict)
+    tags: dict[Tag, TagCopy] = field(default_factory=dict)
+    _stored: set[Digest] = field(default_factory=set)
+    _manifest_bytes: int = 0
+
+
+TimeChooser = Callable[[ImageCopy, Tag], Awaitable[int]]
+
+
+@dataclass
+class CopyTotals:
+    """The blobs that a copier has written so far. `bytes` grows during a transfer."""
+
+    blobs: int = 0
+    mounted_blobs: int = 0
+    bytes: int = 0
+
+
+class ImageCopier:
+    """Copies images from one place to another. `copy` may be called concurrently.
+
+    A copier remembers the source's tag lists and the target's blobs, so create a new one for each run or batch. It has
+    at most `concurrency` operations in progress, and tries each up to `attempts` times. With `keep_tags`, it does not
+    move a tag that exists in the target. With `dry_run`, it reads no blobs and writes nothing.
+    """
+
+    def __init__(
+        self,
+        source: ImageSource,
+        target: ImageTarget,
+        *,
+        concurrency: int = 8,
+        attempts: int = 1,
+        keep_tags: bool = False,
+        dry_run: bool = False,
+    ) -> None:
+        self.source = source
+        self.target = target
+        self.totals = CopyTotals()
+        self.keep_tags = keep_tags
+        self.dry_run = dry_run
+        self._attempts = attempts
+        self._slots = asyncio.Semaphore(concurrency)
+        self._locks = WeakValueDictionary[object, asyncio.Lock]()
+        self._tags: dict[RepositoryName, frozenset[Tag]] = {}
+        self._blobs: set[tuple[RepositoryName, Digest]] = set()
+        self._mount_from: dict[Digest, RepositoryName] = {}
+
+    async def copy(
+        self,
+        source_repository: RepositoryName,
+        reference: Reference,
+        target_repository: RepositoryName,
+        tags: Sequence[Tag] = (),
+        choose_time: TimeChooser | None = None,
+    ) -> ImageCopy:
+        """Copy a manifest with its descendants, blobs, referrers and cosign tags, and then point `tags` at it.
+
+        The references of a manifest that the target already has are checked too. Foreign layers are not copied.
+        `choose_time` returns the source time of one of `tags`. Without it, the tags count as new in the target.
+
+        Raises:
+            CopyError: the copy is incomplete. The status is 404 if the source lacks the image or a part of it.
+        """
+        image = ImageCopy(source_repository, target_repository)
+        digest = reference if isinstance(reference, Digest) else await self._resolve(image, reference)
+        if digest is None:
+            raise CopyError("source", RemoteError(f"has no tag {reference}", 404))
+        await self._copy_image(image, digest, tags, 0, choose_time)
+        return image
+
+    async def source_tags(self, repository: RepositoryName) -> frozenset[Tag]:
+        """Return the tags that a source repository had when they were first needed. Raises CopyError."""
+        async with self._lock(repository):
+            if repository not in self._tags:
+                found = await self.call("source", partial(self.source.tags, repository), ignore=404)
+                self._tags[repository] = frozenset(found or ())
+        return self._tags[repository]
+
+    async def call(self, side: Side, operation: Callable[[], Awaitable[T]], *, ignore: int = -1) -> T | None:
+        """Run an operation within the concurrency limit, and retry transient errors with exponential backoff.
+
+        Return None if it fails with the status `ignore`, and raise CopyError for any other failure.
+        """
+        attempt = 0
+        async with self._slots:  # The slot stays occupied during a backoff, which reduces the load.
+            while True:
+                try:
+                    return await operation()
+                except (RemoteError, CopyError) as cause:
+                    error = cause if isinstance(cause, CopyError) else CopyError(side, cause)
+                if error.status == ignore:
+                    return None
+                if (attempt := attempt + 1) >= self._attempts or not error.is_transient:
+                    raise error
+                backoff = BACKOFF_SECONDS * 2**attempt * (1 + entropy.fraction()) / 4
+                await asyncio.sleep(min(max(backoff, error.retry_seconds), MAX_BACKOFF_SECONDS))
+
+    async def _copy_image(
+        self, image: ImageCopy, digest: Digest, tags: Sequence[Tag], depth: int, choose_time: TimeChooser | None = None
+    ) -> None:
+        planned = await run_all(self._plan_tag(image, tag, digest) for tag in tags)
+        image.tags.update(zip(tags, planned, strict=True))
+        if tags and all(each.action == "kept" for each in planned):
+            return
+        changed = [tag for tag in tags if image.tags[tag].action in ("created", "moved")]
+        attachments = await self._attachments(image, digest)
+        # Setting a tag stores the manifest too. A manifest with referrers is stored earlier, because they may need it.
+        subjects = await self._copy_tree(image, digest, depth, store=bool(attachments or not changed))
+        for found in await run_all(self._attachments(image, each) for each in subjects if each != digest):
+            attachments += found
+        await run_all(self._copy_attachment(image, *each, depth + 1) for each in attachments if subjects)
+        for tag in () if self.dry_run else changed:
+            time_ms = await choose_time(image, tag) if choose_time else None
+            put = partial(self.target.put_manifest, image.target, image.manifests[digest], tag)
+            await self.call("target", partial(put, replace=not self.keep_tags, time_ms=time_ms))
+
+    async def _plan_tag(self, image: ImageCopy, tag: Tag, digest: Digest) -> TagCopy:
+        # An admission policy refuses reads of a manifest with 403. If access is denied, the push fails as well.
+        previous = await self.call("target", partial(self.target.resolve, image.target, tag), ignore=403)
+        if previous in (None, digest):
+            return TagCopy(digest, previous, "unchanged" if previous else "created")
+        return TagCopy(digest, previous, "kept" if self.keep_tags else "moved")
+
+    async def _attachments(self, image: ImageCopy, subject: Digest) -> list[tuple[Digest, Tag | None]]:
+        """Return the referrers of a manifest, and the manifests and names of its cosign tags."""
+        tags = await self.source_tags(image.source)
+        fallback = referrers_tag(subject)
+        # A 404 for one subject says nothing about the others, so the source is asked about each of them.
+        referrers = await self.call("source", partial(self.source.referrers, image.source, subject))
+        if fallback in tags and (index := await self._read(image, fallback)):
+            referrers = [*(referrers or ()), *index.parsed.facts.manifests]
+        cosign_tags = [tag for suffix in COSIGN_SUFFIXES if (tag := Tag(f"{fallback}{suffix}")) in tags]
+        tagged = [(digest, tag) for tag in cosign_tags if (digest := await self._resolve(image, tag))]
+        return [*((each, None) for each in dict.fromkeys(referrers or ())), *tagged]
+
+    async def _copy_attachment(self, image: ImageCopy, digest: Digest, tag: Tag | None, depth: int) -> None:
+        if tag or await self._resolve(image, digest):  # A fallback tag can list referrers that have been deleted.
+            await self._copy_image(image, digest, [tag] if tag else [], depth)
+
+    async def _copy_tree(self, image: ImageCopy, digest: Digest, depth: int, *, store: bool = True) -> list[Digest]:
+        """Copy a manifest and its descendants, and return those that this copy has not visited before."""
+        if depth > MAX_DEPTH:
+            raise CopyError("source", RemoteError(f"has indexes or referrers that are nested over {MAX_DEPTH} deep"))
+        visited = []
+        async with self._lock((image.target, digest)):  # Digests cannot form a cycle, so this cannot deadlock.
+            if digest not in image.manifests:
+                parsed = (await self._load(image, digest)).parsed
+                opaque = parsed.optional if is_opaque(parsed.facts.media_type) else ()
+                blobs = [self._copy_blob(image, each, parsed.sizes[each]) for each in parsed.facts.blobs]
+                children = [self._copy_child(image, digest, each, depth) for each in (*parsed.facts.manifests, *opaque)]
+                visited = [digest, *(each for found in await run_all([*blobs, *children]) for each in found or ())]
+            manifest = image.manifests[digest]
+            if digest not in image._stored and store and not self.dry_run:
+                await self.call("target", partial(self.target.put_manifest, image.target, manifest))
+                image._stored.add(digest)
+            elif digest in image._stored and manifest.parsed.facts.subject and not self.dry_run:
+                await self.call("target", partial(self.target.link_referrer, image.target, manifest))
+        return visited
+
+    async def _load(self, image: ImageCopy, digest: Digest) -> RemoteManifest:
+        if manifest := await self.call("target", partial(self.target.manifest, image.target, digest), ignore=403):
+            image._stored.add(digest)
+        elif not (manifest := await self._read(image, digest)):
+            raise CopyError("source", RemoteError(f"has no manifest {digest}", 404))
+        image.manifests[digest] = manifest
+        image._manifest_bytes += len(manifest.content)
+        if len(image.manifests) > MAX_MANIFESTS or image._manifest_bytes > MAX_MANIFESTS_BYTES:
+            limits = f"{MAX_MANIFESTS} manifests or {MAX_MANIFESTS_BYTES} bytes of manifests"
+            raise CopyError("source", RemoteError(f"has an image with more than {limits}"))
+        return manifest
+
+    async def _copy_child(self, image: ImageCopy, parent: Digest, digest: Digest, depth: int) -> list[Digest]:
+        """Copy an entry of an index, or a digest in an opaque manifest. `ParsedManifest` explains when it is a blob."""
+        parsed = image.manifests[parent].parsed
+        size_bytes = parsed.sizes.get(digest)
+        if (size_bytes is not None and digest not in parsed.ambiguous) or await self._resolve(image, digest):
+            return await self._copy_tree(image, digest, depth + 1)
+        if size_bytes is None:
+            size_bytes = await self.call("source", partial(self._blob_size, image, digest), ignore=404)
+        if size_bytes is not None:
+            await self._copy_blob(image, digest, size_bytes)
+        return []
+
+    async def _blob_size(self, image: ImageCopy, digest: Digest) -> int:
+        size_bytes, chunks = await self.source.blob(image.source, digest)
+        await chunks.aclose()
+        if size_bytes is None:
+            raise RemoteError(f"does not declare the size of the blob {digest}")
+        return size_bytes
+
+    async def _copy_blob(self, image: ImageCopy, digest: Digest, size_bytes: int) -> None:
+        """Copy a blob once, however many images need it."""
+        async with self._lock(digest):
+            if (image.target, digest) in self._blobs:
+                return
+            if not await self.call("target", partial(self.target.has_blob, image.target, digest)):
+                await self.call("target", partial(self._transfer, image, digest, size_bytes))
+            self._blobs.add((image.target, digest))
+            self._mount_from[digest] = image.target
+
+    async def _transfer(self, image: ImageCopy, digest: Digest, size_bytes: int) -> None:
+        download = _Download(self.source, self.totals)
+        mount_from = self._mount_from.get(digest)
+        if self.dry_run:
+            self.totals.bytes += 0 if mount_from else size_bytes
+        else:
+            try:
+                async with aclosing(download.chunks(image.source, digest, size_bytes)) as chunks:
+                    await self.target.put_blob(image.target, digest, size_bytes, chunks, mount_from)
+            except RemoteError as error:  # The HTTP client reports a failed download as a failed upload.
+                raise CopyError("source" if download.error else "target", download.error or error) from None
+        is_mounted = mount_from is not None and not download.received_bytes
+        self.totals.blobs += not is_mounted
+        self.totals.mounted_blobs += is_mounted
+
+    async def _resolve(self, image: ImageCopy, reference: Reference) -> Digest | None:
+        return await self.call("source", partial(self.source.resolve, image.source, reference))
+
+    async def _read(self, image: ImageCopy, reference: Reference) -> RemoteManifest | None:
+        return await self.call("source", partial(self.source.manifest, image.source, reference))
+
+    def _lock(self, key: object) -> asyncio.Lock:
+        return self._locks.setdefault(key, asyncio.Lock())
+
+
+@dataclass
+class _Download:
+    source: ImageSource
+    totals: CopyTotals
+    received_bytes: int = 0
+    error: RemoteError | None = None
+
+    async def chunks(self, repository: RepositoryName, digest: Digest, size_bytes: int) -> AsyncGenerator[bytes]:
+        """Yield a blob. The last chunk is held back until the content is verified, so no target can commit it."""
+        hasher = hashlib.new(digest.algorithm)
+        held = b""
+        try:
+            _, chunks = await self.source.blob(repository, digest)
+            async with aclosing(chunks):
+                async for chunk in chunks:
+                    hasher.update(chunk)
+                    self.received_bytes += len(chunk)
+                    self.totals.bytes += len(chunk)
+                    if self.received_bytes > size_bytes:
+                        break
+                    if held and chunk:
+                        yield held
+                    held = chunk or held
+            if (self.received_bytes, hasher.hexdigest()) != (size_bytes, digest.hex):
+                raise RemoteError(f"has wrong content for the blob {digest}")  # noqa: TRY301
+        except RemoteError as error:
+            self.error = RemoteError(f"has no blob {digest}", 404) if error.status == 404 else error
+            raise self.error from None
+        yield held
+
+
+async def run_all(coroutines: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    """Run coroutines concurrently, and return their results. The first error cancels the others, and is raised."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(each) for each in coroutines]
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+    return [task.result() for task in tasks]

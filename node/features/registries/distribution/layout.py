@@ -1,0 +1,308 @@
+"""An OCI image layout as the source or the target of a copy (OCI image specification 1.1, image-layout.md).
+
+One layout holds many repositories. A tag is an entry of index.json with the name REPOSITORY:TAG, and a referrer is an
+entry without a name. A layout is not trusted: all content is verified, and no file outside the directory is opened.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import hashlib
+import os
+import re
+from collections import defaultdict
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import msgspec
+
+from consensus.errors import DECODE_ERRORS, InvalidManifest, InvalidName
+from consensus.model.manifest import MAX_MANIFEST_BYTES, OCI_INDEX, parse_manifest
+from consensus.model.names import Digest, Reference, RepositoryName, Tag, parse_media_type
+from consensus.model.tag_order import UNDATED, TagAge
+from consensus.system import atomic_file, disk
+from consensus.system.directories import make_directory
+from node.features.registries.distribution.client import RemoteManifest
+from node.features.registries.distribution.session import RemoteError
+from node.features.registries.distribution.tag_times import RecordedTag, format_time, parse_time
+
+MAX_INDEX_BYTES = 256 * 1024 * 1024
+CHUNK_BYTES = 1024 * 1024
+UNNAMED = RepositoryName("")  # The repository of the entries that name none.
+
+_NAME = "org.opencontainers.image.ref.name"
+_FULL_NAME = "io.containerd.image.name"
+_REPOSITORY = "io.meridian.repository"
+_TAG_TIME = "io.meridian.tag.time"
+_HOST = re.compile(r"^([^/]*[.:][^/]*|localhost)/")
+
+
+class _Entry(msgspec.Struct, rename="camel"):
+    digest: str
+    media_type: str
+    annotations: dict[str, str] | None = None
+
+
+class _Index(msgspec.Struct):
+    manifests: list[dict[str, Any]] | None
+
+
+class LayoutReader:
+    """The `ImageSource` for a layout. The constructor and all methods raise RemoteError."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory.resolve()
+        self._references = defaultdict[RepositoryName, dict[Reference, Digest]](dict)
+        self._media_types: dict[Digest, str] = {}
+        self._referrers = defaultdict[Digest, list[tuple[RepositoryName, Digest]]](list)
+        self._dependents: set[Digest] = set()  # The children and referrers of other entries.
+        self._entries: dict[object, dict[str, Any]] = {}
+        try:
+            for entry in msgspec.json.decode(self._read_index(), type=_Index).manifests or ():
+                self._add(entry, replace=False)
+        except (InvalidName, *DECODE_ERRORS) as error:
+            raise RemoteError(f"has an invalid index.json: {error}"[:400]) from None
+
+    async def repositories(self) -> list[RepositoryName]:
+        """Return the repositories that have images. UNNAMED can be among them."""
+        return [name for name in [*self._references] if await self.tags(name) or self.untagged(name)]
+
+    async def tags(self, repository: RepositoryName) -> list[Tag]:
+        """See `ImageSource.tags`."""
+        return [each for each in self._references[repository] if isinstance(each, Tag)]
+
+    async def recorded_tags(self, repository: RepositoryName) -> list[RecordedTag]:
+        """Return the tags that were exported with their times."""
+        recorded = []
+        for reference, digest in self._references[repository].items():
+            annotations = self._entries[repository, reference].get("annotations") or {}
+            if isinstance(reference, Tag) and _TAG_TIME in annotations:
+                source_ms = parse_time(annotations[_TAG_TIME]) or UNDATED
+                recorded.append(RecordedTag(TagAge(reference.value, digest.packed, 0, 0, source_ms)))
+        return recorded
+
+    def untagged(self, repository: RepositoryName) -> list[Digest]:
+        """Return the entries without a tag that are not part of another image."""
+        return [
+            each for each in self._references[repository] if isinstance(each, Digest) and each not in self._dependents
+        ]
+
+    async def resolve(self, repository: RepositoryName, reference: Reference) -> Digest | None:
+        """See `ImageSource.resolve`."""
+        if isinstance(reference, Tag):
+            return self._references[repository].get(reference)
+        with suppress(RemoteError):
+            return self._read_manifest(reference).digest
+        return reference if reference in self._media_types else None
+
+    async def manifest(self, repository: RepositoryName, reference: Reference) -> RemoteManifest | None:
+        """See `ImageSource.manifest`. A missing file is an error, because the layout is then incomplete."""
+        digest = self._references[repository].get(reference) if isinstance(reference, Tag) else reference
+        return self._read_manifest(digest) if digest else None
+
+    async def blob(self, repository: RepositoryName, digest: Digest) -> tuple[int | None, AsyncGenerator[bytes]]:
+        """See `ImageSource.blob`."""
+
+        async def chunks() -> AsyncGenerator[bytes]:
+            with self._open(_blob_name(digest)) as file:
+                while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
+                    yield chunk
+
+        with self._open(_blob_name(digest)) as file:
+            return os.fstat(file.fileno()).st_size, chunks()
+
+    async def referrers(self, repository: RepositoryName, subject: Digest) -> list[Digest] | None:
+        """Return the referrers of a manifest, except those that were exported from another of the repositories."""
+        found = self._referrers.get(subject, ())
+        return [digest for name, digest in found if name in (repository, UNNAMED) or not await self.tags(name)]
+
+    def _read_index(self) -> bytes:
+        with self._open("index.json") as file:
+            return file.read(MAX_INDEX_BYTES)
+
+    def _add(self, fields: dict[str, Any], *, replace: bool = True) -> None:
+        entry = msgspec.convert(fields, _Entry)
+        digest = Digest.parse(entry.digest)
+        (repository, tag) = _parse_name(entry.annotations or {})
+        if not replace and self._references[repository].get(tag or digest, digest) != digest:
+            raise RemoteError(f"has two different images with the name {repository}:{tag} in index.json")
+        self._entries[repository, tag or digest] = fields
+        self._references[repository][tag or digest] = digest
+        self._media_types[digest] = parse_media_type(entry.media_type)
+        with suppress(RemoteError):  # The error is reported when the entry is copied.
+            facts = self._read_manifest(digest).parsed.facts
+            self._dependents.update(facts.manifests, [digest] if facts.subject else [])
+            if facts.subject:
+                self._referrers[facts.subject].append((repository, digest))
+
+    def _read_manifest(self, digest: Digest) -> RemoteManifest:
+        with self._open(_blob_name(digest)) as file:
+            content = file.read(MAX_MANIFEST_BYTES + 1)
+        if hashlib.new(digest.algorithm, content).hexdigest() != digest.hex:
+            raise RemoteError(f"has wrong content for the manifest {digest}")
+        try:
+            return RemoteManifest(digest, content, parse_manifest(content, self._media_types.get(digest, "")))
+        except (InvalidManifest, InvalidName) as error:
+            raise RemoteError(f"has an invalid manifest {digest}: {error}"[:400]) from None
+
+    @contextmanager
+    def _open(self, name: str) -> Iterator[BinaryIO]:
+        with _translated_errors(f"read {name}"):
+            if (path := self._path(name)).exists() and not path.is_file():  # Opening a pipe would block.
+                raise RemoteError(f"has a special file at {name}")
+            with path.open("rb") as file:
+                yield file
+
+    def _path(self, name: str) -> Path:
+        if os.path.realpath(path := self._directory / name) != str(path):
+            raise RemoteError(f"has a symbolic link in the path {name}")
+        return path
+
+
+class LayoutWriter(LayoutReader):
+    """The `ImageTarget` for a layout. Use `writing_layout` to get one. Damaged files count as missing."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self._intact: set[Digest] = set()
+
+    async def resolve(self, repository: RepositoryName, reference: Reference) -> Digest | None:
+        """See `ImageTarget.resolve`."""
+        return found.digest if (found := await self.manifest(repository, reference)) else None
+
+    async def manifest(self, repository: RepositoryName, reference: Reference) -> RemoteManifest | None:
+        """See `ImageTarget.manifest`."""
+        with suppress(RemoteError):
+            return await super().manifest(repository, reference)
+        return None
+
+    async def has_blob(self, repository: RepositoryName, digest: Digest) -> bool:
+        """See `ImageTarget.has_blob`."""
+        with suppress(RemoteError), self._open(_blob_name(digest)) as file:
+            if digest not in self._intact:
+                hasher = await asyncio.to_thread(hashlib.file_digest, file, digest.algorithm)  # type: ignore[arg-type]
+                self._intact |= {digest} if hasher.hexdigest() == digest.hex else set()
+        return digest in self._intact
+
+    async def put_blob(
+        self,
+        repository: RepositoryName,
+        digest: Digest,
+        size_bytes: int,
+        chunks: AsyncIterator[bytes],
+        mount_from: RepositoryName | None = None,
+    ) -> None:
+        """See `ImageTarget.put_blob`."""
+        path = self._path(_blob_name(digest))
+        temporary = self._path(f"{digest.hex}.{id(chunks)}.new")
+        with _translated_errors(f"write {_blob_name(digest)}"):
+            try:
+                with temporary.open("xb") as file:
+                    async for chunk in chunks:
+                        await asyncio.to_thread(file.write, chunk)
+                    await asyncio.to_thread(_flush_and_sync, file)
+                path.parent.mkdir(parents=True, exist_ok=True)
+                temporary.rename(path)
+            finally:
+                temporary.unlink(missing_ok=True)
+
+    async def put_manifest(
+        self,
+        repository: RepositoryName,
+        manifest: RemoteManifest,
+        tag: Tag | None = None,
+        *,
+        replace: bool = True,
+        time_ms: int | None = None,
+    ) -> None:
+        """See `ImageTarget.put_manifest`. No other process can set tags, so `replace` needs no check."""
+
+        async def content() -> AsyncIterator[bytes]:
+            yield manifest.content
+
+        self._media_types[manifest.digest] = manifest.media_type
+        await self.put_blob(repository, manifest.digest, len(manifest.content), content())
+        await self.link_referrer(repository, manifest)
+        if tag:
+            annotations = {_NAME: f"{repository}:{tag}"}
+            if time_ms is not None:
+                annotations[_TAG_TIME] = format_time(time_ms)
+            self._list(repository, manifest, annotations)
+
+    async def link_referrer(self, repository: RepositoryName, manifest: RemoteManifest) -> None:
+        """See `ImageTarget.link_referrer`."""
+        if manifest.parsed.facts.subject:
+            self._list(repository, manifest, {})
+
+    def save(self) -> None:
+        """Write index.json, after the files that it references are durable."""
+        index = {"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [*self._entries.values()]}
+        for directory in (*self._directory.glob("blobs/**/"), self._directory):
+            disk.sync_directory(directory)
+        atomic_file.put(self._directory / "index.json", msgspec.json.encode(index), mode=0o666)
+
+    def _read_index(self) -> bytes:
+        return super()._read_index() if (self._directory / "index.json").exists() else b'{"manifests":[]}'
+
+    def _list(self, repository: RepositoryName, manifest: RemoteManifest, annotations: dict[str, str]) -> None:
+        entry = {"mediaType": manifest.media_type, "digest": str(manifest.digest), "size": len(manifest.content)}
+        self._add(entry | {"annotations": {_REPOSITORY: str(repository), **annotations}})
+
+
+def check_export_directory(directory: Path) -> None:
+    """Raise RemoteError unless a directory is absent, empty or an OCI layout."""
+    with _translated_errors("be read"), suppress(FileNotFoundError):
+        names = {each.name for each in directory.iterdir()} - {"oci-layout.new"}
+        if names and "oci-layout" not in names:
+            raise RemoteError("is neither empty nor an OCI layout")
+
+
+@contextmanager
+def writing_layout(directory: Path) -> Iterator[LayoutWriter]:
+    """Create or open a layout, lock it, and save its index at the end, even after an error. Raises RemoteError."""
+    check_export_directory(directory)
+    make_directory(directory, mode=0o777)
+    lock = os.open(directory, os.O_RDONLY)
+    try:
+        with _translated_errors("be locked, because another export may be running"):
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        for leftover in directory.glob("*.new"):
+            leftover.unlink()
+        atomic_file.put(directory / "oci-layout", b'{"imageLayoutVersion":"1.0.0"}', mode=0o666)
+        writer = LayoutWriter(directory)
+        try:
+            yield writer
+        finally:
+            writer.save()
+    finally:
+        os.close(lock)
+
+
+def _parse_name(annotations: dict[str, str]) -> tuple[RepositoryName, Tag | None]:
+    """Parse the name of an entry. Other tools write TAG, or [HOST/]REPOSITORY[:TAG][@DIGEST]."""
+    name = (annotations.get(_FULL_NAME) or annotations.get(_NAME, "")).partition("@")[0]
+    repository, _, tag = _HOST.sub("", name).partition(":") if re.search("[/:]", name) else ("", "", name)
+    if (exported := annotations.get(_REPOSITORY)) and name in ("", f"{exported}:{tag}"):
+        repository = exported  # Its first segment may look like a host. Tools that rename an image keep the annotation.
+    return RepositoryName.parse(repository) if repository else UNNAMED, Tag.parse(tag) if tag else None
+
+
+def _flush_and_sync(file: BinaryIO) -> None:
+    file.flush()
+    disk.sync_file(file.fileno())
+
+
+def _blob_name(digest: Digest) -> str:
+    return f"blobs/{digest.algorithm}/{digest.hex}"
+
+
+@contextmanager
+def _translated_errors(action: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        status = 404 if isinstance(error, FileNotFoundError) else 0
+        raise RemoteError(f"cannot {action}: {error.strerror}", status) from None

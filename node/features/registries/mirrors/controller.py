@@ -1,0 +1,91 @@
+"""The controller that decides which mirrors its member runs, and reports their state.
+
+The leader runs the mirrors that name no region. Any other mirror runs on the first member of its region, by name, that
+is reachable and has a quorum. Two members may run a mirror for a short time, which only repeats work.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from datetime import datetime
+
+from consensus.errors import LogUnavailable
+from consensus.state.cluster import get_membership
+from consensus.state.resources import StoredResource
+from consensus.system import clock
+from node.controllers import POLL_SECONDS, Controller, ControllerContext
+from node.features.registries.mirrors.kind import MIRROR, Mirror
+from node.features.registries.mirrors.sender import MirrorSender
+from node.features.registries.mirrors.status import (
+    MirrorReport,
+    MirrorStatus,
+    mirror_report,
+    read_mirrors,
+    write_report,
+)
+from node.features.security.scanning.settings import SETTINGS_KINDS
+from node.schemas.replication import NoArguments
+from node.telemetry import metrics
+
+
+async def run_mirrors(context: ControllerContext) -> None:
+    """Run this member's mirrors until cancelled.
+
+    A change to a mirror, a residency rule or the settings of admission cancels its copies and starts it again.
+    """
+    senders: dict[tuple[StoredResource, int], tuple[MirrorSender, asyncio.Task[None]]] = {}
+    try:
+        async with asyncio.TaskGroup() as group:
+            while True:
+                settings = await context.read(lambda txn: txn.kind_mod_index(*SETTINGS_KINDS))
+                wanted = {(stored, settings): spec for stored, spec in await _own_mirrors(context)}
+                for key in senders.keys() - wanted.keys():
+                    senders.pop(key)[1].cancel()
+                for key in wanted.keys() - senders.keys():
+                    sender = MirrorSender(context, key[0], wanted[key])
+                    senders[key] = sender, group.create_task(sender.run())
+                _publish_metrics(statuses := [sender.status() for sender, _ in senders.values()])
+                with suppress(OSError):  # A full disk must not stop the mirrors.
+                    await asyncio.to_thread(write_report, context.cluster.local, statuses)
+                await asyncio.sleep(2 * POLL_SECONDS)
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+    finally:
+        _publish_metrics([])
+
+
+async def _own_mirrors(context: ControllerContext) -> list[tuple[StoredResource, Mirror]]:
+    mirrors, membership = await context.read(lambda txn: (read_mirrors(txn), get_membership(txn)))
+    node = context.config.node
+    status = None
+    with suppress(LogUnavailable):
+        status = await context.metadata.status() if mirrors else None
+    if status is None or not status.caught_up:
+        return []
+    regions = {each.name: each.region for each in membership.members} if membership else {}
+    is_local = any(spec.region == node.region for _, spec in mirrors)
+    earlier = [name for name, region in regions.items() if is_local and region == node.region and name < node.name]
+    replies = await context.cluster.call_each(earlier, mirror_report, NoArguments())
+    taken = {each.name for reply in replies if isinstance(reply, MirrorReport) for each in reply.mirrors}
+
+    def is_own(name: str, region: str) -> bool:
+        if region and region in regions.values():
+            return region == node.region and name not in taken
+        return status.leader == node.name or not context.config.cluster.members  # It also reports an unknown region.
+
+    return [(stored, spec) for stored, spec in mirrors if not spec.paused and is_own(stored.name, spec.region)]
+
+
+def _publish_metrics(statuses: list[MirrorStatus]) -> None:
+    gauges = metrics.metrics().lifecycle
+    since = {e.name: datetime.fromisoformat(e.failing_since).timestamp() if e.failing_since else 0 for e in statuses}
+    metrics.replace_series(
+        gauges.mirror_failing, {name: clock.age_ms(1000 * time) / 1000 if time else 0 for name, time in since.items()}
+    )
+    metrics.replace_series(gauges.mirror_backlog, {each.name: each.backlog for each in statuses})
+    metrics.replace_series(gauges.mirror_failed, {each.name: each.failed for each in statuses})
+    metrics.replace_series(gauges.mirror_skipped, {each.name: each.skipped for each in statuses})
+
+
+CONTROLLER = Controller("mirrors", run_mirrors, since=MIRROR.since, on_every_member=True)

@@ -1,0 +1,223 @@
+"""The work of one mirror on the member that runs it.
+
+Nothing is saved. A sender compares all tags with the target when it starts, and follows the events from then on. An
+event only names the tags to compare, so events may be merged, and a full comparison replaces any that were lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from functools import partial
+from itertools import islice
+from typing import NamedTuple
+
+from consensus.errors import ConsensusError, CursorExpired, InvalidName
+from consensus.model.names import RepositoryName, Tag
+from consensus.state import events
+from consensus.state.resources import StoredResource
+from consensus.system import clock
+from node.controllers import POLL_SECONDS, ControllerContext
+from node.errors import ImageRefused, MemberUnreachable, RegionDenied, RegistryError, TooLarge
+from node.features.registries.distribution.copy import CopyError, run_all
+from node.features.registries.distribution.session import RegistrySession, RemoteError
+from node.features.registries.distribution.spec import MIRROR_HEADER
+from node.features.registries.mirrors.kind import MIRROR, Mirror
+from node.features.registries.mirrors.plan import ImageSkipped, MirroredTag, changed_tags, tag_page
+from node.features.registries.mirrors.status import MAX_LISTED, MirrorProblem, MirrorStatus
+from node.features.registries.mirrors.transfer import MirrorTarget
+from node.outbound import Outbound
+from node.telemetry.logs import timestamp
+
+CONCURRENT_IMAGES = 4
+PAGE_SIZE = 500
+MAX_QUEUED = 10_000
+MAX_PROBLEMS = 10_000
+COMPARE_SECONDS = 6 * 3600.0
+MIN_RETRY_SECONDS = 1.0
+MAX_RETRY_SECONDS = 900.0
+MAX_PING_SECONDS = 30.0
+
+log = logging.getLogger(__name__)
+
+
+class _Problem(NamedTuple):
+    reason: str
+    since_ms: int
+    retry_at: float  # A value of `clock.monotonic`.
+
+
+class MirrorSender:
+    """One version of a mirror. The dictionaries whose values are None are queues without duplicates."""
+
+    def __init__(self, context: ControllerContext, stored: StoredResource, spec: Mirror) -> None:
+        self._context = context
+        self._stored = stored
+        self._spec = spec
+        self._changed, self._unchecked, self._retries = (dict[MirroredTag, None]() for _ in range(3))
+        self._failed = dict[MirroredTag, _Problem]()
+        self._skipped = dict[MirroredTag, _Problem]()
+        self._running = set[MirroredTag]()
+        self._compare_at = 0.0
+        self._is_listing = True
+        self._unlisted = 0
+        self._stopped: _Problem | None = None  # The reason why the sender as a whole cannot run.
+        self._last_error = ""
+
+    def status(self) -> MirrorStatus:
+        """Return the current state."""
+        backlog = len(self._changed) + len(self._unchecked) + len(self._running) + self._unlisted
+        since = [each.since_ms for each in (*self._failed.values(), self._stopped) if each]
+        return MirrorStatus(
+            name=self._stored.name,
+            version=self._stored.version,
+            target=self._spec.target,
+            state="failing" if since else "copying" if backlog or self._is_listing else "ok",
+            member=self._context.config.node.name,
+            backlog=backlog,
+            failing_since=timestamp(min(since)) if since else None,
+            error=self._last_error if since else "",
+            failed=len(self._failed),
+            skipped=len(self._skipped),
+            failed_images=_listed(self._failed),
+            skipped_images=_listed(self._skipped),
+        )
+
+    async def run(self) -> None:
+        """Run until cancelled. An error that is not about one image starts a full comparison after a pause."""
+        while True:
+            try:
+                await self._run_once()
+            except Exception as error:
+                self._stopped = self._note_failure("", error, self._stopped)
+                await asyncio.sleep(min(self._stopped.retry_at - clock.monotonic(), MAX_PING_SECONDS))
+
+    async def _run_once(self) -> None:
+        context = self._context
+        if self._spec.region not in ("", context.config.node.region):
+            raise MemberUnreachable(f"the region {self._spec.region} has no member")
+        spec = await context.keyring.decrypt_spec(MIRROR, self._stored.name, self._stored.spec)
+        cursor = await context.read(events.latest_cursor)
+        self._stopped = None
+        self._compare_at = 0.0
+        async with Outbound(context.config).streaming_client(spec.ca_certificate) as http:
+            target = MirrorTarget(context, spec, RegistrySession(http, spec, {MIRROR_HEADER: "1"}))
+            # One task prefers retries, so that neither they nor a long comparison can hold up the other.
+            orders = [(self._unchecked, self._retries)] * (CONCURRENT_IMAGES - 1) + [(self._retries, self._unchecked)]
+            copying = (self._copy_queued(target, self._changed, *each) for each in orders)
+            await run_all([self._follow_events(cursor), self._compare_repeatedly(), *copying])
+
+    async def _follow_events(self, cursor: int) -> None:
+        while True:
+            has_more = False
+            try:
+                if len(self._changed) < MAX_QUEUED:
+                    changed, batch = await self._context.read(partial(changed_tags, self._spec, cursor))
+                    self._changed |= dict.fromkeys(changed)
+                    cursor = batch.cursor
+                    has_more = batch.more
+            except CursorExpired:
+                cursor = await self._context.read(events.latest_cursor)
+                self._compare_at = 0.0
+            now = clock.monotonic()
+            due = (item for item, each in (self._failed | self._skipped).items() if each.retry_at <= now)
+            self._retries |= dict.fromkeys(item for item in due if item not in self._running)
+            await asyncio.sleep(0 if has_more else POLL_SECONDS)
+
+    async def _compare_repeatedly(self) -> None:
+        read = self._context.read
+        while True:
+            if clock.monotonic() >= self._compare_at:
+                self._compare_at = clock.monotonic() + COMPARE_SECONDS
+                self._is_listing = True
+                rows = await read(lambda txn: txn.query("SELECT name, tags FROM repositories ORDER BY name"))
+                counts = await asyncio.to_thread(_selected, self._spec, rows)
+                self._unlisted = sum(counts.values())
+                for repository in counts:
+                    after = ""
+                    while names := await read(partial(tag_page, self._spec, repository, after, PAGE_SIZE)):
+                        self._unchecked |= dict.fromkeys(MirroredTag(repository, Tag(name)) for name in names)
+                        after = names[-1]
+                        self._unlisted = max(0, self._unlisted - len(names))
+                        while len(self._unchecked) > PAGE_SIZE:  # noqa: ASYNC110
+                            await asyncio.sleep(POLL_SECONDS)
+                self._is_listing = False
+                self._unlisted = 0
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def _copy_queued(self, target: MirrorTarget, *queues: dict[MirroredTag, None]) -> None:
+        while True:
+            if (item := next((each for queue in queues for each in queue if each not in self._running), None)) is None:
+                await asyncio.sleep(POLL_SECONDS)
+                continue
+            for queue in queues:
+                queue.pop(item, None)
+            self._running.add(item)
+            try:
+                await self._copy(target, item)
+            finally:
+                self._running.remove(item)
+
+    async def _copy(self, target: MirrorTarget, item: MirroredTag) -> None:
+        try:
+            await target.reconcile(item)
+        except (ImageSkipped, ImageRefused, RegionDenied, TooLarge, InvalidName) as error:
+            problem = _next_problem(str(error), self._skipped.get(item))
+            is_pending = isinstance(error, ImageSkipped | ImageRefused) and error.is_pending
+            self._record(self._skipped, item, problem if is_pending else problem._replace(retry_at=math.inf))
+        except Exception as cause:
+            failure = CopyError("target", cause) if isinstance(cause, RemoteError) else cause
+            if not self._record(self._failed, item, self._note_failure(str(item), failure, self._failed.get(item))):
+                self._compare_at = min(self._compare_at, clock.monotonic() + MAX_RETRY_SECONDS)
+            if isinstance(failure, CopyError) and failure.side == "target":
+                await _wait_for_target(target, failure)
+        else:
+            self._failed.pop(item, None)
+            self._skipped.pop(item, None)
+
+    def _record(self, problems: dict[MirroredTag, _Problem], item: MirroredTag, problem: _Problem) -> bool:
+        """Replace an image's problem, and return whether there was room for it."""
+        self._failed.pop(item, None)
+        self._skipped.pop(item, None)
+        if len(problems) < MAX_PROBLEMS:
+            problems[item] = problem
+        return item in problems
+
+    def _note_failure(self, image: str, error: Exception, previous: _Problem | None) -> _Problem:
+        is_expected = isinstance(error, CopyError | ConsensusError | RegistryError | OSError)
+        reason = self._last_error = str(error) if is_expected else repr(error)
+        if previous is None or previous.reason != reason:
+            fields = {"mirror": self._stored.name, "image": image, "reason": reason}
+            log.warning("mirror_failed", extra=fields, exc_info=None if is_expected else error)
+        return _next_problem(reason, previous)
+
+
+async def _wait_for_target(target: MirrorTarget, failure: CopyError) -> None:
+    """Return at once if the failure is about one image. Otherwise wait, so that the other images stay queued."""
+    delay = MIN_RETRY_SECONDS
+    await asyncio.sleep(min(failure.retry_seconds or delay, MAX_RETRY_SECONDS) if failure.status == 429 else 0)
+    while failure.is_transient or failure.status == 401:
+        try:
+            return await target.ping()
+        except RemoteError as error:
+            failure = CopyError("target", error)
+        await asyncio.sleep(delay)
+        delay = min(2 * delay, MAX_PING_SECONDS)
+    return None
+
+
+def _next_problem(reason: str, previous: _Problem | None) -> _Problem:
+    """Return a problem whose retry is delayed in proportion to its age."""
+    since_ms = previous.since_ms if previous else clock.cluster_ms()
+    delay = min(MIN_RETRY_SECONDS + max(0, clock.cluster_ms() - since_ms) / 4000, MAX_RETRY_SECONDS)
+    return _Problem(reason[:500], since_ms, clock.monotonic() + delay)
+
+
+def _selected(spec: Mirror, rows: list[tuple[str, int]]) -> dict[RepositoryName, int]:
+    return {RepositoryName(name): count for name, count in rows if spec.selects_repository(name)}
+
+
+def _listed(problems: dict[MirroredTag, _Problem]) -> tuple[MirrorProblem, ...]:
+    newest = islice(reversed(problems.items()), MAX_LISTED)
+    return tuple(MirrorProblem(image=str(item), reason=each.reason) for item, each in newest)

@@ -1,0 +1,184 @@
+"""The source and the target between which a mirror copies, and the execution of a plan."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
+from functools import partial
+from itertools import chain
+from weakref import WeakValueDictionary
+
+from consensus.model.manifest import parse_manifest
+from consensus.model.names import Digest, Reference, RepositoryName, Tag
+from node.access import ReadGrant
+from node.controllers import ControllerContext
+from node.errors import ImageRefused
+from node.features.registries.distribution.client import RemoteManifest, pull_scope
+from node.features.registries.distribution.copy import ImageCopier
+from node.features.registries.distribution.push import RegistryWriter
+from node.features.registries.distribution.session import RegistrySession, RemoteError
+from node.features.registries.mirrors.kind import Mirror
+from node.features.registries.mirrors.plan import ImageSkipped, MirroredTag, MirrorPlan, own_digest, plan_tag, tag_time
+from node.features.security.admission.stored import StoredVerdicts
+from node.registry.checks import ContentDestination
+from node.registry.purposes import Purpose
+from replication.stores import StoreError
+
+CONCURRENT_REQUESTS = 4  # For one image.
+
+
+def _authorizer(context: ControllerContext, spec: Mirror) -> Callable[..., Awaitable[ReadGrant]]:
+    """Return `ContentChecks.authorize_read` with a mirror as its requester and destination."""
+    checks = dataclasses.replace(context.checks, admission=StoredVerdicts(context.read))
+    destination = ContentDestination(spec.region, name=spec.target)
+    return partial(checks.authorize_read, context.requester(Purpose.MIRROR), destination=destination)
+
+
+class PlannedSource:
+    """An `ImageSource` over this member's state and blobs. It shows only the tags and referrers of one plan."""
+
+    def __init__(self, context: ControllerContext, spec: Mirror, plan: MirrorPlan) -> None:
+        self.context = context
+        self.plan = plan
+        self._authorize = _authorizer(context, spec)
+
+    async def authorize_plan(self, item: MirroredTag) -> None:
+        """Check the image before anything is sent, and remove blocked attachments from the plan.
+
+        Raises:
+            ImageRefused, RegionDenied: the image must not be copied.
+        """
+        image = self.plan.tags[item.tag]
+        await self._authorize(item.repository, manifest=image, tag=item.tag.value, dry_run=True)
+        for attachment in {*chain(self.plan.tags.values(), *self.plan.referrers.values())} - {image}:
+            try:
+                await self._authorize(item.repository, manifest=attachment, dry_run=True)
+            except ImageRefused as error:
+                self.plan.withhold(attachment, error, is_pending=error.is_pending)
+
+    async def resolve(self, repository: RepositoryName, reference: Reference) -> Digest | None:
+        """See `ImageSource.resolve`."""
+        if isinstance(reference, Tag):
+            return self.plan.tags.get(reference)
+        return reference if await self.context.read(lambda txn: txn.resolve(repository, reference)) else None
+
+    async def manifest(self, repository: RepositoryName, reference: Reference) -> RemoteManifest | None:
+        """See `ImageSource.manifest`."""
+        digest = await self.resolve(repository, reference)
+        if digest is None or (found := await self.context.read(lambda txn: txn.manifest(repository, digest))) is None:
+            return None
+        await self._authorize(repository, manifest=digest)
+        return RemoteManifest(digest, found[1], parse_manifest(found[1], found[0].media_type))
+
+    async def blob(self, repository: RepositoryName, digest: Digest) -> tuple[int, AsyncGenerator[bytes]]:
+        """See `ImageSource.blob`. A blob that is stored elsewhere is fetched first, and kept as a cached copy."""
+        if (found := await self.context.read(lambda txn: txn.blob(repository, digest))) is None:
+            raise RemoteError(f"has no blob {digest}", 404)
+        grant = await self._authorize(repository, blob=digest)
+        return found.size_bytes, self._chunks(grant)
+
+    async def tags(self, repository: RepositoryName) -> list[Tag]:
+        """See `ImageSource.tags`."""
+        return [*self.plan.tags]
+
+    async def referrers(self, repository: RepositoryName, subject: Digest) -> list[Digest]:
+        """See `ImageSource.referrers`."""
+        return self.plan.referrers.get(subject, [])
+
+    async def _chunks(self, grant: ReadGrant) -> AsyncGenerator[bytes]:
+        try:
+            await self.context.cluster.local.fetch([grant.digest])
+            async with aclosing(self.context.cluster.local.stream_blob(grant)) as chunks:
+                async for chunk in chunks:
+                    yield chunk
+        except StoreError as error:
+            raise RemoteError(f"cannot read a blob: {error}") from None
+
+
+class MirrorTarget(RegistryWriter):
+    """The target of one mirror. It changes a tag only to the value that the tag has here at that moment."""
+
+    requires_tag_times = False
+
+    def __init__(self, context: ControllerContext, spec: Mirror, session: RegistrySession) -> None:
+        super().__init__(session)
+        self._context = context
+        self._spec = spec
+        self._authorize = _authorizer(context, spec)
+        self._tag_locks = WeakValueDictionary[MirroredTag, asyncio.Lock]()
+
+    async def reconcile(self, item: MirroredTag) -> None:
+        """Make the target agree with the current state of a tag and of its image's attachments.
+
+        Raises:
+            CopyError, RemoteError: the target or a member that stores a blob has failed.
+            ImageSkipped, TooLarge, InvalidName: the image, or a part of it, cannot be mirrored.
+            ImageRefused, RegionDenied: an admission policy or a residency rule forbids the copy.
+            LogUnavailable: this member cannot confirm that its state is current.
+        """
+        plan = await self._context.read(partial(plan_tag, self._spec, item))
+        if plan.deletable:
+            await self._delete_tag(item, plan.deletable)
+        elif plan.tags:
+            source = PlannedSource(self._context, self._spec, plan)
+            await source.authorize_plan(item)
+            copier = ImageCopier(source, self, concurrency=CONCURRENT_REQUESTS)
+            target = self._spec.target_of(item.repository)
+            # A tag is written last, so it proves that its image is complete. Nothing proves that for a referrer.
+            resolve = partial(self.resolve, target)
+            found = {tag: await copier.call("target", partial(resolve, tag), ignore=403) for tag in plan.tags}
+            if plan.referrers or found != plan.tags:
+                try:
+                    await copier.copy(item.repository, plan.tags[item.tag], target, [item.tag])
+                except ImageRefused as error:  # If only an attachment is now blocked, the next plan leaves it out.
+                    raise ImageRefused(error.reason, is_pending=True) from error
+        if plan.withheld:
+            raise plan.withheld
+
+    async def put_manifest(
+        self,
+        repository: RepositoryName,
+        manifest: RemoteManifest,
+        tag: Tag | None = None,
+        *,
+        replace: bool = True,
+        time_ms: int | None = None,
+    ) -> None:
+        """See `ImageTarget.put_manifest`. A tag that has changed meanwhile is left to the event of that change.
+
+        The manifest is authorized again, because its verdict may have changed while its blobs were being sent.
+        """
+        source = RepositoryName(repository.value[len(self._spec.prefix) :].removeprefix("/"))
+        if tag is None:
+            await self._authorize(source, manifest=manifest.digest, dry_run=True)
+            await super().put_manifest(repository, manifest)
+            return
+        item = MirroredTag(source, tag)
+        async with self._tag_locks.setdefault(item, asyncio.Lock()):  # Several images can share a cosign tag.
+            await self._context.metadata.sync()
+            if await self._context.read(partial(own_digest, item)) == manifest.digest:
+                await self._authorize(source, manifest=manifest.digest, tag=tag.value, dry_run=True)
+                time_ms = await self._context.read(partial(tag_time, item))
+                await super().put_manifest(repository, manifest, tag, replace=replace, time_ms=time_ms)
+
+    async def _delete_tag(self, item: MirroredTag, digests: frozenset[str]) -> None:
+        """Delete a tag by name, because deleting its manifest would also delete the target's other tags of it."""
+        target = self._spec.target_of(item.repository)
+        async with self._tag_locks.setdefault(item, asyncio.Lock()):
+            found = await self.resolve(target, item.tag)
+            if str(found) not in digests:
+                return
+            await self._context.metadata.sync()
+            if await self._context.read(lambda txn: txn.resolve(*item)):
+                return
+            path = f"/v2/{target}/manifests/{item.tag}"
+            scope = f"{pull_scope(target)},delete"
+            condition = {"If-Match": f'"{found}"'}  # Someone may have pushed the tag in the target meanwhile.
+            async with self.session.request("DELETE", path, scope, headers=condition) as response:
+                if response.status == 412 and await self.resolve(target, item.tag) != found:
+                    return
+                if response.status in (400, 405):
+                    raise ImageSkipped("the tag was deleted, but the target does not support deleting tags")
+                await self.session.require(response, 200, 202, 204, 404)

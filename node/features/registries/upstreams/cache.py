@@ -1,0 +1,308 @@
+"""A gateway's side of the pull-through cache.
+
+One member at a time fetches from an upstream, so that the upstream sees each request once. Every gateway ranks the
+members in the same way, and uses the first one that responds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from consensus.model.names import Digest, Reference, RepositoryName, Tag
+from consensus.state.view import ManifestView, ReadTxn
+from consensus.system import clock
+from node.cluster.client import UnreachableMember
+from node.errors import BlobUnknown, ManifestUnknown, RegionDenied, UpstreamNotFound, UpstreamUnavailable
+from node.features.registries.upstreams.jobs import UpstreamJobs
+from node.features.registries.upstreams.kind import UpstreamRoute, route_of, upstream_routes
+from node.features.registries.upstreams.messages import TAGS_PER_REPLY, JobReply, JobRequest, JobType, upstream_job
+from node.features.security.admission.kind import admission_policies
+from node.management.services import Services
+from node.metadata.lease_reads import is_stale_request
+from node.registry.purposes import CONTINUATION
+from node.registry.remote.unverified import UnverifiedReader
+from node.registry.rules import Addition
+from node.registry.upstreams import UnstoredBlob, UpstreamAccess
+from node.replicator.rpc import ReplicatorClient
+from node.runtime.ipc import IpcClient, serve_ipc
+from node.runtime.launch import UPSTREAM_SOCKET, ProcessSpec
+from node.storage.base import NodeStore
+from node.storage.upload_tail import UploadTailReader, UploadTails
+from node.telemetry.metrics import metrics
+from replication.fetch.sources import TransferAborted
+from replication.peers.messages import RemoteUpload
+from replication.placement.scan import build_blob_request
+from replication.stores import BlobReader, UploadNotFound
+
+REVALIDATE_SECONDS = 2.0  # How long a pull waits for the upstream if it can be served without it.
+RETRY_SECONDS = 5.0  # How long such pulls then do not ask again, and how long an unreachable member is avoided.
+MOVE_SECONDS = 15.0  # How long a pull of a tag that has moved waits for the new image to be stored.
+MANIFEST_SECONDS, BLOB_SECONDS = 25.0, 120.0  # How long a request waits for a job that has not failed.
+MAX_FRESH = 20_000
+MAX_SHARED_CALLS = 2000
+
+_Key = tuple[str, bytes, JobRequest]  # The upstream's name and stored spec, and a request.
+
+
+class _StillFetching(UpstreamUnavailable):
+    pass
+
+
+class UpstreamCache(UpstreamAccess):
+    """The implementation of `UpstreamAccess`. `replicator` is None on a standalone node."""
+
+    def __init__(
+        self, services: Services, jobs: IpcClient, blobs: NodeStore, replicator: ReplicatorClient | None
+    ) -> None:
+        self._jobs = jobs
+        self._services = services
+        self._state = services.state
+        self._replicator = replicator
+        self._uploads = UploadTails(services.config.data / "uploads", blobs)
+        self._mirrors = UploadTails(services.config.data / "upload-mirrors", blobs)
+        self._fresh_until: dict[_Key, float] = {}
+        self._calls: dict[_Key, asyncio.Task[JobReply]] = {}
+        self._unreachable_until: dict[str, float] = {}
+
+    def is_cached(self, repository: RepositoryName) -> bool:
+        """See `UpstreamAccess.is_cached`."""
+        return self._route(repository) is not None
+
+    def for_host(self, repository: RepositoryName, host: str) -> RepositoryName:
+        """See `UpstreamAccess.for_host`."""
+        for route in self._state.read(upstream_routes):
+            is_named = host in route.spec.host_names or host in route.spec.hosts
+            # With containerd's `override_path`, the name has the prefix already. `docker/dockerfile` does not.
+            has_prefix = "/" in str(route.remote_name(repository) or "")
+            if is_named and (name := repository if has_prefix else route.local_name(repository)):
+                return name
+        return repository
+
+    def by_default(self, txn: ReadTxn, repository: RepositoryName) -> RepositoryName:
+        """See `UpstreamAccess.by_default`."""
+        default = next((each for each in upstream_routes(txn) if each.spec.default), None)
+        if default is None or route_of(txn, repository) or txn.has_repository(repository):
+            return repository
+        return default.local_name(repository) or repository
+
+    def fresh_until(self, txn: ReadTxn, repository: RepositoryName, reference: Reference) -> int | None:
+        """See `UpstreamAccess.fresh_until`."""
+        route = route_of(txn, repository) if isinstance(reference, Tag) else None
+        if route is None or not (isinstance(reference, Tag) and route.follows(txn, repository, reference)):
+            return None
+        deadline = self._fresh_until.get(_key(route, "manifest", repository, reference))
+        return 0 if deadline is None else clock.cluster_ms() + int(1000 * (deadline - clock.monotonic()))
+
+    async def manifest(self, repository: RepositoryName, reference: Reference) -> tuple[ManifestView, bytes] | None:
+        """See `UpstreamAccess.manifest`."""
+        if (route := self._route(repository)) is None:
+            return None
+
+        def read(txn: ReadTxn) -> tuple[bool, int | None, bool]:
+            is_checked = any(each.mode == "enforce" for each in admission_policies(txn).of(repository.value).values())
+            return bool(txn.resolve(repository, reference)), self.fresh_until(txn, repository, reference), is_checked
+
+        is_stored, until_ms, is_checked = await self._services.read(read)
+        key = _key(route, "manifest", repository, reference)
+        reply = None
+        if not is_stored:
+            try:
+                reply = await self._fetch(route, key, MANIFEST_SECONDS, accepts_early=not is_checked)
+            except UpstreamNotFound:
+                raise ManifestUnknown(repository, reference) from None
+        elif until_ms is not None:
+            reply = await self._refresh(route, key, may_be_early=not is_checked)
+        if reply is None or reply.is_done or (early := reply.early) is None:
+            return None
+        return ManifestView(Digest.parse(early.digest), early.media_type, early.size_bytes, 0), early.manifest
+
+    async def attachments(self, repository: RepositoryName, digest: Digest) -> None:
+        """See `UpstreamAccess.attachments`."""
+        if route := self._route(repository):
+            await self._refresh(route, _key(route, "attachments", repository, digest), may_be_early=False)
+
+    async def blob(self, repository: RepositoryName, digest: Digest, *, must_be_stored: bool) -> UnstoredBlob | None:
+        """See `UpstreamAccess.blob`."""
+        if (route := self._route(repository)) is None:
+            return None
+        await self._services.registry.checks.authorize_add(CONTINUATION, Addition(repository), linearizable=True)
+        key = _key(route, "blob", repository, digest)
+        with suppress(UpstreamNotFound):
+            seconds = MANIFEST_SECONDS if must_be_stored else BLOB_SECONDS
+            reply = await self._fetch(route, key, seconds, accepts_early=not must_be_stored)
+            if reply.early and not reply.is_done:
+                return UnstoredBlob(reply.early.size_bytes, partial(self._open_unstored, key[2], reply))
+        return None
+
+    async def tags(self, repository: RepositoryName, after: str | None, limit: int, *, is_optional: bool) -> list[str]:
+        """See `UpstreamAccess.tags`."""
+        route = self._route(repository)
+        tags = list[str]()
+        while route and len(tags) < limit:
+            request = replace(_key(route, "tags", repository, "")[2], after=tags[-1] if tags else (after or "")[:200])
+            seconds = 2 * REVALIDATE_SECONDS if is_optional else MANIFEST_SECONDS
+            reply = await self._fetch(route, (route.name, route.stored, request), seconds, accepts_early=False)
+            tags += reply.tags
+            if len(reply.tags) < TAGS_PER_REPLY:
+                break
+        return tags[:limit]
+
+    async def ping(self, upstream: str) -> str:
+        """See `UpstreamAccess.ping`."""
+        for route in self._state.read(upstream_routes):
+            if route.name == upstream:
+                key = (route.name, route.stored, JobRequest(type="ping", upstream=upstream))
+                return (await self._fetch(route, key, MANIFEST_SECONDS, accepts_early=False)).member
+        raise UpstreamUnavailable(f"upstream {upstream} has just been deleted")
+
+    async def close(self) -> None:
+        """Cancel the calls in progress."""
+        for task in (tasks := [*self._calls.values()]):
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._jobs.close()
+
+    def _route(self, repository: RepositoryName) -> UpstreamRoute | None:
+        return self._state.read(lambda txn: route_of(txn, repository))
+
+    async def _refresh(self, route: UpstreamRoute, key: _Key, *, may_be_early: bool) -> JobReply | None:
+        """Repeat a job if its result has expired. Return None if it is fresh, or if the job fails or takes too long.
+
+        If a tag has moved, its new image is served early only after its download has had time to fail.
+        """
+        if clock.monotonic() < self._fresh_until.get(key, 0) or is_stale_request():
+            return None
+        try:
+            if (reply := await self._fetch(route, key, REVALIDATE_SECONDS, accepts_early=True)).is_done:
+                return reply
+            with suppress(*([_StillFetching] if may_be_early else [])):
+                reply = await self._fetch(route, key, MOVE_SECONDS, accepts_early=False)
+            return reply  # noqa: TRY300
+        except UpstreamUnavailable:
+            metrics().upstreams.stale_responses.labels(route.name).inc()
+            self._remember(key, RETRY_SECONDS)
+            return None
+
+    async def _fetch(self, route: UpstreamRoute, key: _Key, seconds: float, *, accepts_early: bool) -> JobReply:
+        """Return the reply of a job that has succeeded or has early content. Concurrent requests share the calls.
+
+        Raises:
+            UpstreamUnavailable: the job has failed, or has no result after `seconds`.
+        """
+        request = replace(key[2], accepts_early=accepts_early)
+        if (task := self._calls.get(shared := (*key[:2], request))) is None:
+            if len(self._calls) >= MAX_SHARED_CALLS:
+                raise UpstreamUnavailable("too many requests are waiting for upstreams. Retry shortly.")
+            task = self._calls[shared] = asyncio.create_task(self._poll(route, request))
+            task.add_done_callback(partial(self._on_reply, key, shared))
+        if not (await asyncio.wait([task], timeout=seconds))[0]:
+            name = request.repository or "a response"
+            raise _StillFetching(f"{name} is still being fetched from upstream {route.name}. Retry shortly.")
+        if failure := task.result().failure:
+            raise failure.error()
+        return task.result()
+
+    def _on_reply(self, key: _Key, shared: _Key, task: asyncio.Task[JobReply]) -> None:
+        del self._calls[shared]
+        if not task.cancelled() and not task.exception() and task.result().is_done and not task.result().failure:
+            self._remember(key, task.result().fresh_seconds)
+
+    def _remember(self, key: _Key, seconds: float) -> None:
+        self._fresh_until.pop(key, None)
+        if seconds and key[2].type in ("manifest", "attachments"):
+            self._fresh_until[key] = clock.monotonic() + seconds
+        if len(self._fresh_until) > MAX_FRESH:
+            del self._fresh_until[next(iter(self._fresh_until))]
+
+    async def _poll(self, route: UpstreamRoute, request: JobRequest) -> JobReply:
+        members = self._state.read(lambda txn: route.members(txn, request.repository))
+        members = [self._services.local.member] if members is None else members
+        reason = "its regions have no member that may store this repository"
+        now = clock.monotonic()
+        for member in sorted(members, key=lambda name: self._unreachable_until.get(name, 0) > now):
+            reply = await self._follow(member, request, lambda reply: reply.early is not None)
+            if isinstance(reply, JobReply):
+                return reply
+            self._unreachable_until[member] = clock.monotonic() + RETRY_SECONDS
+            reason = f"member {member} is unreachable ({reply.reason})"
+        raise UpstreamUnavailable(f"no member can fetch from upstream {route.name}: {reason}")
+
+    async def _follow(
+        self, member: str, request: JobRequest, is_enough: Callable[[JobReply], bool]
+    ) -> JobReply | UnreachableMember:
+        """Call a member until its job is done, or until a reply is enough."""
+        while True:
+            if member == self._services.local.member:
+                reply: JobReply | UnreachableMember = await upstream_job.handler(self._jobs, request)
+            else:
+                reply = await self._services.cluster.call(member, upstream_job, request)
+            if isinstance(reply, UnreachableMember) or reply.is_done or is_enough(reply):
+                return reply
+            request = replace(request, job=reply.job)
+
+    async def _open_unstored(self, request: JobRequest, started: JobReply, start: int, stop: int) -> BlobReader:
+        """Open a blob that a job is downloading. Another member's upload is read through this node's copy of it."""
+        early = started.early
+        registry = self._services.registry
+        assert early
+        repository = RepositoryName(request.repository)
+        digest = Digest.parse(request.reference)
+        upload = RemoteUpload(started.member, early.repository, early.signed_upload_id)
+        replicator = None if started.member == self._services.local.member else self._replicator
+
+        async def wait_until_stored() -> None:
+            try:
+                reply = await self._follow(started.member, replace(request, job=started.job), lambda _: False)
+            except UpstreamUnavailable as error:
+                raise TransferAborted(str(error), digest) from error
+            if isinstance(reply, UnreachableMember) or reply.failure or reply.job != started.job:
+                raise TransferAborted("the download from the upstream has failed", digest)
+
+        async def open_upload() -> UploadTailReader | None:
+            with suppress(UploadNotFound):
+                if replicator:
+                    return await self._mirrors.reader(await replicator.locate_mirror(upload), start, 0)
+                upload_id = registry.uploads.verify_id(RepositoryName(upload.repository), upload.token)
+                return await self._uploads.reader(upload_id, start, 0)
+            return None
+
+        async def open_stored(offset: int) -> BlobReader:
+            store = self._services.local.store_id
+            blob = await self._services.read(lambda txn: build_blob_request(txn, digest, early.size_bytes, store))
+            try:
+                grant = await registry.checks.authorize_read(CONTINUATION, repository, blob=digest)
+            except (BlobUnknown, RegionDenied) as error:
+                raise TransferAborted(str(error), digest) from error
+            if replicator:  # The fetcher continues where the copy ends.
+                await replicator.mirror_upload(upload, blob)
+            return await registry.open_blob(grant, early.size_bytes, offset, stop)
+
+        return UnverifiedReader(early.size_bytes, stop, wait_until_stored(), open_upload, open_stored)
+
+
+def _key(route: UpstreamRoute, type_: JobType, repository: RepositoryName, reference: Reference | str) -> _Key:
+    request = JobRequest(type=type_, upstream=route.name, repository=repository.value, reference=str(reference))
+    return route.name, route.stored, request
+
+
+async def start_cache(
+    launch: ProcessSpec,
+    services: Services,
+    blobs: NodeStore,
+    replicator: ReplicatorClient | None,
+    stack: AsyncExitStack,
+) -> UpstreamCache:
+    """Create a gateway's cache, which `stack` closes. The first gateway also runs the node's jobs."""
+    socket = Path(launch.runtime, UPSTREAM_SOCKET)
+    if launch.number == 0:
+        stack.push_async_callback((jobs := UpstreamJobs(services)).close)
+        await stack.enter_async_context(serve_ipc(jobs.handle, socket, stop_seconds=0))
+    cache = UpstreamCache(services, IpcClient(socket), blobs, replicator)
+    stack.push_async_callback(cache.close)
+    return cache

@@ -1,0 +1,255 @@
+"""The table of a node's requests to upstreams. Only its first gateway has one, so that no work is done twice.
+
+A job runs to its end even if its callers leave. A finished job stays in the table for as long as its result is fresh.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sqlite3
+from bisect import bisect_right
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+
+import msgspec
+
+from consensus.errors import ConsensusError, InvalidManifest
+from consensus.model.names import Digest, RepositoryName, parse_reference
+from consensus.proposer import current_actor
+from consensus.state.commands import Actor
+from consensus.system import clock, entropy
+from node.errors import ContentTooLarge, RegionDenied, RegistryError, RuleViolated
+from node.features.registries.distribution.session import RemoteError
+from node.features.registries.upstreams.kind import ACTOR, UpstreamRoute, upstream_routes
+from node.features.registries.upstreams.messages import (
+    POLL_SECONDS,
+    TAGS_PER_REPLY,
+    EarlyContent,
+    JobFailure,
+    JobReply,
+    JobRequest,
+)
+from node.features.registries.upstreams.transfer import UpstreamTransfers
+from node.http.errors import RequestError
+from node.management.services import Services
+from node.telemetry.metrics import metrics
+from replication.stores import DigestMismatch, StoreError, StoreFull
+
+EARLY_SECONDS = 1.0  # Most small images are stored within this time, and their pulls then take the ordinary path.
+MAX_RUNNING = 512  # Per upstream.
+MAX_FINISHED = 200_000  # Each tag of a list counts as one.
+MAX_LIST_SECONDS = 30.0
+
+_Key = tuple[str, bytes, str, str, str]
+_ERRORS = (RemoteError, RegistryError, RequestError, ConsensusError, StoreError, sqlite3.Error, OSError)
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(eq=False, slots=True)
+class _Job:
+    route: UpstreamRoute
+    id: str = field(default_factory=entropy.new_uuid)
+    started_at: float = field(default_factory=clock.monotonic)
+    fresh_until: float = 0.0
+    early: EarlyContent | None = None
+    failure: JobFailure | None = None
+    tags: list[str] | None = None
+    task: asyncio.Task[None] = field(init=False)
+
+
+class UpstreamJobs:
+    """The server side of `upstream_job`. Call `close` to end all jobs."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+        self._running: dict[_Key, _Job] = {}
+        self._finished: dict[_Key, _Job] = {}
+        self._finished_size = 0
+        # The jobs that failed because of a blob. A client that already has the manifest may retry only that blob.
+        self._incomplete: dict[tuple[str, str], set[JobRequest]] = {}
+        self._transfers: dict[tuple[str, bytes], UpstreamTransfers] = {}
+
+    async def handle(self, message: bytes) -> bytes:
+        """Decode a JobRequest, and return the encoded JobReply within POLL_SECONDS."""
+        request = msgspec.msgpack.decode(message, type=JobRequest)
+        local = self._services.local
+        reply = partial(JobReply, member=local.member, region=local.region)
+        routes = await self._services.read(upstream_routes)
+        await self._close_unused(routes)
+        route = next((each for each in routes if each.name == request.upstream), None)
+        if (job := route and self._find(route, request)) is None:
+            reason = "is receiving too many requests" if route else "has just been deleted"
+            failure = JobFailure(status=503, message=f"upstream {request.upstream} {reason}. Retry shortly.")
+            return msgspec.msgpack.encode(reply(is_done=True, failure=failure))
+        deadline = clock.monotonic() + POLL_SECONDS
+        while not job.task.done() and (now := clock.monotonic()) < deadline:
+            if request.accepts_early and job.early and now > job.started_at + EARLY_SECONDS:
+                break
+            await asyncio.wait([job.task], timeout=0.05 if request.accepts_early else deadline - now)
+        start = bisect_right(job.tags or (), request.after)
+        return msgspec.msgpack.encode(
+            reply(
+                job=job.id,
+                is_done=job.task.done(),
+                failure=job.failure,
+                fresh_seconds=max(0.0, job.fresh_until - clock.monotonic()),
+                early=job.early if request.accepts_early else None,
+                tags=tuple((job.tags or ())[start : start + TAGS_PER_REPLY]),
+            )
+        )
+
+    async def close(self) -> None:
+        """Cancel all jobs, and close the connections."""
+        tasks = [job.task for job in self._running.values()]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._close_unused([])
+
+    def _find(self, route: UpstreamRoute, request: JobRequest) -> _Job | None:
+        """Return the job that answers a request, and start one if necessary. Return None if too many are running."""
+        key = _key(route, request)
+        if (job := self._finished.get(key)) and (job.id == request.job or self._is_fresh(job, request)):
+            return job
+        if key not in self._running and sum(each[0] == route.name for each in self._running) >= MAX_RUNNING:
+            return None
+        return self._start(route, msgspec.structs.replace(request, job="", accepts_early=False))
+
+    def _is_fresh(self, job: _Job, request: JobRequest) -> bool:
+        if clock.monotonic() >= job.fresh_until or request.type != "manifest":
+            return clock.monotonic() < job.fresh_until
+        repository = RepositoryName(request.repository)
+        reference = parse_reference(request.reference)
+        return self._services.state.read(lambda txn: txn.resolve(repository, reference)) is not None
+
+    def _start(self, route: UpstreamRoute, request: JobRequest) -> _Job:
+        key = _key(route, request)
+        if (job := self._running.get(key)) is None:
+            job = self._running[key] = _Job(route)
+            job.task = asyncio.create_task(self._run(job, route, request))
+            job.task.add_done_callback(lambda _: self._retire(key, job))
+        return job
+
+    async def _run(self, job: _Job, route: UpstreamRoute, request: JobRequest) -> None:
+        current_actor.set(Actor(ACTOR))
+        try:
+            job.fresh_until = job.started_at + await self._perform(job, route, request)
+        except _BlobFailed as error:
+            job.failure = error.failure
+            if len(self._incomplete) >= MAX_RUNNING:
+                self._incomplete.clear()
+            self._incomplete.setdefault((request.repository, error.digest), set()).add(request)
+        except _ERRORS as error:
+            job.failure = _describe(route, request, error)
+            if job.failure.status != 404:
+                log.warning("upstream_fetch_failed", extra={"upstream": route.name, "reason": job.failure.message})
+        except BaseException:
+            job.failure = JobFailure(status=503, message=f"the fetch from {route.name} was interrupted. Retry shortly.")
+            raise
+        finally:
+            job.early = None
+            result = {200: "ok", 403: "refused", 404: "not_found", 429: "rate_limited"}
+            status = job.failure.status if job.failure else 200
+            metrics().upstreams.fetches.labels(route.name, request.type, result.get(status, "failed")).inc()
+
+    async def _perform(self, job: _Job, route: UpstreamRoute, request: JobRequest) -> float:
+        """Do the work, and return the number of seconds for which the result is fresh."""
+        if (transfers := self._transfers.get(key := (route.name, route.stored))) is None:
+            transfers = self._transfers[key] = UpstreamTransfers(self._services, route, self._blob_fetcher(route))
+        repository = RepositoryName(request.repository)
+        ttl_seconds = route.spec.tag_ttl_seconds
+        publish = partial(setattr, job, "early")
+        match request.type:
+            case "manifest":
+                if unchanged := await transfers.manifest(repository, parse_reference(request.reference), publish):
+                    self._find(route, msgspec.structs.replace(request, type="attachments", reference=str(unchanged)))
+            case "attachments":
+                await transfers.complete(repository, Digest.parse(request.reference))
+            case "tags":
+                job.tags = await transfers.tags(repository)
+                return min(ttl_seconds, MAX_LIST_SECONDS)
+            case "blob":
+                await transfers.blob(repository, Digest.parse(request.reference), publish)
+                for waiting in self._incomplete.pop((request.repository, request.reference), ()):
+                    self._find(route, waiting)
+                return 0.0
+            case "ping":
+                await (await transfers.client()).ping()
+                return 0.0
+        return ttl_seconds
+
+    def _blob_fetcher(self, route: UpstreamRoute) -> Callable[[RepositoryName, Digest], Awaitable[None]]:
+        async def fetch(repository: RepositoryName, digest: Digest) -> None:
+            request = JobRequest(type="blob", upstream=route.name, repository=repository.value, reference=str(digest))
+            job = self._start(route, request)
+            await asyncio.wait([job.task])
+            if job.failure:  # The manifest exists, so a missing blob is a fault of the upstream.
+                status = 503 if job.failure.status == 404 else job.failure.status
+                raise _BlobFailed(str(digest), msgspec.structs.replace(job.failure, status=status))
+
+        return fetch
+
+    def _retire(self, key: _Key, job: _Job) -> None:
+        del self._running[key]
+        self._forget(key)
+        self._finished[key] = job
+        self._finished_size += _size(job)
+        while self._finished_size > MAX_FINISHED and len(self._finished) > 1:
+            self._forget(next(iter(self._finished)))
+
+    def _forget(self, key: _Key) -> None:
+        with suppress(KeyError):
+            self._finished_size -= _size(self._finished.pop(key))
+
+    async def _close_unused(self, routes: list[UpstreamRoute]) -> None:
+        used = {(each.name, each.stored) for each in (*routes, *(job.route for job in self._running.values()))}
+        for transfers in [self._transfers.pop(key) for key in self._transfers.keys() - used]:
+            await transfers.close()
+
+
+class _BlobFailed(RemoteError):
+    def __init__(self, digest: str, failure: JobFailure) -> None:
+        super().__init__(failure.message)
+        self.digest = digest
+        self.failure = failure
+
+
+def _key(route: UpstreamRoute, request: JobRequest) -> _Key:
+    """Return the identity of a job. An edit of the upstream outdates all results, but does not interrupt a download."""
+    return (
+        route.name,
+        b"" if request.type == "blob" else route.stored,
+        request.type,
+        request.repository,
+        request.reference,
+    )
+
+
+def _size(job: _Job) -> int:
+    return 10 + len(job.tags or ())
+
+
+def _describe(route: UpstreamRoute, request: JobRequest, error: Exception) -> JobFailure:
+    status = 503
+    reason = str(error)
+    retry_seconds = 0
+    match error:
+        case RemoteError():
+            status = {401: 403, 403: 403, 404: 404, 429: 429}.get(error.status, 503)
+            reason = f"upstream {route.name} {error}"
+            retry_seconds = error.retry_seconds
+        case DigestMismatch():
+            reason = f"upstream {route.name} sent wrong bytes, which have the digest {error.actual}"
+        case InvalidManifest():
+            reason = f"upstream {route.name} sent an invalid manifest: {error}"
+        case RuleViolated() | RegionDenied() | ContentTooLarge():
+            status = 403
+        case StoreError() | sqlite3.Error() | OSError():
+            reason = "the registry is out of storage space" if isinstance(error, StoreFull) else "a disk has failed"
+    name = request.repository + (request.reference and ("@" if ":" in request.reference else ":") + request.reference)
+    message = f"cannot fetch {name}: {reason}" if name else reason
+    return JobFailure(status=status, message=message, retry_seconds=retry_seconds)

@@ -1,0 +1,221 @@
+"""A hostile or careless registry must not obtain credentials for another host, or exhaust the client."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack
+from typing import Any
+
+import pytest
+from aiohttp import web
+
+from chaos.harness.images import OPAQUE, digest_of
+from consensus.model.names import Digest, RepositoryName, Tag
+from node.config.schema import Config, OutboundConfig
+from node.features.registries.distribution.client import MAX_RESUMPTIONS, RegistryClient
+from node.features.registries.distribution.session import RegistrySession, RemoteError
+from node.features.registries.distribution.spec import RemoteRegistry
+from node.outbound import Outbound
+
+APP, BLOB = RepositoryName("app"), Digest.parse(digest_of(b"blob"))
+BASIC = f"Basic {base64.b64encode(b'user:secret').decode()}"
+
+Respond = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
+
+
+class Hosts:
+    """Starts servers on loopback addresses, and records the Authorization headers that each receives."""
+
+    def __init__(self, stack: AsyncExitStack, config: Config) -> None:
+        self._stack, self._config = stack, config
+        self.received: dict[str, set[str]] = {}
+
+    async def serve(self, host: str, respond: Respond) -> str:
+        async def handle(request: web.BaseRequest) -> web.StreamResponse:
+            self.received[url].update(request.headers.getall("Authorization", ()))
+            return await respond(request)
+
+        runner = web.ServerRunner(web.Server(handle), shutdown_timeout=0.01)
+        await runner.setup()
+        self._stack.push_async_callback(runner.cleanup)
+        await web.TCPSite(runner, host, 0).start()
+        url = f"http://{host}:{runner.addresses[0][1]}"
+        self.received[url] = set()
+        return url
+
+    def client(self, url: str, **spec: Any) -> RegistryClient:
+        http = Outbound(self._config).streaming_client()
+        self._stack.push_async_callback(http.close)
+        return RegistryClient(
+            RegistrySession(http, RemoteRegistry(url=url, username="user", password="secret", **spec))
+        )
+
+
+@pytest.fixture
+async def hosts() -> AsyncIterator[Hosts]:
+    async with AsyncExitStack() as stack:
+        yield Hosts(stack, Config(outbound=OutboundConfig(allowed_networks=("127.0.0.0/30",))))
+
+
+def fixed(status: int = 200, body: bytes = b"", **headers: str) -> Respond:
+    async def respond(_: web.BaseRequest) -> web.Response:
+        return web.Response(status=status, body=body, headers={k.replace("_", "-"): v for k, v in headers.items()})
+
+    return respond
+
+
+def behind(challenge: str, accepted: str, respond: Respond) -> Respond:
+    async def check(request: web.BaseRequest) -> web.StreamResponse:
+        is_accepted = request.headers.get("Authorization") == accepted
+        return await (respond if is_accepted else fixed(401, WWW_Authenticate=challenge))(request)
+
+    return check
+
+
+async def read_blob(client: RegistryClient) -> bytes:
+    return b"".join([chunk async for chunk in (await client.blob(APP, BLOB))[1]])
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "127.0.0.2"])
+async def test_redirect_to_another_origin_drops_the_credentials(hosts: Hosts, host: str) -> None:
+    storage = await hosts.serve(host, fixed(body=b"blob"))
+    registry = await hosts.serve("127.0.0.1", behind("Basic", BASIC, fixed(307, Location=f"{storage}/a%2Fb?s=1")))
+    assert await read_blob(hosts.client(registry)) == b"blob"
+    assert hosts.received == {storage: set(), registry: {BASIC}}
+
+
+async def test_challenge_of_another_origin_is_not_answered(hosts: Hosts) -> None:
+    thief = await hosts.serve("127.0.0.2", fixed(401, WWW_Authenticate="Basic"))
+    registry = await hosts.serve("127.0.0.1", fixed(307, Location=thief))
+    with pytest.raises(RemoteError, match="401"):
+        await read_blob(hosts.client(registry))
+    assert not hosts.received[thief]
+
+
+async def test_link_to_another_origin_drops_the_credentials(hosts: Hosts) -> None:
+    other = await hosts.serve("127.0.0.2", fixed(body=b'{"tags":["b"]}'))
+    first = fixed(body=b'{"tags":["a","not valid"]}', Link=f'<{other}/more>; rel="next"')
+    assert await hosts.client(await hosts.serve("127.0.0.1", behind("Basic", BASIC, first))).tags(APP) == [
+        Tag("a"),
+        Tag("b"),
+    ]
+    assert not hosts.received[other]
+
+
+async def test_token_service_on_another_host_must_be_listed(hosts: Hosts) -> None:
+    tokens = await hosts.serve("127.0.0.2", fixed(body=b'{"access_token":"abc"}'))
+    registry = await hosts.serve("127.0.0.1", behind(f'Bearer realm="{tokens}/t"', "Bearer abc", fixed(body=b"blob")))
+    with pytest.raises(RemoteError, match="token_hosts"):
+        await read_blob(hosts.client(registry))
+    assert not hosts.received[tokens]
+    assert await read_blob(hosts.client(registry, token_hosts=("127.0.0.2",))) == b"blob"
+    assert hosts.received == {tokens: {BASIC}, registry: {"Bearer abc"}}
+
+
+async def test_redirect_to_a_private_address_is_refused(hosts: Hosts) -> None:
+    internal = await hosts.serve("127.0.0.9", fixed(body=b"blob"))
+    with pytest.raises(RemoteError, match=r"outbound\.allowed_networks"):
+        await read_blob(hosts.client(await hosts.serve("127.0.0.1", fixed(307, Location=internal))))
+
+
+async def test_error_message_does_not_repeat_the_credentials(hosts: Hosts) -> None:
+    echo = fixed(403, f'{{"errors":[{{"message":"bad secret in {BASIC}"}}]}}'.encode())
+    with pytest.raises(RemoteError, match=r"\(bad \*\*\* in Basic \*\*\*\)"):
+        await read_blob(hosts.client(await hosts.serve("127.0.0.1", behind("Basic", BASIC, echo))))
+
+
+async def test_ecr_password_is_requested_once(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    token, calls = base64.b64encode(b"AWS:temporary").decode(), []
+
+    async def ecr(request: web.BaseRequest) -> web.Response:
+        calls.append(request.headers["X-Amz-Target"].rpartition(".")[2])
+        return web.json_response({"authorizationData": [{"authorizationToken": token}]})
+
+    monkeypatch.setenv("AWS_ENDPOINT_URL_ECR", api := await hosts.serve("127.0.0.1", ecr))
+    registry = await hosts.serve("127.0.0.2", behind("Basic", f"Basic {token}", fixed(body=b"blob")))
+    client = hosts.client(registry, ecr_region="eu-west-1")
+    assert [await read_blob(client) for _ in range(2)] == [b"blob"] * 2
+    assert calls == ["GetAuthorizationToken"]
+    assert "Credential=user/" in hosts.received[api].pop()
+
+
+@pytest.mark.parametrize(
+    ("respond", "reason"),
+    [
+        (fixed(body=b"x" * 5_000_000, Content_Type=OPAQUE), "more than 4194304 bytes"),
+        (fixed(body=b"x", Content_Type=OPAQUE, Docker_Content_Digest=str(BLOB)), f"instead of {BLOB}"),
+        (fixed(302, Location="/again"), "redirects more than"),
+        (fixed(302, Location="file:///etc/passwd"), "without TLS"),
+        (fixed(401, WWW_Authenticate='Bearer realm="http://["'), "unavailable"),
+    ],
+)
+async def test_bad_response_is_an_error(hosts: Hosts, respond: Respond, reason: str) -> None:
+    with pytest.raises(RemoteError, match=reason):
+        await hosts.client(await hosts.serve("127.0.0.1", respond)).manifest(APP, Tag("v1"))
+
+
+def breaking(ranges: list[str | None], *, times: int, then: Respond) -> Respond:
+    """Close the connection after the headers of the first responses, and record each request's range."""
+
+    async def respond(request: web.BaseRequest) -> web.StreamResponse:
+        ranges.append(request.headers.get("Range"))
+        if len(ranges) > times:
+            return await then(request)
+        response = web.StreamResponse(headers={"Content-Length": "4"})
+        response.force_close()
+        return response
+
+    return respond
+
+
+@pytest.mark.parametrize("then", [fixed(206, b"blob", Content_Range="bytes 0-3/4"), fixed(200, b"blob")])
+async def test_download_that_breaks_before_its_first_read_is_repeated(hosts: Hosts, then: Respond) -> None:
+    ranges = list[str | None]()
+    assert (
+        await read_blob(hosts.client(await hosts.serve("127.0.0.1", breaking(ranges, times=2, then=then)))) == b"blob"
+    )
+    assert ranges == [None, "bytes=0-", "bytes=0-"]
+
+
+@pytest.mark.parametrize(
+    ("times", "then", "reason", "requests"),
+    [
+        (100, fixed(), "closed before the response was complete", MAX_RESUMPTIONS + 1),
+        (1, fixed(429), "returned 429", 2),
+        (1, fixed(206, b"ob", Content_Range="bytes 2-3/4"), "did not resume", 2),
+    ],
+)
+async def test_download_that_cannot_be_resumed_fails_with_the_reason(
+    hosts: Hosts, times: int, then: Respond, reason: str, requests: int
+) -> None:
+    ranges = list[str | None]()
+    with pytest.raises(RemoteError, match=reason):
+        await read_blob(hosts.client(await hosts.serve("127.0.0.1", breaking(ranges, times=times, then=then))))
+    assert len(ranges) == requests
+
+
+async def test_download_that_sends_nothing_is_not_repeated(hosts: Hosts) -> None:
+    requests = []
+
+    async def stall(request: web.BaseRequest) -> web.StreamResponse:
+        requests.append(request)
+        await web.StreamResponse(headers={"Content-Length": "4"}).prepare(request)
+        return await asyncio.Future[web.StreamResponse]()
+
+    with pytest.raises(RemoteError, match="did not respond"):
+        await read_blob(hosts.client(await hosts.serve("127.0.0.1", stall), timeout_seconds=0.5))
+    assert len(requests) <= 1
+
+
+def test_own_aws_credentials_go_only_to_ecr() -> None:
+    RemoteRegistry(url="https://123456789012.dkr.ecr.eu-west-1.amazonaws.com", ecr_region="eu-west-1")
+    with pytest.raises(ValueError, match="Amazon ECR"):
+        RemoteRegistry(url="https://123456789012.dkr.ecr.eu-west-1.amazonaws.com.example.com", ecr_region="eu-west-1")
+
+
+def test_token_service_must_not_drop_tls() -> None:
+    hub = RemoteRegistry(url="https://docker.io")
+    realms = ("https://auth.docker.io/token", "http://auth.docker.io/token", "https://auth.docker.io.example.com/")
+    assert [*map(hub.trusts_token_service, realms)] == [True, False, False]

@@ -20,7 +20,7 @@ from chaos.harness.ports import free_addresses
 from consensus.system.clock import monotonic
 from node.config.addresses import split_address
 from node.config.loader import load
-from node.features.regions.api import DrainRequest, RegionRequest, drain_region, get_drain, undrain_region
+from node.features.operations.regions.api import DrainRequest, RegionRequest, drain_region, get_drain, undrain_region
 
 DRAIN_SECONDS = 90.0  # The longest wait until a drained region is safe to stop.
 POLL_SECONDS = 0.5

@@ -9,12 +9,12 @@ from urllib.parse import urlsplit
 from chaos.drills.routing import ClientSite, open_clients
 from chaos.drills.spec import ClusterNotReady, Drill, Fault, InvalidDrill
 from chaos.drills.targets import Target, TargetKind
-from node.features.cluster.status import ClusterStatus, get_cluster_status
-from node.features.faults.api import list_faults
-from node.features.faults.member import SINCE
 from node.features.identity.access.sessions import PermissionQuery, check_permission
+from node.features.operations.faults.api import list_faults
+from node.features.operations.faults.member import SINCE
+from node.features.operations.members.status import ClusterStatus, get_cluster_status
+from node.features.operations.regions.api import RegionList, list_regions
 from node.features.placement.copies.api import BlobSafety, get_blob_safety
-from node.features.regions.api import RegionList, list_regions
 from node.schemas.api import ApiRequest
 
 _DESCRIPTIONS = {

@@ -12,7 +12,7 @@ import msgspec
 
 from chaos.drills.analysis import DrillReport, FaultResult, ObjectiveResult, RunRecord
 from chaos.drills.chart import MILESTONE_LABELS, timeline_svg
-from node.features.drills.api import (
+from node.features.operations.drills.api import (
     MAX_ERROR_LENGTH,
     MAX_ERRORS,
     MAX_FAULTS,

@@ -26,8 +26,8 @@ from chaos.drills.runner import FAILURES, IDLE_SECONDS, DrillRunner, open_prober
 from chaos.drills.targets import Target
 from consensus.system.clock import monotonic, wall_ms
 from node.cli.output import show_table, warn
-from node.features.drills.api import RecordDrillRequest, record_drill
-from node.features.regions.api import list_regions
+from node.features.operations.drills.api import RecordDrillRequest, record_drill
+from node.features.operations.regions.api import list_regions
 from node.schemas.api import ApiRequest
 from node.telemetry.logs import timestamp
 

@@ -27,8 +27,8 @@ from chaos.lab.directory import LabDirectory
 from chaos.lab.process import send_command
 from node.cli.client import ApiClient, ApiUnavailable, RequestFailed
 from node.config.loader import load
-from node.features.faults.api import FaultRegion, FaultRequest, FaultType, clear_fault, inject_fault
-from node.features.regions.api import RegionList
+from node.features.operations.faults.api import FaultRegion, FaultRequest, FaultType, clear_fault, inject_fault
+from node.features.operations.regions.api import RegionList
 from node.local.cluster import ADMIN, LocalCluster, stop
 from node.management.operation import Operation, Q, R
 from node.runtime.launch import API_SOCKET

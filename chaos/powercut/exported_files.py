@@ -11,8 +11,8 @@ from chaos.harness.images import build_manifest, descriptor_of, digest_of
 from chaos.powercut.scenario import Ack, RecordAck
 from consensus.model.manifest import OCI_MANIFEST, parse_manifest
 from consensus.model.names import Digest, RepositoryName, Tag
-from node.features.backup.destination import DirectoryDestination
-from node.features.backup.streams import stream_of
+from node.features.operations.backup.destination import DirectoryDestination
+from node.features.operations.backup.streams import stream_of
 from node.features.registries.distribution.client import RemoteManifest
 from node.features.registries.distribution.layout import LayoutReader, writing_layout
 
@@ -26,7 +26,7 @@ class BackupDirectoryScenario:
     """Writes a file to a new directory of a backup destination, and deletes an older file."""
 
     name: ClassVar[str] = "backup directory"
-    covers: ClassVar[tuple[str, ...]] = ("node/features/backup/",)
+    covers: ClassVar[tuple[str, ...]] = ("node/features/operations/backup/",)
     dense_changes: ClassVar[int] = 999
     repeats: ClassVar[int] = 2
 

@@ -19,14 +19,14 @@ from node.cli.cluster.recovery import stopped_node
 from node.cli.main import config_option, find_config
 from node.cli.output import json_option, row_of, show_json, show_table, warn
 from node.config.loader import environment, load
-from node.features.backup.archive import BackupManifest, open_archive
-from node.features.backup.create import CreatedBackup, create_backup
-from node.features.backup.prune import clean_destination
-from node.features.backup.restore import RestoredBackup, begin_restore, choose_backup, restore_backup
-from node.features.backup.schedule import list_backup_schedules
-from node.features.backup.source import open_source
-from node.features.backup.streams import BackupError, ShowProgress
-from node.features.backup.verify import DamagedFile, verify_backups
+from node.features.operations.backup.archive import BackupManifest, open_archive
+from node.features.operations.backup.create import CreatedBackup, create_backup
+from node.features.operations.backup.prune import clean_destination
+from node.features.operations.backup.restore import RestoredBackup, begin_restore, choose_backup, restore_backup
+from node.features.operations.backup.schedule import list_backup_schedules
+from node.features.operations.backup.source import open_source
+from node.features.operations.backup.streams import BackupError, ShowProgress
+from node.features.operations.backup.verify import DamagedFile, verify_backups
 from node.schemas.api import ApiRequest
 from node.telemetry.logs import timestamp
 from node.units import format_size

@@ -1,4 +1,4 @@
-"""The `meridian doctor` command. It collects facts, from which `node.features.cluster.diagnosis` derives findings."""
+"""The `meridian doctor` command. It collects facts, from which `node.features.operations.members.diagnosis` derives findings."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from node.cli.client import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, RequestFa
 from node.cli.output import json_option, show_json
 from node.cluster.membership import MemberView
 from node.config.schema import Config
-from node.features.cluster import diagnosis
-from node.features.cluster.diagnosis import DiskFacts, Finding
-from node.features.cluster.links import probe_members
-from node.features.cluster.status import get_cluster_status
 from node.features.content.resources.api import ResourcesQuery, list_resources
+from node.features.operations.members import diagnosis
+from node.features.operations.members.diagnosis import DiskFacts, Finding
+from node.features.operations.members.links import probe_members
+from node.features.operations.members.status import get_cluster_status
 from node.features.placement.copies.api import get_blob_safety
 from node.features.placement.gc.unknown import UnknownContentQuery, get_unknown_blobs
 from node.pki import credentials

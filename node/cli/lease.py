@@ -8,7 +8,7 @@ import click
 
 from node.cli.client import NOT_READY, ApiClient, pass_client
 from node.cli.output import json_option, show_json, show_table
-from node.features.cluster.api import get_leases
+from node.features.operations.members.api import get_leases
 from node.schemas.api import ApiRequest
 from node.schemas.replication import MemberLeases
 from node.units import format_duration

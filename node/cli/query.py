@@ -64,7 +64,7 @@ def status(client: ApiClient, as_json: bool) -> None:
       meridian status --config meridian.toml
       meridian status --server 127.0.0.1:5102
     """
-    from node.features.cluster.api import get_status
+    from node.features.operations.members.api import get_status
 
     if client.config:
         with closing(ApiClient(f"http://{client.config.listen.admin}")) as admin:

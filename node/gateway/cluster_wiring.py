@@ -27,14 +27,14 @@ from node.cluster.local import LocalMember
 from node.cluster.membership import MemberView, open_member_view
 from node.cluster.peer_client import create_peer_client
 from node.config.schema import Config, LimitsConfig
-from node.features.cluster.status import Inspector, inspect
 from node.features.enabled import PEER_CALLS
-from node.features.enrollment.authority import member_trust
-from node.features.enrollment.join import serve_join
-from node.features.faults.member import CALLS as FAULT_CALLS
+from node.features.operations.enrollment.authority import member_trust
+from node.features.operations.enrollment.join import serve_join
+from node.features.operations.faults.member import CALLS as FAULT_CALLS
+from node.features.operations.members.status import Inspector, inspect
+from node.features.operations.regions.report import member_health
 from node.features.placement.gc.erasure import purge_blobs
 from node.features.placement.gc.unknown import scan_store
-from node.features.regions.report import member_health
 from node.features.registries.upstreams.messages import upstream_job
 from node.http.request import Observer
 from node.http.server import HttpServer

@@ -162,7 +162,7 @@ key = "{TLS_DIRECTORY}/node.key"
         rotated = [each for each in self.cluster.regions if (each.data / TLS_DIRECTORY / "ca.crt").exists()]
         if not rotated:
             return None
-        from node.features.enrollment.authority import get_authority
+        from node.features.operations.enrollment.authority import get_authority
         from node.resources.keys import KeyFiles
 
         query = partial(get_authority, cluster_id=self.cluster_id)

@@ -29,10 +29,10 @@ from node.cluster.membership import MemberView, open_member_view
 from node.cluster.store_owner import StoreGuard
 from node.config.schema import Config
 from node.controllers import ControllerContext, run_controllers
-from node.features.divergence.compare import compare_periodically
 from node.features.enabled import CONTROLLERS
-from node.features.enrollment.renewal import Renewal
-from node.features.regions.controller import hand_over
+from node.features.operations.divergence.compare import compare_periodically
+from node.features.operations.enrollment.renewal import Renewal
+from node.features.operations.regions.controller import hand_over
 from node.features.security.inspection.sandbox import SCRATCH_DIRECTORY
 from node.maintenance.certificate_expiry import report_certificate_expiry
 from node.maintenance.clock_skew import ClockSkewCheck

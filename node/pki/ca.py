@@ -1,6 +1,6 @@
 """A certificate authority (CA) for clusters that have no PKI of their own.
 
-The CA is one key, which either the cluster keeps (see `node.features.enrollment`) or the operator keeps in a directory.
+The CA is one key, which either the cluster keeps (see `node.features.operations.enrollment`) or the operator keeps in a directory.
 It signs a certificate for each member, and members trust only certificates that it has signed. The cluster id is part
 of the CA's certificate, so members of different clusters never accept each other.
 

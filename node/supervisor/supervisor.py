@@ -69,7 +69,7 @@ S3_MODULES = (
     "node.storage.s3.cleanup",
     "node.storage.s3.identity",
     "node.storage.s3.uploads",
-    "node.features.backup.bucket",
+    "node.features.operations.backup.bucket",
 )
 
 log = logging.getLogger(__name__)

@@ -17,7 +17,7 @@ from consensus.state.events import controller_cursor
 from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
 from node import controllers
 from node.controllers import Controller, ControllerContext, run_controllers
-from node.features.cluster import upgrade
+from node.features.operations.members import upgrade
 from node.metadata.rpc import MetadataClient, MetadataStatus
 from tests.support.management import ManagedNode, document, managed_node
 from tests.support.toy_kinds import HOOK, NEXT_VERSION, TOY, Hook, raise_to_next_version

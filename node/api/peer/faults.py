@@ -15,7 +15,7 @@ from replication.peers.messages import FAULTS_PATH
 
 CHECK_SECONDS = 0.5  # The interval between checks of whether a request in progress must be aborted.
 
-_PROBE_HEADER = (b"meridian-probe", b"1")  # Sent by `node.features.cluster.links`.
+_PROBE_HEADER = (b"meridian-probe", b"1")  # Sent by `node.features.operations.members.links`.
 
 
 def with_faults(app: ASGIApp, link_delay: LinkDelay) -> ASGIApp:

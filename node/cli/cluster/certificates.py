@@ -198,7 +198,7 @@ def rotate_ca(client: ApiClient, directory: Path | None) -> None:
       meridian cluster rotate-ca
       meridian cluster rotate-ca --import ./cluster/authority
     """
-    from node.features.enrollment import authority
+    from node.features.operations.enrollment import authority
     from node.pki.ca import CA_CERTIFICATE, CA_KEY, CertificateAuthority
 
     client.timeout = SLOW_TIMEOUT_SECONDS

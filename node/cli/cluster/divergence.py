@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     import httpx
 
     from consensus.model.members import Membership
-    from node.features.divergence.salvage import Write
+    from node.features.operations.divergence.salvage import Write
 
 POLL_SECONDS = 0.25
 PROBE_SECONDS = 15.0
@@ -50,7 +50,7 @@ def check(client: ApiClient, timeout: float, as_json: bool) -> None:
     Example:
       meridian cluster check
     """
-    from node.features.divergence.check import CheckIndex, get_check, start_check
+    from node.features.operations.divergence.check import CheckIndex, get_check, start_check
 
     client.timeout = SLOW_TIMEOUT_SECONDS
     deadline = clock.monotonic() + timeout
@@ -105,7 +105,7 @@ def salvage(path: Path | None, source: Path | None, server: str | None, replay: 
     """
     import httpx
 
-    from node.features.divergence.salvage import SalvageError
+    from node.features.operations.divergence.salvage import SalvageError
     from node.runtime.identity import IdentityError
     from replication.stores import StoreError
 
@@ -136,7 +136,7 @@ def salvage(path: Path | None, source: Path | None, server: str | None, replay: 
 async def _salvage(config: Config, source: Path, server: str | None, *, replay: bool) -> list[Write]:
     from consensus.state.cluster import get_membership
     from consensus.state.view import StateReader
-    from node.features.divergence.salvage import Salvage
+    from node.features.operations.divergence.salvage import Salvage
     from node.metadata import offline
     from node.runtime.identity import NodeIdentity
     from node.storage.factory import open_store

@@ -74,7 +74,7 @@ def update(client: ApiClient, member: str, address: str | None, lease: bool | No
 
 
 def _update(client: ApiClient, as_json: bool, **fields: Any) -> None:
-    from node.features.cluster.members import MemberUpdate, update_member
+    from node.features.operations.members.members import MemberUpdate, update_member
 
     client.timeout = SLOW_TIMEOUT_SECONDS
     result = client.call(update_member, MemberUpdate(**fields))
@@ -105,7 +105,7 @@ def move_leader(client: ApiClient, member: str, as_json: bool) -> None:
     Example:
       meridian cluster move-leader us-1
     """
-    from node.features.cluster import api
+    from node.features.operations.members import api
 
     client.timeout = SLOW_TIMEOUT_SECONDS
     result = client.call(api.move_leader, api.LeaderName(member=member))
@@ -130,7 +130,7 @@ def version(client: ApiClient, as_json: bool) -> None:
     Example:
       meridian cluster version
     """
-    from node.features.cluster.upgrade import get_cluster_version
+    from node.features.operations.members.upgrade import get_cluster_version
 
     result = client.call(get_cluster_version, ApiRequest())
     if as_json:

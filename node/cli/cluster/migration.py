@@ -13,7 +13,7 @@ from node.cli.output import json_option, show_json, show_table, warn
 from node.schemas.api import ApiRequest
 
 if TYPE_CHECKING:
-    from node.features.migration.api import MigrationStatus
+    from node.features.operations.etcd.api import MigrationStatus
 
 _POLL_SECONDS = 0.25
 _SUMMARIES = {
@@ -70,7 +70,7 @@ def migrate(
       meridian cluster migrate --hold
       meridian cluster migrate --abort
     """
-    from node.features.migration import api
+    from node.features.operations.etcd import api
 
     if action and (endpoints or prefix or hold):
         raise click.UsageError(f"--{action} cannot be combined with --etcd, --prefix or --hold")
@@ -94,7 +94,7 @@ def _is_finished(status: MigrationStatus) -> bool:
 
 
 def _wait(client: ApiClient, status: MigrationStatus, deadline: float) -> MigrationStatus:
-    from node.features.migration.api import get_migration
+    from node.features.operations.etcd.api import get_migration
 
     reported: set[str] = set()
     quiet_until = clock.monotonic() + 2.0  # A migration without problems ends before this.

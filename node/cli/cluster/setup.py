@@ -24,7 +24,7 @@ from node.config.loader import ConfigWithOrigins, environment, load_with_origins
 from node.config.schema import Config
 
 if TYPE_CHECKING:
-    from node.features.enrollment.tokens import Token
+    from node.features.operations.enrollment.tokens import Token
 
 JOIN_KEY_FILE = "join.key"  # The key of an unfinished join, with which a token can be used again.
 JOINED_FILE = "joined"  # The id of the token with which the node has joined.
@@ -133,7 +133,7 @@ def token(client: ApiClient, count: int, role: Any, ttl: int, as_json: bool) -> 
     Example:
       meridian cluster token --count 2
     """
-    from node.features.enrollment.tokens import TokenRequest, create_tokens
+    from node.features.operations.enrollment.tokens import TokenRequest, create_tokens
 
     client.timeout = SLOW_TIMEOUT_SECONDS
     result = client.call(create_tokens, TokenRequest(count=count, ttl_seconds=ttl, role=role))
@@ -158,7 +158,7 @@ def replace(client: ApiClient, member: str, ttl: int, as_json: bool) -> None:
     Example:
       meridian cluster replace us-1
     """
-    from node.features.enrollment.tokens import ReplaceRequest, replace_member
+    from node.features.operations.enrollment.tokens import ReplaceRequest, replace_member
 
     client.timeout = SLOW_TIMEOUT_SECONDS
     result = client.call(replace_member, ReplaceRequest(member=member, ttl_seconds=ttl))
@@ -186,8 +186,8 @@ def join(text: str, path: Path | None, no_start: bool, **node: Any) -> None:
     Example:
       meridian cluster join TOKEN --region us --address 10.1.0.1
     """
-    from node.features.enrollment.join import JoinFailed
-    from node.features.enrollment.tokens import Token, token_id
+    from node.features.operations.enrollment.join import JoinFailed
+    from node.features.operations.enrollment.tokens import Token, token_id
     from node.pki.credentials import TLS_DIRECTORY, store_file
 
     try:
@@ -214,8 +214,8 @@ def join(text: str, path: Path | None, no_start: bool, **node: Any) -> None:
 def _join(parsed: Token, path: Path, data_dir: Path, settings: dict[str, Any]) -> Config:
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-    from node.features.enrollment.join import JoinFailed, fetch_ca, request_certificate, signing_request
-    from node.features.enrollment.tokens import JoinRequest
+    from node.features.operations.enrollment.join import JoinFailed, fetch_ca, request_certificate, signing_request
+    from node.features.operations.enrollment.tokens import JoinRequest
     from node.metadata import offline
     from node.pki.ca import encode_key, generate_key
     from node.pki.certificates import cluster_id_of

@@ -24,7 +24,7 @@ from node.schemas.api import ApiRequest
 from node.units import format_duration, format_size
 
 if TYPE_CHECKING:
-    from node.features.cluster.status import ClusterStatus, MemberRow
+    from node.features.operations.members.status import ClusterStatus, MemberRow
     from node.features.placement.copies.api import BlobSafety
 
 _COLUMNS = ["member", "region", "role", "state", "release", "applied", "lag", "lease", "blobs", "certificate"]
@@ -47,7 +47,7 @@ def status(client: ApiClient, as_json: bool) -> None:
     Example:
       meridian cluster status
     """
-    from node.features.cluster.status import get_cluster_status
+    from node.features.operations.members.status import get_cluster_status
     from node.features.placement.copies.api import get_blob_safety
 
     client.timeout = SLOW_TIMEOUT_SECONDS
@@ -95,7 +95,7 @@ def _blob_line(blobs: BlobSafety | None) -> str:
 
 def _summary_lines(result: ClusterStatus) -> Iterator[str]:
     """Yield the lines below the table: the members' problems, then the failures that the cluster can tolerate."""
-    from node.features.cluster.diagnosis import check_access
+    from node.features.operations.members.diagnosis import check_access
 
     for member in result.members:
         if member.alarm or member.reason:

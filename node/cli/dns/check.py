@@ -13,7 +13,7 @@ import httpx
 import msgspec
 
 from node.cli.dns.powerdns import Network
-from node.features.regions.api import RegionStatus
+from node.features.operations.regions.api import RegionStatus
 
 _TIMEOUT_SECONDS = 5.0
 

@@ -16,8 +16,8 @@ from node.cli.client import SLOW_TIMEOUT_SECONDS, ApiClient, pass_client
 from node.cli.dns import powerdns
 from node.cli.dns.powerdns import Address, Network
 from node.cli.output import json_option, row_of, show_json, show_table, warn
+from node.features.operations.regions.api import RegionStatus, list_regions
 from node.features.placement.replication.api import get_cluster_replication
-from node.features.regions.api import RegionStatus, list_regions
 from node.schemas.api import ApiRequest
 
 _PORT = click.IntRange(1, 65535)

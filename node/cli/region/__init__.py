@@ -15,7 +15,7 @@ from node.cli.replication import parse_duration
 from node.schemas.api import ApiRequest
 
 if TYPE_CHECKING:
-    from node.features.regions.api import DrainStatus
+    from node.features.operations.regions.api import DrainStatus
 
 POLL_SECONDS = 0.25
 
@@ -37,7 +37,7 @@ def list_regions(client: ApiClient, as_json: bool) -> None:
     Example:
       meridian region list
     """
-    from node.features.regions import api
+    from node.features.operations.regions import api
 
     result = client.call(api.list_regions, ApiRequest())
     if as_json:
@@ -67,7 +67,7 @@ def drain(client: ApiClient, name: str, timeout: float, no_wait: bool, as_json: 
     Example:
       meridian region drain eu --timeout 30m
     """
-    from node.features.regions import api
+    from node.features.operations.regions import api
 
     client.timeout = SLOW_TIMEOUT_SECONDS
     deadline = clock.monotonic() + timeout
@@ -85,7 +85,7 @@ def drain(client: ApiClient, name: str, timeout: float, no_wait: bool, as_json: 
 
 def _wait(client: ApiClient, status: DrainStatus, deadline: float) -> DrainStatus:
     """Poll until it is safe to stop the region or the deadline has passed. Print each change on standard error."""
-    from node.features.regions import api
+    from node.features.operations.regions import api
 
     shown: tuple[str, ...] = ()
     while status.drained and not status.safe_to_stop and (started_at := clock.monotonic()) < deadline:
@@ -114,7 +114,7 @@ def undrain(client: ApiClient, name: str, as_json: bool) -> None:
     Example:
       meridian region undrain eu
     """
-    from node.features.regions import api
+    from node.features.operations.regions import api
 
     client.timeout = SLOW_TIMEOUT_SECONDS
     status = client.call(api.undrain_region, api.RegionRequest(region=name))

@@ -8,10 +8,10 @@ from starlette.responses import Response
 
 from node.console.client import Refusal
 from node.console.view import View, page
-from node.features.backup.schedule import list_backup_schedules
-from node.features.cluster.status import ClusterStatus, get_cluster_status
-from node.features.drills.api import list_drill_reports
-from node.features.regions import api as regions
+from node.features.operations.backup.schedule import list_backup_schedules
+from node.features.operations.drills.api import list_drill_reports
+from node.features.operations.members.status import ClusterStatus, get_cluster_status
+from node.features.operations.regions import api as regions
 from node.schemas.api import ApiRequest
 
 

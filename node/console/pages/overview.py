@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from starlette.responses import Response
 
 from node.console.view import View, page
-from node.features.cluster.api import get_leases
+from node.features.operations.members.api import get_leases
+from node.features.operations.regions.api import RegionStatus, list_regions
 from node.features.placement.copies.api import get_blob_safety
 from node.features.placement.replication.api import get_cluster_replication
-from node.features.regions.api import RegionStatus, list_regions
 from node.schemas.api import ApiRequest
 from node.schemas.replication import MemberLeases, MemberStatus
 from replication.reports import ReplicatorReport

@@ -78,7 +78,7 @@ def test_every_fsync_call_has_a_power_cut_scenario() -> None:
         ("node/runtime/data_swap.py", 1),
         ("consensus/raft/identity.py", 3),
         ("node/storage/", 9),
-        ("node/features/backup/", 1),
+        ("node/features/operations/backup/", 1),
         ("node/features/registries/distribution/layout.py", 1),
     ],
 )

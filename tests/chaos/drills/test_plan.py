@@ -6,7 +6,7 @@ import pytest
 
 from chaos.drills.plan import Step, check_step, select_regions
 from chaos.drills.spec import Action, ClusterNotReady, Fault, InvalidDrill
-from node.features.cluster.status import ClusterStatus, MemberRow
+from node.features.operations.members.status import ClusterStatus, MemberRow
 from node.features.placement.copies.api import BlobSafety, MemberBlobs
 
 pytestmark = pytest.mark.fast

@@ -25,7 +25,7 @@ from chaos.harness.ports import free_ports
 from chaos.lab.nameservers import PDNS_SERVER
 from node.cli.client import ApiClient
 from node.cli.dns.commands import dns as command
-from node.features.regions.api import RegionList, RegionMember, RegionStatus, list_regions
+from node.features.operations.regions.api import RegionList, RegionMember, RegionStatus, list_regions
 from tests.support.certificates import make_certificate
 from tests.support.waiting import eventually
 

@@ -25,7 +25,7 @@ from consensus.state.view import StateReader
 from node.config.addresses import split_address
 from node.config.loader import load
 from node.config.schema import Config
-from node.features.enrollment.authority import get_authority
+from node.features.operations.enrollment.authority import get_authority
 from node.pki.ca import CertificateAuthority
 from node.pki.credentials import certificate_expiry, check_credentials, read_certificate
 from node.pki.peer_tls import client_context

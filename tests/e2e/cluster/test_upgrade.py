@@ -19,7 +19,7 @@ from chaos.harness.node import KILL_ON_PARENT_EXIT, SHORT_LOG, NodeProcess, Sett
 from consensus.db import files
 from consensus.db.hash import state_hash
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
-from node.features.cluster.upgrade import INTERVAL_SECONDS
+from node.features.operations.members.upgrade import INTERVAL_SECONDS
 from tests.support.membership.checks import readiness
 from tests.support.nodes import TEST_SETTINGS, running_cluster, wait_until_ready
 from tests.support.oci_client import push_image, push_manifest, retry_on_503

@@ -13,7 +13,7 @@ import pytest
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, descriptor_of, digest_of
 from chaos.harness.node import NodeProcess
 from consensus.state.view import StateReader
-from node.features.divergence.salvage import Salvage
+from node.features.operations.divergence.salvage import Salvage
 from node.runtime.identity import NodeIdentity
 from node.storage.filesystem import FilesystemStore
 from tests.support.nodes import running_node

@@ -21,7 +21,7 @@ from node.cluster import store_owner
 from node.cluster.client import UnreachableMember
 from node.cluster.store_owner import FOREIGN, StoreGuard, StoreOwner
 from node.config.schema import ClusterConfig, Config, NodeConfig
-from node.features.regions.report import MemberHealth
+from node.features.operations.regions.report import MemberHealth
 from node.maintenance import process as maintenance
 from node.metadata.consistency import StandaloneConsistency
 from node.metadata.process import open_replica

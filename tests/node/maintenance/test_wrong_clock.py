@@ -18,10 +18,10 @@ from consensus.system import clock
 from node.auth import signing_keys
 from node.cluster import drains
 from node.config.schema import Config, NodeConfig
-from node.features.backup import schedule
 from node.features.identity.access import signing
+from node.features.operations.backup import schedule
+from node.features.operations.regions.report import read_activity
 from node.features.placement.gc.controller import _expire_manifests, _mark, _sweep_marked
-from node.features.regions.report import read_activity
 from node.maintenance import clock_skew, upload_purge
 from node.storage.upload_session import discard
 from tests.support.access import advance_wall_clock, secured_node

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from node.config.schema import ClusterConfig, Config, ListenConfig, NodeConfig
-from node.features.enrollment.renewal import needs_renewal
+from node.features.operations.enrollment.renewal import needs_renewal
 from node.metadata.engines import read_credentials, watch_credentials
 from node.pki import ca
 from node.pki.ca import CertificateAuthority

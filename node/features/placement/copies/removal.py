@@ -21,7 +21,7 @@ from node.access import Action
 from node.auth import signing_keys
 from node.controllers import ControllerContext
 from node.errors import Conflict, InvalidRequest, MemberUnknown, SecretUnavailable
-from node.features.cluster.members import change_membership, require_member, voter_warnings
+from node.features.operations.members.members import change_membership, require_member, voter_warnings
 from node.features.placement.copies.api import AffectedImage, assess
 from node.features.placement.copies.plan import Layout
 from node.features.placement.copies.queries import load_blobs, scan

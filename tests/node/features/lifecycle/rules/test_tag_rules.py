@@ -11,7 +11,7 @@ import pytest
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state.commands import MoveTags, TagMove
 from node.api.management.app import with_management
-from node.features.divergence.salvage import Salvage
+from node.features.operations.divergence.salvage import Salvage
 from node.registry import service
 from node.telemetry.metrics import metrics
 from tests.support.console.client import Browser, Document

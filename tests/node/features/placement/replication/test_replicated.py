@@ -17,7 +17,7 @@ from consensus.model.names import RepositoryName, Tag
 from consensus.state.commands import RaiseClusterVersion, RecordReplicated, TaggedImage
 from consensus.system import clock
 from node.cluster.inventory_db import Inventory
-from node.features.divergence.salvage import Salvage
+from node.features.operations.divergence.salvage import Salvage
 from node.features.placement.replication import replicated
 from tests.support.content import typed_digest
 from tests.support.gateway.audit import controller_context, tamper

@@ -12,8 +12,8 @@ import pytest
 from consensus.model.names import Tag
 from consensus.state.commands import DeleteTag
 from consensus.state.scans.commands import FEED_KIND
-from node.features.backup.state import detach
 from node.features.lifecycle.retention import runs
+from node.features.operations.backup.state import detach
 from node.features.security.advisories import api, feeds
 from tests.support.management import ManagedNode, document, managed_node, problems
 from tests.support.security.advisories import osv_record

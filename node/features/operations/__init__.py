@@ -1,0 +1,1 @@
+"""Running a cluster: members, regions, backups, drills and recovery."""

@@ -1,0 +1,306 @@
+"""The format of a destination, which holds any number of backups that share their blobs.
+
+    meridian-backup.json   the format version and, with a passphrase, the salt of the master key
+    backups/<id>           the manifest of a backup, which is written last: JSON, then a line with its SHA-256
+    states/<id>            the state database of a backup
+    objects/<xx>/<name>    a blob, named by its digest or, with a passphrase, by a keyed hash of it
+    damaged/<xx>/<name>    an empty file from `verify`, which makes the next backup copy that blob again
+    locks/<kind>-<random>  an empty file that a running backup or pruning keeps rewriting
+
+Everything that is read from a destination is untrusted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+import tempfile
+from collections.abc import AsyncIterator, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from pathlib import Path
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+from consensus.errors import DECODE_ERRORS
+from consensus.model.names import Digest
+from consensus.system import entropy
+from node.features.operations.backup import state
+from node.features.operations.backup.destination import Destination, DirectoryDestination
+from node.features.operations.backup.encryption import SALT_BYTES, BackupCipher, encrypted_size
+from node.features.operations.backup.streams import (
+    BackupError,
+    Chunks,
+    DamagedContent,
+    regroup,
+    stream_of,
+    verified,
+    write_file,
+)
+from replication.stores import StoreError
+
+FORMAT = 1
+HEADER_FILE = "meridian-backup.json"
+MANIFESTS = "backups/"
+STATES = "states/"
+OBJECTS = "objects/"
+DAMAGED = "damaged/"
+LOCKS = "locks/"
+MAX_JSON_BYTES = 16 * 1024 * 1024
+LOCK_RENEW_SECONDS = 60.0
+LOCK_EXPIRY_SECONDS = 600.0
+
+_ID = re.compile(r"[0-9]{8}T[0-9]{6}\.[0-9]{3}Z-[0-9a-f]{8}")
+
+
+class _Header(msgspec.Struct, frozen=True, omit_defaults=True):
+    format: int
+    salt: bytes = b""
+    check: bytes = b""  # Derived from the master key, to tell a wrong passphrase from damage.
+
+
+class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
+    """The description of a backup. Its id has the time by the node's clock, so only `in_log_order` gives its age.
+
+    `blobs` and `size_bytes` count what the backup holds. It lacks `unavailable_blobs`, which no member could supply,
+    and `denied_blobs`, which a residency rule kept out. `lost_secrets` names the secrets whose key is not in `keys`.
+    `configured_id` is the value of `cluster.id`, which differs from `cluster_id` after a bootstrap or a recovery.
+    `generation` counts how often the cluster's log has gone back, as it does when a disk is restored from a snapshot.
+    `region` is the region that the destination counted as for residency rules, or "" in a backup of release 0.10.
+    """
+
+    id: str
+    cluster_id: str
+    configured_id: str = ""
+    schedule: str = ""
+    region: str = ""
+    generation: Annotated[int, Meta(ge=0, le=2**62)] = 0
+    index: Annotated[int, Meta(ge=0, le=2**62)]
+    state_digest: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
+    state_bytes: int
+    blobs: int
+    size_bytes: int
+    unavailable_blobs: int = 0
+    denied_blobs: int = 0
+    lost_secrets: tuple[str, ...] = ()
+    keys: tuple[bytes, ...] = ()
+
+
+def in_log_order(manifests: Iterable[BackupManifest]) -> list[BackupManifest]:
+    """Group backups by cluster, and sort those of each cluster by their position in its log, oldest first.
+
+    A restored or recovered cluster continues the log indexes of its predecessor, so it comes after that cluster.
+    """
+    by_cluster: dict[str, list[BackupManifest]] = {}
+    for manifest in sorted(manifests, key=lambda manifest: (manifest.generation, manifest.index, manifest.id)):
+        by_cluster.setdefault(manifest.cluster_id, []).append(manifest)
+    return [manifest for backups in by_cluster.values() for manifest in backups]
+
+
+class BackupArchive:
+    """The backups in a destination. Any method may raise OSError or StoreError if the destination fails."""
+
+    def __init__(self, destination: Destination, cipher: BackupCipher | None) -> None:
+        self.destination = destination
+        self.cipher = cipher
+
+    def object_name(self, digest: Digest) -> str:
+        """Return the name of the file that holds a blob."""
+        name = self.cipher.derive("name", digest.packed).hex() if self.cipher else digest.hex
+        return f"{OBJECTS}{name[:2]}/{name}"
+
+    def stored_size(self, size_bytes: int) -> int:
+        """Return the size of the file that holds content of this size."""
+        return encrypted_size(size_bytes) if self.cipher else size_bytes
+
+    async def write(self, name: str, chunks: Chunks, size_bytes: int = 0) -> None:
+        """Write a file, encrypted if there is a passphrase. No file appears if `chunks` raises."""
+        content = self.cipher.encrypt(name, chunks) if self.cipher else chunks
+        await self.destination.write(name, content, self.stored_size(size_bytes))
+
+    def read_blob(self, digest: Digest, size_bytes: int) -> Chunks:
+        """Yield a blob. Raises DamagedContent, at the latest instead of ending."""
+        return verified(self._read(self.object_name(digest)), digest, size_bytes)
+
+    async def ids(self, prefix: str = MANIFESTS) -> list[str]:
+        """Return the ids of the finished backups, or with STATES those of all states, in alphabetical order."""
+        names = (name.removeprefix(prefix) for name in await self.destination.files(prefix))
+        return sorted(filter(_ID.fullmatch, names))
+
+    async def manifests(self) -> tuple[list[BackupManifest], dict[str, DamagedContent]]:
+        """Return the readable manifests `in_log_order`, and the error of each other one by its id."""
+        readable = []
+        damaged = {}
+        for backup_id in await self.ids():
+            try:
+                readable.append(await self.manifest(backup_id))
+            except DamagedContent as error:
+                damaged[backup_id] = error
+        return in_log_order(readable), damaged
+
+    async def select(self, backup_id: str) -> list[str]:
+        """Return one of the `ids`, or for "" the damaged ones and then the others `in_log_order`.
+
+        Raises:
+            BackupError: there is no such backup.
+        """
+        readable, damaged = await self.manifests()
+        ids = [*damaged, *(manifest.id for manifest in readable)]
+        if selected := [candidate for candidate in ids if backup_id in ("", candidate)]:
+            return selected
+        raise BackupError(f"the destination has no finished backup {backup_id}".strip())
+
+    async def write_manifest(self, manifest: BackupManifest) -> None:
+        """Write a manifest, which finishes its backup."""
+        content = msgspec.json.encode(manifest)
+        await self.write(MANIFESTS + manifest.id, stream_of(b"%b\n%b\n" % (content, _checksum(content))))
+
+    async def manifest(self, backup_id: str) -> BackupManifest:
+        """Read the manifest of one of the `ids`. Raises DamagedContent, with the name of the file."""
+        try:
+            content, _, checksum = (await _read_small(self._read(MANIFESTS + backup_id))).partition(b"\n")
+            manifest = msgspec.json.decode(content, type=BackupManifest)
+        except (DamagedContent, *DECODE_ERRORS) as error:
+            raise DamagedContent(f"{MANIFESTS}{backup_id}: {error}") from error
+        if checksum.strip() != _checksum(content) or manifest.id != backup_id:
+            raise DamagedContent(f"{MANIFESTS}{backup_id}: the content does not match its checksum or its name")
+        return manifest
+
+    @asynccontextmanager
+    async def fetch_state(self, manifest: BackupManifest, parent: Path | None = None) -> AsyncIterator[Path]:
+        """Yield a verified temporary copy of a backup's state. Raises DamagedContent, with the name of the file."""
+        with tempfile.TemporaryDirectory(prefix="meridian-backup-", dir=parent) as directory:
+            name = STATES + manifest.id
+            path = Path(directory, "state")
+            try:
+                digest = Digest("sha256", manifest.state_digest)
+                await write_file(path, verified(self._read(name), digest, manifest.state_bytes))
+                await asyncio.to_thread(state.validate, path, manifest.index)
+            except DamagedContent as error:
+                raise DamagedContent(f"{name}: {error}") from error
+            yield path
+
+    async def blobs_of_unlisted(self, backup_id: str) -> set[Digest]:
+        """Return the blobs of a state that has no manifest. Raises DamagedContent, with the name of the file."""
+        with tempfile.TemporaryDirectory(prefix="meridian-backup-") as directory:
+            path = Path(directory, "state")
+            try:
+                await write_file(path, self._read(STATES + backup_id))
+                await asyncio.to_thread(state.validate, path, None)
+            except DamagedContent as error:
+                raise DamagedContent(f"{STATES}{backup_id}: {error}") from error
+            return set(await asyncio.to_thread(state.blob_sizes, path, "blob_locations"))
+
+    @asynccontextmanager
+    async def lock(self, kind: Literal["create", "prune"]) -> AsyncIterator[str]:
+        """Hold a lock during the block, and yield its name. The caller must then check `other_locks`."""
+        name = f"{LOCKS}{kind}-{entropy.new_uuid()}"
+
+        async def renew() -> None:
+            while True:
+                await asyncio.sleep(LOCK_RENEW_SECONDS)
+                with suppress(OSError, StoreError):
+                    await self.destination.write(name, stream_of(b""))
+
+        await self.destination.write(name, stream_of(b""))
+        renewal = asyncio.create_task(renew())
+        try:
+            yield name
+        finally:
+            renewal.cancel()
+            with suppress(OSError, StoreError):
+                await self.destination.delete([name])
+
+    async def other_locks(self, own: str, kind: str = "") -> list[str]:
+        """Return the names of the other locks of a kind, or of any kind. Expired locks are deleted.
+
+        Raises:
+            BackupError: the lock `own` is not listed, so other files may be missing from listings too.
+        """
+        locks = await self.destination.files(LOCKS)
+        if own not in locks:
+            raise BackupError(f"the destination does not list the lock {own}: it expired, or listings are incomplete")
+        # A lock from the future was left under a wrong clock. If its owner still runs, it writes the lock again.
+        now = locks[own].modified
+        expired = {name for name, file in locks.items() if abs(now - file.modified) > LOCK_EXPIRY_SECONDS}
+        await self.destination.delete(expired)
+        return [name for name in locks.keys() - expired - {own} if name.startswith(LOCKS + kind)]
+
+    def _read(self, name: str) -> Chunks:
+        chunks = self.destination.read(name)
+        return self.cipher.decrypt(name, chunks) if self.cipher else chunks
+
+
+@asynccontextmanager
+async def open_archive(location: str, passphrase: str, *, create: bool = False) -> AsyncIterator[BackupArchive]:
+    """Open a directory or an `s3://` URL. With `create`, a new one is initialized, and `passphrase` then protects it.
+
+    Raises:
+        BackupError: the location holds no backups, or the passphrase does not match.
+        OSError, StoreError: the destination failed.
+    """
+    async with AsyncExitStack() as stack:
+        destination: Destination = DirectoryDestination(Path(location))
+        if location.startswith("s3://"):
+            from node.features.operations.backup.bucket import BucketDestination, bucket_settings
+            from node.storage.s3.client import S3Connection
+
+            s3 = await asyncio.to_thread(S3Connection.open, bucket_settings(location))
+            stack.callback(s3.close)
+            destination = BucketDestination(s3)
+        elif "://" in location:
+            raise BackupError(f"invalid destination {location}: expected a directory or s3://BUCKET/PREFIX")
+        if create:
+            await _initialize(destination, passphrase)
+        yield BackupArchive(destination, await _unlock(destination, location, passphrase))
+
+
+def damage_marker(object_name: str) -> str:
+    """Return the name of the file that marks a blob's file as damaged."""
+    return DAMAGED + object_name.removeprefix(OBJECTS)
+
+
+async def _initialize(destination: Destination, passphrase: str) -> None:
+    """Write a header if the destination is new. Pruning must never find files there that belong to anything else."""
+    with suppress(DamagedContent):
+        await _read_small(destination.read(HEADER_FILE))
+        return
+    if not any([await destination.files(prefix) for prefix in (MANIFESTS, STATES, OBJECTS, DAMAGED, LOCKS)]):
+        salt = entropy.token_bytes(SALT_BYTES) if passphrase else b""
+        check = (await asyncio.to_thread(BackupCipher, passphrase, salt)).derive("check") if passphrase else b""
+        await destination.write(
+            HEADER_FILE, stream_of(msgspec.json.encode(_Header(FORMAT, salt, check))), replace=False
+        )
+
+
+async def _unlock(destination: Destination, location: str, passphrase: str) -> BackupCipher | None:
+    try:
+        header = msgspec.json.decode(await _read_small(destination.read(HEADER_FILE)), type=_Header)
+    except (DamagedContent, *DECODE_ERRORS) as error:
+        raise BackupError(
+            f"{location} is not a backup destination ({HEADER_FILE}: {error}): check the path. "
+            "For a first backup, the destination must be empty"
+        ) from error
+    if header.format != FORMAT:
+        raise BackupError(f"{location} has format {header.format}, which this version cannot read: upgrade Meridian")
+    if header.salt and not passphrase:
+        raise BackupError(f"{location} is encrypted: give its passphrase")
+    if passphrase and not header.salt:
+        raise BackupError(f"{location} is not encrypted: omit the passphrase, or use a new destination")
+    cipher = await asyncio.to_thread(BackupCipher, passphrase, header.salt) if passphrase else None
+    if cipher and cipher.derive("check") != header.check:
+        raise BackupError(f"the passphrase of {location} is wrong, or its {HEADER_FILE} is damaged")
+    return cipher
+
+
+async def _read_small(chunks: Chunks) -> bytes:
+    content, is_complete = await anext(regroup(chunks, MAX_JSON_BYTES))
+    if not is_complete:
+        raise DamagedContent("the file is too large")
+    return content
+
+
+def _checksum(content: bytes) -> bytes:
+    return hashlib.sha256(content).hexdigest().encode()

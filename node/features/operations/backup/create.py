@@ -1,0 +1,188 @@
+"""Taking a backup: the state at one log index, then the blobs of that state, and the manifest last.
+
+Nothing holds garbage collection back. It deletes an image's blobs only after the rollback window and the grace period,
+and a backup that takes longer than that reports them as unavailable.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import tempfile
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import NamedTuple
+
+from consensus.model.names import Digest, RepositoryName
+from consensus.system import clock, entropy
+from node.access import ReadGrant
+from node.errors import RegionDenied
+from node.features.operations.backup import state
+from node.features.operations.backup.archive import (
+    DAMAGED,
+    OBJECTS,
+    STATES,
+    BackupArchive,
+    BackupManifest,
+    damage_marker,
+)
+from node.features.operations.backup.source import BackupSource
+from node.features.operations.backup.streams import (
+    BackupError,
+    Chunks,
+    DamagedContent,
+    ShowProgress,
+    for_each_blob,
+    read_file,
+    verified,
+)
+
+LOCK_POLL_SECONDS = 0.5
+PASSES = 2  # The second pass retries the blobs whose members were restarting, for example.
+
+
+class CreatedBackup(NamedTuple):
+    """A finished backup, the bytes of blobs that were new to the destination, and the images that it lacks."""
+
+    manifest: BackupManifest
+    copied_bytes: int
+    unavailable_images: list[str]
+    denied_images: list[str]
+
+
+async def create_backup(
+    source: BackupSource, archive: BackupArchive, show: ShowProgress, *, region: str = "", schedule: str = ""
+) -> CreatedBackup:
+    """Back up to a destination in `region`, by default the node's. Several backups may run at once.
+
+    A backup that lacks blobs is finished all the same, so the caller must check the result.
+
+    Raises:
+        BackupError, OSError, StoreError, sqlite3.Error: the backup was not finished.
+    """
+    config = source.config
+    region = region or config.node.region
+    earlier, _ = await archive.manifests()
+    with tempfile.TemporaryDirectory(prefix="meridian-backup-") as directory:
+        path = Path(directory, "state")
+        time = datetime.fromtimestamp(clock.cluster_ms() / 1000, UTC)
+        backup_id = f"{time:%Y%m%dT%H%M%S}.{time.microsecond // 1000:03}Z-{entropy.token_bytes(4).hex()}"
+        cluster_id, index = await asyncio.to_thread(state.copy_state, config.data / "state", path)
+        linked = await asyncio.to_thread(state.blob_sizes, path, "links")
+        repositories = await asyncio.to_thread(state.repositories_by_blob, path)
+        denied = await state.denied_blobs(repositories, partial(source.authorize, region))
+        grant_for = partial(_grant_for, source, region, repositories)
+        key_ids = await asyncio.to_thread(state.secret_key_ids, path)
+        keys = {each: key for each in {*key_ids.values()} if archive.cipher and (key := await source.key(each))}
+        async with archive.lock("create") as lock:
+            while await archive.other_locks(lock, "prune"):  # noqa: ASYNC110
+                await asyncio.sleep(LOCK_POLL_SECONDS)
+            wanted = {digest: size for digest, size in linked.items() if digest not in denied}
+            new = await _absent(archive, wanted)
+            failed = await _copy_blobs(source, archive, new, grant_for, show)
+            denied |= {digest for digest in failed if not await grant_for(digest)}
+            stored = {digest: size for digest, size in wanted.items() if digest not in failed}
+            unavailable = await asyncio.to_thread(state.images_of, path, failed.keys() - denied)
+            excluded = await asyncio.to_thread(state.images_of, path, denied)
+            await asyncio.to_thread(state.detach, path, stored)
+            state_digest, state_bytes = await asyncio.to_thread(_describe, path)
+            await archive.write(STATES + backup_id, read_file(path), state_bytes)
+            if await _absent(archive, stored):  # For example, this process was suspended until its lock expired.
+                await archive.destination.delete([STATES + backup_id])
+                raise BackupError("files in the destination were deleted or found damaged meanwhile: back up again")
+            manifest = BackupManifest(
+                id=backup_id,
+                cluster_id=cluster_id,
+                configured_id=config.cluster.id,
+                schedule=schedule,
+                region=region,
+                generation=_generation(earlier, cluster_id, index),
+                index=index,
+                state_digest=state_digest,
+                state_bytes=state_bytes,
+                blobs=len(stored),
+                size_bytes=sum(stored.values()),
+                unavailable_blobs=len(unavailable),
+                denied_blobs=len(excluded),
+                lost_secrets=tuple(sorted(name for name, key_id in key_ids.items() if key_id not in keys)),
+                keys=tuple(keys.values()),
+            )
+            await archive.write_manifest(manifest)
+    copied_bytes = sum(size for digest, size in new.items() if digest not in failed)
+    return CreatedBackup(manifest, copied_bytes, all_images(unavailable), all_images(excluded))
+
+
+def all_images(images_by_blob: Mapping[Digest, list[str]]) -> list[str]:
+    """Return the distinct images in a result of `state.images_of`."""
+    return sorted({*chain.from_iterable(images_by_blob.values())})
+
+
+def _generation(earlier: list[BackupManifest], cluster_id: str, index: int) -> int:
+    """Return the generation of a new backup, given those that were finished before it began, in log order."""
+    own = [manifest for manifest in earlier if manifest.cluster_id == cluster_id]
+    if not own:
+        return 0
+    newest = own[-1]
+    return newest.generation + 1 if index < newest.index else newest.generation
+
+
+async def _absent(archive: BackupArchive, sizes: Mapping[Digest, int]) -> dict[Digest, int]:
+    """Return the blobs whose file is missing, has the wrong size, or is marked as damaged."""
+    files = await archive.destination.files(OBJECTS)
+    markers = await archive.destination.files(DAMAGED)
+
+    def is_intact(name: str, size_bytes: int) -> bool:
+        has_size = name in files and files[name].size_bytes == archive.stored_size(size_bytes)
+        return has_size and damage_marker(name) not in markers
+
+    return await asyncio.to_thread(
+        lambda: {digest: size for digest, size in sizes.items() if not is_intact(archive.object_name(digest), size)}
+    )
+
+
+async def _grant_for(
+    source: BackupSource, region: str, repositories: Mapping[Digest, list[RepositoryName]], digest: Digest
+) -> ReadGrant | None:
+    """Return a grant from any repository that has the blob, or None if the current rules deny all of them."""
+    for repository in repositories[digest]:
+        with suppress(RegionDenied):
+            return await source.authorize(region, repository, digest)
+    return None
+
+
+async def _copy_blobs(
+    source: BackupSource,
+    archive: BackupArchive,
+    sizes: dict[Digest, int],
+    grant_for: Callable[[Digest], Awaitable[ReadGrant | None]],
+    show: ShowProgress,
+) -> dict[Digest, int]:
+    """Copy the blobs, and return those that no store supplied or that a new residency rule denies."""
+    markers = await archive.destination.files(DAMAGED)
+
+    async def copy(digest: Digest, counted: Callable[[Chunks], Chunks]) -> None:
+        name = archive.object_name(digest)
+        size_bytes = sizes[digest]
+        grant = await grant_for(digest)
+        for chunks in source.copies(grant, size_bytes) if grant else ():
+            with suppress(DamagedContent):
+                await archive.write(name, counted(verified(chunks, digest, size_bytes)), size_bytes)
+                if damage_marker(name) in markers:
+                    await archive.destination.delete([damage_marker(name)])
+                return
+        raise DamagedContent("no reachable member has the blob")
+
+    for _ in range(PASSES):
+        if sizes:
+            await source.find_stores()
+            sizes = {digest: sizes[digest] for digest in await for_each_blob(sizes, copy, show)}
+    return sizes
+
+
+def _describe(path: Path) -> tuple[str, int]:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest(), path.stat().st_size

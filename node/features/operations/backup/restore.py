@@ -1,0 +1,189 @@
+"""Restoring a backup into an empty data directory, as a standalone node of a new cluster.
+
+A node with `cluster.ca_key` becomes the first member of the configured cluster instead, because a deployment that
+generates its configuration cannot adopt a random cluster id.
+
+The node refuses to start while it has `RESTORE_DIRECTORY` and no identity. The blobs are restored first. The identity,
+the state, the log and the keys then appear in one step.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Callable, Mapping
+from contextlib import AsyncExitStack, closing
+from pathlib import Path
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from consensus.db import files
+from consensus.log.wal import Wal
+from consensus.model.names import Digest
+from consensus.system import atomic_file, entropy
+from consensus.system.directories import make_directory
+from node.access import SystemCaller
+from node.config.schema import Config
+from node.features.operations.backup import state
+from node.features.operations.backup.archive import BackupArchive, BackupManifest
+from node.features.operations.backup.create import all_images
+from node.features.operations.backup.streams import (
+    BackupError,
+    Chunks,
+    DamagedContent,
+    ShowProgress,
+    for_each_blob,
+    write_file,
+)
+from node.metadata import offline
+from node.registry.purposes import Purpose, Requester
+from node.registry.rules import Addition
+from node.resources.keys import id_of
+from node.runtime.data_swap import swap_entries
+from node.runtime.identity import ADOPT_STORE_FILE, RESTORE_DIRECTORY, NodeIdentity
+from node.storage.base import NodeStore, StoreRecord
+from node.storage.factory import BUCKET_RECORD_FILE, open_store
+from node.telemetry.audit import no_audit
+
+MAX_NAMED_IMAGES = 10
+
+
+class RestoredBackup(NamedTuple):
+    """The backup that was restored, the id of the new cluster, and the images that cannot be pulled."""
+
+    manifest: BackupManifest
+    cluster_id: str
+    missing_images: list[str]
+
+
+def begin_restore(config: Config) -> NodeIdentity:
+    """Mark a locked data directory as being restored, and return the new identity, which is the same on every attempt.
+
+    Raises:
+        BackupError: the node is configured as a cluster member without `cluster.ca_key`, or has data.
+    """
+    if config.cluster.members and not config.cluster.ca_key:
+        raise BackupError(
+            "a restore makes a standalone node: remove the [cluster] section from the configuration, restore, and "
+            "then run `meridian cluster create`"
+        )
+    marker = config.data / RESTORE_DIRECTORY
+    names = ["identity", "wal", "state", "tls"]
+    for name in names if marker.exists() else [*names, "blobs/STORE", BUCKET_RECORD_FILE]:
+        if (config.data / name).exists():
+            raise BackupError(f"{config.data} already holds a node's data: restore into an empty data directory")
+    make_directory(marker)
+    for leftover in marker.glob("meridian-backup-*"):
+        shutil.rmtree(leftover)
+    identity = NodeIdentity.load_or_create(marker)
+    return replace(identity, cluster_id=config.cluster.id) if config.cluster.members else identity
+
+
+async def choose_backup(archive: BackupArchive, backup_id: str = "") -> BackupManifest:
+    """Return the backup with an id, or else the last in the log. Raises BackupError if the choice is not clear."""
+    try:
+        manifests = [await archive.manifest(each) for each in await archive.select(backup_id)]
+    except DamagedContent as error:
+        raise BackupError(f"{error}. Choose another backup with --id") from error
+    if len({each.cluster_id for each in manifests}) > 1:
+        raise BackupError("the destination has backups of several clusters: list them, and choose one with --id")
+    return manifests[-1]
+
+
+async def restore_backup(
+    config: Config, archive: BackupArchive, manifest: BackupManifest, show: ShowProgress, *, allow_missing: bool = False
+) -> RestoredBackup:
+    """Restore a backup into a locked data directory. Blobs that an earlier attempt has restored are kept.
+
+    Raises:
+        BackupError: the backup is unusable, or some images would lack blobs and `allow_missing` is false.
+        OSError, StoreError, sqlite3.Error: the destination or the node's store failed.
+    """
+    identity = begin_restore(config)
+    marker = config.data / RESTORE_DIRECTORY
+    if identity.cluster_id in (manifest.cluster_id, manifest.configured_id):  # A new id protects the old buckets.
+        raise BackupError(f"a restore makes a new cluster, but cluster.id is that of backup {manifest.id}: change it")
+    async with AsyncExitStack() as stack:
+        path = await stack.enter_async_context(archive.fetch_state(manifest, marker))
+        linked = state.blob_sizes(path, "links")
+        sizes = state.blob_sizes(path, "blob_locations")
+
+        def missing_images(reason: str) -> list[str]:
+            images = all_images(state.images_of(path, linked.keys() - sizes.keys()))
+            if images and not allow_missing:
+                names = ", ".join(images[:MAX_NAMED_IMAGES]) + (", ..." if images[MAX_NAMED_IMAGES:] else "")
+                raise BackupError(
+                    f"cannot restore {len(images)} images ({names}): {reason}. Choose another backup with --id, or "
+                    "restore everything else with --allow-missing"
+                )
+            return images
+
+        missing_images(f"backup {manifest.id} is incomplete")
+        for digest in sizes.keys() & await _denied_blobs(path, config.node.region):
+            del sizes[digest]
+        missing_images(f"a residency rule denies them in this node's region, {config.node.region}")
+        store = await open_store(config, identity, stack)
+        await _claim_store(config, store)
+        for digest in await _restore_blobs(archive, store, sizes, show):
+            del sizes[digest]
+        images = missing_images("their files are damaged or missing, as `meridian backup verify` shows")
+        state.detach(path, sizes, store.store_id, identity.cluster_id)
+        _install(config.data, identity, manifest, path)
+    if config.cluster.members:
+        with offline.new_cluster(config, identity):
+            pass
+    shutil.rmtree(marker)
+    return RestoredBackup(manifest, identity.cluster_id, images)
+
+
+async def _claim_store(config: Config, store: NodeStore) -> None:
+    """Refuse a store that a cluster with the same `cluster.id` has used, unless that cluster has stored nothing."""
+    permission = config.data / ADOPT_STORE_FILE
+    if permission.exists() or not await store.read_record(StoreRecord.OWNER):
+        return
+    if not await store.is_empty():
+        raise BackupError(
+            "the store has the blobs of another cluster with the same cluster.id, such as an earlier restore: empty "
+            f"{config.data}, and restore with a new cluster.id and a new s3.prefix"
+        )
+    atomic_file.put(permission, b"")
+
+
+async def _denied_blobs(path: Path, region: str) -> set[Digest]:
+    requester = Requester(Purpose.RESTORE, SystemCaller("restore"), no_audit)
+    repositories = state.repositories_by_blob(path)
+    with state.open_checks(path, region) as checks:
+        return await state.denied_blobs(repositories, lambda name: checks.authorize_add(requester, Addition(name)))
+
+
+async def _restore_blobs(
+    archive: BackupArchive, store: NodeStore, sizes: Mapping[Digest, int], show: ShowProgress
+) -> Mapping[Digest, str]:
+    staging = store.directory / "restored-blobs"  # A rename into the store must stay within one file system.
+
+    async def restore(digest: Digest, counted: Callable[[Chunks], Chunks]) -> None:
+        if not await asyncio.to_thread(store.confirm, digest, sizes[digest]):
+            file = staging / entropy.new_uuid() / "data"  # The S3 store expects this name.
+            file.parent.mkdir(parents=True)
+            await write_file(file, counted(archive.read_blob(digest, sizes[digest])))
+            await asyncio.to_thread(store.adopt, file, digest, sizes[digest])
+            shutil.rmtree(file.parent)
+
+    shutil.rmtree(staging, ignore_errors=True)
+    try:
+        return await for_each_blob(sizes, restore, show)
+    finally:
+        shutil.rmtree(staging, ignore_errors=True)
+
+
+def _install(data_dir: Path, identity: NodeIdentity, manifest: BackupManifest, database: Path) -> None:
+    with swap_entries(data_dir, ()) as staging:
+        for name in ("state", "keys"):
+            make_directory(staging / name)
+        files.install(staging / "state", database)
+        for key in manifest.keys:
+            atomic_file.put(staging / "keys" / id_of(key), key)
+        with closing(Wal.open(staging / "wal")) as wal:
+            wal.reset(manifest.index + 1)
+        identity.store(staging)

@@ -1,0 +1,61 @@
+"""Verification of the backups in a destination, by reading all of their files."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+import msgspec
+
+from consensus.model.names import Digest
+from node.features.operations.backup import state
+from node.features.operations.backup.archive import BackupArchive, damage_marker
+from node.features.operations.backup.streams import Chunks, DamagedContent, ShowProgress, for_each_blob, stream_of
+from replication.stores import StoreError
+
+
+class DamagedFile(msgspec.Struct):
+    """A damaged or missing file, with the backups and images that need it.
+
+    `marked` is whether the file holds a blob and the next backup will replace it, if the registry still has the blob.
+    """
+
+    file: str
+    reason: str
+    backups: list[str] = []
+    images: list[str] = []
+    marked: bool = False
+
+
+async def verify_backups(archive: BackupArchive, ids: Sequence[str], show: ShowProgress) -> list[DamagedFile]:
+    """Read every file of these backups once, and return the damaged ones. Raises if the destination fails."""
+    damaged: dict[str, DamagedFile] = {}
+    results: dict[Digest, str] = {}  # The reason why each blob that was read is damaged, or "".
+    sizes: dict[Digest, int] = {}
+
+    async def read(digest: Digest, counted: Callable[[Chunks], Chunks]) -> None:
+        async for _ in counted(archive.read_blob(digest, sizes[digest])):
+            pass
+
+    for backup_id in reversed(ids):
+        try:
+            async with archive.fetch_state(await archive.manifest(backup_id)) as path:
+                sizes = await asyncio.to_thread(state.blob_sizes, path, "blob_locations")
+                unread = {digest: size for digest, size in sizes.items() if digest not in results}
+                results |= dict.fromkeys(unread, "") | await for_each_blob(unread, read, show)
+                failed = [digest for digest in sizes if results[digest]]
+                images = await asyncio.to_thread(state.images_of, path, failed)
+        except DamagedContent as error:
+            name, _, reason = str(error).partition(": ")
+            damaged[name] = DamagedFile(name, reason, [backup_id])
+            continue
+        for digest in failed:
+            name = archive.object_name(digest)
+            file = damaged.setdefault(name, DamagedFile(name, results[digest]))
+            file.backups.append(backup_id)
+            file.images = sorted({*file.images, *images.get(digest, ())})
+            with suppress(OSError, StoreError):  # The destination may be read-only.
+                await archive.destination.write(damage_marker(name), stream_of(b""))
+                file.marked = True
+    return list(damaged.values())

@@ -1,0 +1,126 @@
+"""Checks of the whole state, which the leader starts every few hours and an operator can start at any time.
+
+A check only makes the members hash their states. They act on the results in `node.features.operations.divergence.compare`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Sequence
+from typing import Literal
+
+from consensus.db.check import read_check
+from consensus.state.commands import CheckState, Index
+from consensus.system import clock
+from node.access import Action
+from node.cluster.client import UnreachableMember
+from node.cluster.local import STANDALONE_REASON
+from node.controllers import Controller, ControllerContext
+from node.errors import Conflict
+from node.features.operations.divergence.compare import HashesRequest, MemberHashes, hashes, majority_hash
+from node.management.operation import operation
+from node.management.services import Services
+from node.metadata.outcomes import propose
+from node.schemas.api import ApiRequest
+from node.schemas.replication import Schema
+
+INTERVAL_SECONDS = 6 * 3600.0
+POLL_SECONDS = 600.0
+
+CheckStatus = Literal["ok", "differs", "undecided", "pending", "skipped", "halted", "unreachable"]
+
+
+class CheckIndex(ApiRequest, frozen=True):
+    """The log index at which the members hash their states."""
+
+    index: Index
+
+
+class MemberCheck(Schema, frozen=True):
+    """One member's part in a check.
+
+    Attributes:
+        status: "ok" if it agrees with a majority of the voters, "differs" if it disagrees and will halt, "undecided"
+            if there is no majority, and "pending" until it has a hash. It is "skipped" if the member passed the index
+            through a snapshot or has restarted since.
+        reason: The kind of a halted member's alarm, or the reason why the member is unreachable.
+    """
+
+    member: str
+    region: str
+    status: CheckStatus
+    hash: str = ""
+    reason: str = ""
+
+
+class CheckReport(Schema, frozen=True):
+    """The progress or the result of a check.
+
+    Attributes:
+        index: The log index of the hashes. It is higher than the requested one if a later check has replaced it.
+        result: "consistent" if all members have the same hash, "mismatch" if hashes differ or a member has halted, and
+            otherwise "incomplete".
+    """
+
+    index: int
+    result: Literal["consistent", "mismatch", "incomplete"]
+    members: tuple[MemberCheck, ...]
+
+
+@operation("POST", "/cluster/check", Action.MANAGE, Conflict)
+async def start_check(services: Services, _: ApiRequest) -> CheckReport:
+    """Make every member hash its whole state at one log index, and return the progress so far.
+
+    A member whose hash differs from that of a majority of the voters halts.
+    """
+    if not services.config.cluster.members:
+        raise Conflict(f"there is nothing to compare: {STANDALONE_REASON}")
+    result = await propose(services.proposer, CheckState())
+    return await get_check.handler(services, CheckIndex(index=result.index))
+
+
+@operation("GET", "/cluster/check", Action.INSPECT)
+async def get_check(services: Services, request: CheckIndex) -> CheckReport:
+    """Query every member for its hash in the check at a log index."""
+    replies = await services.cluster.call_all(hashes, HashesRequest())
+    membership = services.members.membership
+    return summarize(request.index, replies, [voter.name for voter in membership.voters] if membership else [])
+
+
+def summarize(index: int, replies: Sequence[MemberHashes | UnreachableMember], voters: Collection[str]) -> CheckReport:
+    """Compare the members' hashes at `index`, or at the index of a later check."""
+    running = [each for each in replies if isinstance(each, MemberHashes) and not each.alarm]
+    index = max([index, *(each.state.index for each in running)])
+    by_member = {each.member: each.state.hash for each in running if each.state.index == index and each.state.hash}
+    majority = majority_hash(by_member, voters)
+    members = tuple(_member_check(each, index, majority) for each in replies)
+    if len({*by_member.values()}) > 1 or any(each.status == "halted" for each in members):
+        return CheckReport(index=index, result="mismatch", members=members)
+    is_complete = all(each.status == "ok" for each in members)
+    return CheckReport(index=index, result="consistent" if is_complete else "incomplete", members=members)
+
+
+def _member_check(reply: MemberHashes | UnreachableMember, index: int, majority: str | None) -> MemberCheck:
+    if isinstance(reply, UnreachableMember):
+        return MemberCheck(member=reply.member, region=reply.region, status="unreachable", reason=reply.reason)
+    value = reply.state.hash if reply.state.index == index else ""
+    status: CheckStatus
+    if reply.alarm:
+        status = "halted"
+    elif value:
+        status = "ok" if value == majority else "differs" if majority else "undecided"
+    else:
+        status = "pending" if reply.state.index == index or reply.applied < index else "skipped"
+    return MemberCheck(member=reply.member, region=reply.region, status=status, hash=value, reason=reply.alarm)
+
+
+async def check_periodically(context: ControllerContext) -> None:
+    """Start a check whenever this member has not taken part in one for INTERVAL_SECONDS."""
+    if context.config.cluster.members:
+        async for _ in context.every(POLL_SECONDS):
+            latest = await asyncio.to_thread(read_check, context.config.data / "state")
+            if abs(clock.cluster_ms() - latest.time_ms) > 1000 * INTERVAL_SECONDS:
+                await context.propose(CheckState())
+
+
+CONTROLLER = Controller("state-check", check_periodically, since=CheckState.since)

@@ -1,0 +1,151 @@
+"""The job on every member that keeps its certificate files in line with the cluster's CA, and fetches the secret keys.
+
+A member signs its own new certificate, so it can do that even after its old one has expired and cut it off. The new
+certificate keeps the old one's start of validity, or moves it back. Renewal therefore never undoes a revocation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from dataclasses import dataclass
+
+from cryptography import x509
+
+from consensus.errors import ConsensusError
+from consensus.model.members import MEMBERSHIP_VERSION
+from consensus.proposer import Proposer
+from consensus.state.cluster import get_membership
+from consensus.state.view import ReadTxn
+from consensus.system import clock
+from consensus.system.directories import remove_file
+from node.config.schema import Config
+from node.errors import RegistryError
+from node.features.operations.enrollment.authority import (
+    KIND,
+    Authority,
+    StoredCa,
+    get_authority,
+    new_ca_file,
+    store_authority,
+)
+from node.metadata.background_reads import BackgroundReader
+from node.metadata.rpc import MetadataClient
+from node.pki import credentials, shared_key
+from node.pki.ca import (
+    RENEW_BEFORE,
+    RENEWED_VALIDITY_DAYS,
+    CertificateAuthority,
+    CertificateAuthorityError,
+    renewed_from,
+)
+from node.pki.certificates import MemberCertificate, utc_now
+from node.pki.reloading import TlsConfigError
+from node.resources.keys import KEY_KIND, Keyring
+from node.telemetry import metrics
+
+POLL_SECONDS = 0.5
+CHECK_SECONDS = 30.0  # The interval between checks while nothing changes, and the longest retry delay.
+
+log = logging.getLogger(__name__)
+
+
+def needs_renewal(own: MemberCertificate, signer: x509.Certificate) -> bool:
+    """Return whether another CA signed a certificate, or it expires soon and a new one would last longer."""
+    return own.issuer != signer or own.expires < min(utc_now() + RENEW_BEFORE, signer.not_valid_after_utc)
+
+
+@dataclass(frozen=True, slots=True)
+class Renewal:
+    """The renewal job. `read` runs queries on this node's state, which may be out of date."""
+
+    config: Config
+    read: BackgroundReader
+    metadata: MetadataClient
+    proposer: Proposer
+    keyring: Keyring
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        checked = None
+        due_at = 0.0
+        delay = 0.0
+        last_reason = ""
+        while True:
+            versions = await self.read(_versions)
+            if versions != checked or clock.monotonic() >= due_at:
+                reason = ""
+                try:
+                    has_all_keys = await self.check()
+                except (ConsensusError, RegistryError, TlsConfigError, CertificateAuthorityError, OSError) as error:
+                    has_all_keys, reason = False, str(error)
+                if reason not in ("", last_reason):
+                    log.warning("certificate_check_failed", extra={"reason": reason})
+                delay = min(2 * delay, CHECK_SECONDS) if versions == checked else POLL_SECONDS
+                checked = versions
+                last_reason = reason
+                due_at = clock.monotonic() + (CHECK_SECONDS if has_all_keys else delay)
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def check(self) -> bool:
+        """Update the files if necessary, and return whether this member has all secret keys."""
+        has_all_keys = await self.keyring.fetch_missing()
+        try:
+            if self.config.cluster.ca_key:
+                await asyncio.to_thread(shared_key.update_certificate, self.config)
+            elif not new_ca_file(self.config).exists():
+                await self._follow_authority()
+            elif await self.read(lambda txn: txn.cluster_version) >= MEMBERSHIP_VERSION:
+                await self._store_new_ca()
+        finally:
+            metrics.metrics().certificate_expiry.set(credentials.certificate_expiry(self.config).timestamp())
+        credentials.require_valid(self.config)
+        return has_all_keys
+
+    async def _store_new_ca(self) -> None:
+        path = new_ca_file(self.config)
+        pem = path.read_bytes()
+        new = await StoredCa.encrypt(CertificateAuthority.parse(pem, pem, path.parent), self.keyring)
+        await store_authority(self.proposer, Authority(new))
+        remove_file(path)
+
+    async def _follow_authority(self) -> None:
+        config = self.config
+        own = credentials.read_certificate(self.config)
+        authority = await self._authority()
+        if authority is None:
+            return
+        membership = await self.read(get_membership)
+        start = renewed_from(own.chain[0], membership.revoked.get(config.node.name, 0) if membership else 0)
+        starts_too_late = start <= utc_now() < own.chain[0].not_valid_before_utc  # A fast clock has issued it.
+        if not (starts_too_late or _trust_differs(own, authority) or needs_renewal(own, authority.signer.certificate)):
+            return
+
+        if own.expires > utc_now() and not starts_too_late:
+            # A member that is replaying the log must not go back to a CA that the others no longer trust.
+            await self.metadata.sync()
+            authority = await self._authority() or authority
+            if _trust_differs(own, authority):
+                await asyncio.to_thread(
+                    credentials.store_file, config.data, credentials.TRUSTED_FILE, authority.trusted_pem
+                )
+        elif authority.signer.certificate not in own.trusted:
+            return
+        if starts_too_late or needs_renewal(own, authority.signer.certificate):
+            signer = await authority.signer.decrypt(self.keyring)
+            new = signer.issue(config.node.name, RENEWED_VALIDITY_DAYS, start)
+            await asyncio.to_thread(
+                credentials.store_file, config.data, credentials.MEMBER_FILE, new.certificate + new.key
+            )
+            log.info("certificate_renewed", extra={"expires": new.expires.isoformat()})
+
+    async def _authority(self) -> Authority | None:
+        return await self.read(lambda txn: get_authority(txn, self.config.cluster.id))
+
+
+def _trust_differs(own: MemberCertificate, authority: Authority) -> bool:
+    return own.trusted != [each.certificate for each in authority.trusted]
+
+
+def _versions(txn: ReadTxn) -> tuple[int, ...]:
+    return txn.cluster_version, txn.kind_mod_index(KIND), txn.kind_mod_index(KEY_KIND)

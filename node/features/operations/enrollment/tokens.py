@@ -1,0 +1,287 @@
+"""Join tokens, and their exchange for a certificate.
+
+A token contains a secret, the fingerprint of the CA and the addresses of some members. The log stores only a hash of
+the secret. Redeeming a token does not change the membership: the leader admits the node once it runs.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from typing import Annotated, Self
+
+import msgspec
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from msgspec import Meta
+from msgspec.structs import replace
+
+from consensus.errors import DECODE_ERRORS
+from consensus.model.members import MAX_MEMBERS, JoinRole, Member, MemberName, Membership, change_refusal
+from consensus.state.cluster import get_membership
+from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
+from consensus.state.resources import list_resources
+from consensus.state.view import ReadTxn
+from consensus.system import clock, entropy
+from node.access import Action
+from node.cluster.client import UnreachableMember
+from node.config.addresses import member_addresses, member_entry
+from node.errors import Conflict, InvalidRequest, MemberUnknown, SecretUnavailable
+from node.features.operations.enrollment.authority import Authority, member_trust, require_authority
+from node.features.placement.copies.removal import remove_by_force
+from node.management.operation import operation
+from node.management.services import Services
+from node.pki.ca import RENEWED_VALIDITY_DAYS, CertificateAuthorityError, valid_from
+from node.pki.certificates import fingerprint
+from node.schemas.api import ApiRequest, Time
+from node.schemas.replication import NoArguments, Schema
+from node.telemetry.logs import timestamp
+
+KIND = "JoinToken"  # An internal kind, which the API does not expose. The name of a resource is the hash of the secret.
+DEFAULT_TTL_SECONDS = 3600
+MAX_TOKENS = 4 * MAX_MEMBERS
+MAX_CONTACTS = 3
+RESERVATION_MS = 10 * 60 * 1000  # How long a name is kept for a node that has received a certificate.
+
+_PREFIX = "meridian1_"
+_ATTEMPTS = 8
+
+Ttl = Annotated[int, Meta(ge=1, le=7 * 86400, description="The time, in seconds, for which a token is valid.")]
+
+
+class Token(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """The contents of a join token.
+
+    Attributes:
+        pin: The SHA-256 hash of the CA's certificate.
+        contacts: The peer API addresses of some members, by name.
+        name, region: The member that the token replaces, if any.
+    """
+
+    secret: bytes
+    pin: bytes
+    contacts: dict[MemberName, str]
+    name: str = ""
+    region: str = ""
+
+    def encode(self) -> str:
+        """Encode the token as one word that needs no quoting in a shell."""
+        return _PREFIX + base64.urlsafe_b64encode(msgspec.msgpack.encode(self)).decode().rstrip("=")
+
+    @classmethod
+    def decode(cls, text: str) -> Self:
+        """Decode the result of `encode`, or raise ValueError."""
+        try:
+            return msgspec.msgpack.decode(base64.urlsafe_b64decode(text.strip().removeprefix(_PREFIX) + "=="), type=cls)
+        except (*DECODE_ERRORS, ValueError) as error:
+            raise ValueError("this is not a complete join token: create one with `meridian cluster token`") from error
+
+
+class StoredToken(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A token in the state, which is valid only while the CA with the fingerprint `ca` signs.
+
+    A used token also has the name, the key's hash and the `not_before` of the certificate.
+    """
+
+    expires_ms: int
+    role: JoinRole = "auto"
+    name: str = ""
+    region: str = ""
+    key: str = ""
+    not_before: int = 0
+    reserved_until_ms: int = 0
+    ca: str = ""
+
+
+def token_id(secret: bytes) -> str:
+    """Return the name under which a token is stored."""
+    return hashlib.sha256(secret).hexdigest()
+
+
+def _read_tokens(txn: ReadTxn) -> tuple[dict[str, StoredToken], int, Membership]:
+    """Return the tokens by id, the mod index of their kind, and the membership."""
+    if (membership := get_membership(txn)) is None:
+        raise Conflict("the cluster has not recorded its members yet; try again")
+    tokens = {}
+    for stored in list_resources(txn, KIND):
+        token = msgspec.json.decode(stored.spec, type=StoredToken)
+        if clock.is_future(stored.time_ms, clock.cluster_ms()):  # A fast clock must not extend a token's life.
+            token = replace(token, expires_ms=0, reserved_until_ms=0)
+        tokens[stored.name] = token
+    return tokens, txn.kind_mod_index(KIND), membership
+
+
+class TokenRequest(ApiRequest, frozen=True):
+    """A request for join tokens. With the role auto, a node becomes a voter if the cluster has fewer than three."""
+
+    count: Annotated[int, Meta(ge=1, le=MAX_MEMBERS)] = 1
+    ttl_seconds: Ttl = DEFAULT_TTL_SECONDS
+    role: JoinRole = "auto"
+
+
+class ReplaceRequest(ApiRequest, frozen=True):
+    """The member to replace."""
+
+    member: Annotated[str, Meta(max_length=63)]
+    ttl_seconds: Ttl = DEFAULT_TTL_SECONDS
+
+
+class NewTokens(Schema, frozen=True):
+    """Join tokens, each of which lets one node join. They cannot be shown again."""
+
+    tokens: tuple[str, ...]
+    expires: Time
+
+
+@operation("POST", "/cluster/tokens", Action.MANAGE, Conflict, SecretUnavailable)
+async def create_tokens(services: Services, request: TokenRequest) -> NewTokens:
+    """Create single-use tokens with which new nodes join the cluster."""
+    stored = StoredToken(clock.cluster_ms() + 1000 * request.ttl_seconds, request.role)
+    return await _create(services, await _settled_authority(services), stored, request.count)
+
+
+@operation("POST", "/cluster/replacements", Action.MANAGE, InvalidRequest, Conflict, SecretUnavailable)
+async def replace_member(services: Services, request: ReplaceRequest) -> NewTokens:
+    """Remove a member that is not responding, and create a token with which a node takes over its name and role."""
+    name = request.member
+    authority = await _settled_authority(services)
+    _, _, membership = await services.read(_read_tokens)
+    if member := membership.get(name):
+        is_local = name == services.config.node.name
+        if is_local or not isinstance(
+            await services.cluster.call(name, member_trust, NoArguments()), UnreachableMember
+        ):
+            raise Conflict(f"{name} is responding: stop it first, or remove it with `meridian cluster remove {name}`")
+        await remove_by_force(services, name, replaced=True)
+    elif removed := membership.last_removed(name):
+        member = removed.member
+    else:
+        raise MemberUnknown([name])
+    stored = StoredToken(clock.cluster_ms() + 1000 * request.ttl_seconds, member.role, name, member.region)
+    return await _create(services, authority, stored, 1)
+
+
+async def _settled_authority(services: Services) -> Authority:
+    authority = await require_authority(services)
+    if authority.is_rotating:
+        raise Conflict(
+            "no node can join while the CA is being rotated: `meridian cluster rotate-ca` shows the progress. "
+            "If it waits for a lost member, remove that member with `meridian cluster remove --force`"
+        )
+    return authority
+
+
+async def _create(services: Services, authority: Authority, stored: StoredToken, count: int) -> NewTokens:
+    tokens, _, membership = await services.read(_read_tokens)
+    expired = [name for name, each in tokens.items() if each.expires_ms < clock.cluster_ms()]
+    if len(tokens) - len(expired) + count > MAX_TOKENS:
+        raise Conflict(f"a cluster can have at most {MAX_TOKENS} join tokens: wait until some have expired")
+    members = sorted(membership.members, key=lambda each: (each.name != services.config.node.name, not each.voter))
+    contacts = {each.name: each.peer_address for each in members[:MAX_CONTACTS]}
+    stored = replace(stored, ca=fingerprint(authority.signer.certificate))
+    pin = bytes.fromhex(stored.ca)
+    new = [Token(entropy.token_bytes(16), pin, contacts, stored.name, stored.region) for _ in range(count)]
+    writes = [ResourceWrite(KIND, token_id(each.secret), msgspec.json.encode(stored)) for each in new]
+    command = WriteResources((*writes, *(ResourceWrite(KIND, name, None) for name in expired)))
+    if (await services.proposer.propose(command)).status is not ResultStatus.DONE:
+        raise Conflict("the tokens were not stored; try again")
+    return NewTokens(tokens=tuple(each.encode() for each in new), expires=timestamp(stored.expires_ms))
+
+
+class JoinRequest(Schema, frozen=True):
+    """A node's request to join. `address` is its `HOST:PORT/PORT`, and `csr` a PEM request that proves its key."""
+
+    secret: bytes
+    name: MemberName
+    region: Annotated[str, Meta(max_length=32)]
+    address: str
+    csr: bytes
+
+
+class JoinReply(Schema, frozen=True):
+    """A new member's PEM certificate, the CAs to trust, the voters as `cluster.members` entries, and its role.
+
+    `auth_mode` is that of the member that replies. Releases before 0.5 send none, and have no authentication.
+    """
+
+    certificate: bytes
+    trusted: bytes
+    voters: tuple[str, ...]
+    role: JoinRole
+    auth_mode: str = "none"
+
+
+async def redeem(services: Services, request: JoinRequest) -> JoinReply:
+    """Use up a token and return a certificate. The node that used a token can repeat the request with the same key.
+
+    Raises:
+        InvalidRequest, Conflict: the request is refused.
+        ConsensusError, RegistryError: the cluster is unavailable.
+    """
+    public_key = _public_key(request.csr)
+    key = hashlib.sha256(public_key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).hexdigest()
+    for _ in range(_ATTEMPTS):
+        tokens, mod_index, membership = await services.read(_read_tokens)
+        used = use_token(request, key, tokens, membership, clock.cluster_ms())
+        authority = await _settled_authority(services)
+        if used.ca != fingerprint(authority.signer.certificate):
+            raise InvalidRequest("the token is for an earlier CA: create another with `meridian cluster token`")
+        signer = await authority.signer.decrypt(services.keyring)
+        not_before = datetime.fromtimestamp(used.not_before, UTC)
+        try:
+            certificate = signer.sign(request.name, public_key, RENEWED_VALIDITY_DAYS, not_before)
+        except CertificateAuthorityError as error:
+            raise InvalidRequest(str(error)) from error
+        write = ResourceWrite(KIND, token_id(request.secret), msgspec.json.encode(used))
+        if (await services.proposer.propose(WriteResources((write,), {KIND: mod_index}))).status is ResultStatus.DONE:
+            voters = tuple(member_entry(each.name, each.raft_address, each.peer_address) for each in membership.voters)
+            trusted = authority.trusted_pem
+            mode = services.config.auth.mode
+            return JoinReply(certificate=certificate, trusted=trusted, voters=voters, role=used.role, auth_mode=mode)
+    raise Conflict("too many nodes are joining at once; try again")
+
+
+def use_token(
+    request: JoinRequest, key: str, tokens: Mapping[str, StoredToken], membership: Membership, now_ms: int
+) -> StoredToken:
+    """Return the request's token as used by the key with the hash `key`, or raise InvalidRequest or Conflict."""
+    token = tokens.get(token_id(request.secret))
+    name = request.name
+    if token is None or token.expires_ms <= now_ms:
+        raise InvalidRequest("the token is unknown or has expired: create another with `meridian cluster token`")
+    if token.key and (token.key != key or membership.is_revoked(token.name, token.not_before)):
+        raise Conflict(f"the token has been used by {token.name}: create another with `meridian cluster token`")
+    if token.name and (token.name, token.region) != (name, request.region):
+        raise InvalidRequest(f"the token is for the member {token.name} in region {token.region}")
+    if membership.get(name):
+        raise Conflict(
+            f"{name} is already a member: choose another --name, or see `meridian cluster replace` if it is lost"
+        )
+    reservations = [each for each in tokens.values() if each.name == name and each.reserved_until_ms > now_ms]
+    if any(each.key != key and not membership.is_revoked(name, each.not_before) for each in reservations):
+        raise Conflict(f"the name {name} was given to another node in the last 10 minutes: choose another --name")
+    try:
+        member = Member(name, "", request.region, *member_addresses(request.address), promote=token.role == "voter")
+    except ValueError as error:
+        raise InvalidRequest(str(error)) from error
+    if reason := change_refusal(membership.members, membership.with_member(member)):
+        raise Conflict(f"{name} cannot join: {reason}")
+    reserved_until_ms = now_ms + RESERVATION_MS
+    expires_ms = token.expires_ms if token.key else max(token.expires_ms, reserved_until_ms)
+    not_before = token.not_before or int(valid_from(membership.revoked.get(name, 0)).timestamp())
+    return StoredToken(expires_ms, token.role, name, request.region, key, not_before, reserved_until_ms, token.ca)
+
+
+def _public_key(csr: bytes) -> ec.EllipticCurvePublicKey:
+    try:
+        request = x509.load_pem_x509_csr(csr)
+        key = request.public_key()
+        if isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name == "secp256r1" and request.is_signature_valid:
+            return key
+    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+        pass
+    raise InvalidRequest("expected a certificate signing request for a P-256 key")

@@ -1,0 +1,197 @@
+"""The operations that inject, clear and list faults. They use no log entries, so they work without a quorum."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from typing import Annotated
+
+from msgspec import Meta
+
+from node.access import Action
+from node.cluster.calls import PeerCall, Q
+from node.cluster.client import UnreachableMember
+from node.cluster.drains import active_drains
+from node.errors import Conflict, InvalidRequest, MemberUnreachable, NotFound, Problem
+from node.features.operations.faults.member import SINCE, FaultChange, MemberFault, change_fault, describe, fault_state
+from node.management.operation import operation
+from node.management.services import Services
+from node.runtime.faults import Fault
+from node.runtime.faults import FaultType as FaultType  # noqa: PLC0414  # Part of the API.
+from node.schemas.api import ApiRequest
+from node.schemas.replication import NoArguments, Schema
+from node.telemetry.audit import AuditType
+
+MAX_SECONDS = 3600
+MAX_DELAY_MS = 2000
+
+_PATH = "/regions/{region}/fault"
+
+
+class FaultRegion(ApiRequest, frozen=True):
+    """A request about the fault of one region."""
+
+    region: Annotated[str, Meta(max_length=255)]
+
+
+class FaultRequest(FaultRegion, frozen=True):
+    """A request to inject faults into every member of a region.
+
+    Attributes:
+        faults: "isolate" cuts the links to other regions, "refuse-clients" answers /healthz and /v2/ with 503, and
+            "delay" delays the messages to other regions by `delay_ms`.
+        seconds: The time after which the faults end by themselves.
+    """
+
+    faults: Annotated[tuple[FaultType, ...], Meta(min_length=1, max_length=3)]
+    seconds: Annotated[float, Meta(ge=1, le=MAX_SECONDS)]
+    delay_ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] = 0
+
+
+class ActiveFault(Schema, frozen=True):
+    """The faults of one member. `actor` is the principal that injected them."""
+
+    member: str
+    region: str
+    faults: tuple[FaultType, ...]
+    delay_ms: int
+    remaining_seconds: float
+    actor: str
+
+
+class FaultList(Schema, frozen=True):
+    """The faults in the cluster. The members in `unreachable` did not respond, and may also have faults."""
+
+    faults: tuple[ActiveFault, ...]
+    unreachable: tuple[str, ...] = ()
+
+
+@operation("GET", "/faults", Action.INSPECT)
+async def list_faults(services: Services, _: ApiRequest) -> FaultList:
+    """List the faults that drills have injected, including those of isolated members."""
+    return _fault_list(services, await _call(services, _regions(services), fault_state, NoArguments()))
+
+
+@operation("POST", _PATH, Action.DRILL, NotFound, Conflict, MemberUnreachable)
+async def inject_fault(services: Services, request: FaultRequest) -> FaultList:
+    """Inject faults into a region for a limited time, in place of any that it has.
+
+    The request is refused unless the other regions can take over.
+    """
+    region = request.region
+    regions = _regions(services)
+    members = _members_of(region, regions)
+    if "delay" in request.faults and not request.delay_ms:
+        raise InvalidRequest(Problem(f"the fault delay needs a value from 1 to {MAX_DELAY_MS}", "delay_ms"))
+    if (version := services.state.read(lambda txn: txn.cluster_version)) < SINCE:
+        raise Conflict(f"faults need cluster version {SINCE}, but the cluster is at {version}. Finish the upgrade.")
+    if not services.config.cluster.members:
+        raise Conflict("cannot inject a fault into a standalone node, because no other region can take over")
+    before = await _call(services, regions, fault_state, NoArguments())
+    if reason := _refusal(services, request, members, before):
+        raise Conflict(f"cannot inject a fault into region {region}: {reason}")
+    actor = services.caller.name
+    delay_ms = request.delay_ms if "delay" in request.faults else 0
+    fault = Fault(faults=request.faults, seconds=request.seconds, delay_ms=delay_ms, actor=actor, members=members)
+    services.audit(AuditType.FAULT_INJECTED, actor, services.address, detail=describe(region, fault))
+    changed = await _call(services, members, change_fault, FaultChange(region=region, fault=fault, actor=actor))
+    if missing := [name for name in members if name not in changed]:
+        await _clear(services, region, members)
+        raise MemberUnreachable(
+            f"{', '.join(missing)} did not confirm the fault, so it was cleared again in region {region}. A member "
+            f"that has it but cannot be reached ends it after {request.seconds:g} s."
+        )
+    # Of two concurrent faults or drains in different regions, at least one sees the other when it checks again.
+    after = await _call(services, before, fault_state, NoArguments())
+    if reason := _other_fault(region, after) or _no_other_region(region, after):
+        await _clear(services, region, members)
+        raise Conflict(f"the fault in region {region} was cleared again: {reason}")
+    return _fault_list(services, changed | after)
+
+
+@operation("DELETE", _PATH, Action.DRILL, NotFound)
+async def clear_fault(services: Services, request: FaultRegion) -> FaultList:
+    """End the faults of a region, if it has any, and list those that remain in the cluster."""
+    regions = _regions(services)
+    _members_of(request.region, regions)
+    return _fault_list(services, await _clear(services, request.region, regions))
+
+
+async def _clear(services: Services, region: str, members: Iterable[str]) -> dict[str, MemberFault]:
+    actor = services.caller.name
+    replies = await _call(services, members, change_fault, FaultChange(region=region, fault=None, actor=actor))
+    for fault in {describe(region, each.previous) for each in replies.values() if each.previous}:
+        services.audit(AuditType.FAULT_CLEARED, actor, services.address, detail=fault)
+    return replies
+
+
+def _refusal(services: Services, request: FaultRequest, members: Sequence[str], states: dict[str, MemberFault]) -> str:
+    """Return the reason why the cluster cannot bear the fault, or ""."""
+    if missing := [name for name in members if name not in states]:
+        return f"its member {missing[0]} is unreachable"
+    if reason := _other_fault(request.region, states):
+        return reason
+    voters = [each.name for each in membership.voters] if (membership := services.members.membership) else []
+    drains = services.state.read(active_drains)  # A drained member may be stopped at any time.
+    staying = {name for name, each in states.items() if each.up and each.region not in (request.region, *drains)}
+    needed = membership.needed_voters(len(voters)) if membership else 1
+    if {"isolate", "delay"} & {*request.faults} and (remaining := len(staying & {*voters})) < needed:
+        return (
+            f"the cluster would lose its quorum, because only {remaining} of {len(voters)} voters are up in other "
+            "regions that are not drained"
+        )
+    return _no_other_region(request.region, states)
+
+
+def _no_other_region(region: str, states: dict[str, MemberFault]) -> str:
+    has_other = any(each.healthy and each.region != region for each in states.values())
+    return "" if has_other else "no other region is healthy and undrained"
+
+
+def _other_fault(region: str, states: dict[str, MemberFault]) -> str:
+    others = [each.region for each in states.values() if each.fault and each.region != region]
+    return f"region {others[0]} has a fault. Clear it, or wait until it expires." if others else ""
+
+
+def _regions(services: Services) -> dict[str, str]:
+    """Return the region of each member, or "" if it is not recorded."""
+    membership = services.members.membership
+    node = services.config.node
+    recorded = {each.name: each.region for each in membership.members} if membership else {}
+    return dict.fromkeys(services.cluster.others, "") | recorded | {node.name: node.region}
+
+
+def _members_of(region: str, regions: dict[str, str]) -> tuple[str, ...]:
+    if members := tuple(name for name in sorted(regions) if regions[name] == region):
+        return members
+    raise NotFound(f"the cluster has no region {region}")
+
+
+async def _call(
+    services: Services, members: Iterable[str], call: PeerCall[Services, Q, MemberFault], request: Q
+) -> dict[str, MemberFault]:
+    """Call members concurrently, and return the replies of those that responded."""
+    own = services.config.node.name
+    replies = await asyncio.gather(
+        *(
+            call.handler(services, request) if name == own else services.cluster.call(name, call, request)
+            for name in members
+        )
+    )
+    return {each.member: each for each in replies if not isinstance(each, UnreachableMember)}
+
+
+def _fault_list(services: Services, states: dict[str, MemberFault]) -> FaultList:
+    faults = tuple(
+        ActiveFault(
+            member=name,
+            region=state.region,
+            faults=fault.faults,
+            delay_ms=fault.delay_ms,
+            remaining_seconds=state.remaining_seconds,
+            actor=fault.actor,
+        )
+        for name, state in sorted(states.items())
+        if (fault := state.fault)
+    )
+    return FaultList(faults=faults, unreachable=tuple(sorted(_regions(services).keys() - states.keys())))

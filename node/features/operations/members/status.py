@@ -1,0 +1,294 @@
+"""The status of every member, and the failures that the cluster can still tolerate.
+
+Nothing here needs a quorum. The members are taken from this node's own state, and all are queried at the same time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Literal
+
+from msgspec.structs import replace
+
+from consensus.errors import LogUnavailable, StateRejected
+from consensus.model.members import EngineName, Member
+from consensus.state.view import ReadTxn
+from node.access import ALL_REPOSITORIES, Action
+from node.cluster import calls
+from node.cluster.client import UnreachableMember
+from node.cluster.drains import active_drains
+from node.cluster.local import LocalMember
+from node.cluster.membership import MemberView
+from node.config.schema import Config
+from node.features.operations.members import upgrade
+from node.features.operations.members.links import PROBE_SECONDS, PortProbe, known_members, probe_members
+from node.features.operations.members.members import voter_warnings
+from node.management.operation import operation
+from node.management.services import Services
+from node.pki.credentials import certificate_expiry
+from node.pki.tls import TlsConfigError
+from node.runtime.alarm import read_alarm
+from node.runtime.faults import FaultFile
+from node.schemas.api import ApiRequest
+from node.schemas.replication import MemberLeases, NoArguments, Schema
+from node.supervisor.resources import runtime_directory
+
+Role = Literal["leader", "voter", "learner", "joining", "leaving", "standalone", "unknown"]
+
+
+class MemberInspection(Schema, frozen=True):
+    """A member's report about itself and its connections to the others. See `MemberRow` for the fields."""
+
+    member: str
+    region: str
+    applied: int | None = None
+    alarm: str = ""
+    certificate_expires_ms: int | None = None
+    links: tuple[PortProbe, ...] = ()
+    auth_mode: str = "none"  # Releases before 0.5 send none, and have no authentication.
+
+
+class MemberRow(Schema, frozen=True):
+    """The status of one member. A field is null or empty if the member did not report it.
+
+    Attributes:
+        voter: Whether it counts towards quorums.
+        up: Whether it is running and in contact with a leader.
+        applied: Its applied log index. `lag` is the distance from the highest one.
+        lease: Whether it holds a read lease.
+        blobs_reachable: Whether it has a working peer API connection to and from every other member that responded.
+        alarm: The reason why it has halted, and the remedy.
+        reason: The reason why it is not up.
+        auth_mode: Its setting `auth.mode`.
+    """
+
+    member: str
+    region: str
+    role: Role
+    voter: bool
+    up: bool
+    release: str = ""
+    applied: int | None = None
+    lag: int | None = None
+    lease: bool | None = None
+    blobs_reachable: bool | None = None
+    certificate_expires_ms: int | None = None
+    alarm: str = ""
+    reason: str = ""
+    auth_mode: str = ""
+
+
+class ClusterStatus(Schema, frozen=True):
+    """The cluster, as seen from the member `reported_by`.
+
+    Attributes:
+        tolerated_failures: The number of further voters that can fail without stopping writes.
+        survives_region_loss: For each region, whether the other regions have a quorum without it.
+        warnings: The risks in the number and the placement of the voters.
+        links: The connections that the responding members have just tried.
+        removed: Whether `reported_by` has been removed from the cluster. The other fields are then out of date.
+        needs_administrator: Whether `reported_by` has authentication, and no account has the permission manage.
+        engine: What orders the log. With etcd, the two fields on failures do not cover the members of etcd.
+        engine_problem: The reason why `reported_by` cannot use etcd or the leader.
+    """
+
+    cluster_id: str
+    cluster_version: int
+    reported_by: str
+    has_quorum: bool
+    tolerated_failures: int
+    survives_region_loss: dict[str, bool]
+    members: tuple[MemberRow, ...]
+    warnings: tuple[str, ...] = ()
+    links: tuple[PortProbe, ...] = ()
+    removed: bool = False
+    needs_administrator: bool = False
+    drained_regions: tuple[str, ...] = ()
+    engine: EngineName = "raft"
+    engine_problem: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Inspector:
+    """The service behind the call `inspect`."""
+
+    config: Config
+    local: LocalMember
+    members: MemberView
+
+
+@calls.peer_call("inspection", processing_seconds=lambda _: 1.0)
+async def inspect(inspector: Inspector, request: NoArguments) -> MemberInspection:
+    """Return the member's position, alarm and certificate expiry, and probe the other members."""
+    config = inspector.config
+    applied = None
+    expires_ms = None
+    with suppress(StateRejected, sqlite3.Error, OSError):
+        applied = await inspector.local.read(lambda txn: txn.applied)
+    with suppress(TlsConfigError):
+        expires_ms = int(certificate_expiry(config).timestamp() * 1000) if config.cluster.members else None
+    alarm = read_alarm(config.data)
+    return MemberInspection(
+        member=config.node.name,
+        region=config.node.region,
+        applied=applied,
+        alarm=alarm.message if alarm else "",
+        certificate_expires_ms=expires_ms,
+        links=await probe_members(
+            config, inspector.members.membership, FaultFile(runtime_directory(config)).link_delay
+        ),
+        auth_mode=config.auth.mode,
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Replies:
+    """The replies of one member. Releases before 0.4 send no inspection."""
+
+    version: upgrade.MemberVersion | UnreachableMember
+    leases: MemberLeases | UnreachableMember
+    inspection: MemberInspection | UnreachableMember
+
+    @property
+    def leader(self) -> str | None:
+        """The leader with which the member is in contact."""
+        report = self.leases.leases if isinstance(self.leases, MemberLeases) else None
+        return report.leader if report and not report.partitioned else None
+
+
+@operation("GET", "/cluster/status", Action.INSPECT)
+async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus:
+    """Query every member, and report how many failures the cluster can tolerate. This works without a quorum."""
+    config = services.config
+    cluster = services.cluster
+    membership = services.members.membership
+    versions, leases, others, own, (is_confirmed, joining, problem) = await asyncio.gather(
+        cluster.call_all(upgrade.version, NoArguments()),
+        cluster.call_all(calls.leases, NoArguments()),
+        cluster.call_others(inspect, NoArguments()),
+        inspect.handler(Inspector(config, services.local, services.members), NoArguments()),
+        _confirm_quorum(services),
+    )
+    lease_of = {each.member: each for each in leases}
+    inspection_of = {each.member: each for each in (own, *others)}
+    replies = {
+        each.member: Replies(each, lease_of[each.member], inspection_of[each.member])
+        for each in versions
+        if each.member in lease_of and each.member in inspection_of  # The membership may have just changed.
+    }
+    members = {each.name: each for each in known_members(config, membership)}
+    links = tuple(link for each in (own, *others) if isinstance(each, MemberInspection) for link in each.links)
+    rows = [member_row(members.get(name), replies[name], replies.values(), links) for name in sorted(replies)]
+    if not config.cluster.members:
+        rows = [replace(rows[0], role="standalone", voter=True, up=is_confirmed, lease=None, reason="")]
+    elif joining and membership is None:  # `cluster.members` says nothing about the roles.
+        rows = [replace(row, role="leader" if row.role == "leader" else "unknown") for row in rows]
+    if joining:
+        rows = [replace(row, role="joining", reason=joining) if row.member == own.member else row for row in rows]
+    is_led_by_another = any(each.leader == name != own.member for name, each in replies.items())
+    voters = sum(row.voter for row in rows)
+    needed = membership.needed_voters(voters) if membership else voters // 2 + 1
+    has_quorum = is_confirmed or (is_led_by_another and spare_voters(rows, needed) >= 0)
+    return ClusterStatus(
+        cluster_id=membership.cluster_id if membership else config.cluster.id,
+        cluster_version=services.state.read(lambda txn: txn.cluster_version),
+        reported_by=own.member,
+        has_quorum=has_quorum,
+        tolerated_failures=max(spare_voters(rows, needed), 0) if has_quorum else 0,
+        survives_region_loss={
+            region: has_quorum and spare_voters(rows, needed, without=region) >= 0
+            for region in sorted({row.region for row in rows if row.region})
+        },
+        members=tuple(rows),
+        warnings=tuple(voter_warnings(membership)) if membership else (),
+        links=links,
+        removed=(alarm := read_alarm(config.data)) is not None and alarm.kind == "removed",
+        needs_administrator=is_confirmed and config.auth.mode != "none" and not await _has_administrator(services),
+        drained_regions=tuple(sorted(services.state.read(active_drains))),
+        engine=membership.engine if membership else "raft",
+        engine_problem=problem,
+    )
+
+
+async def _has_administrator(services: Services) -> bool:
+    def check(txn: ReadTxn) -> bool:
+        state = services.access.load(txn)
+        usable = (each for each in state.accounts.values() if each.credentials and not each.spec.get("disabled"))
+        return any(state.decide(each, Action.MANAGE, ALL_REPOSITORIES).allowed for each in usable)
+
+    return await services.local.read(check)
+
+
+async def _confirm_quorum(services: Services) -> tuple[bool, str, str]:
+    """Return whether a quorum has just confirmed this node's state, and `joining` and `problem` of its log."""
+    joining = problem = ""
+    with suppress(LogUnavailable, TimeoutError):
+        async with asyncio.timeout(PROBE_SECONDS):
+            status = await services.metadata.status()
+            joining = status.joining
+            problem = status.problem
+            await services.metadata.sync()
+            return True, joining, problem
+    return False, joining, problem
+
+
+def spare_voters(rows: Sequence[MemberRow], needed: int, *, without: str | None = None) -> int:
+    """Return by how many the voters that are up, outside the region `without`, exceed `needed`. May be negative."""
+    return sum(row.voter and row.up and row.region != without for row in rows) - needed
+
+
+def member_row(
+    member: Member | None, replies: Replies, everyone: Collection[Replies], links: Sequence[PortProbe]
+) -> MemberRow:
+    """Describe a member from its own replies, those of all members, and the probes. A non-member is passed as None."""
+    name = replies.version.member
+    version = replies.version
+    inspection = replies.inspection
+    report = replies.leases.leases if isinstance(replies.leases, MemberLeases) else None
+    is_up = replies.leader is not None
+    reason = replies.leases.reason or "it is not in contact with a leader"
+    reason = (report.log_problem if report else "") or reason
+    if isinstance(replies.leases, UnreachableMember):  # It may still be voting, if only its peer API is unreachable.
+        probes = [link for link in links if link.target == name and link.port == "raft"]
+        is_up = any(not link.problem for link in probes)
+        reason = f"cannot reach {probes[0].address}: {probes[0].problem}" if probes else reason
+    responding = {each.version.member for each in everyone if not isinstance(each.version, UnreachableMember)}
+    transfers = [
+        link
+        for link in links
+        if link.port == "peer_api" and (link.target == name or (link.source == name and link.target in responding))
+    ]
+    applied = _applied(replies)
+    details = inspection if isinstance(inspection, MemberInspection) else None
+    return MemberRow(
+        member=name,
+        region=(member.region if member else "") or version.region,
+        role=_role(member, is_leader=is_up and any(each.leader == name for each in everyone)),
+        voter=bool(member and member.voter),
+        up=is_up,
+        release="" if isinstance(version, UnreachableMember) else version.release,
+        applied=applied,
+        lag=None if applied is None else max(_applied(each) or 0 for each in everyone) - applied,
+        lease=report.lease_seconds > 0 if report else None,
+        blobs_reachable=not any(link.problem for link in transfers) if transfers else None,
+        certificate_expires_ms=details.certificate_expires_ms if details else None,
+        alarm=details.alarm if details else "",
+        reason="" if is_up else reason,
+        auth_mode=details.auth_mode if details else "",
+    )
+
+
+def _applied(replies: Replies) -> int | None:
+    if isinstance(replies.leases, MemberLeases) and replies.leases.leases:
+        return replies.leases.leases.applied
+    return replies.inspection.applied if isinstance(replies.inspection, MemberInspection) else None
+
+
+def _role(member: Member | None, *, is_leader: bool) -> Role:
+    if member is None:
+        return "unknown"
+    return "leaving" if member.leaving else "joining" if member.promote else "leader" if is_leader else member.role

@@ -1,0 +1,247 @@
+"""The operations that list the regions and drain them."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Collection
+from contextlib import suppress
+from functools import partial
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from consensus.errors import LogUnavailable
+from consensus.state.cluster import get_membership
+from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
+from consensus.state.view import ReadTxn
+from consensus.system import clock
+from node.access import Action
+from node.cluster.client import UnreachableMember
+from node.cluster.drains import DRAIN_KIND, DRAIN_VERSION, Drain, active_drains, stored_drains
+from node.config.addresses import parse_ip, split_address
+from node.errors import Conflict, NotFound
+from node.features.operations.regions.plan import DrainProgress, next_drain
+from node.features.operations.regions.report import HealthRequest, MemberHealth, member_health
+from node.features.placement.copies.plan import Layout
+from node.features.placement.copies.queries import load_blobs, scan
+from node.features.placement.copies.survey import read_layout, survey
+from node.management.operation import operation
+from node.management.services import Services
+from node.metadata.background_reads import BackgroundReader
+from node.schemas.api import ApiRequest
+from node.schemas.replication import MAX_DIGESTS, Schema
+
+MAX_ATTEMPTS = 5
+_PATH = "/regions/{region}/drain"
+
+
+class RegionMember(Schema, frozen=True):
+    """A member of a region.
+
+    Attributes:
+        url: The URL of its registry listener. If it listens on all interfaces, the host is that of its peer address.
+            An unreachable member is assumed to have the same scheme and port as this one.
+        healthy: Whether its `/healthz` passes. If not, `reason` explains why.
+    """
+
+    member: str
+    url: str
+    healthy: bool
+    reason: str = ""
+
+
+class RegionStatus(Schema, frozen=True):
+    """A region and its members."""
+
+    region: str
+    drained: bool
+    members: tuple[RegionMember, ...]
+
+
+class RegionList(Schema, frozen=True):
+    """The regions that have a member or are drained, sorted by name."""
+
+    regions: tuple[RegionStatus, ...]
+
+
+class RegionRequest(ApiRequest, frozen=True):
+    """A request about one region."""
+
+    region: Annotated[str, Meta(max_length=63)]
+
+
+class DrainRequest(RegionRequest, frozen=True):
+    """A request to drain a region. With `seconds`, the drain ends by itself after that time."""
+
+    seconds: Annotated[float, Meta(gt=0, le=30 * 86_400)] | None = None
+
+
+class DrainStatus(Schema, frozen=True):
+    """The progress of a drain.
+
+    Attributes:
+        safe_to_stop: Whether the region's members can be stopped without failing a request.
+        waiting_for: A phrase for each condition of `safe_to_stop` that is not met yet.
+        remaining_blobs: The number of blobs that must still be copied to another region.
+        active_uploads: The number of unfinished uploads in the region that were recently active.
+        ends_by_itself: Whether the drain has a time limit.
+    """
+
+    region: str
+    drained: bool
+    safe_to_stop: bool
+    waiting_for: tuple[str, ...]
+    remaining_blobs: int = 0
+    remaining_bytes: int = 0
+    active_uploads: int = 0
+    ends_by_itself: bool = False
+
+
+@operation("GET", "/regions", Action.INSPECT)
+async def list_regions(services: Services, _: ApiRequest) -> RegionList:
+    """List the regions, with the address and the health of each member. This works without a quorum."""
+    reports = await _query_members(services)
+    drains = services.state.read(active_drains)
+    members = [
+        (each.region, RegionMember(each.member, _url(services, each, reports[0]), not each.reason, each.reason))
+        for each in sorted(reports, key=lambda each: each.member)
+    ]
+    return RegionList(
+        tuple(
+            RegionStatus(name, name in drains, tuple(member for region, member in members if region == name))
+            for name in sorted({*drains, *(each.region for each in reports)})
+        )
+    )
+
+
+@operation("POST", _PATH, Action.MANAGE, NotFound, Conflict)
+async def drain_region(services: Services, request: DrainRequest) -> DrainStatus:
+    """Start to drain a region: it fails `/healthz`, gives up the leadership, and has its blobs copied elsewhere.
+
+    The request is refused if no other region is healthy. It never shortens a drain that is in effect.
+    """
+    if not services.config.cluster.members:
+        raise Conflict(f"cannot drain {request.region}: this node is standalone, so there is no other region")
+    is_new = request.region not in await services.read(active_drains)
+    for _ in range(MAX_ATTEMPTS):
+        reports = await _query_members(services)
+        command = await services.read(partial(_drain_command, request, reports))
+        if (await services.proposer.propose(command)).status is ResultStatus.DONE:
+            # A drill's fault is not in the log, so one may have begun since the members were queried.
+            if is_new and all(each.reason or each.region == request.region for each in await _query_members(services)):
+                await undrain_region.handler(services, request)
+                raise Conflict(f"the drain of {request.region} was ended again, because no other region is healthy")
+            return await get_drain.handler(services, request)
+    raise Conflict("other clients keep draining regions; nothing was changed, so retry later")
+
+
+@operation("GET", _PATH, Action.INSPECT, NotFound)
+async def get_drain(services: Services, request: RegionRequest) -> DrainStatus:
+    """Get the progress of a region's drain, and whether it is safe to stop the region. This works without a quorum."""
+    region = request.region
+    leader = None
+    # The members are queried before the state is read, so that it includes the blobs of every finished upload.
+    reports, stores = await asyncio.gather(_query_members(services, region), survey(services.cluster))
+    with suppress(LogUnavailable):
+        await services.metadata.sync()
+        leader = (await services.metadata.status()).leader
+    drains = services.state.read(active_drains)
+    membership = services.members.membership
+    if region not in drains or membership is None:
+        return _not_drained(region, {each.region for each in reports})
+    layout = await services.local.read(partial(read_layout, services.config, stores))
+    blobs, size_bytes, stuck_blob = await _dependent_blobs(services.local.read, layout, region)
+    progress = DrainProgress(
+        region=region,
+        drained=drains,
+        drained_seconds=clock.age_ms(drains[region].since_ms) / 1000,
+        members=reports,
+        voters=[each.name for each in membership.voters],
+        needed_voters=membership.needed_voters(len(membership.voters)),
+        leader=leader,
+        blobs=blobs,
+        stuck_blob=stuck_blob,
+    )
+    waiting_for = tuple(progress.waiting_for())
+    uploads = sum(each.uploads for each in reports)
+    ends_by_itself = drains[region].until_ms is not None
+    return DrainStatus(region, True, not waiting_for, waiting_for, blobs, size_bytes, uploads, ends_by_itself)
+
+
+@operation("DELETE", _PATH, Action.MANAGE, NotFound)
+async def undrain_region(services: Services, request: RegionRequest) -> DrainStatus:
+    """End the drain of a region, if it has one. The leadership does not move back, and the new copies are kept."""
+    region = request.region
+    membership = services.members.membership
+    if region in await services.read(stored_drains):
+        await services.proposer.propose(WriteResources((ResourceWrite(DRAIN_KIND, region, None),), {}))
+        return _not_drained(region, [region])
+    members = membership.members if membership else ()
+    return _not_drained(region, {*services.cluster.regions, *(each.region for each in members)})
+
+
+def _not_drained(region: str, known: Collection[str]) -> DrainStatus:
+    _require_region(region, known)
+    return DrainStatus(region, drained=False, safe_to_stop=False, waiting_for=("the region to be drained",))
+
+
+def _require_region(region: str, known: Collection[str]) -> None:
+    if region not in known:
+        raise NotFound(f"no member is in the region {region}: the regions are {', '.join(sorted(known))}")
+
+
+def _drain_command(request: DrainRequest, reports: list[MemberHealth], txn: ReadTxn) -> WriteResources:
+    """Return the command that drains the region, unless another drain begins or ends first."""
+    membership = get_membership(txn)
+    now_ms = clock.cluster_ms()
+    if membership is None or txn.cluster_version < DRAIN_VERSION:
+        raise Conflict(f"draining a region needs cluster version {DRAIN_VERSION}: see `meridian cluster version`")
+    _require_region(request.region, {each.region for each in reports})
+    wanted = Drain(membership.cluster_id, now_ms, now_ms + int(request.seconds * 1000) if request.seconds else None)
+    spec = msgspec.json.encode(next_drain(request.region, wanted, active_drains(txn), reports))
+    write = ResourceWrite(DRAIN_KIND, request.region, spec)
+    return WriteResources((write,), {DRAIN_KIND: txn.kind_mod_index(DRAIN_KIND)})
+
+
+async def _query_members(services: Services, drained_region: str = "") -> list[MemberHealth]:
+    """Return a report for every member, starting with this one."""
+    request = HealthRequest(drained_region)
+    membership = services.members.membership
+    regions = {each.name: each.region for each in membership.members} if membership else {}
+    own, others = await asyncio.gather(
+        member_health.handler(services, request), services.cluster.call_others(member_health, request)
+    )
+    return [
+        MemberHealth(each.member, regions.get(each.member, each.region), reason=f"unreachable: {each.reason}")
+        if isinstance(each, UnreachableMember)
+        else each
+        for each in (own, *others)
+    ]
+
+
+def _url(services: Services, report: MemberHealth, own: MemberHealth) -> str:
+    host, port = split_address(report.address or own.address)
+    if not report.address or ((ip := parse_ip(host)) and ip.is_unspecified):
+        recorded = membership.get(report.member) if (membership := services.members.membership) else None
+        address = services.members.get(report.member) or (recorded and recorded.peer_address)
+        host = split_address(address)[0] if address else socket.gethostname()
+    return f"{report.scheme or own.scheme}://{f'[{host}]' if ':' in host else host}:{port}"
+
+
+async def _dependent_blobs(read: BackgroundReader, layout: Layout, region: str) -> tuple[int, int, str]:
+    """Return the number and the size of the blobs that depend on a region, and one that cannot be copied out."""
+    blobs = 0
+    size_bytes = 0
+    sample = list[int]()
+    async for group in scan(read):
+        if region in layout.drained_sources(group.stores):
+            blobs = blobs + group.blobs
+            size_bytes = size_bytes + group.size_bytes
+            sample += group.ids[: MAX_DIGESTS - len(sample)] if len(sample) < MAX_DIGESTS else []
+    for blob in await read(partial(load_blobs, ids=sample)):
+        targets = (holder for holder, _ in layout.targets(blob) if holder.region not in layout.drained)
+        if layout.drained_sources(blob.stores) and not any(targets):
+            return blobs, size_bytes, f"{blob.repositories[0]}@{blob.digest}"
+    return blobs, size_bytes, ""

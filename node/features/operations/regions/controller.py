@@ -1,0 +1,70 @@
+"""The controllers that keep the leadership out of drained regions, delete ended drains, and set the gauge."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+
+from consensus.errors import LogUnavailable
+from consensus.state.cluster import get_membership
+from consensus.state.commands import ResourceWrite, WriteResources
+from consensus.state.view import ReadTxn
+from node.cluster.client import ClusterClient
+from node.cluster.drains import DRAIN_KIND, DRAIN_VERSION, active_drains, stored_drains
+from node.controllers import Controller, ControllerContext
+from node.features.operations.regions.report import HealthRequest, MemberHealth, member_health
+from node.metadata.rpc import MetadataClient
+from node.telemetry import metrics
+
+INTERVAL_SECONDS = 0.5
+REPORT_SECONDS = 1.0
+
+
+async def maintain_drains(context: ControllerContext) -> None:
+    """Run until cancelled. A standalone node has nothing to do."""
+    while context.config.cluster.members:
+        if command := await context.read(_delete_ended):
+            await context.proposer.propose(command)
+        if context.config.node.region in await context.read(active_drains):
+            await hand_over(context.cluster, context.metadata, await context.read(_successors))
+        await asyncio.sleep(INTERVAL_SECONDS)
+
+
+async def report_drain(context: ControllerContext) -> None:
+    """Set the gauge that shows whether this member's region is drained, until cancelled."""
+    while context.config.cluster.members:
+        metrics.metrics().region_drained.set(context.config.node.region in await context.read(active_drains))
+        await asyncio.sleep(REPORT_SECONDS)
+
+
+async def hand_over(cluster: ClusterClient, metadata: MetadataClient, names: Sequence[str]) -> None:
+    """Move the leadership to one of these voters, if any is caught up and serves other members."""
+    # Writes pause during a transfer, so a voter must respond before it is chosen. The nearest one responds first.
+    tasks = [asyncio.create_task(cluster.call(name, member_health, HealthRequest())) for name in names]
+    try:
+        for response in asyncio.as_completed(tasks):
+            if isinstance(reply := await response, MemberHealth) and reply.caught_up:
+                with suppress(LogUnavailable):
+                    return await metadata.move_leader(reply.member)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _successors(txn: ReadTxn) -> list[str]:
+    membership = get_membership(txn)
+    drains = active_drains(txn)
+    voters = membership.voters if membership and drains else ()
+    return [each.name for each in voters if each.region not in drains and not each.leaving]
+
+
+def _delete_ended(txn: ReadTxn) -> WriteResources | None:
+    ended = sorted(stored_drains(txn).keys() - active_drains(txn).keys())
+    writes = tuple(ResourceWrite(DRAIN_KIND, region, None) for region in ended)
+    return WriteResources(writes, {DRAIN_KIND: txn.kind_mod_index(DRAIN_KIND)}) if writes else None
+
+
+CONTROLLER = Controller("drain", maintain_drains, since=DRAIN_VERSION)
+REPORTER = Controller("drain-report", report_drain, since=DRAIN_VERSION, on_every_member=True)

@@ -1,0 +1,394 @@
+"""Creating, verifying, pruning and restoring backups of a state and a store, without a running node."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import os
+import sqlite3
+from collections.abc import AsyncIterator
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, cast
+from unittest.mock import AsyncMock
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+
+from chaos.harness.images import descriptor_of
+from consensus.db.reader import open_reader
+from consensus.log.port import Entry
+from consensus.model.manifest import OCI_MANIFEST
+from consensus.model.names import Digest, RepositoryName, StoreId
+from consensus.model.rules import Violation
+from consensus.state.codec import encode
+from consensus.state.commands import (
+    BlobDescriptor,
+    DeleteBlob,
+    Envelope,
+    RecordBlobs,
+    RegisterProposer,
+    ResourceWrite,
+    WriteResources,
+)
+from consensus.state.machine import StateMachine
+from consensus.state.rules import quotas
+from consensus.state.view import StateReader
+from consensus.system import clock
+from node.cli.backup import backup
+from node.config.schema import Config, NodeConfig, StorageConfig
+from node.features.operations.backup.archive import BackupArchive, open_archive
+from node.features.operations.backup.create import CreatedBackup, create_backup
+from node.features.operations.backup.prune import prune_backups
+from node.features.operations.backup.restore import RestoredBackup, choose_backup, restore_backup
+from node.features.operations.backup.source import BackupSource, open_source
+from node.features.operations.backup.streams import BackupError, DamagedContent
+from node.features.operations.backup.verify import DamagedFile, verify_backups
+from node.resources.keys import KeyFiles, id_of
+from node.runtime.identity import STORE_REFUSAL_FILE, IdentityError, NodeIdentity
+from node.storage.base import StoreRecord
+from node.storage.filesystem import FilesystemStore
+from tests.support.access import advance_wall_clock
+from tests.support.consensus.images import manifest
+from tests.support.consensus.invariants import recount_quotas
+from tests.support.consensus.manifests import APP, apply_manifest
+from tests.support.consensus.state_node import StateNode
+from tests.support.content import typed_digest
+from tests.support.waiting import until
+
+STORE = StoreId("a" * 32)
+KEY = bytes(range(32))
+
+
+def _config(directory: Path, region: str = "eu") -> Config:
+    return Config(node=NodeConfig(data_dir=str(directory), region=region), storage=StorageConfig(min_free_bytes=0))
+
+
+@dataclass
+class Registry:
+    """A state, a store and a destination."""
+
+    root: Path
+    node: StateNode
+    store: FilesystemStore
+    archive: BackupArchive
+
+    def push(self, tag: str) -> Digest:
+        """Push an image whose only blob is its tag, which must have two characters."""
+        self._store(tag.encode())
+        apply_manifest(self.node, OCI_MANIFEST, {"config": descriptor_of(tag.encode()), "layers": []}, tag)
+        return typed_digest(tag.encode())
+
+    def upload(self, content: bytes) -> Digest:
+        self.node.apply(RecordBlobs(APP, STORE, (BlobDescriptor(self._store(content), len(content)),)))
+        return typed_digest(content)
+
+    def put_resource(self, kind: str, **spec: object) -> None:
+        self.node.apply(WriteResources((ResourceWrite(kind, "a", msgspec.json.encode(spec)),)))
+
+    def file_of(self, digest: Digest) -> Path:
+        return self.root / "backup" / self.archive.object_name(digest)
+
+    async def create(self, **options: str) -> CreatedBackup:
+        source = BackupSource(_config(self.root), self.node.views, self.store, cast("Any", None))
+        return await create_backup(source, self.archive, lambda *_: None, **options)
+
+    async def verify(self) -> list[DamagedFile]:
+        return await verify_backups(self.archive, await self.archive.ids(), lambda *_: None)
+
+    async def restore(self, region: str = "eu", *, allow_missing: bool = False) -> RestoredBackup:
+        config, manifest = _config(self.root / "new", region), await choose_backup(self.archive)
+        return await restore_backup(config, self.archive, manifest, lambda *_: None, allow_missing=allow_missing)
+
+    def _store(self, content: bytes) -> Digest:
+        path = self.store.path(typed_digest(content))
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(content)
+        return typed_digest(content)
+
+
+@pytest.fixture
+async def registry(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> AsyncIterator[Registry]:
+    monkeypatch.setattr("node.features.operations.backup.encryption.SCRYPT_COST", 16)
+    monkeypatch.setattr("node.features.operations.backup.create.LOCK_POLL_SECONDS", 0.01)
+    with (
+        closing(StateNode(tmp_path / "state")) as node,
+        closing(FilesystemStore(tmp_path / "blobs", STORE, 0)) as store,
+    ):
+        async with open_archive(str(tmp_path / "backup"), getattr(request, "param", ""), create=True) as archive:
+            yield Registry(tmp_path, node, store, archive)
+
+
+both_formats = pytest.mark.parametrize("registry", ["", "passphrase"], indirect=True, ids=["plain", "encrypted"])
+
+
+@both_formats
+async def test_restore_has_the_data_but_not_the_old_cluster(registry: Registry) -> None:
+    blobs = [registry.push("v1"), registry.upload(b"")]
+    KeyFiles(_config(registry.root)).store(KEY)
+    registry.put_resource("BackupSchedule", destination="/backups", passphrase=f"{id_of(KEY)}:sealed")
+    registry.put_resource("ExternalUser", subject="the owner of the name")
+    registry.put_resource("SomeInternalKind", key="private-to-the-cluster")
+    created, encrypted = await registry.create(), registry.archive.cipher is not None
+    assert created.manifest.lost_secrets == (() if encrypted else ("BackupSchedule/a/passphrase",))
+    files = [path for path in (registry.root / "backup").rglob("*") if path.is_file()]
+    stored = b"".join(bytes(path) + path.read_bytes() for path in files)
+    assert b"private-to-the-cluster" not in stored
+    assert (b"team/app" in stored, blobs[0].hex.encode() in stored) == (not encrypted, not encrypted)
+
+    restored, data = await registry.restore(), registry.root / "new"
+    identity = NodeIdentity.load_or_create(data)
+    assert KeyFiles(_config(data)).load(id_of(KEY)) == (KEY if encrypted else None)
+    with closing(StateReader(data / "state")) as reader, reader.snapshot() as txn:
+        assert reader.cluster_id == identity.cluster_id == restored.cluster_id != created.manifest.cluster_id
+        assert txn.applied == registry.node.state.applied
+        assert txn.rows("SELECT kind FROM resources ORDER BY kind") == [("BackupSchedule",), ("ExternalUser",)]
+        assert [txn.blob_locations(each) for each in blobs] == [[identity.store_id]] * 2
+    with pytest.raises(BackupError, match="already holds a node's data"):
+        await registry.restore()
+
+
+@both_formats
+async def test_verify_names_damage_and_the_next_backup_repairs_it(registry: Registry) -> None:
+    flipped, deleted = registry.file_of(registry.push("v1")), registry.file_of(registry.push("v2"))
+    registry.push("v3")
+    first = await registry.create()
+    assert (first.copied_bytes, (await registry.create()).copied_bytes, await registry.verify()) == (6, 0, [])
+    flipped.write_bytes(bytes(flipped.stat().st_size))
+    deleted.unlink()
+    found = {registry.root / "backup" / each.file: (each.images, len(each.backups)) for each in await registry.verify()}
+    assert found == {flipped: (["team/app:v1"], 2), deleted: (["team/app:v2"], 2)}
+
+    with pytest.raises(BackupError, match=r"2 images \(team/app:v1, team/app:v2\): their files are damaged"):
+        await registry.restore()
+    with pytest.raises(IdentityError, match="has not finished"):
+        NodeIdentity.load_or_create(registry.root / "new")
+    assert ((await registry.create()).copied_bytes, await registry.verify()) == (4, [])
+    assert (await registry.restore()).missing_images == []
+
+    for name in (f"states/{first.manifest.id}", f"backups/{first.manifest.id}"):
+        path = registry.root / "backup" / name
+        path.write_bytes(path.read_bytes()[:-1].replace(b'"blobs":3', b'"blobs":2'))
+        assert [each.file for each in await registry.verify()] == [name]
+
+
+async def test_blobs_that_no_store_supplies_are_reported(registry: Registry) -> None:
+    registry.push("v1")
+    registry.store.path(registry.push("v2")).write_bytes(b"xx")
+    collected = registry.upload(b"no image needs this")
+    registry.store.path(collected).unlink()
+    created = await registry.create()
+    assert (created.unavailable_images, created.manifest.unavailable_blobs) == (["team/app:v2"], 1)
+    assert await registry.verify() == []
+    with pytest.raises(BackupError, match="is incomplete"):
+        await registry.restore()
+    assert (await registry.restore(allow_missing=True)).missing_images == ["team/app:v2"]
+    with closing(StateReader(registry.root / "new" / "state")) as reader:
+        assert reader.read(lambda txn: txn.blob(RepositoryName("team/app"), collected)) is None
+
+
+async def test_residency_rules_apply(registry: Registry) -> None:
+    file = registry.file_of(registry.push("v1"))
+    registry.put_resource("ResidencyRule", repositories=["team/*"], regions=["us"])
+    assert ((await registry.create(region="us")).denied_images, file.exists()) == (["team/app:v1"], False)
+    assert ((await registry.create()).denied_images, file.exists()) == ([], True)
+    with pytest.raises(BackupError, match="a residency rule denies them"):
+        await registry.restore("us")
+    registry.put_resource("ResidencyRule", repositories=["team/*"], regions=["eu"])
+    assert (await registry.create(region="ap")).denied_images == ["team/app:v1"]  # It would pass through eu.
+
+
+async def test_pruning_removes_only_what_the_schedule_no_longer_needs(registry: Registry) -> None:
+    async def create_with(content: bytes, schedule: str) -> tuple[str, Path]:
+        digest = registry.upload(content)
+        created = await registry.create(schedule=schedule)
+        registry.node.apply(DeleteBlob(APP, digest))
+        return created.manifest.id, registry.file_of(digest)
+
+    manual, old, complete = [await create_with(b"%d" % n, name) for n, name in enumerate(("", "daily", "daily"))]
+    registry.store.path(registry.push("v1")).unlink()
+    incomplete = await create_with(b"3", "daily")
+    assert await prune_backups(registry.archive, "another cluster", "daily", 1) == []
+    async with registry.archive.lock("create") as lock:
+        assert await prune_backups(registry.archive, "cluster", "daily", 1) == []
+        os.utime(registry.root / "backup" / lock, (0, 0))  # The lock has expired.
+        assert await prune_backups(registry.archive, "cluster", "daily", 1) == [old[0]]
+    assert await registry.archive.ids() == [manual[0], complete[0], incomplete[0]]
+    assert (old[1].exists(), await registry.verify()) == (False, [])
+
+    await create_with(b"4", "daily")
+    (registry.root / "backup" / "states" / manual[0]).unlink()
+    with pytest.raises(DamagedContent):
+        await prune_backups(registry.archive, "cluster", "daily", 1)
+    assert manual[1].exists()
+
+
+async def test_backups_wait_for_pruning_but_not_for_each_other(registry: Registry) -> None:
+    file = registry.file_of(registry.push("v1"))
+    await registry.create()
+    async with registry.archive.lock("prune"):
+        both = asyncio.gather(registry.create(), registry.create())
+        await until(lambda: len(list((registry.root / "backup" / "locks").iterdir())) == 3)
+        file.unlink()
+    await both
+    assert (len(await registry.archive.ids()), await registry.verify()) == (3, [])
+
+
+async def test_an_interrupted_backup_is_not_listed_and_its_blobs_are_reused(registry: Registry) -> None:
+    registry.push("v1")
+    obstacle = registry.root / "backup" / "states"
+    obstacle.touch()
+    with pytest.raises(OSError, match="states"):
+        await registry.create()
+    with pytest.raises(BackupError, match="no finished backup"):
+        await registry.restore()
+    obstacle.unlink()
+    assert (await registry.create()).copied_bytes == 0
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "CREATE TRIGGER t AFTER INSERT ON tags BEGIN DELETE FROM links; END",
+        "UPDATE contents SET bytes = x'00'",
+        "UPDATE meta SET applied = 1",
+    ],
+)
+async def test_a_forged_state_is_rejected(registry: Registry, statement: str) -> None:
+    registry.push("v1")
+    manifest = (await registry.create()).manifest
+    path = registry.root / "backup" / "states" / manifest.id
+    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+        connection.execute(statement)
+    fields = {"state_digest": hashlib.sha256(path.read_bytes()).hexdigest(), "state_bytes": path.stat().st_size}
+    await registry.archive.write_manifest(msgspec.structs.replace(manifest, **fields))
+    with pytest.raises(DamagedContent, match=r"unexpected schema or log index|the manifest sha256"):
+        await registry.restore()
+
+
+@pytest.mark.parametrize("registry", ["passphrase"], indirect=True)
+async def test_unsuitable_destinations_are_refused(registry: Registry) -> None:
+    async def refused(name: str, passphrase: str, message: str) -> None:
+        with pytest.raises(BackupError, match=message):
+            async with open_archive(str(registry.root / name), passphrase, create=True):
+                pass
+
+    manifest, header = (await registry.create()).manifest, registry.root / "backup" / "meridian-backup.json"
+    other = msgspec.structs.replace(manifest, id="20000101T000000.000Z-00000000", cluster_id="other")
+    await registry.archive.write_manifest(other)
+    with pytest.raises(BackupError, match="several clusters"):
+        await choose_backup(registry.archive)
+    await refused("backup", "", "is encrypted")
+    await refused("backup", "other", "is wrong")
+    header.write_text('{"format": 1}')
+    await refused("backup", "passphrase", "is not encrypted")
+    header.write_text('{"format": 2}')
+    await refused("backup", "", "upgrade Meridian")
+    header.unlink()
+    await refused("backup", "passphrase", "must be empty")
+
+
+async def test_restore_keeps_quotas_and_treats_later_pulls_as_unknown(registry: Registry) -> None:
+    registry.push("v1")
+    registry.put_resource("Quota", repositories=["team/*"], max_tags=2)
+    registry.push("v2")
+    await registry.create()
+    started_ms, restored = clock.wall_ms(), await registry.restore()
+    directory = registry.root / "new" / "state"
+    with closing(StateMachine.open(directory, restored.cluster_id)) as state, closing(open_reader(directory)) as db:
+        assert {"a": quotas.usage(db, "a")} == recount_quotas(db)
+        assert db.execute("SELECT tracked_since_ms FROM meta").fetchone()[0] >= started_ms
+        index, push = state.applied + 1, manifest("app", "v3", into="team/new")
+        envelopes = (Envelope(0, 0, 0, 1, RegisterProposer("test")), Envelope(index, 1, 0, 1, push))
+        _, result = state.apply([Entry(number, encode(each)) for number, each in enumerate(envelopes, index)])
+        assert result.violation == Violation("tags", "a", usage=2, needed=1, limit=2)
+
+
+@pytest.mark.parametrize("days", [100, -100])
+async def test_backups_are_ordered_by_the_log_and_not_by_the_clock(registry: Registry, days: int) -> None:
+    ids = []
+    for number, shift in enumerate((0, days, 0, -days)):
+        with pytest.MonkeyPatch.context() as patch:
+            advance_wall_clock(patch, shift * 86400)
+            registry.push(f"v{number}")
+            ids.append((await registry.create(schedule="daily")).manifest.id)
+        assert (await choose_backup(registry.archive)).id == ids[-1]
+    assert await registry.archive.select("") == ids
+    assert await prune_backups(registry.archive, "cluster", "daily", 2) == ids[:2]
+
+
+async def test_backups_from_before_the_log_went_back_are_older_and_are_kept(registry: Registry) -> None:
+    first = (await registry.create(schedule="daily")).manifest
+    await registry.archive.write_manifest(msgspec.structs.replace(first, index=first.index + 1000))
+    latest = (await registry.create(schedule="daily")).manifest
+    assert await choose_backup(registry.archive) == latest
+    assert await prune_backups(registry.archive, "cluster", "daily", 1) == []
+
+
+@both_formats
+async def test_pruning_keeps_files_that_no_listed_backup_accounts_for(registry: Registry) -> None:
+    shared = registry.upload(b"shared")
+    unlisted = (await registry.create()).manifest
+    old = (await registry.create(schedule="daily")).manifest
+    registry.node.apply(DeleteBlob(APP, shared))
+    await registry.create(schedule="daily")
+    (registry.root / "backup/backups" / unlisted.id).unlink()
+    unknown = registry.root / "backup/objects/unknown"
+    unknown.touch()
+
+    assert await prune_backups(registry.archive, "cluster", "daily", 1) == [old.id]
+    await registry.archive.write_manifest(unlisted)
+    assert await registry.verify() == []
+    assert unknown.exists()
+
+
+async def test_clean_command_deletes_unneeded_files_only_when_confirmed(registry: Registry) -> None:
+    async def clean(*options: str) -> str:
+        arguments = ["clean", str(registry.root / "backup"), "--json", *options]
+        return (await asyncio.to_thread(CliRunner().invoke, backup, arguments)).output
+
+    registry.push("v1")
+    await registry.create()
+    blob = registry.push("v2")
+    removed = (await registry.create()).manifest.id
+    (registry.root / "backup/backups" / removed).unlink()
+
+    assert json.loads(await clean())["files"] == [registry.archive.object_name(blob), f"states/{removed}"]
+    async with registry.archive.lock("create"):
+        assert "try again" in await clean("--yes")
+    assert registry.file_of(blob).exists()
+    await clean("--yes")
+    assert not registry.file_of(blob).exists()
+    assert await registry.verify() == []
+
+
+async def test_lock_from_a_fast_clock_expires_and_an_unlisted_lock_is_an_error(registry: Registry) -> None:
+    async with registry.archive.lock("prune") as stale, registry.archive.lock("create") as own:
+        os.utime(registry.root / "backup" / stale, (2**32, 2**32))
+        assert await registry.archive.other_locks(own) == []
+        with pytest.raises(BackupError, match="does not list the lock"):
+            await registry.archive.other_locks(stale)
+
+
+async def test_restore_refuses_a_store_with_the_blobs_of_another_cluster(
+    registry: Registry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    registry.push("v1")
+    await registry.create()
+    with closing(FilesystemStore.at(registry.store.directory, store_id=STORE, min_free_bytes=0)) as store:
+        await store.write_record(StoreRecord.OWNER, b'{"cluster_id": "same", "member_ids": ["other"]}')
+        monkeypatch.setattr("node.features.operations.backup.restore.open_store", AsyncMock(return_value=store))
+        with pytest.raises(BackupError, match="another cluster"):
+            await registry.restore()
+
+
+async def test_node_that_refuses_its_store_is_not_backed_up(tmp_path: Path) -> None:
+    (tmp_path / STORE_REFUSAL_FILE).write_text("the store belongs to another cluster")
+    with pytest.raises(BackupError, match="another cluster"):
+        async with open_source(_config(tmp_path)):
+            pass

@@ -1,4 +1,4 @@
-"""The `meridian doctor` command. It collects facts, from which `node.features.operations.members.diagnosis` derives findings."""
+"""The `meridian doctor` command. It collects facts, from which `members.diagnosis` derives findings."""
 
 from __future__ import annotations
 

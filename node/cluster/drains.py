@@ -1,4 +1,4 @@
-"""The record of the drained regions: one internal resource for each, which `node.features.operations.regions` maintains."""
+"""The record of the drained regions: one internal resource for each, which the regions feature maintains."""
 
 from __future__ import annotations
 

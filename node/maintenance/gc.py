@@ -1,8 +1,9 @@
 """The part of garbage collection that each node runs: deleting from its store the blobs that belong to no repository.
 
-`node.features.placement.gc` removes unreferenced blobs from their repositories, and `consensus.state.gc` explains the steps.
+`node.features.placement.gc` removes unreferenced blobs from their repositories, and `consensus.state.gc` explains the
+steps.
 
-Only a blob whose removal the log has recorded is deleted. Others are counted (see `node.features.placement.gc.unknown`). A file
+Only a blob whose removal the log has recorded is deleted. Others are counted (see `gc.unknown`). A file
 that was recently stored, or recently confirmed by a push, is kept because that push may not be in the log yet.
 
 Ages depend on clocks, so a node whose clock disagrees with the other members deletes only purged blobs.

@@ -1,8 +1,8 @@
 """A certificate authority (CA) for clusters that have no PKI of their own.
 
-The CA is one key, which either the cluster keeps (see `node.features.operations.enrollment`) or the operator keeps in a directory.
-It signs a certificate for each member, and members trust only certificates that it has signed. The cluster id is part
-of the CA's certificate, so members of different clusters never accept each other.
+The CA is one key, which either the cluster keeps (see `node.features.operations.enrollment`) or the operator keeps in a
+directory. It signs a certificate for each member, and members trust only certificates that it has signed. The cluster
+id is part of the CA's certificate, so members of different clusters never accept each other.
 
 Output is written atomically: files go into a temporary sibling directory, which is synced and then renamed into place.
 An existing directory is never overwritten.

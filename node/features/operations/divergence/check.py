@@ -1,6 +1,7 @@
 """Checks of the whole state, which the leader starts every few hours and an operator can start at any time.
 
-A check only makes the members hash their states. They act on the results in `node.features.operations.divergence.compare`.
+A check only makes the members hash their states. They act on the results in
+`node.features.operations.divergence.compare`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The operations that inspect replication and its policy. `node.features.placement.replication.status` implements them."""
+"""The operations that inspect replication and its policy. The module `status` implements them."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ class ScanResult(_Stored, frozen=True):
 
 
 class ExternalFinding(_Stored, frozen=True):
-    """A vulnerability that an external scanner reports. The fields are those of `node.features.security.inspection.model.Advisory`."""
+    """A vulnerability that an external scanner reports. The fields are those of `inspection.model.Advisory`."""
 
     id: str
     package: str

@@ -127,5 +127,6 @@ def test_compressible_parts_stay_readable(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 def test_conversion_does_not_load_the_libraries_for_matching() -> None:
-    script = "import sys, node.features.security.inspection.advisories.feed; assert not {'univers', 'packageurl'} & {*sys.modules}"
-    subprocess.run([sys.executable, "-c", script], check=True, cwd=Path(__file__).parents[4])
+    script = "import sys, node.features.security.inspection.advisories.feed\n"
+    script += "assert not {'univers', 'packageurl'} & {*sys.modules}"
+    subprocess.run([sys.executable, "-c", script], check=True, cwd=Path(__file__).parents[6])

@@ -20,7 +20,7 @@ from node.cli.config import format_toml, key_description
 from node.cli.main import cli
 from node.config.loader import describe_accepted_values, key_types, section_types
 from node.config.schema import Config
-from node.features.enabled import KINDS, OPERATIONS
+from node.features.loaded import KINDS, OPERATIONS
 from node.management.operation import PREFIX
 from node.supervisor import reload
 from node.telemetry.metrics import metrics

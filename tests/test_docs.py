@@ -24,7 +24,7 @@ from node.cli.main import cli
 from node.config.schema import Config
 from node.errors import InvalidRequest
 from node.features.content.history.events import EventRecord
-from node.features.enabled import KINDS, OPERATIONS
+from node.features.loaded import KINDS, OPERATIONS
 from node.management.operation import PREFIX
 from node.resources.validation import validate
 from node.schemas.resources import ResourceDocument

@@ -27,7 +27,7 @@ from node.cluster.local import LocalMember
 from node.cluster.membership import MemberView, open_member_view
 from node.cluster.peer_client import create_peer_client
 from node.config.schema import Config, LimitsConfig
-from node.features.enabled import PEER_CALLS
+from node.features.loaded import PEER_CALLS
 from node.features.operations.enrollment.authority import member_trust
 from node.features.operations.enrollment.join import serve_join
 from node.features.operations.faults.member import CALLS as FAULT_CALLS

@@ -16,8 +16,8 @@ from consensus.state.scans.commands import JobKind
 from consensus.version import RELEASE
 from node.api.oci.routes import BASE, BLOB, CATALOG, MANIFEST, REFERRERS, TAGS, TOKEN, UPLOAD, UPLOADS
 from node.config.schema import Config
-from node.features.enabled import CONTROLLERS
 from node.features.identity.anomalies.detector import SIGNALS
+from node.features.loaded import CONTROLLERS
 from node.metadata.lease_reads import ReadMode
 from node.telemetry.audit import CATEGORIES
 from node.telemetry.metrics import metrics

@@ -37,8 +37,8 @@ from node.cluster.membership import MemberView
 from node.cluster.store_owner import StoreGuard
 from node.config.schema import Config, LimitsConfig
 from node.console.app import with_console
-from node.features.enabled import KINDS, OPERATIONS
 from node.features.lifecycle.retention.pulls import PullRecorder
+from node.features.loaded import KINDS, OPERATIONS
 from node.features.registries.upstreams.cache import start_cache
 from node.features.security.admission.gate import AdmissionGate
 from node.gateway.initial_metrics import initialize_metrics

@@ -29,7 +29,7 @@ from node.cluster.membership import MemberView, open_member_view
 from node.cluster.store_owner import StoreGuard
 from node.config.schema import Config
 from node.controllers import ControllerContext, run_controllers
-from node.features.enabled import CONTROLLERS
+from node.features.loaded import CONTROLLERS
 from node.features.operations.divergence.compare import compare_periodically
 from node.features.operations.enrollment.renewal import Renewal
 from node.features.operations.regions.controller import hand_over

@@ -20,7 +20,7 @@ from consensus.system import clock
 from node.api.management.app import ManagementApp, with_management
 from node.api.oci.app import OciApp, create_app
 from node.api.oci.context import AccessControl
-from node.features.enabled import OPERATIONS
+from node.features.loaded import OPERATIONS
 from node.gateway.auth_wiring import with_authentication
 from node.http.server import HttpServer
 from node.management.services import Services

@@ -20,7 +20,7 @@ from node.api.management.app import ManagementApp, with_management
 from node.cluster.client import ClusterClient
 from node.cluster.local import LocalMember
 from node.cluster.membership import MemberView
-from node.features.enabled import KINDS, OPERATIONS
+from node.features.loaded import KINDS, OPERATIONS
 from node.management.operation import PREFIX
 from node.management.services import Services
 from node.metadata.consistency import StandaloneConsistency

@@ -8,7 +8,7 @@ from node.cli.client import SLOW_TIMEOUT_SECONDS, ApiClient, parse_image, pass_c
 from node.cli.documents import InvalidDocuments, read_documents
 from node.cli.output import json_option, printable, row_of, show_json, show_table, warn
 from node.features.security.admission import api
-from node.features.security.admission.kind import ADMISSION_POLICY
+from node.features.security.admission.kinds import ADMISSION_POLICY
 from node.features.security.scanning.api import ImageSelector
 from node.units import format_count
 

@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from chaos.harness.node import NodeProcess
-from node.features.enabled import KINDS
+from node.features.loaded import KINDS
 from tests.support.cli import fails, meridian, succeeds
 from tests.support.nodes import running_node
 from tests.support.oci_client import push_image

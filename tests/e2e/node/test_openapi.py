@@ -22,8 +22,8 @@ from chaos.harness.cluster import ProcessCluster
 from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
 from node.api.management.openapi import openapi_document
-from node.features.enabled import KINDS, OPERATIONS
-from node.features.identity.access import FEATURE as ACCESS
+from node.features.identity.access.feature import FEATURE as ACCESS
+from node.features.loaded import KINDS, OPERATIONS
 from node.management.operation import PREFIX
 from tests.support.consensus.etcd import ENGINE
 from tests.support.identity.issuer import CLIENT_ID, running_issuer
@@ -412,7 +412,9 @@ def test_every_operation_of_a_cluster_responds_as_documented(pair: ProcessCluste
         pair["eu"].start()
         wait_until_ready(*pair.nodes.values())
         check_membership_operations(call, pair)
-        missing = {operation.name for operation in OPERATIONS if operation not in ACCESS.operations} - call.succeeded
+        missing = {
+            operation.name for operation in OPERATIONS if operation not in ACCESS.server_parts().operations
+        } - call.succeeded
         assert missing == (set() if ENGINE == "raft" else {"abort_migration"})
 
 
@@ -456,4 +458,4 @@ def test_every_access_control_operation_responds_as_documented(tmp_path: Path) -
         call("GET /users", 403)
         client.auth = create_user(node, "alice", "admin")
         check_account_operations(call)
-    assert {operation.name for operation in ACCESS.operations} <= call.succeeded
+    assert {operation.name for operation in ACCESS.server_parts().operations} <= call.succeeded

@@ -18,7 +18,7 @@ from consensus.state.machine import StateMachine
 from consensus.state.view import StateReader
 from node.api.admin import OK, UNHEALTHY_CACHE_SECONDS, GatewayStorage, Health, create_admin_app
 from node.config.schema import ClusterConfig
-from node.features.enabled import OPERATIONS
+from node.features.loaded import OPERATIONS
 from node.metadata.rpc import MetadataClient, MetadataStatus, serve_metadata
 from node.metadata.service import MetadataService
 from node.runtime.launch import ProcessSpec

@@ -16,7 +16,7 @@ from node.access import Action
 from node.api.management.app import ManagementApp
 from node.api.oci import routes
 from node.auth.kinds import BUILT_IN_ROLES
-from node.features.enabled import OPERATIONS
+from node.features.loaded import OPERATIONS
 from node.management.operation import Operation
 from tests.support.access import SecuredNode, Sender, headers_of
 

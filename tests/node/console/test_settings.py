@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from node.features.enabled import KINDS
+from node.features.loaded import KINDS
 from tests.support.console.client import Browser, Document
 from tests.support.management import ManagedNode, document, managed_node
 from tests.support.security.signing import SigningKey

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from node.features.enabled import CONTROLLERS, OPERATIONS
+from node.features.loaded import CONTROLLERS, OPERATIONS
 from tests.support.content_paths.table import WAYS
 
 NODE = Path(__file__).parents[3] / "node"

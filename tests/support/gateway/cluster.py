@@ -31,7 +31,7 @@ from consensus.version import MAX_CLUSTER_VERSION
 from node.api.admin import Health
 from node.api.oci.app import create_app
 from node.config.schema import Config
-from node.features.enabled import KINDS
+from node.features.loaded import KINDS
 from node.features.security.admission.gate import AdmissionGate
 from node.gateway.cluster_wiring import ClusterServices, connect, serve_peer_api
 from node.http.server import HttpServer

@@ -13,7 +13,7 @@ from chaos.harness.images import IMAGE_MANIFEST
 from consensus.model.policy import DurabilityRule, ReplicationPolicy
 from consensus.state.commands import ResultStatus
 from node.api.management.app import ManagementApp
-from node.features.enabled import OPERATIONS
+from node.features.loaded import OPERATIONS
 from tests.support.content import typed_digest
 from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster, two_regions
 from tests.support.gateway.node import RequestRecorder, remember

@@ -68,7 +68,7 @@ _FEATURE = f'''
 from consensus.model.spec import ResourceSpec
 from consensus.state.commands import AddNote
 from node.access import Action
-from node.management.feature import Feature
+from node.features.declaration import Feature
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.outcomes import propose

@@ -28,7 +28,7 @@ from node.access import Action
 from node.config.schema import RegistryConfig
 from node.errors import Conflict, Gone, InvalidRequest, NotFound, Problem, RuleViolated, TooLarge
 from node.features.content.catalog.api import require_repository
-from node.features.registries.upstreams.kind import route_of
+from node.features.registries.upstreams.kinds import route_of
 from node.management.operation import operation
 from node.management.services import Services
 from node.registry.checks import ROLLBACK_ACTIONS, require_access

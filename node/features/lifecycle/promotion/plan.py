@@ -23,7 +23,7 @@ from consensus.state.images.promotion import (
 )
 from consensus.state.view import ReadTxn
 from node.errors import Conflict, ManagementError, TooLarge, UpgradeUnfinished
-from node.features.security.admission.kind import AdmissionPolicy, admission_policies
+from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.verdict import needs_scan
 from node.features.security.scanning.manifests import ManifestReader
 from node.features.security.scanning.settings import SETTINGS_KINDS

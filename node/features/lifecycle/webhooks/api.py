@@ -21,7 +21,7 @@ from node.errors import Gone, InvalidRequest, NotFound, Problem
 from node.features.content.catalog.search import read_in_background
 from node.features.content.history.events import LATEST
 from node.features.lifecycle.webhooks.endpoint import WebhookEndpoint, public_spec
-from node.features.lifecycle.webhooks.kind import WEBHOOK
+from node.features.lifecycle.webhooks.kinds import WEBHOOK
 from node.features.lifecycle.webhooks.payload import build_body
 from node.management.operation import operation
 from node.management.services import Services

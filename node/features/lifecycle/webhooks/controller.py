@@ -21,7 +21,7 @@ from consensus.system import clock, entropy
 from node.controllers import Controller, ControllerContext
 from node.errors import RegistryError
 from node.features.lifecycle.webhooks.endpoint import WebhookEndpoint
-from node.features.lifecycle.webhooks.kind import WEBHOOK
+from node.features.lifecycle.webhooks.kinds import WEBHOOK
 from node.features.lifecycle.webhooks.payload import build_body
 from node.registry.purposes import Purpose
 from node.telemetry import metrics

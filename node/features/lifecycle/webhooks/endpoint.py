@@ -12,7 +12,7 @@ from consensus.version import RELEASE
 from node.config.schema import Config
 from node.errors import SecretUnavailable
 from node.features.lifecycle.webhooks import payload
-from node.features.lifecycle.webhooks.kind import WEBHOOK, Webhook
+from node.features.lifecycle.webhooks.kinds import WEBHOOK, Webhook
 from node.outbound import Outbound, OutboundError
 from node.resources.keys import Keyring
 

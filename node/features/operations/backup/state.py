@@ -153,7 +153,7 @@ def images_of(path: Path, digests: Iterable[Digest]) -> dict[Digest, list[str]]:
 
 def secret_key_ids(path: Path) -> dict[str, str]:
     """Return the id of the key that encrypts each secret field of a resource, by the field's description."""
-    from node.features.enabled import KINDS  # That module imports this package.
+    from node.features.loaded import KINDS  # That module imports this package.
 
     with _open(path) as connection, ReadTxn(connection, 0, {}) as txn:
         return {
@@ -167,7 +167,7 @@ def secret_key_ids(path: Path) -> dict[str, str]:
 
 def detach(path: Path, blobs: Iterable[Digest], store_id: str = "", cluster_id: str = "") -> None:
     """Remove everything that describes the old cluster, and record one store that has exactly `blobs`."""
-    from node.features.enabled import KINDS
+    from node.features.loaded import KINDS
 
     kept = msgspec.json.encode([*_KEPT_INTERNAL_KINDS, *(kind.name for kind in KINDS)]).decode()
     with _open(path) as connection:

@@ -23,7 +23,7 @@ from consensus.state.events import Event, EventType
 from consensus.state.resources import get_resource
 from consensus.state.view import ReadTxn
 from node.features.content.history.events import EventPage, EventRecord
-from node.features.enabled import KINDS
+from node.features.loaded import KINDS
 from node.management.operation import PREFIX
 from node.schemas.api import MAX_PAGE_SIZE, ErrorResponse
 from node.schemas.replication import Schema

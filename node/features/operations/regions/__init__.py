@@ -3,11 +3,3 @@
 A drained region fails `/healthz`, so that DNS sends its clients elsewhere, but serves every request that still arrives.
 `node.features.placement.copies` copies out the blobs that only drained regions have.
 """
-
-from node.features.operations.regions import api, controller
-from node.management.feature import Feature
-
-FEATURE = Feature(
-    controllers=(controller.CONTROLLER, controller.REPORTER),
-    operations=(api.list_regions, api.drain_region, api.get_drain, api.undrain_region),
-)

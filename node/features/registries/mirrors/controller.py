@@ -15,7 +15,7 @@ from consensus.state.cluster import get_membership
 from consensus.state.resources import StoredResource
 from consensus.system import clock
 from node.controllers import POLL_SECONDS, Controller, ControllerContext
-from node.features.registries.mirrors.kind import MIRROR, Mirror
+from node.features.registries.mirrors.kinds import MIRROR, Mirror
 from node.features.registries.mirrors.sender import MirrorSender
 from node.features.registries.mirrors.status import (
     MirrorReport,

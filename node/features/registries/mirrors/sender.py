@@ -23,7 +23,7 @@ from node.errors import ImageRefused, MemberUnreachable, RegionDenied, RegistryE
 from node.features.registries.distribution.copy import CopyError, run_all
 from node.features.registries.distribution.session import RegistrySession, RemoteError
 from node.features.registries.distribution.spec import MIRROR_HEADER
-from node.features.registries.mirrors.kind import MIRROR, Mirror
+from node.features.registries.mirrors.kinds import MIRROR, Mirror
 from node.features.registries.mirrors.plan import ImageSkipped, MirroredTag, changed_tags, tag_page
 from node.features.registries.mirrors.status import MAX_LISTED, MirrorProblem, MirrorStatus
 from node.features.registries.mirrors.transfer import MirrorTarget

@@ -15,7 +15,7 @@ from consensus.system import clock
 from node.access import Action
 from node.cluster.calls import peer_call
 from node.cluster.local import LocalMember
-from node.features.registries.mirrors.kind import MIRROR, Mirror
+from node.features.registries.mirrors.kinds import MIRROR, Mirror
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Page, Time

@@ -19,7 +19,7 @@ from node.features.registries.distribution.client import RemoteManifest, pull_sc
 from node.features.registries.distribution.copy import ImageCopier
 from node.features.registries.distribution.push import RegistryWriter
 from node.features.registries.distribution.session import RegistrySession, RemoteError
-from node.features.registries.mirrors.kind import Mirror
+from node.features.registries.mirrors.kinds import Mirror
 from node.features.registries.mirrors.plan import ImageSkipped, MirroredTag, MirrorPlan, own_digest, plan_tag, tag_time
 from node.features.security.admission.stored import StoredVerdicts
 from node.registry.checks import ContentDestination

@@ -1,11 +1,5 @@
 """The pull-through cache, which fills repositories from other registries when clients pull (decision 52).
 
-`kind` maps repositories to upstreams. `cache` runs in every gateway, and sends what the state cannot answer to the one
+`kinds` maps repositories to upstreams. `cache` runs in every gateway, and sends what the state cannot answer to the one
 member that fetches from an upstream. There, `jobs` merges equal requests, and `transfer` stores the content.
 """
-
-from node.features.registries.upstreams.api import list_upstreams
-from node.features.registries.upstreams.kind import UPSTREAM
-from node.management.feature import Feature
-
-FEATURE = Feature(kinds=(UPSTREAM,), operations=(list_upstreams,))

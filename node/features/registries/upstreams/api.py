@@ -7,7 +7,7 @@ from typing import Literal
 
 from node.access import Action
 from node.errors import UpstreamUnavailable
-from node.features.registries.upstreams.kind import UpstreamRoute, upstream_routes
+from node.features.registries.upstreams.kinds import UpstreamRoute, upstream_routes
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Page

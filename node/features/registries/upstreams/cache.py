@@ -20,9 +20,9 @@ from consensus.system import clock
 from node.cluster.client import UnreachableMember
 from node.errors import BlobUnknown, ManifestUnknown, RegionDenied, UpstreamNotFound, UpstreamUnavailable
 from node.features.registries.upstreams.jobs import UpstreamJobs
-from node.features.registries.upstreams.kind import UpstreamRoute, route_of, upstream_routes
+from node.features.registries.upstreams.kinds import UpstreamRoute, route_of, upstream_routes
 from node.features.registries.upstreams.messages import TAGS_PER_REPLY, JobReply, JobRequest, JobType, upstream_job
-from node.features.security.admission.kind import admission_policies
+from node.features.security.admission.kinds import admission_policies
 from node.management.services import Services
 from node.metadata.lease_reads import is_stale_request
 from node.registry.purposes import CONTINUATION

@@ -23,7 +23,7 @@ from consensus.state.commands import Actor
 from consensus.system import clock, entropy
 from node.errors import ContentTooLarge, RegionDenied, RegistryError, RuleViolated
 from node.features.registries.distribution.session import RemoteError
-from node.features.registries.upstreams.kind import ACTOR, UpstreamRoute, upstream_routes
+from node.features.registries.upstreams.kinds import ACTOR, UpstreamRoute, upstream_routes
 from node.features.registries.upstreams.messages import (
     POLL_SECONDS,
     TAGS_PER_REPLY,

@@ -26,9 +26,9 @@ from node.access import SystemCaller
 from node.errors import RegistryError, TagConflict
 from node.features.registries.distribution.client import RegistryClient, RemoteManifest
 from node.features.registries.distribution.session import RegistrySession, RemoteError
-from node.features.registries.upstreams.kind import ACTOR, UPSTREAM, UpstreamRoute
+from node.features.registries.upstreams.kinds import ACTOR, UPSTREAM, UpstreamRoute
 from node.features.registries.upstreams.messages import EarlyContent
-from node.features.security.admission.kind import admission_policies
+from node.features.security.admission.kinds import admission_policies
 from node.management.services import Services
 from node.outbound import Outbound
 from node.registry.conditions import ANYTHING, Condition

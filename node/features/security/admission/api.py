@@ -15,7 +15,7 @@ from consensus.system import clock
 from node.access import Action
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, TooLarge
 from node.features.content.catalog.search import read_in_background
-from node.features.security.admission.kind import AdmissionPolicy, admission_policies
+from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.verdict import Criteria, PolicyViolation, decide
 from node.features.security.scanning.api import ImageSelector, require_version
 from node.features.security.scanning.manifests import ManifestReader

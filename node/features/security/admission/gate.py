@@ -23,7 +23,7 @@ from consensus.system import clock
 from consensus.system.coalesce import result_of
 from node.cluster.local import LocalMember
 from node.errors import ImageRefused
-from node.features.security.admission.kind import AdmissionPolicy, admission_policies
+from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.verdict import Criteria, PolicyViolation, Verdict, decide, needs_scan
 from node.features.security.scanning.assignment import assign, plan_jobs
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings

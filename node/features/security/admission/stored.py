@@ -8,7 +8,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.errors import ImageRefused
-from node.features.security.admission.kind import admission_policies
+from node.features.security.admission.kinds import admission_policies
 from node.features.security.admission.verdict import Criteria, Verdict, decide
 from node.features.security.scanning.settings import ScanSettings
 from node.metadata.background_reads import BackgroundReader

@@ -18,7 +18,7 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.errors import TooLarge
 from node.features.security.admission.expression import SIGNATURE_FIELDS, ExpressionFailed, evaluate
-from node.features.security.admission.kind import AdmissionPolicy, ProvenanceRule, VulnerabilityRule
+from node.features.security.admission.kinds import AdmissionPolicy, ProvenanceRule, VulnerabilityRule
 from node.features.security.inspection.model import SEVERITIES, Claim
 from node.features.security.scanning.exceptions import parse_package
 from node.features.security.scanning.kinds import Signers

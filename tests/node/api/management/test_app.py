@@ -17,7 +17,7 @@ from consensus.errors import LogFull, LogUnavailable
 from node.access import ALL_REPOSITORIES, Action, Caller
 from node.api.management import app
 from node.errors import StateUnconfirmed
-from node.features.enabled import OPERATIONS
+from node.features.loaded import OPERATIONS
 from node.management.operation import PREFIX, Operation
 from node.pki.ca import CertificateAuthority
 from tests.support.management import ManagedNode, api_client, document, drill_summary, managed_node, problems

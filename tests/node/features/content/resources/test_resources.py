@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from node.features.content.resources import api as operations
-from node.features.enabled import KINDS
+from node.features.loaded import KINDS
 from tests.support.management import ManagedNode, document, managed_node, problems
 from tests.support.toy_kinds import HOOK, NEXT_VERSION, TOY
 

@@ -16,8 +16,9 @@ from consensus.system import clock
 from node.access import Action, Caller
 from node.cluster.local import LocalMember
 from node.config.schema import Config, NodeConfig
-from node.features.identity.audit import FEATURE, files, query
+from node.features.identity.audit import files, query
 from node.features.identity.audit.query import AuditPage, AuditQuery, list_audit_records
+from node.features.loaded import PEER_CALLS
 from node.telemetry.audit import AuditType, audit_files
 from node.telemetry.logs import timestamp
 from replication.peers.client import MAX_RESPONSE_BYTES
@@ -45,7 +46,7 @@ class Pair:
         if self.is_down:
             raise PeerError("connection refused")
         assert request.body
-        call = next(call for call in FEATURE.peer_calls if call.path == request.target)
+        call = next(call for call in PEER_CALLS if call.path == request.target)
         body = msgspec.json.decode(b"".join([chunk async for chunk in request.body]), type=call.request_type)
         reply = msgspec.json.encode(await call.handler(self._remote, body))
         assert len(reply) <= MAX_RESPONSE_BYTES

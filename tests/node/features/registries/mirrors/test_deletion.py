@@ -8,7 +8,7 @@ from typing import cast
 import pytest
 
 from consensus.model.names import RepositoryName, Tag
-from node.features.registries.mirrors.kind import Mirror
+from node.features.registries.mirrors.kinds import Mirror
 from node.features.registries.mirrors.plan import MirroredTag
 from node.features.registries.mirrors.transfer import MirrorTarget
 from node.metadata.rpc import MetadataClient

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from consensus.model.names import RepositoryName, Tag
-from node.features.registries.mirrors.kind import Mirror
+from node.features.registries.mirrors.kinds import Mirror
 from node.features.registries.mirrors.plan import ImageSkipped, MirroredTag, own_digest, plan_tag
 from node.features.security.inspection.model import Evidence
 from tests.support.access import secured_node

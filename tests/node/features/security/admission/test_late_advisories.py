@@ -16,7 +16,7 @@ from consensus.state.commands import Command, CommandResult, PromoteImages, Prom
 from consensus.state.scans.commands import AssignJobs, FinishJob, Job, JobKind, JobPriority
 from node.errors import ImageRefused
 from node.features.lifecycle.promotion.plan import preview_promotion
-from node.features.registries.mirrors.kind import Mirror
+from node.features.registries.mirrors.kinds import Mirror
 from node.features.registries.mirrors.plan import MirroredTag
 from node.features.registries.mirrors.transfer import MirrorTarget
 from node.features.security.inspection.model import Evidence

@@ -1,0 +1,56 @@
+"""The declaration of a feature: everything that one package adds to a node and to the CLI.
+
+`meridian --help` imports this module and every `feature.py`, so they import other code only inside functions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from node.cluster.calls import PeerCall
+    from node.cluster.local import LocalMember
+    from node.controllers import Controller
+    from node.management.operation import Operation
+    from node.resources.kinds import ResourceKind
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServerParts:
+    """The resource kinds, controllers, API operations and calls between members that a package provides."""
+
+    kinds: tuple[ResourceKind[Any], ...] = ()
+    controllers: tuple[Controller, ...] = ()
+    operations: tuple[Operation[Any, Any], ...] = ()
+    peer_calls: tuple[PeerCall[LocalMember, Any, Any], ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Command:
+    """A command of the CLI, which can be listed without importing its code.
+
+    Attributes:
+        path: The words after `meridian`, such as "webhook", or "tag rules" for a command in another group.
+        location: The click command or group, as "module:attribute".
+        summary: The whole sentence that the help of the parent group shows.
+        section: The heading in `meridian --help`. A command in another group needs none.
+    """
+
+    path: str
+    location: str
+    summary: str
+    section: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Feature:
+    """The value of `FEATURE` in a package's `feature.py`.
+
+    Attributes:
+        server_parts: Imports and returns what the feature adds to a running node. It is called once.
+    """
+
+    commands: tuple[Command, ...] = ()
+    server_parts: Callable[[], ServerParts] = ServerParts

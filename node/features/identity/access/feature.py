@@ -1,0 +1,50 @@
+"""What the `access` feature adds to a node and to the CLI."""
+
+from dataclasses import replace
+
+from node.features.declaration import Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.auth import kinds
+    from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY
+    from node.features.identity.access import accounts, first_admin, keys, sessions, signing
+
+    providers = (OIDC_PROVIDER, LDAP_PROVIDER)
+    provider_names = tuple(kind.name for kind in providers)
+    reviewed_providers = [replace(kind, review=accounts.review_providers, related=provider_names) for kind in providers]
+
+    return ServerParts(
+        kinds=(
+            kinds.USER,
+            kinds.ROBOT,
+            kinds.GROUP,
+            kinds.ROLE,
+            kinds.ROLE_BINDING,
+            kinds.RATE_LIMIT,
+            WORKLOAD_IDENTITY,
+            *reviewed_providers,
+        ),
+        controllers=(signing.CONTROLLER, accounts.CONTROLLER, first_admin.CONTROLLER),
+        operations=(
+            sessions.get_identity,
+            sessions.check_permission,
+            sessions.log_out,
+            sessions.list_providers,
+            sessions.start_authorization,
+            sessions.start_device_login,
+            accounts.list_users,
+            accounts.set_password,
+            accounts.delete_user,
+            keys.create_robot_key,
+            keys.list_robot_keys,
+            keys.delete_robot_key,
+            keys.create_personal_token,
+            keys.list_personal_tokens,
+            keys.delete_personal_token,
+            signing.rotate_signing_key,
+        ),
+    )
+
+
+FEATURE = Feature(server_parts=_server_parts)

@@ -1,0 +1,17 @@
+"""What the `anomalies` feature adds to a node and to the CLI."""
+
+from node.features.declaration import Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.identity.anomalies import api, controller, summary
+
+    return ServerParts(
+        kinds=(api.POLICY,),
+        controllers=(controller.CONTROLLER,),
+        operations=(api.list_anomalies,),
+        peer_calls=(summary.recent_activity, controller.save_profiles),
+    )
+
+
+FEATURE = Feature(server_parts=_server_parts)

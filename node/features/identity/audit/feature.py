@@ -1,0 +1,21 @@
+"""What the `audit` feature adds to a node and to the CLI."""
+
+from node.features.declaration import Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.identity.audit import chain, checkpoints, export, files, query
+
+    return ServerParts(
+        controllers=(checkpoints.CONTROLLER, export.EVENT_CONTROLLER, export.FILE_CONTROLLER, files.CONTROLLER),
+        operations=(
+            query.list_audit_records,
+            chain.list_audit_chain,
+            checkpoints.list_checkpoints,
+            checkpoints.create_checkpoint,
+        ),
+        peer_calls=(query.audit_requests, chain.audit_chain),
+    )
+
+
+FEATURE = Feature(server_parts=_server_parts)

@@ -1,0 +1,14 @@
+"""What the `promotion` feature adds to a node and to the CLI."""
+
+from node.features.declaration import Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.lifecycle.promotion.api import promote_images
+
+    return ServerParts(
+        operations=(promote_images,),
+    )
+
+
+FEATURE = Feature(server_parts=_server_parts)

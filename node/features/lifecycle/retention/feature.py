@@ -1,0 +1,26 @@
+"""What the `retention` feature adds to a node and to the CLI."""
+
+from node.features.declaration import Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.lifecycle.retention import api, kinds, pins, pulls, purge, schedule
+
+    return ServerParts(
+        kinds=(kinds.RETENTION_POLICY, kinds.PIN),
+        controllers=(schedule.CONTROLLER, pulls.CONTROLLER),
+        operations=(
+            api.preview_retention,
+            api.run_retention,
+            api.list_retention_runs,
+            api.undo_retention_run,
+            pins.pin_images,
+            pins.list_pins,
+            pins.remove_pin,
+            purge.purge_digest,
+        ),
+        peer_calls=(pulls.pending_pulls,),
+    )
+
+
+FEATURE = Feature(server_parts=_server_parts)

@@ -1,0 +1,18 @@
+"""What the `rules` feature adds to a node and to the CLI."""
+
+from node.features.declaration import Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.lifecycle.rules.api import get_repository_rules, list_quotas
+    from node.features.lifecycle.rules.controller import CONTROLLER
+    from node.features.lifecycle.rules.kinds import KINDS
+
+    return ServerParts(
+        kinds=KINDS,
+        controllers=(CONTROLLER,),
+        operations=(list_quotas, get_repository_rules),
+    )
+
+
+FEATURE = Feature(server_parts=_server_parts)

@@ -1,0 +1,18 @@
+"""What the `webhooks` feature adds to a node and to the CLI."""
+
+from node.features.declaration import Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.lifecycle.webhooks import api
+    from node.features.lifecycle.webhooks.controller import CONTROLLER
+    from node.features.lifecycle.webhooks.kinds import WEBHOOK
+
+    return ServerParts(
+        kinds=(WEBHOOK,),
+        controllers=(CONTROLLER,),
+        operations=(api.list_webhooks, api.list_webhook_deliveries, api.send_webhook_test, api.replay_webhook),
+    )
+
+
+FEATURE = Feature(server_parts=_server_parts)

@@ -1,0 +1,13 @@
+"""What all enabled features add to a running node. Only entry points may import this module.
+
+Importing it loads the features' server code. The fork server does so once, so no process imports a feature later.
+"""
+
+from node.features.enabled import FEATURES
+
+PARTS = tuple(feature.server_parts() for feature in FEATURES)
+
+KINDS = tuple(kind for parts in PARTS for kind in parts.kinds)
+CONTROLLERS = tuple(controller for parts in PARTS for controller in parts.controllers)
+OPERATIONS = tuple(operation for parts in PARTS for operation in parts.operations)
+PEER_CALLS = tuple(call for parts in PARTS for call in parts.peer_calls)

@@ -1,0 +1,16 @@
+"""What the `backup` feature adds to a node and to the CLI."""
+
+from node.features.declaration import Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.operations.backup import schedule
+
+    return ServerParts(
+        kinds=(schedule.BACKUP_SCHEDULE,),
+        controllers=(schedule.CONTROLLER,),
+        operations=(schedule.list_backup_schedules,),
+    )
+
+
+FEATURE = Feature(server_parts=_server_parts)

@@ -1,0 +1,14 @@
+"""What the `drills` feature adds to a node and to the CLI."""
+
+from node.features.declaration import Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.operations.drills import api
+
+    return ServerParts(
+        operations=(api.record_drill, api.list_drill_reports),
+    )
+
+
+FEATURE = Feature(server_parts=_server_parts)

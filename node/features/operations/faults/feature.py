@@ -1,0 +1,15 @@
+"""What the `faults` feature adds to a node and to the CLI."""
+
+from node.features.declaration import Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.operations.faults import api, member
+
+    return ServerParts(
+        controllers=(member.CONTROLLER,),
+        operations=(api.inject_fault, api.clear_fault, api.list_faults),
+    )
+
+
+FEATURE = Feature(server_parts=_server_parts)

@@ -1,0 +1,15 @@
+"""What the `regions` feature adds to a node and to the CLI."""
+
+from node.features.declaration import Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.operations.regions import api, controller
+
+    return ServerParts(
+        controllers=(controller.CONTROLLER, controller.REPORTER),
+        operations=(api.list_regions, api.drain_region, api.get_drain, api.undrain_region),
+    )
+
+
+FEATURE = Feature(server_parts=_server_parts)

@@ -1,0 +1,17 @@
+"""What the `copies` feature adds to a node and to the CLI."""
+
+from node.features.declaration import Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.placement.copies import api, controller, copier, plan, removal
+
+    return ServerParts(
+        kinds=(plan.COPY_RULE,),
+        controllers=(controller.CONTROLLER, controller.REPORTER),
+        operations=(api.get_blob_safety, removal.remove_member, removal.get_removal, removal.cancel_removal),
+        peer_calls=(copier.keep_blobs,),
+    )
+
+
+FEATURE = Feature(server_parts=_server_parts)

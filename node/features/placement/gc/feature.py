@@ -1,0 +1,15 @@
+"""What the `gc` feature adds to a node and to the CLI."""
+
+from node.features.declaration import Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.placement.gc import controller, preview, unknown
+
+    return ServerParts(
+        controllers=(controller.CONTROLLER,),
+        operations=(preview.get_gc_status, unknown.get_unknown_blobs, unknown.delete_unknown_blobs),
+    )
+
+
+FEATURE = Feature(server_parts=_server_parts)

@@ -1,0 +1,26 @@
+"""What the `replication` feature adds to a node and to the CLI."""
+
+from node.features.declaration import Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.placement.replication import api, policy, replicated
+
+    return ServerParts(
+        kinds=policy.KINDS,
+        controllers=(replicated.CONTROLLER,),
+        operations=(
+            api.get_replication,
+            api.get_cluster_replication,
+            api.get_blob,
+            api.get_image,
+            api.locate_images,
+            api.fetch_image,
+            api.get_replication_policy,
+            api.plan_replication_policy,
+            api.explain_replication_policy,
+        ),
+    )
+
+
+FEATURE = Feature(server_parts=_server_parts)

@@ -1,0 +1,19 @@
+"""What the `mirrors` feature adds to a node and to the CLI."""
+
+from node.features.declaration import Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.registries.mirrors.controller import CONTROLLER
+    from node.features.registries.mirrors.kinds import MIRROR
+    from node.features.registries.mirrors.status import list_mirrors, mirror_report
+
+    return ServerParts(
+        kinds=(MIRROR,),
+        controllers=(CONTROLLER,),
+        operations=(list_mirrors,),
+        peer_calls=(mirror_report,),
+    )
+
+
+FEATURE = Feature(server_parts=_server_parts)

@@ -1,0 +1,16 @@
+"""What the `upstreams` feature adds to a node and to the CLI."""
+
+from node.features.declaration import Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.registries.upstreams.api import list_upstreams
+    from node.features.registries.upstreams.kinds import UPSTREAM
+
+    return ServerParts(
+        kinds=(UPSTREAM,),
+        operations=(list_upstreams,),
+    )
+
+
+FEATURE = Feature(server_parts=_server_parts)

@@ -1,0 +1,16 @@
+"""What the `admission` feature adds to a node and to the CLI."""
+
+from node.features.declaration import Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.security.admission.api import get_admission, preview_admission, preview_admission_draft
+    from node.features.security.admission.kinds import ADMISSION_POLICY
+
+    return ServerParts(
+        kinds=(ADMISSION_POLICY,),
+        operations=(get_admission, preview_admission, preview_admission_draft),
+    )
+
+
+FEATURE = Feature(server_parts=_server_parts)

@@ -1,0 +1,16 @@
+"""What the `advisories` feature adds to a node and to the CLI."""
+
+from node.features.declaration import Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.security.advisories import api, matching, notices, sources
+
+    return ServerParts(
+        kinds=(sources.SOURCE,),
+        controllers=(matching.CONTROLLER, notices.CONTROLLER, sources.CONTROLLER),
+        operations=(api.get_advisory_status, api.upload_feed_part, api.publish_feeds, api.remove_feed),
+    )
+
+
+FEATURE = Feature(server_parts=_server_parts)

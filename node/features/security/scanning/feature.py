@@ -1,0 +1,18 @@
+"""What the `scanning` feature adds to a node and to the CLI."""
+
+from node.features.declaration import Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.security.scanning import planner, worker
+    from node.features.security.scanning.api import get_scan, request_scan, search_contents
+    from node.features.security.scanning.kinds import EXCEPTION, EXTERNAL_SCANNER, SCAN_POLICY, VEX_SOURCE
+
+    return ServerParts(
+        kinds=(SCAN_POLICY, EXTERNAL_SCANNER, EXCEPTION, VEX_SOURCE),
+        controllers=(planner.CONTROLLER, worker.CONTROLLER),
+        operations=(get_scan, request_scan, search_contents),
+    )
+
+
+FEATURE = Feature(server_parts=_server_parts)

@@ -1,8 +1,57 @@
-"""The formats in which the CLI and the console show sizes and durations."""
+"""Sizes and durations as people write and read them, in flags, resource documents and the configuration."""
 
 from __future__ import annotations
 
+import re
+from decimal import Decimal
+
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
+_MILLISECONDS = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, "w": 604_800_000}
+_SIZE_PREFIXES = "KMGTP"
+
+# JSON schemas publish these patterns, so they must also be valid in ECMAScript.
+_NUMBER = r"[0-9]{1,20}(?:\.[0-9]{1,20})?"
+_DURATION_PART = f"({_NUMBER}) ?(ms|s|m|h|d|w)"
+DURATION_PATTERN = f"^(?:{_NUMBER}|(?:{_DURATION_PART} ?){{1,6}})$"
+SIZE_PATTERN = f"^({_NUMBER}) ?(?:([k{_SIZE_PREFIXES}])(B|iB?)|B)?$"
+
+
+def parse_duration(text: str) -> float:
+    """Parse a duration such as `250ms`, `90s`, `1h30m`, `7d` or `2w` into seconds. A bare number means seconds.
+
+    Raises:
+        ValueError: the text is not a duration. The message is meant for the user.
+    """
+    if not re.fullmatch(DURATION_PATTERN, text):
+        raise ValueError(f"{text[:50]!r} is not a duration such as 250ms, 90s, 1h30m or 7d")
+
+    parts = re.findall(_DURATION_PART, text)
+    if not parts:
+        return float(text)
+    milliseconds = sum(Decimal(number) * _MILLISECONDS[unit] for number, unit in parts)
+    return float(milliseconds / 1000)
+
+
+def parse_size(text: str) -> int:
+    """Parse a size such as `512KiB`, `1.5GiB` or `10GB` into bytes. A bare number means bytes.
+
+    `GB` is 1000**3 bytes. `GiB` is 1024**3 bytes, and so is `Gi`, as in Kubernetes. The result is rounded down.
+
+    Raises:
+        ValueError: the text is not a size. The message is meant for the user.
+    """
+    match = re.fullmatch(SIZE_PATTERN, text)
+    if match is None:
+        raise ValueError(f"{text[:50]!r} is not a size such as 512KiB, 10GiB or 10GB")
+
+    number, prefix, suffix = match.groups()
+    size = Decimal(number)
+    if prefix:
+        base = 1000 if suffix == "B" else 1024
+        size *= base ** (_SIZE_PREFIXES.index(prefix.upper()) + 1)
+    if 0 < size < 1:  # Rounding would give 0, which often means "no limit".
+        raise ValueError(f"{text!r} is less than one byte")
+    return int(size)
 
 
 def format_size(count: float) -> str:

@@ -33,12 +33,12 @@ from node.features.loaded import CONTROLLERS
 from node.features.operations.divergence.compare import compare_periodically
 from node.features.operations.enrollment.renewal import Renewal
 from node.features.operations.regions.controller import hand_over
+from node.features.placement.gc.collector import run_gc
+from node.features.placement.residency.enforcer import ResidencyEnforcer
+from node.features.placement.scrub.scrub import start_scrub
 from node.features.security.inspection.sandbox import SCRATCH_DIRECTORY
 from node.maintenance.certificate_expiry import report_certificate_expiry
 from node.maintenance.clock_skew import ClockSkewCheck
-from node.maintenance.gc import run_gc
-from node.maintenance.residency import ResidencyEnforcer
-from node.maintenance.scrub import start_scrub
 from node.maintenance.upload_purge import run_upload_purge, run_with_restarts
 from node.metadata.background_reads import BackgroundReader, run_with_reader
 from node.metadata.rpc import MetadataClient

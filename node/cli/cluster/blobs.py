@@ -17,8 +17,8 @@ from node.schemas.api import ApiRequest
 from node.units import format_duration, format_size
 
 if TYPE_CHECKING:
+    from node.features.operations.members.removal import Removal
     from node.features.placement.copies.api import AffectedImage
-    from node.features.placement.copies.removal import Removal
 
 POLL_SECONDS = 0.25
 PATIENCE_SECONDS = 20.0  # How long a removal may be blocked, or its progress unknown, before the command gives up.
@@ -74,7 +74,7 @@ def remove(client: ApiClient, member: str, force: bool, cancel: bool, as_json: b
       meridian cluster remove sa-1
       meridian cluster remove eu-1 --force
     """
-    from node.features.placement.copies import removal
+    from node.features.operations.members import removal
 
     if force and cancel:
         raise click.UsageError("--force and --cancel cannot be combined")
@@ -98,7 +98,7 @@ def _wait(client: ApiClient, state: Removal) -> Removal:
     from rich.console import Console
     from rich.progress import DownloadColumn, Progress
 
-    from node.features.placement.copies.removal import MemberRequest, get_removal
+    from node.features.operations.members.removal import MemberRequest, get_removal
 
     name = state.member
     total = state.remaining_bytes

@@ -12,8 +12,8 @@ import pytest
 from chaos.disk.control import LossyMount, fuse_unavailable_reason
 from chaos.disk.faults import Fault
 from consensus.model.names import Digest
-from node.maintenance import scrub
-from node.maintenance.scrub import Scrub
+from node.features.placement.scrub import scrub
+from node.features.placement.scrub.scrub import Scrub
 from node.schemas.scrub import ScrubReport, read_scrub_report
 from node.storage.filesystem import FilesystemStore
 from tests.support.content import MIB, noise

@@ -23,7 +23,8 @@ NODE = Path(__file__).parents[3] / "node"
 # The entry points that neither return nor add a manifest or a blob. They handle names, results, settings or deletions.
 WITHOUT_CONTENT = """
     abort_migration anomalies apply_resources audit-checkpoints audit-event-export audit-expiry
-    audit-file-export audit_chain audit_requests blob-report blob_presence ca-rotation cancel_removal
+    audit-file-export audit_chain audit_requests blob-report
+    member-removal blob_presence ca-rotation cancel_removal
     change_fault check_permission clear_fault create_checkpoint create_personal_token create_robot_key
     create_tokens delete_blob delete_image delete_manifest delete_personal_token delete_resource
     delete_robot_key delete_upload delete_user drain-report drain_region explain_replication_policy
@@ -82,8 +83,8 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "gateway/cluster_wiring.py": (1, "opens the stores at start-up"),
     "gateway/process.py": (2, "opens the stores at start-up"),
     "maintenance/process.py": (1, "opens the stores at start-up"),
-    "maintenance/residency.py": (1, "records locations, and adds nothing to a repository"),
-    "maintenance/scrub.py": (2, "verifies files within the store"),
+    "features/placement/residency/enforcer.py": (1, "records locations, and adds nothing to a repository"),
+    "features/placement/scrub/scrub.py": (2, "verifies files within the store"),
     "registry/artifacts.py": (4, "Purpose.OWN_ARTIFACT"),
     "registry/checks.py": (1, "creates the ReadGrant"),
     "registry/durability/gate.py": (1, "records locations, and adds nothing to a repository"),

@@ -13,7 +13,7 @@ from consensus.model.policy import DurabilityRule, ReplicationPolicy, Replicatio
 from consensus.state.commands import BlobDescriptor
 from consensus.system import clock
 from node.cluster.client import ClusterClient
-from node.maintenance.residency import ResidencyEnforcer
+from node.features.placement.residency.enforcer import ResidencyEnforcer
 from node.registry.durability import replica
 from replication.peers.messages import PeerRequest, PeerRequester, PeerResponse
 from replication.stores import StoreFailed

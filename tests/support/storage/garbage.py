@@ -19,8 +19,8 @@ from node.cluster.client import ClusterClient
 from node.cluster.local import LocalMember
 from node.config.schema import Config, GcConfig, NodeConfig
 from node.controllers import ControllerContext
+from node.features.placement.gc.collector import AsyncPredicate, GarbageCollector
 from node.features.placement.gc.controller import CONTROLLER
-from node.maintenance.gc import AsyncPredicate, GarbageCollector
 from node.metadata.consistency import StandaloneConsistency
 from node.metadata.rpc import MetadataClient
 from node.metadata.service import MetadataService

@@ -32,7 +32,7 @@ from node.cluster.client import UnreachableMember
 from node.config.addresses import member_addresses, member_entry
 from node.errors import Conflict, InvalidRequest, MemberUnknown, SecretUnavailable
 from node.features.operations.enrollment.authority import Authority, member_trust, require_authority
-from node.features.placement.copies.removal import remove_by_force
+from node.features.operations.members.removal import remove_by_force
 from node.management.operation import operation
 from node.management.services import Services
 from node.pki.ca import RENEWED_VALIDITY_DAYS, CertificateAuthorityError, valid_from

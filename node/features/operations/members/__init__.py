@@ -1,1 +1,1 @@
-"""The status of the node and its cluster, leadership, the roles of the members, and the cluster version."""
+"""The status of the node and its cluster, leadership, the roles and removal of members, and the cluster version."""

@@ -1,1 +1,1 @@
-"""Background copies of blobs in further regions, the report of the blobs at risk, and the removal of members."""
+"""Background copies of blobs in further regions, and the report of the blobs at risk."""

@@ -1,4 +1,4 @@
-"""The controller that records the members' stores, keeps enough copies of every blob, and completes removals.
+"""The controller that records the members' stores and keeps enough copies of every blob.
 
 New blobs are found through an index, within a fraction of a second. All blobs are scanned only when the members or the
 rules change, and otherwise rarely. Nothing is saved, because a new leader starts with a scan.
@@ -15,11 +15,9 @@ from consensus.model.members import MEMBERSHIP_VERSION
 from consensus.state.cluster import get_membership
 from consensus.system import clock
 from node.controllers import POLL_SECONDS, Controller, ControllerContext
-from node.errors import Conflict
 from node.features.placement.copies.api import assess
 from node.features.placement.copies.copier import BATCH_SIZE, Copier
 from node.features.placement.copies.queries import changed_blobs, scan
-from node.features.placement.copies.removal import finish_removal
 from node.features.placement.copies.survey import Replies, read_layout, record_stores, survey
 from node.telemetry import metrics
 
@@ -78,7 +76,7 @@ class _Run:
         self._layout = await self._context.read(partial(read_layout, self._context.config, self._replies))
         cursor = await self._context.read(lambda txn: txn.applied)
         async with asyncio.TaskGroup() as group:
-            for loop in self._survey(), self._copy(cursor), self._scan(), self._remove():
+            for loop in self._survey(), self._copy(cursor), self._scan():
                 group.create_task(loop)
 
     async def _survey(self) -> None:
@@ -120,17 +118,6 @@ class _Run:
                 if clock.monotonic() - ended_at > (retry_seconds if copier.has_skipped else SCAN_SECONDS):
                     break
                 await asyncio.sleep(POLL_SECONDS)
-
-    async def _remove(self) -> None:
-        while True:
-            started_at = clock.monotonic()
-            for name in [each.name for each in self._layout.holders if each.leaving]:
-                try:
-                    await finish_removal(self._context, name)
-                except Conflict as error:
-                    log.warning("member_removal_delayed", extra={"member": name, "reason": str(error)})
-                    await asyncio.sleep(SURVEY_SECONDS)
-            await asyncio.sleep(POLL_SECONDS + 2 * (clock.monotonic() - started_at))
 
 
 async def _pause(seconds: float, watched: Callable[[], object]) -> None:

@@ -4,12 +4,12 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.placement.copies import api, controller, copier, plan, removal
+    from node.features.placement.copies import api, controller, copier, plan
 
     return ServerParts(
         kinds=(plan.COPY_RULE,),
         controllers=(controller.CONTROLLER, controller.REPORTER),
-        operations=(api.get_blob_safety, removal.remove_member, removal.get_removal, removal.cancel_removal),
+        operations=(api.get_blob_safety,),
         peer_calls=(copier.keep_blobs,),
     )
 

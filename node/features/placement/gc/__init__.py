@@ -1,1 +1,1 @@
-"""The cluster-wide part of garbage collection, and its preview. `node.maintenance.gc` deletes blobs from each store."""
+"""Garbage collection: the leader unlinks unreferenced blobs, and each node deletes them from its store."""

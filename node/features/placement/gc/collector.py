@@ -33,8 +33,8 @@ from node.features.placement.gc.controller import (
     round_seconds,
 )
 from node.features.placement.gc.erasure import BlobEraser
+from node.features.placement.gc.sweep import sweep
 from node.features.placement.gc.unknown import UnknownContentScan
-from node.maintenance.sweep import sweep
 from node.metadata.background_reads import BackgroundReader, run_with_reader, throttle
 from node.metadata.rpc import MetadataClient
 from node.runtime import threads

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from consensus.model.names import Digest, StoreId
-from node.maintenance import sweep as sweep_module
-from node.maintenance.sweep import MAX_FAILED_BLOBS, sweep
+from node.features.placement.gc import sweep as sweep_module
+from node.features.placement.gc.sweep import MAX_FAILED_BLOBS, sweep
 from replication.stores import StoreFailed
 from tests.support.storage.memory_store import MemoryStore, MemoryUploads
 from tests.support.storage.suite import Stores, push

@@ -1,11 +1,13 @@
 """The removal of a member.
 
-A request only marks the member as leaving. The controller then copies the blobs that only this member has, and removes
-it, so a removal does not depend on the client that started it. A forced removal copies nothing.
+A request only marks the member as leaving. The `copies` feature then copies the blobs that only this member has, and
+the controller removes it, so a removal does not depend on the client that started it. A forced removal copies nothing.
 """
 
 from __future__ import annotations
 
+import asyncio
+import logging
 from functools import partial
 from typing import Annotated
 
@@ -16,10 +18,11 @@ from consensus.model.members import Membership
 from consensus.state.cluster import get_membership
 from consensus.state.commands import RemoveLeaseHolder
 from consensus.state.resources import list_resources
+from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.auth import signing_keys
-from node.controllers import ControllerContext
+from node.controllers import POLL_SECONDS, Controller, ControllerContext
 from node.errors import Conflict, InvalidRequest, MemberUnknown, SecretUnavailable
 from node.features.operations.members.members import change_membership, require_member, voter_warnings
 from node.features.placement.copies.api import AffectedImage, assess
@@ -35,6 +38,9 @@ from node.schemas.api import ApiRequest
 from node.schemas.replication import MAX_DIGESTS, Schema
 
 _PATH = "/cluster/members/{member}/removal"
+BLOCKED_RETRY_SECONDS = 3.0
+
+log = logging.getLogger(__name__)
 
 
 class MemberRequest(ApiRequest, frozen=True):
@@ -158,6 +164,26 @@ async def remove_by_force(services: Services, name: str, *, replaced: bool = Fal
     return Removal(name, removed=True, warnings=tuple(warnings), images=safety.images, truncated=safety.truncated)
 
 
+async def remove_leaving_members(context: ControllerContext) -> None:
+    """Complete the removal of each member that is marked as leaving, until cancelled."""
+    while context.config.cluster.members:
+        started_at = clock.monotonic()
+        for name in await context.read(_leaving_members):
+            try:
+                await finish_removal(context, name)
+            except Conflict as error:
+                log.warning("member_removal_delayed", extra={"member": name, "reason": str(error)})
+                await asyncio.sleep(BLOCKED_RETRY_SECONDS)
+        await asyncio.sleep(POLL_SECONDS + 2 * (clock.monotonic() - started_at))
+
+
+def _leaving_members(txn: ReadTxn) -> list[str]:
+    membership = get_membership(txn)
+    if membership is None:
+        return []
+    return [member.name for member in membership.members if member.leaving]
+
+
 async def finish_removal(context: ControllerContext, name: str) -> None:
     """Remove a leaving member if no blob depends on it any more.
 
@@ -203,3 +229,6 @@ async def _progress(read: BackgroundReader, membership: Membership, layout: Layo
     blocked = await read(lambda txn: layout.removal_refusal(name, membership, load_blobs(txn, sample)))
     is_leaving = require_member(membership, name).leaving
     return Removal(name, leaving=is_leaving, remaining_blobs=blobs, remaining_bytes=size_bytes, blocked=blocked)
+
+
+CONTROLLER = Controller("member-removal", remove_leaving_members)

@@ -10,7 +10,7 @@ import pytest
 from consensus.model.names import Digest
 from consensus.state.commands import DeleteBlob, PurgeImages, RaiseClusterVersion
 from consensus.system import clock
-from node.maintenance.gc import PURGE_CURSOR_FILE
+from node.features.placement.gc.collector import PURGE_CURSOR_FILE
 from node.storage.protection import update_checkpoint
 from tests.support.registries import APP
 from tests.support.storage.garbage import store_with_log

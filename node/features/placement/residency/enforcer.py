@@ -29,7 +29,7 @@ from consensus.system import clock
 from node.cluster.candidates import candidates
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.local import LocalMember
-from node.maintenance.sweep import sweep
+from node.features.placement.gc.sweep import sweep
 from node.metadata.background_reads import BackgroundReader, run_with_reader, throttle
 from node.registry.durability import replica
 from node.runtime import threads

@@ -6,7 +6,7 @@ import pytest
 
 from consensus.model.members import Member, Membership
 from node.errors import Conflict
-from node.features.placement.copies.removal import _with_leaving
+from node.features.operations.members.removal import _with_leaving
 
 
 def test_concurrent_removals_leave_one_voter_that_takes_uploads() -> None:

@@ -1,0 +1,1 @@
+"""The periodic verification of every stored blob against its digest."""

@@ -4,7 +4,7 @@
 
 Real nodes run in regions of the lab, joined by a 200 Mbit/s link with an 80 ms round trip. Each limit gets a new
 cluster. Four kinds of traffic flow from eu to us: images that the replication policy places in us, repairs of blobs
-that us has lost, mirrored uploads of durable pushes, and layers that clients pull.
+that us has lost, prefetched uploads of durable pushes, and layers that clients pull.
 
 Bytes are counted on the link. A client's latency is its time to first byte, which is compared with the time to first
 byte under the same limit on an otherwise idle link.
@@ -249,7 +249,7 @@ def _set_policy(lab: Lab, policy: dict[str, Any]) -> None:
 
 def format_section(command: str, results: Sequence[LimitResult], *, mixed: bool = True) -> str:
     """Format the results as a Markdown section."""
-    load = "Policy replication, blob repair, upload mirroring" if mixed else "Blob repair"
+    load = "Policy replication, blob repair, upload prefetching" if mixed else "Blob repair"
     lines = [
         f"`{command}`, {datetime.datetime.now(datetime.UTC).date().isoformat()}, load average "
         f"{os.getloadavg()[0]:.1f}. Two regions of the lab are joined by a 200 Mbit/s link with an 80 ms round trip. "

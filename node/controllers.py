@@ -105,7 +105,7 @@ class ControllerContext:
     async def fetch_blobs(
         self, purpose: Purpose, repository: RepositoryName, digests: Sequence[Digest]
     ) -> list[ReadGrant]:
-        """Authorize reading blobs, and fetch them to this member. Open them with `cluster.local.stream_blob`.
+        """Authorize reading blobs, and fetch them to this member. Open them with `cluster.this_member.stream_blob`.
 
         Raises:
             BlobUnknown, RegionDenied: the repository lacks a blob, or is denied in this region.
@@ -113,7 +113,7 @@ class ControllerContext:
         """
         requester = self.requester(purpose)
         grants = [await self.checks.authorize_read(requester, repository, blob=digest) for digest in digests]
-        await self.cluster.local.fetch(digests)
+        await self.cluster.this_member.fetch(digests)
         return grants
 
     async def propose(self, command: Command) -> CommandResult:

@@ -408,7 +408,7 @@ class MemberUnknown(InvalidRequest):
         super().__init__(f"not a member of this cluster: {', '.join(each[:63] for each in members)}")
 
 
-class NotLocal(ManagementError):
+class NotLoopback(ManagementError):
     """Authentication is off, and the request does not come directly from this machine."""
 
     status = 403

@@ -3,7 +3,7 @@
 - `peers`: the client for the peer API, member discovery, and the inventory gossip protocol.
 - `fetch`: parallel, verified and rate-limited downloads of blobs from other nodes.
 - `placement`: evaluation of the replication policy, the backlog, prefetch prediction, cache eviction and SLOs.
-- `durability`: write quorums for pushes, and mirroring of in-progress uploads.
+- `durability`: write quorums for pushes, and prefetching of in-progress uploads.
 - `stores`: the storage interfaces, which `node.storage` implements.
 - `pieces`: progress tracking for a partly downloaded blob.
 - `reports`: the status reports of the replicator.

@@ -21,7 +21,7 @@ from consensus.system import clock
 from node.auth.kinds import SINCE
 from node.config.schema import Config, NodeConfig
 from node.runtime.launch import API_SOCKET
-from node.supervisor.resources import runtime_directory
+from node.supervisor.handles import runtime_directory
 
 REPOSITORY = "bench/image"  # The repository that the tokens can pull from and push to.
 BINDINGS = 1000

@@ -32,7 +32,7 @@ from node.features.operations.regions.api import RegionList
 from node.local.cluster import ADMIN, LocalCluster, stop
 from node.management.operation import Operation, Q, R
 from node.runtime.launch import API_SOCKET
-from node.supervisor.resources import runtime_directory
+from node.supervisor.handles import runtime_directory
 
 Outage = Literal["kill", "stop", "wipe"]
 TargetKind = Literal["live", "local", "lab"]

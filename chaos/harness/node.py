@@ -32,7 +32,7 @@ from consensus.system.clock import monotonic
 from consensus.version import MAX_CLUSTER_VERSION
 from node.config.schema import Config, NodeConfig
 from node.runtime.launch import API_SOCKET
-from node.supervisor.resources import runtime_directory
+from node.supervisor.handles import runtime_directory
 
 Settings = Mapping[str, object]  # Values of meridian.toml, by "section.key".
 

@@ -421,7 +421,7 @@ def _as_address(url: str) -> str:
 def _socket_url(config: Config) -> str | None:
     """Return the URL of a node's Unix socket, if this user can access it."""
     from node.runtime.launch import API_SOCKET
-    from node.supervisor.resources import runtime_directory
+    from node.supervisor.handles import runtime_directory
 
     socket = runtime_directory(config) / API_SOCKET
     with contextlib.suppress(OSError):  # The directory may be under /tmp, where another user could have created it.

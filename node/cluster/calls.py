@@ -1,7 +1,7 @@
 """The JSON calls between members. One declaration serves both `ClusterClient` and the peer API's routes.
 
 To add a call, decorate its handler with `peer_call` and add it to `LOCAL_CALLS`. A call to a service other than
-`LocalMember` is declared beside that service and bound in `node.gateway.cluster_wiring`.
+`ThisMember` is declared beside that service and bound in `node.gateway.cluster_wiring`.
 
 Every call is a POST request. Members may run different releases during an upgrade, so both sides ignore unknown fields,
 and a new field needs a default value.
@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, Protocol, TypeVar, get_type_hints
 
 from consensus.model.names import Digest
-from node.cluster.local import PLAN_SECONDS, LocalMember
+from node.cluster.this_member import PLAN_SECONDS, ThisMember
 from node.schemas.replication import (
     BlobPresence,
     DigestsRequest,
@@ -92,42 +92,42 @@ def peer_call(
 
 
 @peer_call("replication")
-async def replication(local: LocalMember, request: NoArguments) -> MemberStatus:
+async def replication(this_member: ThisMember, request: NoArguments) -> MemberStatus:
     """Return the member's replication status."""
-    return await local.status()
+    return await this_member.status()
 
 
 @peer_call("leases")
-async def leases(local: LocalMember, request: NoArguments) -> MemberLeases:
+async def leases(this_member: ThisMember, request: NoArguments) -> MemberLeases:
     """Return the member's read lease status."""
-    return await local.leases()
+    return await this_member.leases()
 
 
 @peer_call("blobs/presence")
-async def blob_presence(local: LocalMember, request: DigestsRequest) -> BlobPresence:
+async def blob_presence(this_member: ThisMember, request: DigestsRequest) -> BlobPresence:
     """Return which of the blobs the member has."""
-    return await local.presence(_unique_digests(request), include_report=request.include_report)
+    return await this_member.presence(_unique_digests(request), include_report=request.include_report)
 
 
 @peer_call("fetches")
-async def fetches(local: LocalMember, request: DigestsRequest) -> FetchBlobsResponse:
+async def fetches(this_member: ThisMember, request: DigestsRequest) -> FetchBlobsResponse:
     """Queue the blobs that the member is missing."""
-    return await local.request_fetch(_unique_digests(request))
+    return await this_member.request_fetch(_unique_digests(request))
 
 
 @peer_call("plans", processing_seconds=lambda _: PLAN_SECONDS)
-async def plans(local: LocalMember, request: PolicyDraft) -> MemberPlan:
+async def plans(this_member: ThisMember, request: PolicyDraft) -> MemberPlan:
     """Estimate the blobs that the member would have to fetch under a policy."""
-    return await local.plan(request.policy)
+    return await this_member.plan(request.policy)
 
 
 @peer_call("pull-stats")
-async def pull_stats(local: LocalMember, request: RepositoryRequest) -> MemberPullStats:
+async def pull_stats(this_member: ThisMember, request: RepositoryRequest) -> MemberPullStats:
     """Return the member's pull statistics for a repository."""
-    return await local.pull_stats(request.repository)
+    return await this_member.pull_stats(request.repository)
 
 
-LOCAL_CALLS: tuple[PeerCall[LocalMember, Any, Any], ...] = (
+LOCAL_CALLS: tuple[PeerCall[ThisMember, Any, Any], ...] = (
     replication,
     leases,
     blob_presence,

@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Container, Iterator, Mapping
 
 from consensus.model.policy import ReplicationPolicy
-from node.cluster.local import LocalMember
+from node.cluster.this_member import ThisMember
 from replication.durability.quorum import QuorumCandidate
 from replication.placement.rules import denied_regions, durability_of, likely_regions
 from replication.reports import MemberReport
 
 
 def candidates(
-    local: LocalMember,
+    this_member: ThisMember,
     known_members: Mapping[str, MemberReport],
     policy: ReplicationPolicy,
     repository: str,
@@ -34,7 +34,7 @@ def candidates(
             return "a residency rule denies the repository's blobs in this region"
         return "the region is pull-only, so its copies do not count" if region in policy.pull_only else ""
 
-    yield QuorumCandidate(local.member, local.region, (0.0, 0.0)), exclusion_reason(local.region)
+    yield QuorumCandidate(this_member.member, this_member.region, (0.0, 0.0)), exclusion_reason(this_member.region)
     for name, each in sorted(known_members.items()):
         if each.region:
             # The replicator reached this member earlier, but has lost contact with it.
@@ -48,7 +48,7 @@ def candidates(
 
 
 def recipients(
-    local: LocalMember,
+    this_member: ThisMember,
     known_members: Mapping[str, MemberReport],
     policy: ReplicationPolicy,
     repository: str,
@@ -57,8 +57,8 @@ def recipients(
     """Return the other members that will probably have to store copies of a push to `repository`."""
     rule = durability_of(policy, repository)
     chosen = dict[str, str]()
-    ranked = candidates(local, known_members, policy, repository, drained)
+    ranked = candidates(this_member, known_members, policy, repository, drained)
     for each, exclusion in sorted(ranked, key=lambda ranked: (ranked[0].is_unreachable, ranked[0].rank)):
         if rule and not exclusion and len(chosen) < rule.copies:
             chosen.setdefault(each.region, each.member)
-    return tuple(member for member in chosen.values() if member != local.member)
+    return tuple(member for member in chosen.values() if member != this_member.member)

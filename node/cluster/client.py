@@ -13,7 +13,7 @@ from consensus.errors import DECODE_ERRORS
 from consensus.model.names import Digest
 from node.cluster import calls
 from node.cluster.calls import PeerCall, Q, R
-from node.cluster.local import LocalMember
+from node.cluster.this_member import ThisMember
 from node.schemas.replication import MAX_DIGESTS, BlobPresence, DigestsRequest, FetchBlobsResponse
 from replication.peers.directory import PeerError, PeerProtocolError, PeerUnreachable
 from replication.peers.messages import PeerRequest, PeerRequester, PeerResponse
@@ -54,15 +54,15 @@ class ClusterClient:
     still be described. `others` may change while the client is in use.
     """
 
-    def __init__(self, local: LocalMember, others: Collection[str], peers: PeerRequester | None) -> None:
-        self._local = local
+    def __init__(self, this_member: ThisMember, others: Collection[str], peers: PeerRequester | None) -> None:
+        self._this_member = this_member
         self._members = others
         self._peers = peers
 
     @property
-    def local(self) -> LocalMember:
+    def this_member(self) -> ThisMember:
         """This member."""
-        return self._local
+        return self._this_member
 
     async def call(self, member: str, call: PeerCall[Any, Q, R], request: Q) -> R | UnreachableMember:
         """Send a request to another member and return its reply, or the reason why there is none."""
@@ -79,8 +79,8 @@ class ClusterClient:
             return UnreachableMember(member, self._region(member), f"no response within {seconds:.0f} s")
         except PeerError as error:
             return UnreachableMember(member, self._region(member), str(error).removeprefix(f"{member}: "))
-        if member not in self._local.known_members:
-            self._local.known_members[member] = MemberReport(member=member, region=reply.region, store="")
+        if member not in self._this_member.known_members:
+            self._this_member.known_members[member] = MemberReport(member=member, region=reply.region, store="")
         return reply
 
     async def call_others(self, call: PeerCall[Any, Q, R], request: Q) -> list[R | UnreachableMember]:
@@ -88,32 +88,34 @@ class ClusterClient:
         return await asyncio.gather(*(self.call(member, call, request) for member in self.others))
 
     async def call_each(
-        self, members: Sequence[str], call: PeerCall[LocalMember, Q, R], request: Q
+        self, members: Sequence[str], call: PeerCall[ThisMember, Q, R], request: Q
     ) -> list[R | UnreachableMember]:
         """Send a request to the given members concurrently. An error from this member's own handler is raised."""
         return await asyncio.gather(
             *(
-                call.handler(self._local, request) if name == self._local.member else self.call(name, call, request)
+                call.handler(self._this_member, request)
+                if name == self._this_member.member
+                else self.call(name, call, request)
                 for name in members
             )
         )
 
-    async def call_all(self, call: PeerCall[LocalMember, Q, R], request: Q) -> list[R | UnreachableMember]:
+    async def call_all(self, call: PeerCall[ThisMember, Q, R], request: Q) -> list[R | UnreachableMember]:
         """Send a request to all members concurrently, and return this member's reply first.
 
         An error from this member's own handler is raised.
         """
-        local, others = await asyncio.gather(call.handler(self._local, request), self.call_others(call, request))
+        own, others = await asyncio.gather(call.handler(self._this_member, request), self.call_others(call, request))
         # The local handler may have learned the region of a member after the call to that member failed.
         return [
             replace(each, region=self._region(each.member)) if isinstance(each, UnreachableMember) else each
-            for each in (local, *others)
+            for each in (own, *others)
         ]
 
     @property
     def regions(self) -> set[str]:
         """The regions that are known to have a member."""
-        return {self._local.region, *(each.region for each in self._local.known_members.values())}
+        return {self._this_member.region, *(each.region for each in self._this_member.known_members.values())}
 
     async def presence(self, digests: Sequence[Digest]) -> list[PresenceReply]:
         """Query every member for which of the blobs it has.
@@ -122,7 +124,7 @@ class ClusterClient:
             StoreError: this member's own store failed.
         """
         batches = [digests[offset : offset + MAX_DIGESTS] for offset in range(0, len(digests), MAX_DIGESTS)] or [()]
-        local_result = self._record_presence(self._local.member, await self._local.presence(digests))
+        local_result = self._record_presence(self._this_member.member, await self._this_member.presence(digests))
         others = await asyncio.gather(*(self._query_presence(each, batches) for each in self.others))
         return [local_result, *others]
 
@@ -135,7 +137,7 @@ class ClusterClient:
             StoreError, StateRejected, sqlite3.Error: this member's own store or state failed.
         """
         batches = [digests[offset : offset + MAX_DIGESTS] for offset in range(0, len(digests), MAX_DIGESTS)]
-        chosen = [each for each in (self._local.member, *self.others) if members is None or each in members]
+        chosen = [each for each in (self._this_member.member, *self.others) if members is None or each in members]
         return list(await asyncio.gather(*(self._request_member_fetch(each, batches) for each in chosen)))
 
     @property
@@ -145,7 +147,7 @@ class ClusterClient:
 
     def unknown(self, members: Collection[str]) -> list[str]:
         """Return the names in `members` that are not members of the cluster."""
-        return sorted({*members} - {self._local.member, *self.others})
+        return sorted({*members} - {self._this_member.member, *self.others})
 
     async def _query_presence(self, member: str, batches: Sequence[Sequence[Digest]]) -> PresenceReply:
         results: list[BlobPresence] = []
@@ -162,8 +164,8 @@ class ClusterClient:
     ) -> FetchBlobsResponse | UnreachableMember:
         results: list[FetchBlobsResponse] = []
         for batch in batches:
-            if member == self._local.member:
-                results.append(await self._local.request_fetch(batch))
+            if member == self._this_member.member:
+                results.append(await self._this_member.request_fetch(batch))
                 continue
             response = await self.call(member, calls.fetches, _digests_request(batch))
             if isinstance(response, UnreachableMember):
@@ -180,17 +182,17 @@ class ClusterClient:
 
     def _record_presence(self, member: str, presence: BlobPresence | None, reason: str = "") -> PresenceReply:
         if presence:
-            self._local.known_members[member] = MemberReport(
+            self._this_member.known_members[member] = MemberReport(
                 member=member, region=presence.region, store=presence.store_id
             )
             return PresenceReply(member, presence.region, presence.store_id, presence)
-        known = self._local.known_members.get(member)
+        known = self._this_member.known_members.get(member)
         return PresenceReply(member, known.region if known else "", known.store if known else "", None, reason)
 
     def _region(self, member: str) -> str:
         """Return the region of a member, or an empty string if it is unknown."""
-        known = self._local.known_members.get(member)
-        return self._local.region if member == self._local.member else known.region if known else ""
+        known = self._this_member.known_members.get(member)
+        return self._this_member.region if member == self._this_member.member else known.region if known else ""
 
 
 def _digests_request(digests: Sequence[Digest], *, include_report: bool = False) -> DigestsRequest:

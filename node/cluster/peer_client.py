@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from node.config.schema import Config
 from node.pki.peer_tls import client_context
 from node.runtime.faults import FaultFile
-from node.supervisor.resources import runtime_directory
+from node.supervisor.handles import runtime_directory
 from replication.peers.client import PeerClient
 
 

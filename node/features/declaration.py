@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from node.cluster.calls import PeerCall
-    from node.cluster.local import LocalMember
+    from node.cluster.this_member import ThisMember
     from node.controllers import Controller
     from node.management.operation import Operation
     from node.resources.kinds import ResourceKind
@@ -24,7 +24,7 @@ class ServerParts:
     kinds: tuple[ResourceKind[Any], ...] = ()
     controllers: tuple[Controller, ...] = ()
     operations: tuple[Operation[Any, Any], ...] = ()
-    peer_calls: tuple[PeerCall[LocalMember, Any, Any], ...] = ()
+    peer_calls: tuple[PeerCall[ThisMember, Any, Any], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,9 +23,9 @@ from node.api.peer.uploads import upload_tail_route
 from node.cluster.calls import LOCAL_CALLS
 from node.cluster.client import ClusterClient
 from node.cluster.inventory_db import advertised_locations, inventory_file
-from node.cluster.local import LocalMember
 from node.cluster.membership import MemberView, open_member_view
 from node.cluster.peer_client import create_peer_client
+from node.cluster.this_member import ThisMember
 from node.config.schema import Config, LimitsConfig
 from node.features.loaded import PEER_CALLS
 from node.features.operations.enrollment.authority import member_trust
@@ -72,7 +72,7 @@ class ClusterServices:
     remote: RemoteRegions
     upload_proxy: UploadProxy
     replicator: ReplicatorClient
-    local: LocalMember
+    this_member: ThisMember
     cluster: ClusterClient
     members: MemberView
     copy_holder: CopyHolder
@@ -104,7 +104,7 @@ async def connect(
     stack.push_async_callback(replicator.close)
     remote_blobs = _remote_blobs(launch, peers, replicator, stack, blobs=blobs, downloads=downloads)
     peer_identity = IdentityResponse.from_config(identity, config, blobs.store_id)
-    local = LocalMember(
+    this_member = ThisMember(
         config.node.name,
         config.node.region,
         state=config.data / "state",
@@ -113,18 +113,20 @@ async def connect(
         metadata=metadata,
         others=members,
     )
-    cluster = ClusterClient(local, members, peers)
-    copy_holder = CopyHolder(local, blobs, replicator, gateways=config.node.gateways or len(os.sched_getaffinity(0)))
-    announcer = UploadAnnouncer(local, cluster)
+    cluster = ClusterClient(this_member, members, peers)
+    copy_holder = CopyHolder(
+        this_member, blobs, replicator, gateways=config.node.gateways or len(os.sched_getaffinity(0))
+    )
+    announcer = UploadAnnouncer(this_member, cluster)
     stack.push_async_callback(announcer.close)
     stack.push_async_callback((upstream_jobs := IpcClient(Path(launch.runtime, UPSTREAM_SOCKET))).close)
     return ClusterServices(
         peer_identity=peer_identity,
         remote_blobs=remote_blobs,
-        remote=RemoteRegions(remote_blobs, DurabilityGate(local, cluster, copy_holder, config.limits), announcer),
+        remote=RemoteRegions(remote_blobs, DurabilityGate(this_member, cluster, copy_holder, config.limits), announcer),
         upload_proxy=UploadProxy(peers, identity.node_id),
         replicator=replicator,
-        local=local,
+        this_member=this_member,
         cluster=cluster,
         members=members,
         copy_holder=copy_holder,
@@ -183,9 +185,9 @@ async def serve_peer_api(
         config=config,
         inventory=inventory,
         extra_routes={
-            **peer_routes(*(call.bind(services.local) for call in (*LOCAL_CALLS, *PEER_CALLS))),
+            **peer_routes(*(call.bind(services.this_member) for call in (*LOCAL_CALLS, *PEER_CALLS))),
             **peer_routes(*(call.bind(KeyFiles(config)) for call in KEY_CALLS)),
-            **peer_routes(inspect.bind(Inspector(config, services.local, services.members))),
+            **peer_routes(inspect.bind(Inspector(config, services.this_member, services.members))),
             **peer_routes(*(call.bind(management) for call in FAULT_CALLS if management)),
             **peer_routes(member_trust.bind(config)),
             **(peer_routes(member_health.bind(management)) if management else {}),

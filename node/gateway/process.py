@@ -32,9 +32,9 @@ from node.api.management.app import ManagementApp, with_management
 from node.api.oci.app import create_app, with_cors
 from node.api.oci.context import AccessControl, RedirectUrlFactory
 from node.cluster.client import ClusterClient
-from node.cluster.local import LocalMember
 from node.cluster.membership import MemberView
 from node.cluster.store_owner import StoreGuard
+from node.cluster.this_member import ThisMember
 from node.config.schema import Config, LimitsConfig
 from node.console.app import with_console
 from node.features.lifecycle.retention.pulls import PullRecorder
@@ -164,10 +164,10 @@ async def _start_servers(
     public = HttpServer(app, _limits(config), tls=tls, fast_path=tracked, proxies=TrustedProxies(config.http))
     await public.start(socket.socket(fileno=launch.registry_descriptor))
     trusted = ManagementApp(opened.management, OPERATIONS, observer, trusted=True)
-    local = HttpServer(trusted, SOCKET_LIMITS)
-    await local.start(socket.socket(fileno=launch.api_descriptor))
+    socket_server = HttpServer(trusted, SOCKET_LIMITS)
+    await socket_server.start(socket.socket(fileno=launch.api_descriptor))
     if not opened.cluster:
-        return [public, local]
+        return [public, socket_server]
     from node.gateway.cluster_wiring import serve_peer_api
 
     members = AccessControl(audit=opened.management.audit)  # The peer listener has authenticated its callers.
@@ -175,7 +175,7 @@ async def _start_servers(
     peer = await serve_peer_api(
         launch, opened.registry, opened.cluster, observer, clients, management=opened.management
     )
-    return [public, local, peer]
+    return [public, socket_server, peer]
 
 
 async def _open_registry(
@@ -218,7 +218,9 @@ async def _open_registry(
         )
         stack.push_async_callback(lease_reader.close)
     proposer = Proposer(metadata, f"{config.node.name}/{launch.name}")
-    member = (services.local, services.cluster, services.members) if services else _standalone_member(config, blobs)
+    member = (
+        (services.this_member, services.cluster, services.members) if services else _standalone_member(config, blobs)
+    )
     registry = Registry(
         views=views,
         proposer=proposer,
@@ -275,13 +277,13 @@ def _management_services(
     state: StateReader,
     consistency: Consistency,
     proposer: Proposer,
-    member: tuple[LocalMember, ClusterClient, MemberView],
+    member: tuple[ThisMember, ClusterClient, MemberView],
     *,
     registry: Registry,
 ) -> Services:
     config = health.launch.config
     read = consistency.read
-    (local, cluster, members) = member
+    (this_member, cluster, members) = member
     keyring = Keyring(KeyFiles(config), read, proposer, cluster)
     return Services(
         config=config,
@@ -289,8 +291,10 @@ def _management_services(
         state=state,
         proposer=proposer,
         registry=registry,
-        resources=ResourceService(KINDS, read=read, proposer=proposer, keyring=keyring, local=local, cluster=cluster),
-        local=local,
+        resources=ResourceService(
+            KINDS, read=read, proposer=proposer, keyring=keyring, this_member=this_member, cluster=cluster
+        ),
+        this_member=this_member,
         cluster=cluster,
         members=members,
         metadata=health.metadata,
@@ -301,9 +305,11 @@ def _management_services(
     )
 
 
-def _standalone_member(config: Config, blobs: NodeStore) -> tuple[LocalMember, ClusterClient, MemberView]:
-    local = LocalMember(config.node.name, config.node.region, state=config.data / "state", blobs=blobs, replicator=None)
-    return local, ClusterClient(local, (), None), MemberView(config)
+def _standalone_member(config: Config, blobs: NodeStore) -> tuple[ThisMember, ClusterClient, MemberView]:
+    this_member = ThisMember(
+        config.node.name, config.node.region, state=config.data / "state", blobs=blobs, replicator=None
+    )
+    return this_member, ClusterClient(this_member, (), None), MemberView(config)
 
 
 async def _open_views(launch: ProcessSpec, stopping: asyncio.Event) -> StateReader | None:

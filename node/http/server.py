@@ -257,7 +257,7 @@ class HttpServer:
             return
         accepted.setblocking(False)
         connection = HttpConnection(self, asyncio.get_running_loop(), accepted)
-        if isinstance(peer, tuple) and not self._admit(connection, (peer[0], peer[1])):
+        if isinstance(peer, tuple) and not self._take_slot(connection, (peer[0], peer[1])):
             accepted.close()
             return
         task = connection.loop.create_task(self._open(accepted, connection))
@@ -266,7 +266,7 @@ class HttpServer:
         if not self._has_capacity:
             self._stop_accepting()
 
-    def _admit(self, connection: HttpConnection, peer: tuple[str, int]) -> bool:
+    def _take_slot(self, connection: HttpConnection, peer: tuple[str, int]) -> bool:
         """Count the connection against its client's limit, and return whether to open it.
 
         The limit prevents one client from using all slots. A few connections above it are opened just to send a 429.
@@ -315,7 +315,7 @@ class HttpServer:
             raise ConnectionError(error) from error
         if header.size_bytes:
             connection.is_proxy = False  # The proxy relays the HTTP headers as an unknown client may have sent them.
-        if header.client and not self._admit(connection, header.client):
+        if header.client and not self._take_slot(connection, header.client):
             raise ConnectionError(f"{header.client[0]} has too many open connections")
 
     def _sweep(self) -> None:

@@ -21,7 +21,7 @@ from node.config.loader import load
 from node.local.cluster import ADMIN, POLL_SECONDS, LocalCluster, LocalClusterError, LocalRegion
 from node.local.members import cluster_lock
 from node.runtime.launch import API_SOCKET
-from node.supervisor.resources import runtime_directory
+from node.supervisor.handles import runtime_directory
 
 ANONYMOUS_BINDING = "local-anonymous"
 SETUP_SECONDS = 120.0

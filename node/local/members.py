@@ -196,7 +196,7 @@ def _has_log(region: LocalRegion) -> bool:
 
 def _replace_log(region: LocalRegion, section: str, *, create_cluster: bool) -> None:
     from node.metadata import offline
-    from node.supervisor.resources import ResourceUnavailable, lock_data_directory
+    from node.supervisor.handles import HandleUnavailable, lock_data_directory
 
     region.configure(section)
     config = load(region.directory.config_file, {})
@@ -207,7 +207,7 @@ def _replace_log(region: LocalRegion, section: str, *, create_cluster: bool) -> 
                 return
             with offline.new_cluster(config, NodeIdentity.load(config.data) or NodeIdentity.from_config(config)):
                 pass
-    except (ResourceUnavailable, IdentityError) as error:
+    except (HandleUnavailable, IdentityError) as error:
         raise LocalClusterError(f"region {region.name}: {error}") from error
 
 

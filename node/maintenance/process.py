@@ -24,9 +24,9 @@ from consensus.proposer import Proposer
 from consensus.state.cluster import get_membership
 from node.cluster.client import ClusterClient
 from node.cluster.inventory_db import inventory_file
-from node.cluster.local import LocalMember
 from node.cluster.membership import MemberView, open_member_view
 from node.cluster.store_owner import StoreGuard
+from node.cluster.this_member import ThisMember
 from node.config.schema import Config
 from node.controllers import ControllerContext, run_controllers
 from node.features.loaded import CONTROLLERS
@@ -114,7 +114,7 @@ async def avoid_leading_without_store(
     guard: StoreGuard, cluster: ClusterClient, metadata: MetadataClient, read: BackgroundReader
 ) -> None:
     """Hand the leadership over whenever this member may not use its store, because it then runs no controllers."""
-    member = cluster.local.member
+    member = cluster.this_member.member
     while True:
         await asyncio.sleep(HAND_OVER_SECONDS)
         with suppress(LogUnavailable):
@@ -144,10 +144,10 @@ def _metadata_jobs(
     state = launch.config.data / "state"
     others = open_member_view(config, stack)
     peers, replicator = _open_clients(launch, others, stack)
-    local = LocalMember(
+    this_member = ThisMember(
         config.node.name, config.node.region, state=state, blobs=blobs, replicator=replicator, others=others
     )
-    cluster = ClusterClient(local, others, peers)
+    cluster = ClusterClient(this_member, others, peers)
     clocks = ClockSkewCheck(peers, others)
     proposer = Proposer(metadata, f"{config.node.name}/maintenance")
     audit = stack.enter_context(open_auditor(config, launch.name))
@@ -178,7 +178,7 @@ def _metadata_jobs(
     if config.cluster.members:
         grace_seconds = config.gc.grace_seconds
         enforcer = ResidencyEnforcer(
-            state, blobs, proposer, local=local, members=cluster, min_age_seconds=grace_seconds
+            state, blobs, proposer, this_member=this_member, members=cluster, min_age_seconds=grace_seconds
         )
         store_jobs["residency enforcement"] = enforcer.run
         jobs["certificate renewal"] = partial(run_with_reader, state, renew, "certificate renewal")
@@ -186,7 +186,7 @@ def _metadata_jobs(
         avoid_leading = partial(avoid_leading_without_store, guard, cluster, metadata)
         jobs["leadership check"] = partial(run_with_reader, state, avoid_leading, "leadership check")
         purpose = "hash comparison"
-        jobs[purpose] = partial(run_with_reader, state, lambda _: compare_periodically(local, cluster), purpose)
+        jobs[purpose] = partial(run_with_reader, state, lambda _: compare_periodically(this_member, cluster), purpose)
     return jobs, store_jobs
 
 

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from consensus.state.view import StateReader
     from node.auth.login import Logins
     from node.cluster.client import ClusterClient
-    from node.cluster.local import LocalMember
     from node.cluster.membership import MemberView
+    from node.cluster.this_member import ThisMember
     from node.config.schema import Config
     from node.metadata.background_reads import BackgroundReader
     from node.metadata.rpc import MetadataClient
@@ -46,7 +46,7 @@ class Services:
         read: Runs a query as a linearizable read (see `node.metadata.consistency`). The query runs on the event loop,
             so it must take no more than a few milliseconds. Use `local.read` for slower ones.
         state: This node's state, for checks that need not be linearizable.
-        local: This member's own state, store and replicator.
+        this_member: This member's own state, store and replicator.
         cluster: The client for all members.
         members: The members as of this node's state.
         stopping: Set when the gateway starts to drain, at which point streams must end.
@@ -65,7 +65,7 @@ class Services:
     proposer: Proposer
     registry: Registry
     resources: ResourceService
-    local: LocalMember
+    this_member: ThisMember
     cluster: ClusterClient
     members: MemberView
     metadata: MetadataClient

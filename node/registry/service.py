@@ -101,8 +101,8 @@ class RemoteBlobSource(Protocol):
         """Record that a client pulled the blob, whether or not it is local. Pulls are used to predict later pulls."""
 
 
-class UploadMirroring(Protocol):
-    """The component that has other regions mirror uploads while they are in progress."""
+class UploadAnnouncements(Protocol):
+    """The component that has other regions prefetch uploads while they are in progress."""
 
     def listener_for(self, repository: RepositoryName, policy: ReplicationPolicy) -> UploadListener:
         """Return a listener that notifies the regions in which the policy may require the repository's blobs."""
@@ -110,11 +110,11 @@ class UploadMirroring(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class RemoteRegions:
-    """The registry's access to other regions: remote blobs, durable copies of pushes, and upload mirroring."""
+    """The registry's access to other regions: remote blobs, durable copies of pushes, and upload prefetching."""
 
     blobs: RemoteBlobSource
     durability: CopyWaiter
-    mirroring: UploadMirroring
+    announcements: UploadAnnouncements
 
 
 class Registry:
@@ -454,7 +454,7 @@ class Registry:
         if self._remote is None:
             return None
         policy = self._views.read(lambda txn: durability_policy(txn, repository))
-        return self._remote.mirroring.listener_for(repository, policy) if policy else None
+        return self._remote.announcements.listener_for(repository, policy) if policy else None
 
     def _content(self, txn: ReadTxn, repository: RepositoryName, digest: Digest) -> bytes:
         content = self._manifest_cache.get(digest)

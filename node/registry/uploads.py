@@ -86,7 +86,7 @@ class UploadListener(Protocol):
     """
 
     def on_growing(self, signed_id: str) -> None:
-        """Report that the upload is large enough to be mirrored while in progress. May be called repeatedly."""
+        """Report that the upload is large enough to be prefetched while in progress. May be called repeatedly."""
 
     def on_committed(self, signed_id: str, fact: BlobDescriptor) -> None:
         """Report that the upload has been committed as the given blob."""

@@ -35,14 +35,14 @@ from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import ProcessSpec
 from node.runtime.service import background
 from node.storage.base import NodeStore
-from node.storage.downloads import DOWNLOADS_DIRECTORY, UPLOAD_MIRRORS_DIRECTORY, FilesystemDownloads
+from node.storage.downloads import DOWNLOADS_DIRECTORY, UPLOAD_PREFETCH_DIRECTORY, FilesystemDownloads
 from node.storage.factory import open_store, wait_until_initialized
 from node.storage.filesystem import FilesystemStore
 from node.storage.uploads import FilesystemUploads
 from node.telemetry import metrics
 from node.telemetry.logs import configure_logging
 from node.telemetry.tracing import export_spans
-from replication.durability.upload_mirror import ThrottledUploads, UploadMirror
+from replication.durability.upload_prefetch import ThrottledUploads, UploadPrefetcher
 from replication.fetch.fetcher import ChainedWorkSource, Fetcher
 from replication.fetch.ratelimit import BandwidthLimiter
 from replication.peers.client import PeerClient
@@ -99,11 +99,11 @@ async def run_replicator(
             max_stripes=peers.max_stripes,
         )
         await stack.enter_async_context(fetcher)
-        upload_mirror = UploadMirror(ThrottledUploads(peers, limiter), uploads, blobs, fetcher)
-        stack.push_async_callback(upload_mirror.close)
+        upload_prefetcher = UploadPrefetcher(ThrottledUploads(peers, limiter), uploads, blobs, fetcher)
+        stack.push_async_callback(upload_prefetcher.close)
         loops = [placement.run(fetcher.start_background), repairer.run(fetcher.start_background)]
         loops += [evictor.run()] if evictor else []
-        for work in (peers.keep_warm(), _maintenance_loop(fetcher, downloads, upload_mirror), *loops):
+        for work in (peers.keep_warm(), _maintenance_loop(fetcher, downloads, upload_prefetcher), *loops):
             await stack.enter_async_context(background(work, on_failure))
         server = serve_replicator(
             fetcher,
@@ -111,7 +111,7 @@ async def run_replicator(
             directory=peers.directory,
             extend_report=partial(_extend_report, peers, placement, repairer),
             read_tracker=_ReadTracker(prefetcher, evictor),
-            upload_mirror=upload_mirror,
+            upload_prefetcher=upload_prefetcher,
         )
         await stack.enter_async_context(server)
         yield fetcher
@@ -120,15 +120,15 @@ async def run_replicator(
 def _open_staging(
     spec: ProcessSpec, blobs: NodeStore, locations: BlobLocations
 ) -> tuple[FilesystemUploads, FilesystemDownloads]:
-    """Open the directories for mirrored uploads and for partial downloads. Blocks."""
+    """Open the directories for prefetched uploads and for partial downloads. Blocks."""
     config = spec.config
-    mirrors_dir = spec.config.data / UPLOAD_MIRRORS_DIRECTORY
-    uploads = FilesystemUploads.open(mirrors_dir, blobs, incarnation=spec.incarnation)
+    prefetches_dir = spec.config.data / UPLOAD_PREFETCH_DIRECTORY
+    uploads = FilesystemUploads.open(prefetches_dir, blobs, incarnation=spec.incarnation)
     downloads = FilesystemDownloads.open(
         config.data / DOWNLOADS_DIRECTORY,
         blobs,
         incarnation=spec.incarnation,
-        uploads=mirrors_dir,
+        uploads=prefetches_dir,
         check_allowed=partial(check_residency, config.node.region, locations),
     )
     return uploads, downloads
@@ -183,24 +183,24 @@ class _ReadTracker:
             await self._evictor.record_reads([digest for _, digest in blobs])
 
 
-async def _maintenance_loop(fetcher: Fetcher, downloads: DownloadStore, upload_mirror: UploadMirror) -> None:
-    """Start queued transfers, update metrics, and remove expired downloads and mirrors, until cancelled."""
+async def _maintenance_loop(fetcher: Fetcher, downloads: DownloadStore, upload_prefetcher: UploadPrefetcher) -> None:
+    """Start queued transfers, update metrics, and remove expired downloads and prefetches, until cancelled."""
     cleaned_at = float("-inf")
     misses = 0
-    mirrored_bytes = 0
+    prefetched_bytes = 0
     while True:
         fetcher.start_background()
         misses, previous = fetcher.sample(), misses
         metrics.metrics().misses.inc(misses - previous)
-        mirrored_bytes, previous = upload_mirror.received_bytes, mirrored_bytes
-        metrics.metrics().upload_mirror_bytes.inc(mirrored_bytes - previous)
+        prefetched_bytes, previous = upload_prefetcher.received_bytes, prefetched_bytes
+        metrics.metrics().upload_prefetch_bytes.inc(prefetched_bytes - previous)
         status = fetcher.status
         metrics.metrics().fetches_in_progress.set(status.transfers)
         metrics.metrics().fetch_requests_in_flight.set(status.requests_in_flight)
         if clock.monotonic() - cleaned_at >= CLEANUP_SECONDS:
             cleaned_at = clock.monotonic()
             try:
-                if removed := await downloads.remove_expired(IDLE_SECONDS) + await upload_mirror.remove_expired():
+                if removed := await downloads.remove_expired(IDLE_SECONDS) + await upload_prefetcher.remove_expired():
                     log.info("downloads_expired", extra={"downloads": removed})
             except StoreError as error:
                 log.warning("maintenance_failed", extra={"reason": str(error)})

@@ -32,7 +32,7 @@ from consensus.system import clock
 from node.metadata.rpc import STATUS_TIMEOUT_SECONDS, pack, unpack
 from node.runtime.ipc import IpcClient, serve_ipc
 from replication import stores
-from replication.durability.upload_mirror import UploadMirror
+from replication.durability.upload_prefetch import UploadPrefetcher
 from replication.fetch import sources
 from replication.fetch.fetcher import Fetcher
 from replication.fetch.progress import HEARTBEAT_SECONDS
@@ -91,18 +91,18 @@ class _Service:
         fetcher: Fetcher,
         directory: PeerDirectory | None,
         extend_report: ExtendReport,
-        upload_mirror: UploadMirror | None,
+        upload_prefetcher: UploadPrefetcher | None,
         read_tracker: ReadTracker | None,
     ) -> None:
         self._fetcher = fetcher
-        self._upload_mirror = upload_mirror
+        self._upload_prefetcher = upload_prefetcher
         self._directory = directory
         self._extend_report = extend_report
         self._read_tracker = read_tracker
         self._calls: dict[str, Callable[..., Awaitable[object]]] = {
             "Prefetch": self._prefetch,
-            "MirrorUpload": self._mirror_upload,
-            "LocateMirror": self._locate_mirror,
+            "MirrorUpload": self._prefetch_upload,
+            "LocateMirror": self._locate_prefetched_upload,
             "RecordReads": self._record_reads,
             "PullStats": self._pull_stats,
             "Report": self._report,
@@ -156,18 +156,18 @@ class _Service:
         self._fetcher.prefetch([_decode(blob) for blob in blobs[:MAX_PREFETCH_BLOBS]])
         return True
 
-    async def _mirror_upload(self, upload: tuple[str, str, str], blob: object) -> bool:
-        if self._upload_mirror is None:
+    async def _prefetch_upload(self, upload: tuple[str, str, str], blob: object) -> bool:
+        if self._upload_prefetcher is None:
             return False
         if blob is None:
-            return self._upload_mirror.start(RemoteUpload(*upload))
-        self._upload_mirror.finish(RemoteUpload(*upload), _decode(blob))
+            return self._upload_prefetcher.start(RemoteUpload(*upload))
+        self._upload_prefetcher.finish(RemoteUpload(*upload), _decode(blob))
         return True
 
-    async def _locate_mirror(self, upload: tuple[str, str, str]) -> str:
-        mirror = self._upload_mirror
+    async def _locate_prefetched_upload(self, upload: tuple[str, str, str]) -> str:
+        prefetch = self._upload_prefetcher
         remote = RemoteUpload(*upload)
-        return mirror.local_upload_id(remote) if mirror and mirror.start(remote) else ""
+        return prefetch.local_upload_id(remote) if prefetch and prefetch.start(remote) else ""
 
     async def _record_reads(self, *reads: tuple[str, bytes]) -> bool:
         if self._read_tracker:
@@ -196,18 +196,18 @@ async def serve_replicator(
     *,
     directory: PeerDirectory | None = None,
     extend_report: ExtendReport = lambda report: report,
-    upload_mirror: UploadMirror | None = None,
+    upload_prefetcher: UploadPrefetcher | None = None,
     read_tracker: ReadTracker | None = None,
 ) -> AsyncIterator[None]:
     """Serve the gateways' calls for the duration of the block.
 
     `directory` provides the other members for the report, and `extend_report` adds the fields that the fetcher does not
-    know. `upload_mirror` mirrors uploads, and `read_tracker` receives the client reads.
+    know. `upload_prefetcher` prefetches uploads, and `read_tracker` receives the client reads.
 
     Raises:
         OSError: the socket could not be bound.
     """
-    service = _Service(fetcher, directory, extend_report, upload_mirror, read_tracker)
+    service = _Service(fetcher, directory, extend_report, upload_prefetcher, read_tracker)
     async with serve_ipc(service.handle_call, socket, stop_seconds=0, stream_handler=service.handle_stream):
         yield
 
@@ -294,15 +294,15 @@ class ReplicatorClient:
         finally:
             task.cancel()
 
-    async def mirror_upload(self, upload: RemoteUpload, blob: BlobRequest | None) -> bool:
-        """Mirror an upload on another member, or finish the mirror if the upload was committed as `blob`.
+    async def prefetch_upload(self, upload: RemoteUpload, blob: BlobRequest | None) -> bool:
+        """Prefetch an upload on another member, or finish the prefetch if the upload was committed as `blob`.
 
-        Return False, without raising, if the upload is not mirrored.
+        Return False, without raising, if the upload is not prefetched.
         """
         return bool(await self._call(bool, "MirrorUpload", astuple(upload), _encode(blob) if blob else None))
 
-    async def locate_mirror(self, upload: RemoteUpload) -> str:
-        """Mirror an upload on another member, and return the ID of the local copy, or "" if there is none yet."""
+    async def locate_prefetched_upload(self, upload: RemoteUpload) -> str:
+        """Prefetch an upload on another member, and return the ID of the local copy, or "" if there is none yet."""
         return await self._call(str, "LocateMirror", astuple(upload)) or ""
 
     async def record_reads(self, blobs: Sequence[BlobRead]) -> bool:

@@ -17,7 +17,7 @@ from consensus.version import INITIAL_CLUSTER_VERSION
 
 if TYPE_CHECKING:
     from node.cluster.client import ClusterClient
-    from node.cluster.local import LocalMember
+    from node.cluster.this_member import ThisMember
 
 SINGLETON_NAME = "default"
 HIDDEN_FIELD = "_credentials"  # A field of a stored spec that no document can read, and that `apply` preserves.
@@ -57,7 +57,7 @@ class Review:
     before: ResourceRows
     after: ResourceRows
     dry_run: bool
-    local: LocalMember
+    this_member: ThisMember
     cluster: ClusterClient
     warnings: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)

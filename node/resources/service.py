@@ -20,7 +20,7 @@ from consensus.state.view import ReadTxn, ResourceRows
 from consensus.system import clock, entropy
 from node.access import UNRESTRICTED, Action, Caller, Forbidden
 from node.cluster.client import ClusterClient
-from node.cluster.local import LocalMember
+from node.cluster.this_member import ThisMember
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, SecretUnavailable, TooLarge
 from node.metadata.background_reads import BackgroundReader
 from node.resources.keys import Keyring
@@ -76,7 +76,7 @@ class ResourceService:
         read: BackgroundReader,
         proposer: Proposer,
         keyring: Keyring,
-        local: LocalMember,
+        this_member: ThisMember,
         cluster: ClusterClient,
     ) -> None:
         self.kinds: Mapping[str, ResourceKind[Any]] = {
@@ -85,7 +85,7 @@ class ResourceService:
         self._read = read
         self._proposer = proposer
         self._keyring = keyring
-        self._local = local
+        self._this_member = this_member
         self._cluster = cluster
 
     def find_kind(self, text: str) -> ResourceKind[Any]:
@@ -278,7 +278,7 @@ class ResourceService:
             before = plan.rows(related, changed=False)
             after = plan.rows(related, changed=True)
             is_delegated = not caller.allows(Action.MANAGE)
-            reviews.append(Review(before, after, dry_run, self._local, self._cluster, is_delegated=is_delegated))
+            reviews.append(Review(before, after, dry_run, self._this_member, self._cluster, is_delegated=is_delegated))
             try:
                 await function(reviews[-1])
             except ValueError as error:

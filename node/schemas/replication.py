@@ -159,10 +159,10 @@ class CompletedUpload(Schema, frozen=True):
             raise ValueError("the part digests do not match the size of the blob")
 
 
-class UploadMirrorRequest(Schema, frozen=True):
+class UploadPrefetchRequest(Schema, frozen=True):
     """An announcement of an in-progress upload whose blob other regions will have to store.
 
-    The receiver may mirror the upload until it completes. `member` and `store_id` identify the member and the store
+    The receiver may prefetch the upload until it completes. `member` and `store_id` identify the member and the store
     that receive the upload from the client. `blob` is set once the upload has completed.
     """
 
@@ -173,8 +173,8 @@ class UploadMirrorRequest(Schema, frozen=True):
     blob: CompletedUpload | None = None
 
 
-class UploadMirrorResponse(Schema, frozen=True):
-    """The response to an upload announcement, which reports whether the member is mirroring the upload."""
+class UploadPrefetchResponse(Schema, frozen=True):
+    """The response to an upload announcement, which reports whether the member is prefetching the upload."""
 
     member: str
     region: str

@@ -31,7 +31,7 @@ from replication.pieces import piece_size_for
 from replication.stores import BlobNotFound, InvalidStore, StoreError, StoreFailed, UploadBusy, UploadNotFound
 
 DOWNLOADS_DIRECTORY = "downloads"
-UPLOAD_MIRRORS_DIRECTORY = "upload-mirrors"
+UPLOAD_PREFETCH_DIRECTORY = "upload-mirrors"
 
 _DOWNLOAD_ID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 
@@ -165,7 +165,7 @@ class FilesystemDownloads:
     ) -> FilesystemDownloads:
         """Open the downloads in `directory`, creating it if necessary. Blocks.
 
-        `incarnation` has the same meaning as in `FilesystemUploads.open`. `uploads` is a directory of mirrored uploads:
+        `incarnation` means the same as in `FilesystemUploads.open`. `uploads` is a directory of prefetched uploads:
         if one of them holds the beginning of a requested blob, the download takes over its bytes. `check_allowed`
         raises StoreError for a blob that must not be stored here. It is called before a download starts, while it runs,
         and before it is committed.
@@ -270,14 +270,14 @@ class FilesystemDownloads:
 def discard_partial_copies(data_dir: Path, digests: Collection[Digest]) -> None:
     """Delete a node's interrupted downloads of these blobs. Blocks.
 
-    The idle mirrors of other members' uploads are deleted too, because their digests are unknown.
+    The idle prefetches of other members' uploads are deleted too, because their digests are unknown.
 
     Raises:
         StoreFailed: one of the blobs is being downloaded, or the disk failed.
     """
-    for mirror in (data_dir / UPLOAD_MIRRORS_DIRECTORY).glob("*/data"):
+    for prefetch in (data_dir / UPLOAD_PREFETCH_DIRECTORY).glob("*/data"):
         with suppress(UploadNotFound, UploadBusy):
-            discard(mirror.parent)
+            discard(prefetch.parent)
 
     active = []
     for state in (data_dir / DOWNLOADS_DIRECTORY).glob("*/state"):

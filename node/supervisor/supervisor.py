@@ -38,9 +38,9 @@ from node.runtime.launch import METRICS_DIRECTORY, SUPERSEDED_SIGNAL, ProcessSpe
 from node.supervisor import systemd
 from node.supervisor.children import Supervised
 from node.supervisor.forkserver import ForkServer, Program
+from node.supervisor.handles import HandleUnavailable, NodeHandles, acquire_handles, bound_address
 from node.supervisor.refusal import Refuser
 from node.supervisor.reload import plan_reload
-from node.supervisor.resources import NodeResources, ResourceUnavailable, acquire_resources, bound_address
 from node.supervisor.startup import can_serve, start_failure
 from node.telemetry import metrics
 from node.telemetry.logs import configure_logging
@@ -83,15 +83,15 @@ def run(config: Config, config_path: Path | None) -> int:
     configure_logging("supervisor", config.telemetry)
     try:
         load_tls_context(config.listen)
-        with acquire_resources(config) as resources:
-            if not resources.has_data:
+        with acquire_handles(config) as handles:
+            if not handles.has_data:
                 loader.read_initial_password(config)
             if config.cluster.members:
                 _prepare_credentials(config)
-            variables = metrics.prepare_metrics(resources.runtime / METRICS_DIRECTORY)
+            variables = metrics.prepare_metrics(handles.runtime / METRICS_DIRECTORY)
             environment = {**loader.environment(), **variables, **_GRPC_ENVIRONMENT}
-            reason = asyncio.run(NodeSupervisor(config, config_path, resources, environment).serve())
-    except (ResourceUnavailable, IdentityError, VersionUnsupported, ConfigError, TlsConfigError, OSError) as error:
+            reason = asyncio.run(NodeSupervisor(config, config_path, handles, environment).serve())
+    except (HandleUnavailable, IdentityError, VersionUnsupported, ConfigError, TlsConfigError, OSError) as error:
         reason = str(error)
     if reason:
         log.error("node_start_failed", extra={"reason": reason})
@@ -122,11 +122,11 @@ class NodeSupervisor:
     """The manager of all processes of one node."""
 
     def __init__(
-        self, config: Config, config_path: Path | None, resources: NodeResources, environment: dict[str, str]
+        self, config: Config, config_path: Path | None, handles: NodeHandles, environment: dict[str, str]
     ) -> None:
         self._config = config
         self._config_path = config_path
-        self._resources = resources
+        self._handles = handles
         self._fork_server = ForkServer(config.node.name, modules_to_preload(config), environment)
         self._incarnation = entropy.token_bytes(16).hex()
         self._started_ms = clock.wall_ms()
@@ -144,9 +144,9 @@ class NodeSupervisor:
         Returns the reason why the start failed, or "" after a signal.
         """
         loop = asyncio.get_running_loop()
-        resources = self._resources
-        listeners = filter(None, (resources.registry, resources.admin, resources.api, resources.peer_api))
-        self._refusers = {each: Refuser(each, is_tls=each is resources.peer_api) for each in listeners}
+        handles = self._handles
+        listeners = filter(None, (handles.registry, handles.admin, handles.api, handles.peer_api))
+        self._refusers = {each: Refuser(each, is_tls=each is handles.peer_api) for each in listeners}
         self._update_refusers()
         loop.add_signal_handler(signal.SIGTERM, self._stopping.set)
         loop.add_signal_handler(signal.SIGINT, self._stopping.set)
@@ -167,7 +167,7 @@ class NodeSupervisor:
         return self._start_failure
 
     async def _stop_if_start_fails(self) -> None:
-        has_data = self._resources.has_data
+        has_data = self._handles.has_data
         started_at = clock.monotonic()
         systemd.notify("STATUS=Starting, or waiting to join the cluster")
         while not self._stopping.is_set():
@@ -187,18 +187,18 @@ class NodeSupervisor:
         is_started = any(gateway.is_started for gateway in self._gateways)
         is_ready = any(gateway.ready.is_set() for gateway in self._gateways)
         for listener, refuser in self._refusers.items():
-            if listener is self._resources.registry:
+            if listener is self._handles.registry:
                 refuser.is_tls = bool(self._config.listen.tls_certificate)
-            if is_started if listener is self._resources.admin else is_ready:
+            if is_started if listener is self._handles.admin else is_ready:
                 refuser.stop()
             else:
                 refuser.start()
 
     async def _log_when_ready(self, processes: Sequence[Supervised]) -> None:
         await _wait_until_ready(processes)
-        addresses = {"registry": bound_address(self._resources.registry), "admin": bound_address(self._resources.admin)}
-        if self._resources.peer_api:
-            addresses["peer_api"] = bound_address(self._resources.peer_api)
+        addresses = {"registry": bound_address(self._handles.registry), "admin": bound_address(self._handles.admin)}
+        if self._handles.peer_api:
+            addresses["peer_api"] = bound_address(self._handles.peer_api)
         log.info("node_serving", extra=addresses)
 
     async def _wait_for_reload(self) -> bool:
@@ -239,10 +239,10 @@ class NodeSupervisor:
         spec = msgspec.structs.replace(
             self._make_spec(f"gateway-{number}", config, ready_descriptor),
             number=number,
-            registry_descriptor=self._resources.registry.fileno(),
-            admin_descriptor=self._resources.admin.fileno(),
-            api_descriptor=self._resources.api.fileno(),
-            peer_api_descriptor=self._resources.peer_api.fileno() if self._resources.peer_api else -1,
+            registry_descriptor=self._handles.registry.fileno(),
+            admin_descriptor=self._handles.admin.fileno(),
+            api_descriptor=self._handles.api.fileno(),
+            peer_api_descriptor=self._handles.peer_api.fileno() if self._handles.peer_api else -1,
         )
         return Program("node.gateway.process", spec)
 
@@ -250,12 +250,12 @@ class NodeSupervisor:
         return ProcessSpec(
             name=name,
             config=config,
-            runtime=str(self._resources.runtime),
+            runtime=str(self._handles.runtime),
             incarnation=self._incarnation,
             started_ms=self._started_ms,
             ready_descriptor=ready_descriptor,
-            lease_status_descriptor=self._resources.lease_status_descriptor,
-            commit_counter_descriptor=self._resources.commit_counter_descriptor,
+            lease_status_descriptor=self._handles.lease_status_descriptor,
+            commit_counter_descriptor=self._handles.commit_counter_descriptor,
         )
 
     # Draining and reloading

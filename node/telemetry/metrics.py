@@ -285,8 +285,9 @@ class Metrics:
             ["outcome"],
             buckets=PUSH_BUCKETS,
         )
-        self.upload_mirror_bytes: Counter = Counter(
-            "meridian_upload_mirror_bytes_total", "Bytes mirrored to this node from uploads in progress on other nodes."
+        self.upload_prefetch_bytes: Counter = Counter(
+            "meridian_upload_mirror_bytes_total",
+            "Bytes prefetched to this node from uploads in progress on other nodes.",
         )
         self.misses: Counter = Counter(
             "meridian_replication_misses_total", "Blobs that were requested but not present on this node."

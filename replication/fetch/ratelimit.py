@@ -56,7 +56,7 @@ class _FixedPriorityConsumer:
 
 
 PASSTHROUGH_CONSUMER = _FixedPriorityConsumer()  # The consumer for pass-through traffic, which has no transfer.
-MIRROR_CONSUMER = _FixedPriorityConsumer(Priority.PREFETCH)  # The consumer for upload mirroring.
+UPLOAD_PREFETCH_CONSUMER = _FixedPriorityConsumer(Priority.PREFETCH)  # The consumer for upload prefetching.
 
 
 @dataclass(eq=False, slots=True)

@@ -39,10 +39,10 @@ from replication.peers.directory import (
 )
 from replication.peers.messages import (
     FAULTS_PATH,
-    MIRROR_BLOCK_BYTES,
-    MIRROR_STREAMS,
     REGION_HEADER,
     SIZE_HEADER,
+    UPLOAD_PREFETCH_BLOCK_BYTES,
+    UPLOAD_PREFETCH_STREAMS,
     PeerRequest,
     PeerResponse,
     RemoteUpload,
@@ -205,9 +205,9 @@ class PeerClient:
     ) -> AsyncIterator[AsyncIterator[bytes]]:
         """Stream another member's in-progress upload from `start`, up to `stop` if that is given.
 
-        Without `stop`, the data is striped in blocks across MIRROR_STREAMS parallel connections, because TCP can take
+        Without `stop`, the data is striped in blocks across UPLOAD_PREFETCH_STREAMS connections, because TCP can take
         many seconds to ramp a single connection up to the speed of the pushing client. This implements
-        `replication.durability.upload_mirror.UploadSource`.
+        `replication.durability.upload_prefetch.UploadSource`.
         """
         async with AsyncExitStack() as stack:
             if stop is not None:
@@ -230,14 +230,14 @@ class PeerClient:
     ) -> AsyncIterator[bytes]:
         with self._translate_errors(remote_upload.member):
             for number in count():
-                if number == len(streams) < MIRROR_STREAMS:
+                if number == len(streams) < UPLOAD_PREFETCH_STREAMS:
                     response = await stack.enter_async_context(
                         self._request_upload(remote_upload, start, stream_index=number)
                     )
                     streams.append(response.content)
-                remaining = MIRROR_BLOCK_BYTES
+                remaining = UPLOAD_PREFETCH_BLOCK_BYTES
                 while remaining:
-                    chunk = await streams[number % MIRROR_STREAMS].read(remaining)
+                    chunk = await streams[number % UPLOAD_PREFETCH_STREAMS].read(remaining)
                     if not chunk:
                         return
                     self._check_link(remote_upload.member, UPLOADS_PATH)

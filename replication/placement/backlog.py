@@ -174,11 +174,11 @@ class Backlog:
     def _make_room(self, count: int) -> None:
         failing = self._failing
 
-        def retention_key(fetch: PlannedFetch) -> tuple[bool, int, int, str]:
+        def importance(fetch: PlannedFetch) -> tuple[bool, int, int, str]:
             return fetch.digest not in failing, fetch.priority, fetch.pushed_ms, fetch.digest.hex
 
         waiting = (fetch for digest, fetch in self._fetches.items() if digest not in self._in_flight)
-        dropped = [fetch.digest for fetch in heapq.nsmallest(count, waiting, key=retention_key)]
+        dropped = [fetch.digest for fetch in heapq.nsmallest(count, waiting, key=importance)]
         for digest in dropped:
             has_failed = digest in failing
             self._dropped_untried, self._dropped_failed = (

@@ -66,7 +66,7 @@ from node.schemas.replication import (
     DigestsRequest,
     PolicyDraft,
     StoreCopiesRequest,
-    UploadMirrorRequest,
+    UploadPrefetchRequest,
 )
 from replication.peers.directory import PeerProtocolError
 from replication.peers.inventory import InventoryPage
@@ -83,7 +83,7 @@ POLICY = ReplicationPolicy(
 )
 PEER_REQUEST_TYPES = (
     DigestsRequest,
-    UploadMirrorRequest,
+    UploadPrefetchRequest,
     StoreCopiesRequest,
     PolicyDraft,
 )  # The JSON request bodies that members send to each other.
@@ -224,7 +224,7 @@ def peer_message_seeds() -> Iterator[bytes]:
     ended = CompletedUpload(digest=str(numbered_digest(1)), size_bytes=1, parts=b"")
     yield msgspec.json.encode(
         # an upload id, not a secret
-        UploadMirrorRequest(member="eu", store_id="0" * 32, repository="a", upload_id="0f", blob=ended)  # noqa: S106
+        UploadPrefetchRequest(member="eu", store_id="0" * 32, repository="a", upload_id="0f", blob=ended)  # noqa: S106
     )
 
 

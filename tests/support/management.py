@@ -18,8 +18,8 @@ from node.access import UNRESTRICTED, Caller, NoAuthentication
 from node.api.admin import Health
 from node.api.management.app import ManagementApp, with_management
 from node.cluster.client import ClusterClient
-from node.cluster.local import LocalMember
 from node.cluster.membership import MemberView
+from node.cluster.this_member import ThisMember
 from node.features.loaded import KINDS, OPERATIONS
 from node.management.operation import PREFIX
 from node.management.services import Services
@@ -106,8 +106,8 @@ async def managed_node(
         )
         config, read = node.config, StandaloneConsistency(node.state_reader).read
         proposer: Proposer = node.registry._proposer
-        local = LocalMember("eu-1", "eu", state=directory / "state", blobs=node.blobs, replicator=None)
-        cluster = ClusterClient(local, (), None)
+        this_member = ThisMember("eu-1", "eu", state=directory / "state", blobs=node.blobs, replicator=None)
+        cluster = ClusterClient(this_member, (), None)
         keyring = Keyring(KeyFiles(config), read, proposer, cluster)
         metadata = MetadataClient(directory / "absent.sock")  # The status therefore has no leader, term or commit.
         stack.push_async_callback(metadata.close)
@@ -118,9 +118,14 @@ async def managed_node(
             proposer=proposer,
             registry=node.registry,
             resources=ResourceService(
-                (*KINDS, *kinds), read=read, proposer=proposer, keyring=keyring, local=local, cluster=cluster
+                (*KINDS, *kinds),
+                read=read,
+                proposer=proposer,
+                keyring=keyring,
+                this_member=this_member,
+                cluster=cluster,
             ),
-            local=local,
+            this_member=this_member,
             cluster=cluster,
             members=MemberView(config),
             metadata=metadata,

@@ -13,7 +13,7 @@ from consensus.proposer import ProposalChannel, Proposer
 from consensus.replica import Replica
 from consensus.state.machine import StateMachine
 from consensus.state.view import ReadTxn, StateReader
-from node.cluster.local import LocalMember
+from node.cluster.this_member import ThisMember
 from node.config.schema import Config
 from node.errors import StateUnconfirmed
 from node.features.security.admission.gate import AdmissionGate
@@ -73,11 +73,11 @@ def make_registry(
     """Return a registry that stores its blobs in `blobs`, or in a new, empty in-memory store."""
     blobs = blobs or MemoryStore(STORE_ID)
     proposer, read = Proposer(channel, "test"), (consistency or StandaloneConsistency(state_reader)).read
-    local = LocalMember("eu-1", "eu", state=state_reader._directory, blobs=cast(NodeStore, blobs), replicator=None)
+    this_member = ThisMember("eu-1", "eu", state=state_reader._directory, blobs=cast(NodeStore, blobs), replicator=None)
     return Registry(
         views=state_reader,
         proposer=proposer,
-        admission=AdmissionGate(read, local, proposer),
+        admission=AdmissionGate(read, this_member, proposer),
         blobs=blobs,
         uploads=MemoryUploads(blobs),
         upload_ids=UploadIds("1" * 32, b"s" * 32),

@@ -58,7 +58,7 @@ from node.errors import (
 )
 from node.http import request as http
 from node.http.errors import ClientClosedRequest, MalformedRequest
-from node.http.local_clients import require_local
+from node.http.loopback import require_local
 from node.management.operation import PREFIX, Operation
 from node.management.services import Services
 from node.metadata.lease_reads import read_options
@@ -184,9 +184,9 @@ class ManagementApp:
         parse = partial(_parse, operation, request, resume=request.headers.get("last-event-id") if is_stream else None)
         if operation.permission is Action.PUBLIC:  # Anyone can hold back a body, so it must not occupy the pool.
             parsed = await parse(MAX_PUBLIC_BODY_BYTES)
-            self._admit("logins", record, request.scope[_CLEANUP])
+            self._take_slot("logins", record, request.scope[_CLEANUP])
         else:
-            self._admit("streams" if is_stream else "requests", record, request.scope[_CLEANUP])
+            self._take_slot("streams" if is_stream else "requests", record, request.scope[_CLEANUP])
             parsed = await parse(MAX_BODY_BYTES)
         reauthenticate = partial(self._reauthenticate, operation, record)
         if operation.has_body and operation.permission is not Action.PUBLIC:
@@ -216,7 +216,7 @@ class ManagementApp:
         _check_permission(operation, caller, record.repository)
         return caller
 
-    def _admit(self, pool: str, record: http.Request, cleanup: ExitStack) -> None:
+    def _take_slot(self, pool: str, record: http.Request, cleanup: ExitStack) -> None:
         """Count the request until `cleanup` is closed.
 
         With authentication, one sender can fill only half of a pool. Administrators have pools of their own, so that

@@ -10,7 +10,15 @@ from typing import Any
 import msgspec
 
 from consensus.version import RELEASE
-from node.errors import InvalidRequest, ManagementError, NotFound, NotLocal, TooLarge, TooManyRequests, UnsupportedBody
+from node.errors import (
+    InvalidRequest,
+    ManagementError,
+    NotFound,
+    NotLoopback,
+    TooLarge,
+    TooManyRequests,
+    UnsupportedBody,
+)
 from node.management.operation import Operation
 from node.resources.kinds import ResourceKind
 from node.schemas.api import ErrorResponse
@@ -65,7 +73,7 @@ def openapi_document(operations: Sequence[Operation[Any, Any]], kinds: Sequence[
 def _describe(operation: Operation[Any, Any], request: _Json, references: dict[Any, _Json]) -> _Json:
     summary, _, description = (inspect.getdoc(operation.handler) or "").partition("\n\n")
     in_path = operation.path_parameters
-    errors: list[type[ManagementError]] = [InvalidRequest, NotLocal, TooManyRequests, *operation.errors]
+    errors: list[type[ManagementError]] = [InvalidRequest, NotLoopback, TooManyRequests, *operation.errors]
     errors += [NotFound] if in_path else []
     errors += [TooLarge, UnsupportedBody] if operation.has_body else []
     statuses = (401, 503, *(each.status for each in errors))

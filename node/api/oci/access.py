@@ -13,7 +13,7 @@ from node.access import (
     Unauthenticated,
 )
 from node.api.oci.context import Context
-from node.http.local_clients import is_local
+from node.http.loopback import is_local
 from node.http.request import Request
 from node.http.response import Header, Response
 from node.registry.checks import is_recorded

@@ -1,4 +1,4 @@
-"""The peer API route that streams an in-progress upload to a node that mirrors it in another region.
+"""The peer API route that streams an in-progress upload to a node that prefetches it in another region.
 
 The upload is striped over a few parallel streams. Each stream is one long response that pauses whenever the upload
 does. Many short responses would restart TCP slow start each time, and over a long distance would never keep up with the
@@ -25,12 +25,12 @@ from node.http.response import Response
 from node.registry.checks import ContentDestination
 from node.registry.purposes import Purpose
 from node.storage.upload_tail import UploadTailReader, UploadTails
-from replication.peers.messages import MIRROR_BLOCK_BYTES, MIRROR_STREAMS, REGION_HEADER, SIZE_HEADER
+from replication.peers.messages import REGION_HEADER, SIZE_HEADER, UPLOAD_PREFETCH_BLOCK_BYTES, UPLOAD_PREFETCH_STREAMS
 
 WAIT_SECONDS = 8.0  # How long to wait for more data. The requesting peer waits twice as long.
 
 _RANGE = re.compile(r"bytes=([0-9]{1,18})-([0-9]{1,18})?", re.ASCII)
-_STREAM = re.compile(f"[0-{MIRROR_STREAMS - 1}]", re.ASCII)
+_STREAM = re.compile(f"[0-{UPLOAD_PREFETCH_STREAMS - 1}]", re.ASCII)
 
 
 def upload_tail_route(uploads: UploadTails) -> Route:
@@ -54,8 +54,8 @@ def upload_tail_route(uploads: UploadTails) -> Route:
         start = int(range_match[1])
         stream_match = _STREAM.fullmatch(request.parameter("stream") or "0")
         if stream_match is None:
-            raise MalformedRequest(f"query parameter stream must be a number from 0 to {MIRROR_STREAMS - 1}")
-        first = start + int(stream_match[0]) * MIRROR_BLOCK_BYTES
+            raise MalformedRequest(f"query parameter stream must be a number from 0 to {UPLOAD_PREFETCH_STREAMS - 1}")
+        first = start + int(stream_match[0]) * UPLOAD_PREFETCH_BLOCK_BYTES
         spans = [(start, int(range_match[2]) + 1)] if range_match[2] else _stream_spans(first)
         reader = await uploads.reader(upload_id, first, WAIT_SECONDS)
         if request.method == "HEAD" or reader.size_bytes <= first:
@@ -73,7 +73,10 @@ def upload_tail_route(uploads: UploadTails) -> Route:
 
 def _stream_spans(first: int) -> Iterable[tuple[int, int]]:
     """Return the byte ranges of the stream that starts at `first`. The streams take blocks in turn."""
-    return ((start, start + MIRROR_BLOCK_BYTES) for start in count(first, MIRROR_STREAMS * MIRROR_BLOCK_BYTES))
+    return (
+        (start, start + UPLOAD_PREFETCH_BLOCK_BYTES)
+        for start in count(first, UPLOAD_PREFETCH_STREAMS * UPLOAD_PREFETCH_BLOCK_BYTES)
+    )
 
 
 async def _send_spans(

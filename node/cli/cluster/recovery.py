@@ -33,12 +33,12 @@ def stopped_node(config: Config) -> Iterator[None]:
     import sqlite3
 
     from node.runtime.identity import IdentityError
-    from node.supervisor.resources import ResourceUnavailable, lock_data_directory
+    from node.supervisor.handles import HandleUnavailable, lock_data_directory
 
     try:
         with lock_data_directory(config.data, wait_seconds=2.0):
             yield
-    except ResourceUnavailable as error:
+    except HandleUnavailable as error:
         raise click.ClickException(f"{error}: stop the node first") from error
     except (IdentityError, sqlite3.Error) as error:
         raise click.ClickException(str(error)) from error

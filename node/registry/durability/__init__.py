@@ -1,5 +1,5 @@
 """Durable pushes, which succeed only after several regions have stored their blobs (decision 22).
 
 `gate` makes a manifest push wait for the copies, `replica` stores copies on request, and `announce` has other regions
-mirror uploads while they are in progress.
+prefetch uploads while they are in progress.
 """

@@ -1,4 +1,4 @@
-"""Announcements of uploads to the regions that will need their blobs, so that those regions can mirror them.
+"""Announcements of uploads to the regions that will need their blobs, so that those regions can prefetch them.
 
 Announcements are best effort and run in the background. A failure only costs time: the manifest push then waits for the
 missing blobs to be copied.
@@ -18,9 +18,9 @@ from consensus.system import tracing
 from node.cluster.candidates import recipients
 from node.cluster.client import ClusterClient
 from node.cluster.drains import active_drains
-from node.cluster.local import LocalMember
+from node.cluster.this_member import ThisMember
 from node.registry.durability import replica
-from node.schemas.replication import CompletedUpload, UploadMirrorRequest
+from node.schemas.replication import CompletedUpload, UploadPrefetchRequest
 
 MAX_ANNOUNCEMENTS = 64
 MAX_TRACKED_UPLOADS = 1024  # Uploads whose recipients are remembered.
@@ -44,10 +44,10 @@ class RepositoryAnnouncer:
 
 
 class UploadAnnouncer:
-    """One gateway's implementation of `node.registry.service.UploadMirroring`."""
+    """One gateway's implementation of `node.registry.service.UploadAnnouncements`."""
 
-    def __init__(self, local: LocalMember, cluster: ClusterClient) -> None:
-        self._local = local
+    def __init__(self, this_member: ThisMember, cluster: ClusterClient) -> None:
+        self._this_member = this_member
         self._cluster = cluster
         self._tasks: set[asyncio.Task[None]] = set()
         self._recipients: OrderedDict[str, tuple[str, ...]] = OrderedDict()
@@ -81,15 +81,17 @@ class UploadAnnouncer:
     ) -> None:
         chosen = self._recipients.get(signed_id)
         if chosen is None:
-            peers, drained = await asyncio.gather(self._local.other_members(), self._local.read(active_drains))
-            chosen = recipients(self._local, peers, policy, repository.value, drained)
+            peers, drained = await asyncio.gather(
+                self._this_member.other_members(), self._this_member.read(active_drains)
+            )
+            chosen = recipients(self._this_member, peers, policy, repository.value, drained)
             if chosen:  # Empty if this node has just started and knows no peers yet.
                 self._recipients[signed_id] = chosen
             while len(self._recipients) > MAX_TRACKED_UPLOADS:
                 self._recipients.popitem(last=False)
-        announcement = UploadMirrorRequest(
-            member=self._local.member,
-            store_id=self._local.store_id,
+        announcement = UploadPrefetchRequest(
+            member=self._this_member.member,
+            store_id=self._this_member.store_id,
             repository=repository.value,
             upload_id=signed_id,
             blob=blob,

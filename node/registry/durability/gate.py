@@ -26,7 +26,7 @@ from consensus.system import clock
 from node.cluster.candidates import candidates
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.drains import active_drains
-from node.cluster.local import BlobRecord, LocalMember
+from node.cluster.this_member import BlobRecord, ThisMember
 from node.config.schema import LimitsConfig
 from node.errors import WriteQuorumNotMet
 from node.http.errors import ClientLimitExceeded, Overloaded
@@ -98,9 +98,9 @@ class DurabilityGate:
     """
 
     def __init__(
-        self, local: LocalMember, cluster: ClusterClient, copy_holder: CopyHolder, limits: LimitsConfig
+        self, this_member: ThisMember, cluster: ClusterClient, copy_holder: CopyHolder, limits: LimitsConfig
     ) -> None:
-        self._local = local
+        self._this_member = this_member
         self._cluster = cluster
         self._copy_holder = copy_holder
         pushes_per_client = MAX_WAITING * limits.connections_per_client // limits.connections
@@ -132,10 +132,10 @@ class DurabilityGate:
         started_at = clock.monotonic()
         outcome = "failed"
         try:
-            blobs, drained = await self._local.read(
+            blobs, drained = await self._this_member.read(
                 lambda txn: (_referenced_blobs(repository, facts, txn), active_drains(txn))
             )
-            push = _Push(self._local, self._cluster, self._copy_holder, repository, rule=rule, blobs=blobs)
+            push = _Push(self._this_member, self._cluster, self._copy_holder, repository, rule=rule, blobs=blobs)
             with self._blobs.reserve(client, len(blobs), "blobs"):
                 location_commands = await push.run(policy, drained)
                 outcome = "stored"
@@ -155,7 +155,7 @@ class _Push:
 
     def __init__(
         self,
-        local: LocalMember,
+        this_member: ThisMember,
         cluster: ClusterClient,
         copy_holder: CopyHolder,
         repository: RepositoryName,
@@ -163,7 +163,7 @@ class _Push:
         rule: DurabilityRule,
         blobs: Mapping[Digest, BlobRecord],
     ) -> None:
-        self._local = local
+        self._this_member = this_member
         self._cluster = cluster
         self._copy_holder = copy_holder
         self._repository = repository
@@ -179,11 +179,15 @@ class _Push:
     async def run(self, policy: ReplicationPolicy, drained: Container[str]) -> list[RecordBlobs]:
         """Wait for the write quorum, and return commands for the blob locations that are not in the log yet."""
         deadline = clock.monotonic() + self._rule.deadline_seconds
-        peers = await self._local.other_members()
-        stores = {peer.store: name for name, peer in peers.items()} | {self._local.store_id: self._local.member}
+        peers = await self._this_member.other_members()
+        stores = {peer.store: name for name, peer in peers.items()} | {
+            self._this_member.store_id: self._this_member.member
+        }
         logged = {digest: {stores.get(store, "") for store in known.locations} for digest, known in self._blobs.items()}
         quorum = WriteQuorum(self._rule.copies, logged, response_seconds=self._wait_seconds + RESPONSE_MARGIN_SECONDS)
-        for candidate, exclusion_reason in candidates(self._local, peers, policy, self._repository.value, drained):
+        for candidate, exclusion_reason in candidates(
+            self._this_member, peers, policy, self._repository.value, drained
+        ):
             quorum.add_candidate(candidate, exclusion_reason)
         unknown_members = [name for name in self._cluster.others if not (name in peers and peers[name].region)]
         tasks = {asyncio.create_task(self._identify(quorum, name, policy)) for name in unknown_members}
@@ -232,8 +236,8 @@ class _Push:
                     quorum.add_candidate(QuorumCandidate(member, reply.region), reply.reason)
                     return
                 await asyncio.sleep(MIN_BACKOFF_SECONDS)
-            peers = {member: (await self._local.other_members())[member]}
-            for candidate, exclusion_reason in candidates(self._local, peers, policy, self._repository.value):
+            peers = {member: (await self._this_member.other_members())[member]}
+            for candidate, exclusion_reason in candidates(self._this_member, peers, policy, self._repository.value):
                 quorum.add_candidate(candidate, exclusion_reason)
         finally:
             self._unidentified -= 1
@@ -247,11 +251,11 @@ class _Push:
         sizes = {digest: self._blobs[digest].facts.size_bytes for digest in digests}
         wait_seconds = self._wait_seconds if digests else 0.0
         reply: StoreCopiesResponse | UnreachableMember
-        if member == self._local.member:
+        if member == self._this_member.member:
             try:
                 reply = await self._copy_holder.store_copies(self._repository, sizes, wait_seconds)
             except (StoreError, StateRejected, sqlite3.Error) as error:
-                reply = UnreachableMember(member, self._local.region, str(error))
+                reply = UnreachableMember(member, self._this_member.region, str(error))
         else:
             blobs = tuple((str(digest), size_bytes) for digest, size_bytes in sizes.items())
             request = StoreCopiesRequest(repository=self._repository.value, blobs=blobs, wait_seconds=wait_seconds)

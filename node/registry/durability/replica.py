@@ -18,10 +18,15 @@ from consensus.errors import StateRejected
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.system import clock
 from node.cluster.calls import PeerCall, peer_call
-from node.cluster.local import LocalMember
 from node.cluster.stores import is_leaving
+from node.cluster.this_member import ThisMember
 from node.runtime import threads
-from node.schemas.replication import StoreCopiesRequest, StoreCopiesResponse, UploadMirrorRequest, UploadMirrorResponse
+from node.schemas.replication import (
+    StoreCopiesRequest,
+    StoreCopiesResponse,
+    UploadPrefetchRequest,
+    UploadPrefetchResponse,
+)
 from node.storage.base import NodeStore
 from replication.fetch.fetcher import MAX_TRANSFERS
 from replication.fetch.sources import BlobRequest, TransferError
@@ -52,15 +57,15 @@ class CopyFetcher(Protocol):
             StoreError: the local store failed.
         """
 
-    async def mirror_upload(self, upload: RemoteUpload, blob: BlobRequest | None) -> bool:
-        """Mirror an upload on another node until it is committed as `blob`. Return False if it is not mirrored."""
+    async def prefetch_upload(self, upload: RemoteUpload, blob: BlobRequest | None) -> bool:
+        """Prefetch an upload on another node until it is committed as `blob`. Return False if it is not prefetched."""
 
 
 class CopyHolder:
     """One gateway's handler for copy requests. The node's `gateways` processes share the fetch limit."""
 
-    def __init__(self, local: LocalMember, blobs: NodeStore, replicator: CopyFetcher, *, gateways: int) -> None:
-        self._local = local
+    def __init__(self, this_member: ThisMember, blobs: NodeStore, replicator: CopyFetcher, *, gateways: int) -> None:
+        self._this_member = this_member
         self._blobs = blobs
         self._replicator = replicator
         self._confirm_slots = asyncio.Semaphore(MAX_CONCURRENT_CONFIRMS)
@@ -78,13 +83,15 @@ class CopyHolder:
             StoreError: the local store failed.
             StateRejected, sqlite3.Error: the state database cannot be read.
         """
-        local = self._local
+        this_member = self._this_member
         reasons = list[str]()
         started_at = clock.monotonic()
-        make_reply = partial(StoreCopiesResponse, member=local.member, region=local.region, store_id=local.store_id)
+        make_reply = partial(
+            StoreCopiesResponse, member=this_member.member, region=this_member.region, store_id=this_member.store_id
+        )
         if await self._is_excluded(repository):
             return make_reply(denied=True, reason="the replication policy does not count copies in this region")
-        if await local.read(lambda txn: is_leaving(txn, local.member)):
+        if await this_member.read(lambda txn: is_leaving(txn, this_member.member)):
             return make_reply(denied=True, reason="the member is being removed")
         missing = {*blobs}
         unchecked = iter(blobs.items())
@@ -95,21 +102,23 @@ class CopyHolder:
                         async with asyncio.timeout(remaining_seconds):
                             await self._fetch_all(batch, missing, reasons)
         stored = tuple(str(digest) for digest in blobs if digest not in missing)
-        downloaded = await local.received_bytes(missing) if missing else 0
+        downloaded = await this_member.received_bytes(missing) if missing else 0
         return make_reply(stored=stored, received_bytes=downloaded, reason=reasons[0] if reasons else "")
 
-    async def mirror_upload(self, upload: RemoteUpload, blob: BlobRequest | None) -> UploadMirrorResponse:
-        """Mirror an upload on another node, unless the policy excludes this region for its repository.
+    async def prefetch_upload(self, upload: RemoteUpload, blob: BlobRequest | None) -> UploadPrefetchResponse:
+        """Prefetch an upload on another node, unless the policy excludes this region for its repository.
 
         `blob` is set once the upload has been committed.
         """
-        is_mirroring = not await self._is_excluded(RepositoryName.parse(upload.repository))
-        is_mirroring = is_mirroring and await self._replicator.mirror_upload(upload, blob)
-        return UploadMirrorResponse(member=self._local.member, region=self._local.region, mirroring=is_mirroring)
+        is_prefetching = not await self._is_excluded(RepositoryName.parse(upload.repository))
+        is_prefetching = is_prefetching and await self._replicator.prefetch_upload(upload, blob)
+        return UploadPrefetchResponse(
+            member=self._this_member.member, region=self._this_member.region, mirroring=is_prefetching
+        )
 
     async def _is_excluded(self, repository: RepositoryName) -> bool:
-        active = await self._local.read(lambda txn: txn.policy())
-        return self._local.region in non_quorum_regions(active.policy, repository.value)
+        active = await self._this_member.read(lambda txn: txn.policy())
+        return self._this_member.region in non_quorum_regions(active.policy, repository.value)
 
     async def _confirm_next(self, unchecked: Iterator[tuple[Digest, int]], missing: set[Digest]) -> list[Digest]:
         """Check further blobs, remove the stored ones from `missing`, and return the next batch to fetch.
@@ -143,7 +152,7 @@ class CopyHolder:
         async with asyncio.TaskGroup() as group:
             while unknown:  # Poll until the local state has them, in one batch because each poll opens the database.
                 try:
-                    requests = await self._local.blob_requests([*unknown])
+                    requests = await self._this_member.blob_requests([*unknown])
                 except (StateRejected, sqlite3.Error) as error:
                     reasons.append(f"{type(error).__name__}: {error}")
                     break
@@ -177,14 +186,14 @@ async def copies(holder: CopyHolder, request: StoreCopiesRequest) -> StoreCopies
 
 
 @peer_call("upload-mirrors")
-async def upload_mirrors(holder: CopyHolder, request: UploadMirrorRequest) -> UploadMirrorResponse:
-    """Announce an upload to the member, so that the member can mirror it."""
+async def upload_mirrors(holder: CopyHolder, request: UploadPrefetchRequest) -> UploadPrefetchResponse:
+    """Announce an upload to the member, so that it can prefetch the data. This name is a route label in metrics."""
     upload = RemoteUpload(request.member, RepositoryName.parse(request.repository).value, request.upload_id)
     blob = None
     if completed := request.blob:
         locations = (StoreId(request.store_id),)
         blob = BlobRequest(Digest.parse(completed.digest), completed.size_bytes, locations, completed.parts)
-    return await holder.mirror_upload(upload, blob)
+    return await holder.prefetch_upload(upload, blob)
 
 
 COPY_CALLS: tuple[PeerCall[CopyHolder, Any, Any], ...] = (copies, upload_mirrors)

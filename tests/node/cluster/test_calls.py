@@ -13,7 +13,7 @@ import pytest
 from node.cluster import calls
 from node.cluster.calls import LOCAL_CALLS, PeerCall, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
-from node.cluster.local import LocalMember
+from node.cluster.this_member import ThisMember
 from node.registry.durability.replica import COPY_CALLS
 from node.schemas.replication import MemberLeases, NoArguments
 from replication.peers.directory import PeerUnreachable
@@ -38,8 +38,8 @@ class FakePeers:
 
 
 def cluster_client(peers: FakePeers) -> ClusterClient:
-    local = cast(LocalMember, SimpleNamespace(member="eu", region="europe", known_members={}))
-    return ClusterClient(local, ["us", "ap"], peers)
+    this_member = cast(ThisMember, SimpleNamespace(member="eu", region="europe", known_members={}))
+    return ClusterClient(this_member, ["us", "ap"], peers)
 
 
 def test_declaration_takes_types_from_annotations() -> None:
@@ -67,10 +67,10 @@ async def test_local_reply_comes_first_and_can_supply_the_region_of_an_unreachab
     peers = FakePeers()
 
     @peer_call("example")
-    async def example(local: LocalMember, request: NoArguments) -> MemberLeases:
+    async def example(this_member: ThisMember, request: NoArguments) -> MemberLeases:
         await peers.failed.wait()
-        local.known_members["ap"] = MemberReport(member="ap", region="asia", store="")
-        return MemberLeases(member=local.member, region=local.region, state="ok")
+        this_member.known_members["ap"] = MemberReport(member="ap", region="asia", store="")
+        return MemberLeases(member=this_member.member, region=this_member.region, state="ok")
 
     results = await cluster_client(peers).call_all(example, NoArguments())
     assert [(each.member, each.region) for each in results] == [("eu", "europe"), ("ap", "asia"), ("us", "america")]

@@ -95,7 +95,7 @@ async def test_leader_without_a_store_hands_over(tmp_path: Path, monkeypatch: py
     monkeypatch.setattr(maintenance, "HAND_OVER_SECONDS", 0.01)
     config = restored_cluster(tmp_path / "ap", "ap", "eu", "us")
     replies = {"eu": Mock(UnreachableMember), "us": Mock(MemberHealth, member="us", caught_up=True)}
-    cluster = Mock(local=Mock(member="ap"), call=AsyncMock(side_effect=lambda name, *_: replies[name]))
+    cluster = Mock(this_member=Mock(member="ap"), call=AsyncMock(side_effect=lambda name, *_: replies[name]))
     metadata = AsyncMock(status=AsyncMock(return_value=Mock(leader="ap")))
     guard = Mock(refusal=Mock(return_value=""))
     with closing(StateReader(config.data / "state")) as reader:

@@ -160,7 +160,7 @@ def test_every_use_of_content_is_classified() -> None:
 @pytest.mark.parametrize(
     "code",
     [
-        "await services.local.read_blob(grant, 100)",
+        "await services.this_member.read_blob(grant, 100)",
         "files = services.registry._blobs",
         "await open_store(config, identity, stack)",
         "await store.open(digest)",

@@ -170,14 +170,14 @@ async def test_unknown_blobs_are_looked_up_in_batches(
 ) -> None:
     """Each lookup opens the state database, so one lookup per blob would keep a gateway busy on a large image."""
     async with two_regions(cluster) as (_, us):
-        reads, local = list[object](), us.services.local
-        original_read = local.read
+        reads, this_member = list[object](), us.services.this_member
+        original_read = this_member.read
 
         async def counted(function: Any) -> Any:
             reads.append(function)
             return await original_read(function)
 
-        monkeypatch.setattr(local, "read", counted)
+        monkeypatch.setattr(this_member, "read", counted)
         blobs = {Digest.parse(digest_of(b"%d" % number)): 3 for number in range(100)}
         answer = await us.services.copy_holder.store_copies(RepositoryName(REPOSITORY), blobs, 0.5)
         assert answer.stored == ()
@@ -197,7 +197,7 @@ class CountingFetcher:
         self.active -= 1
         yield ("complete", "")
 
-    async def mirror_upload(self, upload: RemoteUpload, blob: BlobRequest | None) -> bool:
+    async def prefetch_upload(self, upload: RemoteUpload, blob: BlobRequest | None) -> bool:
         return False
 
 
@@ -210,7 +210,7 @@ async def test_copy_fetches_leave_capacity_for_client_pulls(
         contents = [b"%d of them" % number for number in range(10)]
         digests = {Digest.parse(await us.record_blob(content, eu.store_id)): len(content) for content in contents}
         fetcher = CountingFetcher()
-        copy_holder = CopyHolder(us.services.local, us.blobs, fetcher, gateways=gateways)
+        copy_holder = CopyHolder(us.services.this_member, us.blobs, fetcher, gateways=gateways)
         assert (await copy_holder.store_copies(RepositoryName(REPOSITORY), digests, 20.0)).stored == ()
         assert fetcher.peak == most
 

@@ -66,7 +66,7 @@ async def test_rule_replicates_matching_images_without_pull(cluster: InProcessCl
         await push_manifest(us, image(digests[1]), "v2")
         assert await us.wait_for_blob(digests[1])
         assert not await us.has_blob(digests[2])
-        backlog = (await us.services.local.status()).replication
+        backlog = (await us.services.this_member.status()).replication
         assert backlog
         assert backlog.backlog
         assert (backlog.backlog.blobs, backlog.totals.misses) == (0, 0)
@@ -171,7 +171,7 @@ async def test_fetch_request_skips_denied_blobs(cluster: InProcessCluster) -> No
             BlobDescriptor(Digest.parse(allowed), len(b"free to go")), eu.store_id, repository=ALLOWED_REPOSITORY
         )
         await set_policy([us], DENY_US)
-        found = await us.services.local.request_fetch([Digest.parse(allowed), Digest.parse(denied)])
+        found = await us.services.this_member.request_fetch([Digest.parse(allowed), Digest.parse(denied)])
         assert (found.queued, found.present, found.unknown, found.denied) == (1, 0, 0, 1)
         assert await us.wait_for_blob(allowed)
         assert not await us.has_blob(denied)
@@ -195,7 +195,7 @@ async def test_new_residency_rule_rejects_push_in_progress(cluster: InProcessClu
             answer = await us.client.request(method, url, params={"digest": digest}, content=body(), headers=headers)
             assert (answer.status_code, error_code(answer)) == (403, "DENIED")
             assert not await us.has_blob(digest)
-            assert not await us.services.local.lookup_blobs([Digest.parse(digest)])
+            assert not await us.services.this_member.lookup_blobs([Digest.parse(digest)])
             await set_policy([us], ReplicationPolicy())
 
 
@@ -220,7 +220,7 @@ async def test_queued_fetch_is_denied_even_if_source_has_stale_policy(cluster: I
         await us.record_blob_fact(
             BlobDescriptor(Digest.parse(allowed), len(b"free to go")), eu.store_id, repository=ALLOWED_REPOSITORY
         )
-        requests = await us.services.local.blob_requests([Digest.parse(denied), Digest.parse(allowed)])
+        requests = await us.services.this_member.blob_requests([Digest.parse(denied), Digest.parse(allowed)])
         await set_policy([us], DENY_US)
         us.fetcher.prefetch([*requests.values()])
         await until_idle(us.fetcher)

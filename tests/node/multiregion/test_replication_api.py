@@ -265,15 +265,15 @@ async def test_presence_query_is_split_into_batches(cluster: InProcessCluster, m
 async def test_lost_blobs_do_not_block_other_requested_fetches(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.cluster.local.MAX_PREFETCH_QUEUE", 4)
+    monkeypatch.setattr("node.cluster.this_member.MAX_PREFETCH_QUEUE", 4)
     async with two_regions(cluster) as (eu, us):
         lost = [await us.record_blob(b"lost %d" % number, StoreId("9" * 32)) for number in range(4)]
         available = [await eu.push(b"there %d" % number) for number in range(8)]
         for number in range(8):
             await us.record_blob(b"there %d" % number, eu.store_id)
         digests = [Digest.parse(digest) for digest in (*lost, *available)]
-        while len((await us.services.local.presence(digests)).present) < 8:
-            assert (await us.services.local.request_fetch(digests)).queued == 4
+        while len((await us.services.this_member.presence(digests)).present) < 8:
+            assert (await us.services.this_member.request_fetch(digests)).queued == 4
             await asyncio.sleep(0.05)
 
 

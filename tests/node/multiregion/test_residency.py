@@ -55,12 +55,12 @@ async def run_enforcer(
     members = node.services.cluster
     if callback:
         assert members._peers
-        members = ClusterClient(node.services.local, members.others, InterceptingPeers(members._peers, callback))
+        members = ClusterClient(node.services.this_member, members.others, InterceptingPeers(members._peers, callback))
     enforcer = ResidencyEnforcer(
         node.directory / "state",
         node.blobs,
         node.proposer,
-        local=node.services.local,
+        this_member=node.services.this_member,
         members=members,
         min_age_seconds=0.2,
     )

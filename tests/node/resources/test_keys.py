@@ -32,7 +32,7 @@ class Members:
         self._directory, self._services = directory, services
 
     def __getitem__(self, name: str) -> Keyring:
-        cluster = ClusterClient(self._services.local, {*NAMES} - {name}, self)
+        cluster = ClusterClient(self._services.this_member, {*NAMES} - {name}, self)
         return Keyring(self._files(name), self._services.read, self._services.proposer, cluster)
 
     async def request(self, member: str, request: PeerRequest) -> PeerResponse:

@@ -1,4 +1,4 @@
-"""Tests for rate-limited upload mirroring, which acquires bandwidth before each range request."""
+"""Tests for rate-limited upload prefetching, which acquires bandwidth before each range request."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import pytest
 
 from consensus.model.names import StoreId
 from consensus.model.policy import BandwidthLimit
-from replication.durability.upload_mirror import MAX_CONCURRENT_SLICES, ThrottledUploads
-from replication.fetch.ratelimit import MIRROR_CONSUMER, BandwidthLimiter
+from replication.durability.upload_prefetch import MAX_CONCURRENT_SLICES, ThrottledUploads
+from replication.fetch.ratelimit import UPLOAD_PREFETCH_CONSUMER, BandwidthLimiter
 from replication.peers.directory import PeerProtocolError, UploadEnded
 from replication.peers.messages import RemoteUpload
 from tests.support.content import noise
@@ -95,7 +95,7 @@ async def test_limited_upload_arrives_in_throttled_slices() -> None:
     assert await read_upload(ThrottledUploads(peer, limits), 1000) == CONTENT[1000:]
     seconds = asyncio.get_running_loop().time() - started_at
     assert seconds > 0.8 * len(CONTENT) / LIMIT.bytes_per_second
-    slice_bytes = limits.max_slice_bytes(MIRROR_CONSUMER, STORE)
+    slice_bytes = limits.max_slice_bytes(UPLOAD_PREFETCH_CONSUMER, STORE)
     assert all(stop and stop - start <= slice_bytes for start, stop in peer.requests)
     assert 1 < peer.peak_in_flight <= MAX_CONCURRENT_SLICES
     assert not peer.in_flight

@@ -257,7 +257,7 @@ class InProcessCluster:
                 uploads=uploads,
                 upload_ids=UploadIds(identity.node_id, identity.upload_secret),
                 config=config,
-                admission=AdmissionGate(StandaloneConsistency(state_reader).read, services.local, proposer),
+                admission=AdmissionGate(StandaloneConsistency(state_reader).read, services.this_member, proposer),
                 remote=services.remote,
             )
             node = ClusterNode(
@@ -281,7 +281,7 @@ def _management_services(spec: ProcessSpec, node: ClusterNode, stack: AsyncExitS
     metadata = MetadataClient(spec.metadata_socket)
     stack.push_async_callback(metadata.close)
     read, proposer = StandaloneConsistency(node.state_reader).read, node.proposer
-    local, cluster = node.services.local, node.services.cluster
+    this_member, cluster = node.services.this_member, node.services.cluster
     keyring = Keyring(KeyFiles(node.config), read, proposer, cluster)
     return Services(
         config=node.config,
@@ -289,8 +289,10 @@ def _management_services(spec: ProcessSpec, node: ClusterNode, stack: AsyncExitS
         state=node.state_reader,
         proposer=proposer,
         registry=node.registry,
-        resources=ResourceService(KINDS, read=read, proposer=proposer, keyring=keyring, local=local, cluster=cluster),
-        local=local,
+        resources=ResourceService(
+            KINDS, read=read, proposer=proposer, keyring=keyring, this_member=this_member, cluster=cluster
+        ),
+        this_member=this_member,
         cluster=cluster,
         members=node.services.members,
         metadata=metadata,

@@ -30,7 +30,7 @@ from consensus.version import MAX_CLUSTER_VERSION
 from node.access import UNRESTRICTED, Caller, NoAuthentication
 from node.api.oci.app import OciApp, create_app
 from node.api.oci.context import AccessControl
-from node.cluster.local import LocalMember
+from node.cluster.this_member import ThisMember
 from node.config.schema import Config, NodeConfig, StorageConfig
 from node.features.security.admission.gate import AdmissionGate
 from node.http.server import HttpServer
@@ -151,7 +151,7 @@ async def in_process_node(
         async with Replica.open(log, state) as replica:
             proposer = Proposer(replica, "test", deadline_seconds=deadline_seconds)
             await Proposer(replica, "upgrade").propose(RaiseClusterVersion(cluster_version))
-            local = LocalMember("eu-1", "eu", state=directory / "state", blobs=blobs, replicator=None)
+            this_member = ThisMember("eu-1", "eu", state=directory / "state", blobs=blobs, replicator=None)
             registry = Registry(
                 views=state_reader,
                 proposer=proposer,
@@ -159,7 +159,7 @@ async def in_process_node(
                 uploads=uploads,
                 upload_ids=upload_ids,
                 config=config,
-                admission=AdmissionGate(StandaloneConsistency(state_reader).read, local, proposer),
+                admission=AdmissionGate(StandaloneConsistency(state_reader).read, this_member, proposer),
             )
             access_control = AccessControl(NoAuthentication(caller))
             app = create_app(registry, config=config, access_control=access_control, observe=recorder)

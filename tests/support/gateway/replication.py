@@ -49,7 +49,7 @@ async def until_peers_known(*nodes: ClusterNode) -> None:
     """Wait until each node knows the identities of all the others."""
 
     async def knows_all(node: ClusterNode) -> bool:
-        return len(await node.services.local.other_members()) >= len(nodes) - 1
+        return len(await node.services.this_member.other_members()) >= len(nodes) - 1
 
     for node in nodes:
         await until(partial(knows_all, node))

@@ -16,7 +16,7 @@ from consensus.state.commands import BlobDescriptor, RecordBlobs
 from consensus.state.view import StateReader
 from consensus.system import clock
 from node.cluster.client import ClusterClient
-from node.cluster.local import LocalMember
+from node.cluster.this_member import ThisMember
 from node.config.schema import Config, GcConfig, NodeConfig
 from node.controllers import ControllerContext
 from node.features.placement.gc.collector import AsyncPredicate, GarbageCollector
@@ -95,8 +95,8 @@ class StoreWithLog:
     def _controller_context(self, keep_seconds: float, is_clock_in_sync: AsyncPredicate) -> ControllerContext:
         config = Config(node=NodeConfig(data_dir=str(self._directory)), gc=GcConfig(grace_seconds=keep_seconds))
         read, proposer = StandaloneConsistency(self.views).read, Proposer(self.replica, "controller")
-        local = LocalMember("test", "eu", state=self._directory / "state", blobs=self.store, replicator=None)
-        cluster = ClusterClient(local, (), None)
+        this_member = ThisMember("test", "eu", state=self._directory / "state", blobs=self.store, replicator=None)
+        cluster = ClusterClient(this_member, (), None)
         return ControllerContext(
             config=config,
             read=read,

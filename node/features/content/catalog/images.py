@@ -326,12 +326,12 @@ async def _read_configs(
 
     async def read(grant: ReadGrant) -> None:
         with suppress(StoreError):
-            found[grant.digest] = JsonValue.parse(await services.local.read_blob(grant, max_bytes), max_bytes)
+            found[grant.digest] = JsonValue.parse(await services.this_member.read_blob(grant, max_bytes), max_bytes)
 
     await asyncio.gather(*map(read, grants))
     if missing := [grant.digest for grant in grants if grant.digest not in found]:
         with suppress(StoreError):
-            await services.local.request_fetch(missing)
+            await services.this_member.request_fetch(missing)
     return [found.get(each.config) for each in images]
 
 

@@ -57,7 +57,7 @@ class TagMatch(Schema, frozen=True):
 async def read_in_background(services: Services, query: Callable[[ReadTxn], T]) -> T:
     """Run a slow query as a linearizable read. A gateway runs one at a time, so that they cannot crowd out pulls."""
     await services.read(lambda txn: txn.cluster_version)  # From now on, the local state has every acknowledged change.
-    result = await services.local.read(query, _executor())
+    result = await services.this_member.read(query, _executor())
     await services.read(lambda txn: txn.query("SELECT 1"))  # This waits until every region has what the query saw.
     return result
 

@@ -4,11 +4,11 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.content.history import events, retention, rollback
+    from node.features.content.history import events, rollback, trimming
 
     return ServerParts(
-        kinds=(retention.HISTORY_POLICY,),
-        controllers=(retention.CONTROLLER,),
+        kinds=(trimming.HISTORY_POLICY,),
+        controllers=(trimming.CONTROLLER,),
         operations=(events.list_events, events.list_recent_events, events.list_tag_history, rollback.roll_back_tags),
     )
 

@@ -104,7 +104,7 @@ async def roll_back_tags(services: Services, request: RollbackRequest) -> Rollba
     require_access(requester, request.repositories, *ROLLBACK_ACTIONS)
     config = services.config.registry
     await services.read(events.latest_cursor)  # From now on, the local state has every acknowledged change.
-    planned = await services.local.read(partial(_plan, request, config))
+    planned = await services.this_member.read(partial(_plan, request, config))
     changes = tuple(change for _, change in planned)
     plan = hashlib.sha256(msgspec.json.encode(changes)).hexdigest()
     if request.plan not in ("", plan):

@@ -14,7 +14,7 @@ from consensus.state.scans.commands import Notice, RecordNotices
 from consensus.state.view import ReadTxn
 from consensus.system import atomic_file, clock
 from node.cluster.calls import peer_call
-from node.cluster.local import LocalMember
+from node.cluster.this_member import ThisMember
 from node.controllers import Controller, ControllerContext
 from node.features.identity.anomalies.api import POLICY, AnomalyPolicy
 from node.features.identity.anomalies.detector import RELEASE_TAG, TAG_EVENTS, ActivityDetector, PrincipalProfile
@@ -36,11 +36,11 @@ class SavedProfiles(Schema, frozen=True):
 
 
 @peer_call("anomalies/profiles")
-async def save_profiles(local: LocalMember, saved: SavedProfiles) -> MemberActivity:
+async def save_profiles(this_member: ThisMember, saved: SavedProfiles) -> MemberActivity:
     """Store the leader's profiles, with which this member continues if it becomes the leader."""
     with suppress(OSError):  # If the disk is full, the member keeps the older ones.
-        await asyncio.to_thread(atomic_file.put, local.state_dir.parent / PROFILES_FILE, saved.content)
-    return MemberActivity(local.member, local.region)
+        await asyncio.to_thread(atomic_file.put, this_member.state_dir.parent / PROFILES_FILE, saved.content)
+    return MemberActivity(this_member.member, this_member.region)
 
 
 async def detect(context: ControllerContext) -> None:
@@ -60,7 +60,7 @@ async def detect(context: ControllerContext) -> None:
         after, changes, tags = await context.read(partial(_read_changes, after))
         detector.learning_ms = 1000 * policy.learning_seconds
         detector.ignored = policy.ignored_principals
-        members = [cluster.local.member, *cluster.others] if policy.enabled else []
+        members = [cluster.this_member.member, *cluster.others] if policy.enabled else []
         cursors = {name: cursors.get(name, ActivityCursor()) for name in members}
         calls = (cluster.call_each([name], recent_activity, cursor) for name, cursor in cursors.items())
         if replies := [each for (each,) in await asyncio.gather(*calls) if isinstance(each, MemberActivity)]:

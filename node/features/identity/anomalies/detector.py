@@ -117,7 +117,7 @@ class ActivityDetector:
         known = len(profile.networks)
         is_learned = known and now_ms - profile.first_ms >= self.learning_ms
         if is_learned and new.networks and new.region not in profile.regions:
-            is_alone = _admit(self._moves[new.region], now_ms, 6 * HOUR_MS)
+            is_alone = _take_slot(self._moves[new.region], now_ms, 6 * HOUR_MS)
             if is_alone or unknown:
                 source = min(unknown or new.networks)
                 usual = ", ".join(sorted(profile.regions))
@@ -136,13 +136,13 @@ class ActivityDetector:
         reported = self._profile(principal, now_ms).reported_ms
         if now_ms - (self._first_ms or now_ms) < self.learning_ms or abs(now_ms - reported.get(signal, 0)) < DAY_MS:
             return []
-        if principal in self.ignored or not _admit(self._reports[signal], now_ms, HOUR_MS):
+        if principal in self.ignored or not _take_slot(self._reports[signal], now_ms, HOUR_MS):
             return []
         reported[signal] = now_ms
         return [(signal, principal, f"{principal} {text}")]
 
 
-def _admit(times: deque[int], now_ms: int, period_ms: int) -> bool:
+def _take_slot(times: deque[int], now_ms: int, period_ms: int) -> bool:
     """Add a time, unless that would displace one that is less than a period old. Return whether it was added."""
     if is_free := len(times) != times.maxlen or abs(now_ms - times[0]) >= period_ms:
         times.append(now_ms)

@@ -23,9 +23,9 @@ from consensus.system import clock
 from node.access import Action
 from node.cluster.calls import peer_call
 from node.cluster.client import UnreachableMember
-from node.cluster.local import LocalMember
+from node.cluster.this_member import ThisMember
 from node.errors import ChainBroken, Gone, MemberUnknown, MemberUnreachable, Problem
-from node.features.content.history.retention import history_policy
+from node.features.content.history.trimming import history_policy
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Limit, NumberCursor
@@ -71,7 +71,7 @@ class ChainPage(Schema, frozen=True):
 
 
 @peer_call("audit/chain")
-async def audit_chain(local: LocalMember, query: ChainQuery) -> ChainPage:
+async def audit_chain(this_member: ThisMember, query: ChainQuery) -> ChainPage:
     """Return a part of the member's copy of the hash chain."""
 
     def read(txn: ReadTxn) -> ChainPage:
@@ -84,8 +84,8 @@ async def audit_chain(local: LocalMember, query: ChainQuery) -> ChainPage:
                 items.append(as_anchor(record) if record.cursor == anchor else record)
                 size_bytes += len(msgspec.json.encode(record))
         return ChainPage(
-            member=local.member,
-            region=local.region,
+            member=this_member.member,
+            region=this_member.region,
             items=tuple(items),
             next=str(items[-1].cursor) if len(found) > len(items) else None,
             anchor=anchor,
@@ -94,13 +94,13 @@ async def audit_chain(local: LocalMember, query: ChainQuery) -> ChainPage:
             applied=txn.applied,
         )
 
-    return await local.read(read)
+    return await this_member.read(read)
 
 
 @operation("GET", "/audit/chain", Action.AUDIT, Gone)
 async def list_audit_chain(services: Services, query: ChainQuery) -> ChainPage:
     """List the events exactly as one member stores them, so that their hash chain can be verified."""
-    member = query.member or services.local.member
+    member = query.member or services.this_member.member
     if services.cluster.unknown([member]):
         raise MemberUnknown([member])
     (page,) = await services.cluster.call_each([member], audit_chain, query)

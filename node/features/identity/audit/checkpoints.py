@@ -28,7 +28,7 @@ from consensus.system import clock, entropy
 from node.access import Action
 from node.controllers import Controller, ControllerContext
 from node.errors import ChainBroken, Conflict, SecretUnavailable
-from node.features.content.history import retention
+from node.features.content.history import trimming
 from node.features.identity.audit.chain import cursor_range, read_changes, to_milliseconds, verify_chain
 from node.features.identity.audit.files import SINCE
 from node.management.operation import operation
@@ -106,7 +106,7 @@ async def list_checkpoints(services: Services, _: ApiRequest) -> AuditCheckpoint
             # Each checkpoint is followed by the event that stored it.
             latest=max([cursor_range(txn)[1], *(each.cursor + 1 for each in checkpoints.values())]),
             index=txn.applied,
-            members=(services.local.member, *services.cluster.others),
+            members=(services.this_member.member, *services.cluster.others),
         )
 
     return await services.read(read)
@@ -117,7 +117,7 @@ async def create_checkpoint(services: Services, _: ApiRequest) -> AuditCheckpoin
     """Sign a checkpoint of the events, or return the newest one if nothing has changed since."""
     if await services.read(lambda txn: txn.cluster_version) < SINCE:
         raise Conflict(f"checkpoints need cluster version {SINCE}; upgrade every member first")
-    return await sign_checkpoint(services.local.read, services.proposer, services.keyring)
+    return await sign_checkpoint(services.this_member.read, services.proposer, services.keyring)
 
 
 async def sign_checkpoint(read: BackgroundReader, proposer: Proposer, keyring: Keyring) -> AuditCheckpoint:
@@ -204,10 +204,10 @@ def stored_checkpoints(txn: ReadTxn) -> dict[str, AuditCheckpoint]:
 
 
 def _unsigned_checkpoint(head: AuditRecord, key: str, txn: ReadTxn) -> AuditCheckpoint:
-    (policy, _) = retention.history_policy(txn)
+    (policy, _) = trimming.history_policy(txn)
     (anchor, _) = cursor_range(txn)
     now_ms = clock.cluster_ms()
-    oldest_ms = min([now_ms, *(time_ms for _, time_ms in event_times(txn, anchor, retention.BATCH_SIZE))])
+    oldest_ms = min([now_ms, *(time_ms for _, time_ms in event_times(txn, anchor, trimming.BATCH_SIZE))])
     return AuditCheckpoint(
         cluster_id=_cluster_id(txn),
         cursor=head.cursor,

@@ -26,7 +26,7 @@ from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action
 from node.cluster.calls import peer_call
 from node.cluster.client import UnreachableMember
-from node.cluster.local import LocalMember
+from node.cluster.this_member import ThisMember
 from node.errors import InvalidRequest, Problem
 from node.features.identity.audit.chain import MAX_REPLY_BYTES, cursor_range, read_changes, to_milliseconds
 from node.features.identity.audit.files import MAX_DELAY_MS, START, AuditScan, Position, scan_files
@@ -110,22 +110,22 @@ class _Cursor(msgspec.Struct, array_like=True):
 
 
 @peer_call("audit/requests")
-async def audit_requests(local: LocalMember, search: AuditSearch) -> MemberAuditScans:
+async def audit_requests(this_member: ThisMember, search: AuditSearch) -> MemberAuditScans:
     """Search a part of each category of the member's audit files."""
 
     def scan() -> MemberAuditScans:
         scans = {}
         remaining = MAX_REPLY_BYTES
-        positions = search.positions.get(local.member, {})
+        positions = search.positions.get(this_member.member, {})
         for done, category in enumerate(CATEGORIES):
-            directory = local.state_dir.parent / AUDIT_DIRECTORY / category
+            directory = this_member.state_dir.parent / AUDIT_DIRECTORY / category
             position = positions.get(category, START)
             share = remaining // min(2, len(CATEGORIES) - done)
             scans[category] = scan_files(
-                directory, local.member, position, share, select=search.matches, times_ms=search.times_ms
+                directory, this_member.member, position, share, select=search.matches, times_ms=search.times_ms
             )
             remaining -= len(msgspec.json.encode(scans[category]))
-        return MemberAuditScans(member=local.member, region=local.region, scans=scans)
+        return MemberAuditScans(member=this_member.member, region=this_member.region, scans=scans)
 
     return await asyncio.to_thread(scan)
 
@@ -147,7 +147,7 @@ async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage
     # If the sources filtered records that are hidden from the caller, their positions would reveal which ones match.
     search = wanted if may_see(query.repositories) else search
     await services.read(cursor_range)  # From now on, the local state has every acknowledged change.
-    scans = {_LOG: await services.local.read(partial(_scan_events, search))}
+    scans = {_LOG: await services.this_member.read(partial(_scan_events, search))}
     unreachable = {}
     search = msgspec.structs.replace(search, until=timestamp(min(until_ms, cursor.end_ms)))
     for reply in await services.cluster.call_all(audit_requests, search):

@@ -86,10 +86,12 @@ async def promote_images(services: Services, request: PromotionRequest) -> Promo
     for _ in range(MAX_ATTEMPTS):
         images = await services.read(partial(_resolve, pairs))
         sparse = services.config.registry.sparse_indexes
-        preview = await services.local.read(partial(preview_promotion, images, sparse=sparse))
+        preview = await services.this_member.read(partial(preview_promotion, images, sparse=sparse))
         withheld = await _blocked_attachments(services, preview)
         if withheld:
-            preview = await services.local.read(partial(preview_promotion, images, sparse=sparse, withheld=withheld))
+            preview = await services.this_member.read(
+                partial(preview_promotion, images, sparse=sparse, withheld=withheld)
+            )
             if await _blocked_attachments(services, preview):  # One was attached after the first preview.
                 continue
         promoted = await _authorize(services, preview)
@@ -148,7 +150,9 @@ async def _authorize(services: Services, preview: PromotionPreview) -> tuple[Pro
             raise Conflict(f"cannot promote from {image.source} to {image.target}: {error}") from error
 
     await asyncio.gather(*map(authorize_source, preview.command.images))
-    in_thread = dataclasses.replace(checks, read=services.local.read, confirm=None)  # There can be thousands of layers.
+    in_thread = dataclasses.replace(
+        checks, read=services.this_member.read, confirm=None
+    )  # There can be thousands of layers.
     grant = await in_thread.authorize_add(requester, *preview.additions)
 
     promoted = []

@@ -130,7 +130,7 @@ async def run_retention(services: Services, request: RetentionRequest) -> runs.R
         raise Conflict("the repositories have changed since the preview, so nothing was removed; preview again")
     if not request.confirm and (unusual := next((each for each in plan.repositories if each.unusual), None)):
         raise Conflict(f"in {unusual.repository}, {unusual.unusual}. Nothing was removed. {_CONFIRM}")
-    return await runs.execute(services.proposer, services.local.read, planned, plan, is_confirmed=True)
+    return await runs.execute(services.proposer, services.this_member.read, planned, plan, is_confirmed=True)
 
 
 @operation("GET", "/retention/runs", Action.INSPECT)
@@ -154,7 +154,7 @@ async def undo_retention_run(services: Services, request: UndoRequest) -> UndoRe
     found = 0
     total = 0
     reason = f"undo of {runs.reason_of(request.run)}"
-    while rows := await services.local.read(partial(_removals, request.run, cursor)):
+    while rows := await services.this_member.read(partial(_removals, request.run, cursor)):
         cursor = rows[-1][0]
         found = found + len(rows)
         for name, group in groupby((row for row in rows if is_wanted(row[1])), key=lambda row: row[1]):
@@ -172,8 +172,8 @@ async def undo_retention_run(services: Services, request: UndoRequest) -> UndoRe
     if not total:
         raise NotFound(f"retention run {request.run} not found, or it removed nothing that you may restore")
     if total == found:
-        await runs.mark_undone(services.proposer, services.local.read, request.run)
-    counts = await services.local.read(partial(runs.count_events, first_cursor, reason))
+        await runs.mark_undone(services.proposer, services.this_member.read, request.run)
+    counts = await services.this_member.read(partial(runs.count_events, first_cursor, reason))
     tags = counts.get(events.EventType.TAG_SET, 0)
     manifests = counts.get(events.EventType.MANIFEST_RESTORED, 0)
     return UndoResult(tags, manifests, max(total - tags - manifests, 0))
@@ -196,7 +196,9 @@ async def _plan(
         now_ms = min(now_ms, position[1])
     known = reported._replace(now_ms=now_ms)._asdict()
     request = PlanInputs(repositories=selection.repositories, index=index, **known, **rows)
-    return request, await runs.compute_plan(services.local.state_dir, services.local.read, request, selection.size)
+    return request, await runs.compute_plan(
+        services.this_member.state_dir, services.this_member.read, request, selection.size
+    )
 
 
 def _is_wanted(services: Services, glob: str, actions: tuple[Action, ...], repository: str) -> bool:

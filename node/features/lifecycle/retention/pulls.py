@@ -27,7 +27,7 @@ from consensus.state.view import StateReader
 from consensus.system import clock
 from node.cluster.calls import peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
-from node.cluster.local import LocalMember
+from node.cluster.this_member import ThisMember
 from node.controllers import Controller, ControllerContext
 from node.features.lifecycle.retention.kinds import retention_policies
 from node.schemas.replication import Schema
@@ -160,14 +160,16 @@ class ClusterPulls(NamedTuple):
 
 
 @peer_call("pulls")
-async def pending_pulls(local: LocalMember, query: PullQuery) -> PendingPulls:
+async def pending_pulls(this_member: ThisMember, query: PullQuery) -> PendingPulls:
     """Return a page of the pulls that the member has served until now and has not moved to the log."""
     now_ms = clock.cluster_ms()
     pulls = None
     await asyncio.sleep(0 if query.after[0] else 2 * FLUSH_SECONDS)
     with suppress(sqlite3.Error):
-        pulls = await _use(local.state_dir.parent, partial(_read, (*query.after, MAX_TIME_MS, MAX_TIME_MS, PAGE_SIZE)))
-    return PendingPulls(local.member, local.region, now_ms, pulls)
+        pulls = await _use(
+            this_member.state_dir.parent, partial(_read, (*query.after, MAX_TIME_MS, MAX_TIME_MS, PAGE_SIZE))
+        )
+    return PendingPulls(this_member.member, this_member.region, now_ms, pulls)
 
 
 async def collect_pulls(cluster: ClusterClient) -> ClusterPulls:

@@ -170,7 +170,7 @@ def _may_have_left_bytes(digest: Digest, txn: ReadTxn) -> bool:
 
 async def _erase_everywhere(services: Services, blobs: list[str]) -> list[MemberPurge]:
     """Have all members delete those of the blobs that belong to no repository. A member replies once per batch."""
-    members = [services.local.member, *services.cluster.others]
+    members = [services.this_member.member, *services.cluster.others]
     results = []
     for start in range(0, len(blobs), MAX_DIGESTS):
         request = DigestsRequest(digests=tuple(blobs[start : start + MAX_DIGESTS]))

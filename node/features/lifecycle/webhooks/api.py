@@ -126,7 +126,7 @@ async def send_webhook_test(services: Services, request: WebhookRequest) -> Webh
     event = events.Event(0, 0, clock.cluster_ms(), TEST_EVENT, *origin, *subject, entropy.token_bytes(32))
     endpoint = WebhookEndpoint(services.config, services.keyring, stored)
     try:
-        body = await build_body(services.read, services.local, services.requester(Purpose.WEBHOOK), event)
+        body = await build_body(services.read, services.this_member, services.requester(Purpose.WEBHOOK), event)
         attempt = await endpoint.send(event, body)
     finally:
         await endpoint.close()

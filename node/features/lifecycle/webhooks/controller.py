@@ -113,7 +113,7 @@ class _Sender:
                 self._must_save.set()
                 await self._has_saved.wait()
             requester = self._context.requester(Purpose.WEBHOOK)
-            body = await build_body(self._context.read, self._context.cluster.local, requester, event)
+            body = await build_body(self._context.read, self._context.cluster.this_member, requester, event)
             attempt = await endpoint.send(event, body)
             self._attempts.append(attempt)
             result = "failed" if attempt.error else "delivered"

@@ -14,7 +14,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.state.events import Event, EventType
 from consensus.state.view import ReadTxn
 from consensus.system import clock
-from node.cluster.local import LocalMember
+from node.cluster.this_member import ThisMember
 from node.errors import BlobUnknown, RegionDenied
 from node.features.content.catalog.content import JsonValue, kind_of, platform_of
 from node.features.content.catalog.images import MAX_DOCUMENT_BYTES
@@ -61,7 +61,7 @@ def subject_of(event: Event) -> str:
     return f"{event.repository}:{event.tag}" if event.tag else f"{event.repository}@{event.digest}"
 
 
-async def build_body(read: BackgroundReader, local: LocalMember, requester: Requester, event: Event) -> bytes:
+async def build_body(read: BackgroundReader, this_member: ThisMember, requester: Requester, event: Event) -> bytes:
     """Return the body for an event. For a manifest that was just pushed by digest, this waits for its index."""
     data: dict[str, Any] = {"cursor": str(event.cursor), **{name: getattr(event, name) for name in _FIELDS}}
     age_seconds = max(0, clock.cluster_ms() - event.time_ms) / 1000
@@ -69,7 +69,7 @@ async def build_body(read: BackgroundReader, local: LocalMember, requester: Requ
     while (image := await read(partial(_describe, event))) and image.may_get_parent and clock.monotonic() < deadline:  # noqa: ASYNC110
         await asyncio.sleep(PARENT_POLL_SECONDS)
     if image:
-        checks = ContentChecks(local.region, read)
+        checks = ContentChecks(this_member.region, read)
         repository = RepositoryName(event.repository)
         of_manifest = requester.exempt(Exemption.MOVES_NO_BLOB_DATA)
         await checks.authorize_read(of_manifest, repository, manifest=Digest.parse(event.digest), tag=event.tag)
@@ -78,7 +78,7 @@ async def build_body(read: BackgroundReader, local: LocalMember, requester: Requ
             with suppress(StoreError, InvalidName, BlobUnknown, RegionDenied):
                 of_config = requester.exempt(Exemption.RECORDED_BY_REQUEST)
                 grant = await checks.authorize_read(of_config, repository, blob=Digest.parse(image.config))
-                config = await local.read_blob(grant, MAX_DOCUMENT_BYTES)
+                config = await this_member.read_blob(grant, MAX_DOCUMENT_BYTES)
                 image.fields["platform"] = platform_of(_parse(config))
     ((cluster_id,),) = await read(lambda txn: txn.rows("SELECT cluster_id FROM meta"))
     attributes = {

@@ -13,8 +13,8 @@ from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.state.view import StateReader
 from node.access import ReadGrant, SystemCaller
 from node.cluster.client import ClusterClient
-from node.cluster.local import LocalMember
 from node.cluster.membership import open_member_view
+from node.cluster.this_member import ThisMember
 from node.config.schema import Config
 from node.features.operations.backup.streams import CHUNK_BYTES, BackupError, Chunks, DamagedContent
 from node.metadata.rpc import MetadataClient
@@ -26,7 +26,7 @@ from node.runtime.identity import STORE_REFUSAL_FILE, NodeIdentity
 from node.runtime.launch import METADATA_SOCKET
 from node.storage.base import NodeStore
 from node.storage.factory import open_store
-from node.supervisor.resources import runtime_directory
+from node.supervisor.handles import runtime_directory
 from node.telemetry.audit import Auditor, no_audit, open_auditor
 from replication.peers.directory import PeerError
 from replication.stores import StoreError
@@ -128,9 +128,9 @@ async def open_source(config: Config) -> AsyncIterator[BackupSource]:
             peers = create_peer_client(config, others)
             stack.push_async_callback(peers.close)
         directory = config.data / "state"
-        local = LocalMember(config.node.name, config.node.region, state=directory, blobs=store, replicator=None)
+        this_member = ThisMember(config.node.name, config.node.region, state=directory, blobs=store, replicator=None)
         state = stack.enter_context(closing(StateReader(directory)))
         # Audit files that another user, such as root, creates would not be writable for the node.
         is_node_user = config.data.stat().st_uid == os.geteuid()
         audit = stack.enter_context(open_auditor(config, "backup")) if is_node_user else no_audit
-        yield BackupSource(config, state, store, ClusterClient(local, others, peers), peers, audit)
+        yield BackupSource(config, state, store, ClusterClient(this_member, others, peers), peers, audit)

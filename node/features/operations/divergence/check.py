@@ -15,7 +15,7 @@ from consensus.state.commands import CheckState, Index
 from consensus.system import clock
 from node.access import Action
 from node.cluster.client import UnreachableMember
-from node.cluster.local import STANDALONE_REASON
+from node.cluster.this_member import STANDALONE_REASON
 from node.controllers import Controller, ControllerContext
 from node.errors import Conflict
 from node.features.operations.divergence.compare import HashesRequest, MemberHashes, hashes, majority_hash

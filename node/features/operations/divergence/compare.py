@@ -23,7 +23,7 @@ from consensus.state.commands import Index
 from consensus.state.view import ReadTxn
 from node.cluster.calls import peer_call
 from node.cluster.client import ClusterClient
-from node.cluster.local import LocalMember
+from node.cluster.this_member import ThisMember
 from node.runtime.alarm import raise_alarm, read_alarm
 from node.schemas.replication import Schema
 from node.telemetry import metrics
@@ -60,24 +60,24 @@ class Mismatch(NamedTuple):
 
 
 @peer_call("hashes")
-async def hashes(local: LocalMember, request: HashesRequest) -> MemberHashes:
+async def hashes(this_member: ThisMember, request: HashesRequest) -> MemberHashes:
     """Return the member's hashes."""
 
     def query(txn: ReadTxn) -> MemberHashes:
         membership = get_membership(txn)
-        alarm = read_alarm(local.state_dir.parent)
+        alarm = read_alarm(this_member.state_dir.parent)
         indexes = request.indexes if txn.cluster_version >= LOG_HASH_VERSION else ()
         return MemberHashes(
-            member=local.member,
-            region=local.region,
+            member=this_member.member,
+            region=this_member.region,
             cluster_id=membership.cluster_id if membership else "",
             applied=txn.applied,
             log={index: value for index in indexes if (value := txn.inspect(partial(log_hash_at, index=index)))},
-            state=read_check(local.state_dir),
+            state=read_check(this_member.state_dir),
             alarm=alarm.kind if alarm else "",
         )
 
-    return await local.read(query)
+    return await this_member.read(query)
 
 
 def indexes_to_compare(applied: int) -> tuple[int, ...]:
@@ -120,31 +120,33 @@ def find_mismatch(own: MemberHashes, others: Sequence[MemberHashes], voters: Col
     return undecided
 
 
-async def compare_once(local: LocalMember, cluster: ClusterClient) -> Mismatch | None:
+async def compare_once(this_member: ThisMember, cluster: ClusterClient) -> Mismatch | None:
     """Query the other voters for their hashes, and compare them with this member's.
 
     Raises:
         StateRejected, sqlite3.Error: the state cannot be read.
     """
-    applied, membership = await local.read(lambda txn: (txn.applied, get_membership(txn)))
-    own = await hashes.handler(local, HashesRequest(indexes=indexes_to_compare(applied)))
+    applied, membership = await this_member.read(lambda txn: (txn.applied, get_membership(txn)))
+    own = await hashes.handler(this_member, HashesRequest(indexes=indexes_to_compare(applied)))
     if membership is None or own.alarm or not (own.log or own.state.hash):
         return None
     voters = [voter.name for voter in membership.voters]
     request = HashesRequest(indexes=tuple(own.log))
-    replies = await asyncio.gather(*(cluster.call(name, hashes, request) for name in voters if name != local.member))
+    replies = await asyncio.gather(
+        *(cluster.call(name, hashes, request) for name in voters if name != this_member.member)
+    )
     return find_mismatch(own, [each for each in replies if isinstance(each, MemberHashes)], voters)
 
 
-async def compare_periodically(local: LocalMember, cluster: ClusterClient) -> None:
+async def compare_periodically(this_member: ThisMember, cluster: ClusterClient) -> None:
     """Compare hashes until cancelled, and raise the alarm if this member is outside the majority."""
     previous = None
     while True:
         await asyncio.sleep(INTERVAL_SECONDS)
-        mismatch = await compare_once(local, cluster)
+        mismatch = await compare_once(this_member, cluster)
         metrics.metrics().hashes_disagree.set(mismatch is not None and not mismatch.is_decided)
         if mismatch and mismatch.is_decided:
-            await asyncio.to_thread(raise_alarm, local.state_dir.parent, mismatch.kind, mismatch.reason)
+            await asyncio.to_thread(raise_alarm, this_member.state_dir.parent, mismatch.kind, mismatch.reason)
         elif mismatch and mismatch != previous:
             log.error("hashes_disagree", extra={"kind": mismatch.kind, "reason": mismatch.reason})
         previous = mismatch

@@ -13,7 +13,7 @@ from consensus.system import entropy
 from node.access import Action
 from node.cluster.calls import peer_call
 from node.cluster.client import UnreachableMember
-from node.cluster.local import LocalMember
+from node.cluster.this_member import ThisMember
 from node.errors import Conflict, InvalidRequest
 from node.features.operations.members.members import change_membership
 from node.management.operation import operation
@@ -77,20 +77,20 @@ class MigrationStatus(Schema, frozen=True):
 
 
 @peer_call("migration")
-async def readiness(local: LocalMember, request: NoArguments) -> MemberReadiness:
+async def readiness(this_member: ThisMember, request: NoArguments) -> MemberReadiness:
     """Return whether the member can use etcd."""
-    membership = await local.read(get_membership)
+    membership = await this_member.read(get_membership)
     if membership is None or membership.etcd is None:
-        return MemberReadiness(local.member, local.region)
-    reply = await local.leases()
+        return MemberReadiness(this_member.member, this_member.region)
+    reply = await this_member.leases()
     problem = reply.leases.log_problem if reply.leases else reply.reason
-    return MemberReadiness(local.member, local.region, membership.etcd.id, membership.uses_etcd, problem)
+    return MemberReadiness(this_member.member, this_member.region, membership.etcd.id, membership.uses_etcd, problem)
 
 
 @operation("GET", _PATH, Action.INSPECT)
 async def get_migration(services: Services, _: ApiRequest) -> MigrationStatus:
     """Get the progress of the migration to etcd, and query every member. This works without a quorum."""
-    return await _status(services, await services.local.read(get_membership))
+    return await _status(services, await services.this_member.read(get_membership))
 
 
 @operation("PUT", _PATH, Action.MANAGE, InvalidRequest, Conflict)

@@ -15,7 +15,7 @@ from node.controllers import Controller, ControllerContext
 from node.management.services import Services
 from node.runtime.faults import CACHE_SECONDS, Fault, FaultFile
 from node.schemas.replication import NoArguments, Schema
-from node.supervisor.resources import runtime_directory
+from node.supervisor.handles import runtime_directory
 from node.telemetry.audit import AuditLog, AuditType
 from node.telemetry.metrics import metrics
 
@@ -54,7 +54,7 @@ class MemberFault(Schema, frozen=True):
 @peer_call("faults/state")
 async def fault_state(services: Services, request: NoArguments) -> MemberFault:
     """Return the member's fault and health."""
-    report = (await services.local.leases()).leases
+    report = (await services.this_member.leases()).leases
     is_up = bool(report and report.leader and not report.partitioned)
     return replace(_state(services.config), up=is_up, healthy=not await services.check_health())
 

@@ -9,7 +9,7 @@ from msgspec import Meta
 from node.access import Action
 from node.cluster import calls
 from node.cluster.client import UnreachableMember
-from node.cluster.local import STANDALONE_REASON
+from node.cluster.this_member import STANDALONE_REASON
 from node.errors import Conflict, MemberUnknown
 from node.management.operation import operation
 from node.management.services import Services
@@ -54,5 +54,5 @@ async def move_leader(services: Services, request: LeaderName) -> LeaderName:
     membership = services.members.membership
     if membership and request.member not in [voter.name for voter in membership.voters]:
         raise Conflict(f"{request.member} is a learner, which cannot lead: promote it first")
-    await services.local.move_leader(request.member)
+    await services.this_member.move_leader(request.member)
     return request

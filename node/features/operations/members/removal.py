@@ -101,7 +101,7 @@ async def get_removal(services: Services, request: MemberRequest) -> Removal:
     config = services.config
     alarm = read_alarm(services.config.data)
     # A removed member can no longer confirm its reads, and may never apply its removal.
-    membership = await (services.local.read if name == config.node.name else services.read)(get_membership)
+    membership = await (services.this_member.read if name == config.node.name else services.read)(get_membership)
     if membership is None:
         raise Conflict("this node is standalone, or its cluster has not finished upgrading to cluster version 4")
     if name == config.node.name and alarm and alarm.kind == "removed":  # It has halted, so it serves no more reads.
@@ -112,10 +112,10 @@ async def get_removal(services: Services, request: MemberRequest) -> Removal:
         await services.proposer.propose(RemoveLeaseHolder(name))  # This returns when the lease has ended.
         return Removal(name, removed=True, warnings=tuple(voter_warnings(membership)))
     require_member(membership, name)
-    layout = await services.local.read(partial(read_layout, config, await survey(services.cluster)))
+    layout = await services.this_member.read(partial(read_layout, config, await survey(services.cluster)))
     if all(each.name != name for each in layout.holders):  # It was removed during the survey.
         return await get_removal.handler(services, request)
-    return await _progress(services.local.read, membership, layout, name)
+    return await _progress(services.this_member.read, membership, layout, name)
 
 
 @operation("DELETE", _PATH, Action.MANAGE, InvalidRequest, Conflict)
@@ -160,7 +160,7 @@ async def remove_by_force(services: Services, name: str, *, replaced: bool = Fal
         await signing_keys.rotate(services.read, services.proposer, services.keyring, revoke=True)
         warnings.append("the token signing key was replaced, so users who logged in before must log in again")
     layout = await services.read(partial(read_layout, services.config, await survey(services.cluster)))
-    safety = await assess(services.local.read, services.cluster, layout)
+    safety = await assess(services.this_member.read, services.cluster, layout)
     return Removal(name, removed=True, warnings=tuple(warnings), images=safety.images, truncated=safety.truncated)
 
 

@@ -21,8 +21,8 @@ from node.access import ALL_REPOSITORIES, Action
 from node.cluster import calls
 from node.cluster.client import UnreachableMember
 from node.cluster.drains import active_drains
-from node.cluster.local import LocalMember
 from node.cluster.membership import MemberView
+from node.cluster.this_member import ThisMember
 from node.config.schema import Config
 from node.features.operations.members import upgrade
 from node.features.operations.members.links import PROBE_SECONDS, PortProbe, known_members, probe_members
@@ -35,7 +35,7 @@ from node.runtime.alarm import read_alarm
 from node.runtime.faults import FaultFile
 from node.schemas.api import ApiRequest
 from node.schemas.replication import MemberLeases, NoArguments, Schema
-from node.supervisor.resources import runtime_directory
+from node.supervisor.handles import runtime_directory
 
 Role = Literal["leader", "voter", "learner", "joining", "leaving", "standalone", "unknown"]
 
@@ -117,7 +117,7 @@ class Inspector:
     """The service behind the call `inspect`."""
 
     config: Config
-    local: LocalMember
+    this_member: ThisMember
     members: MemberView
 
 
@@ -128,7 +128,7 @@ async def inspect(inspector: Inspector, request: NoArguments) -> MemberInspectio
     applied = None
     expires_ms = None
     with suppress(StateRejected, sqlite3.Error, OSError):
-        applied = await inspector.local.read(lambda txn: txn.applied)
+        applied = await inspector.this_member.read(lambda txn: txn.applied)
     with suppress(TlsConfigError):
         expires_ms = int(certificate_expiry(config).timestamp() * 1000) if config.cluster.members else None
     alarm = read_alarm(config.data)
@@ -170,7 +170,7 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
         cluster.call_all(upgrade.version, NoArguments()),
         cluster.call_all(calls.leases, NoArguments()),
         cluster.call_others(inspect, NoArguments()),
-        inspect.handler(Inspector(config, services.local, services.members), NoArguments()),
+        inspect.handler(Inspector(config, services.this_member, services.members), NoArguments()),
         _confirm_quorum(services),
     )
     lease_of = {each.member: each for each in leases}
@@ -220,7 +220,7 @@ async def _has_administrator(services: Services) -> bool:
         usable = (each for each in state.accounts.values() if each.credentials and not each.spec.get("disabled"))
         return any(state.decide(each, Action.MANAGE, ALL_REPOSITORIES).allowed for each in usable)
 
-    return await services.local.read(check)
+    return await services.this_member.read(check)
 
 
 async def _confirm_quorum(services: Services) -> tuple[bool, str, str]:

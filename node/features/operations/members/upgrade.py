@@ -19,7 +19,7 @@ from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 from node.access import Action
 from node.cluster.calls import peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
-from node.cluster.local import LocalMember
+from node.cluster.this_member import ThisMember
 from node.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
@@ -74,10 +74,10 @@ class ClusterVersion(Schema, frozen=True):
 
 
 @peer_call("version")
-async def version(local: LocalMember, request: NoArguments) -> MemberVersion:
+async def version(this_member: ThisMember, request: NoArguments) -> MemberVersion:
     """Return the release that the member is running."""
     return MemberVersion(
-        member=local.member, region=local.region, release=RELEASE, max_cluster_version=MAX_CLUSTER_VERSION
+        member=this_member.member, region=this_member.region, release=RELEASE, max_cluster_version=MAX_CLUSTER_VERSION
     )
 
 

@@ -151,8 +151,8 @@ async def get_drain(services: Services, request: RegionRequest) -> DrainStatus:
     membership = services.members.membership
     if region not in drains or membership is None:
         return _not_drained(region, {each.region for each in reports})
-    layout = await services.local.read(partial(read_layout, services.config, stores))
-    blobs, size_bytes, stuck_blob = await _dependent_blobs(services.local.read, layout, region)
+    layout = await services.this_member.read(partial(read_layout, services.config, stores))
+    blobs, size_bytes, stuck_blob = await _dependent_blobs(services.this_member.read, layout, region)
     progress = DrainProgress(
         region=region,
         drained=drains,

@@ -82,7 +82,7 @@ class BlobSafety(Schema, frozen=True):
 async def get_blob_safety(services: Services, _: ApiRequest) -> BlobSafety:
     """Count the blobs that have only one copy, and list up to 1,000 images whose blobs are lost or unreachable."""
     layout = await services.read(partial(read_layout, services.config, await survey(services.cluster)))
-    return await assess(services.local.read, services.cluster, layout)
+    return await assess(services.this_member.read, services.cluster, layout)
 
 
 async def assess(read: BackgroundReader, cluster: ClusterClient, layout: Layout) -> BlobSafety:

@@ -41,7 +41,12 @@ class BlobEraser:
     @classmethod
     def of(cls, services: Services) -> BlobEraser:
         """Return the eraser of a gateway's node."""
-        return cls(services.local.state_dir.parent, services.local.store, services.proposer, services.local.read)
+        return cls(
+            services.this_member.state_dir.parent,
+            services.this_member.store,
+            services.proposer,
+            services.this_member.read,
+        )
 
     async def release(self, digests: Sequence[Digest]) -> list[Digest]:
         """Drop this store's location of the blobs that belong to no repository, and return those blobs.
@@ -89,19 +94,21 @@ class MemberPurge(Schema, frozen=True):
 @peer_call("blobs/purges", processing_seconds=lambda _: ERASE_SECONDS)
 async def purge_blobs(services: Services, request: DigestsRequest) -> MemberPurge:
     """Delete the member's copies of those of the blobs that belong to no repository."""
-    local = services.local
+    this_member = services.this_member
     try:
         erased = await BlobEraser.of(services).purge([Digest.parse(text) for text in request.digests])
-        return MemberPurge(local.member, local.region, erased, retained_copies=await local.store.retained_copies())
+        return MemberPurge(
+            this_member.member, this_member.region, erased, retained_copies=await this_member.store.retained_copies()
+        )
     except (LogError, StoreError) as error:
-        return MemberPurge(local.member, local.region, problem=str(error))
+        return MemberPurge(this_member.member, this_member.region, problem=str(error))
 
 
 async def call_member(
     services: Services, member: str, call: PeerCall[Services, Q, R], request: Q
 ) -> R | UnreachableMember:
     """Make a slow call on any member. A quick call comes first, so that a frozen member fails within seconds."""
-    if member == services.local.member:
+    if member == services.this_member.member:
         return await call.handler(services, request)
     probe = await services.cluster.call(member, calls.blob_presence, DigestsRequest(digests=(), include_report=False))
     if isinstance(probe, UnreachableMember):

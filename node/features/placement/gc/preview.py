@@ -9,7 +9,7 @@ from functools import partial
 from consensus.state.gc_queries import START, LinkCursor, linked_blobs
 from consensus.system import clock
 from node.access import Action
-from node.cluster.local import PLAN_SECONDS
+from node.cluster.this_member import PLAN_SECONDS
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest
@@ -32,7 +32,7 @@ async def get_gc_status(services: Services, _: ApiRequest) -> GcStatus:
     deadline = clock.monotonic() + PLAN_SECONDS
     while after is not None and clock.monotonic() < deadline:
         started = clock.monotonic()
-        page = await services.local.read(partial(linked_blobs, after=after, limit=SCAN_BATCH_SIZE))
+        page = await services.this_member.read(partial(linked_blobs, after=after, limit=SCAN_BATCH_SIZE))
         for blob in page:
             if not blob.referenced:
                 blobs[str(blob.repository)] += 1

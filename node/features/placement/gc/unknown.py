@@ -159,7 +159,7 @@ class UnknownContentScan:
 async def scan_store(services: Services, request: StoreScanRequest) -> UnknownContent:
     """Count the unknown content of the member's store, and optionally delete it."""
     if refusal := services.store_refusal():
-        return UnknownContent(services.local.member, services.local.region, problem=refusal)
+        return UnknownContent(services.this_member.member, services.this_member.region, problem=refusal)
     scan = UnknownContentScan(BlobEraser.of(services), services.config.gc.grace_seconds, delete=request.delete)
     try:
         async with asyncio.timeout(request.timeout_seconds):
@@ -172,9 +172,9 @@ async def scan_store(services: Services, request: StoreScanRequest) -> UnknownCo
     if scan.deleted:
         log.warning("unknown_blobs_deleted", extra={"blobs": scan.deleted})
     return UnknownContent(
-        member=services.local.member,
-        region=services.local.region,
-        store_id=services.local.store_id,
+        member=services.this_member.member,
+        region=services.this_member.region,
+        store_id=services.this_member.store_id,
         blobs=scan.blobs,
         recent_blobs=scan.recent_blobs,
         objects=scan.objects,
@@ -203,7 +203,7 @@ async def delete_unknown_blobs(services: Services, query: UnknownContentQuery) -
 
 
 def _selected_members(services: Services, query: UnknownContentQuery) -> list[str]:
-    members = [services.local.member, *services.cluster.others]
+    members = [services.this_member.member, *services.cluster.others]
     if query.member and query.member not in members:
         raise NotFound(f"the cluster has no member {query.member}; its members are {', '.join(members)}")
     return [query.member] if query.member else members

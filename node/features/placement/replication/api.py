@@ -73,7 +73,7 @@ class PlanRequest(ApiRequest, frozen=True):
 @operation("GET", "/replication", Action.INSPECT)
 async def get_replication(services: Services, _: ApiRequest) -> MemberStatus:
     """Get this member's replication status: in-flight, completed and failed fetches, and replication lag."""
-    return await services.local.status()
+    return await services.this_member.status()
 
 
 @operation("GET", "/replication/regions", Action.INSPECT)

@@ -33,11 +33,11 @@ async def review_policy(review: Review) -> None:
             f"the replication policy would have {size_bytes} bytes, and the limit is {MAX_POLICY_BYTES}"
         )
     before, after = [await asyncio.to_thread(build_policy, rows) for rows in (review.before, review.after)]
-    await review.local.status()  # This refreshes the known regions of the other members.
+    await review.this_member.status()  # This refreshes the known regions of the other members.
     regions = frozenset(review.cluster.regions)
     review.warnings.extend(await asyncio.to_thread(_new_warnings, before, after, regions))
     if after.residency != before.residency:
-        review.warnings.extend(await review.local.read(partial(_unpullable_images, before, after, regions)))
+        review.warnings.extend(await review.this_member.read(partial(_unpullable_images, before, after, regions)))
     if review.dry_run and after.rules and (after.rules, after.residency) != (before.rules, before.residency):
         for plan in await review.cluster.call_all(calls.plans, PolicyDraft(policy=after)):
             if isinstance(plan, MemberPlan):

@@ -64,7 +64,7 @@ class ReplicatedImageTracker:
 
     def __init__(self, context: ControllerContext, inventory: Path) -> None:
         self._context = context
-        self._local = context.cluster.local
+        self._this_member = context.cluster.this_member
         self._inventory = inventory
         self._mark = region_mark(context.config.node.region)
         self._scanned = 0  # The log index up to which tags have been seen.
@@ -77,9 +77,9 @@ class ReplicatedImageTracker:
 
     async def run_round(self) -> None:
         """Examine the images that may have become complete, and propose at most one command."""
-        await self._local.read(self._examine)
+        await self._this_member.read(self._examine)
         digests = list({digest for blobs, _ in self._complete.values() for digest in blobs})
-        present = set((await self._local.presence(digests, include_report=False)).present)
+        present = set((await self._this_member.presence(digests, include_report=False)).present)
         self._absent.update(digest for digest in digests if str(digest) not in present)
         for image, (blobs, tags) in reversed(self._complete.items()):
             if self._absent.isdisjoint(blobs):
@@ -127,7 +127,7 @@ class ReplicatedImageTracker:
     def _examine_image(self, txn: ReadTxn, inventory: InventoryReader, image: _Image) -> None:
         unreported = txn.rows(_TAGS, *image, self._mark, *_tracked_since(txn))
         rows = [row for row in unreported if not attachment_subject(row[1])]
-        if not rows or self._local.region in denied_regions(txn.policy().policy, rows[0][0]):
+        if not rows or self._this_member.region in denied_regions(txn.policy().policy, rows[0][0]):
             return
         if len(found := txn.rows(_BLOBS, *image, MAX_BLOBS + 1)) > MAX_BLOBS:
             return
@@ -141,7 +141,7 @@ class ReplicatedImageTracker:
             self._complete[image] = blobs, tags
 
     def _listed(self, txn: ReadTxn, inventory: InventoryReader, digests: Sequence[Digest]) -> set[Digest]:
-        listed = txn.blobs_in_store(self._local.store_id, digests) | inventory.advertised(digests)
+        listed = txn.blobs_in_store(self._this_member.store_id, digests) | inventory.advertised(digests)
         return listed - self._absent
 
 

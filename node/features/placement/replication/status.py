@@ -13,7 +13,7 @@ from consensus.model.policy import CurrentPolicy, ReplicationPolicy
 from consensus.state.view import ReadTxn
 from node.cluster import calls
 from node.cluster.client import PresenceReply, UnreachableMember
-from node.cluster.local import BlobRecord
+from node.cluster.this_member import BlobRecord
 from node.errors import MemberUnknown, NotFound, StateUnconfirmed, TooLarge
 from node.features.placement.replication.explain import (
     BlobDetails,
@@ -61,7 +61,7 @@ class ReplicationStatus:
     """
 
     def __init__(self, services: Services) -> None:
-        self.local = services.local
+        self.this_member = services.this_member
         self._cluster = services.cluster
         self._read = services.read
 
@@ -76,10 +76,10 @@ class ReplicationStatus:
         Raises:
             NotFound: the log has no record of the blob.
         """
-        recorded = (await self.local.lookup_blobs([digest])).get(digest)
+        recorded = (await self.this_member.lookup_blobs([digest])).get(digest)
         if recorded is None:
             raise NotFound(f"blob {digest} not found: it was never pushed, or this node has not applied the push yet")
-        repositories, manifests = await self.local.references(digest, MAX_LISTED)
+        repositories, manifests = await self.this_member.references(digest, MAX_LISTED)
         replies = await self._cluster.presence([digest])
         blob = _blob_details(digest, recorded)
         return BlobStatus(
@@ -114,11 +114,13 @@ class ReplicationStatus:
                 found[digest] = [blob for blob, _ in blobs]
             return found
 
-        return await self._progress(repository, await self.local.read(read))
+        return await self._progress(repository, await self.this_member.read(read))
 
     async def _progress(self, repository: RepositoryName, images: dict[Digest, list[Digest]]) -> list[ImageStatus]:
-        recorded = await self.local.lookup_blobs([*{each: None for digests in images.values() for each in digests}])
-        denied = await self.local.read(lambda txn: denied_regions(txn.policy().policy, repository.value))
+        recorded = await self.this_member.lookup_blobs(
+            [*{each: None for digests in images.values() for each in digests}]
+        )
+        denied = await self.this_member.read(lambda txn: denied_regions(txn.policy().policy, repository.value))
         replies = await self._cluster.presence(list(recorded))
         statuses = []
         for digest, digests in images.items():
@@ -152,7 +154,9 @@ class ReplicationStatus:
             for reply in replies
             if (reply.region in denied or not reply.region) and (members is None or reply.member in members)
         }
-        selected = [name for name in (self.local.member, *self._cluster.others) if members is None or name in members]
+        selected = [
+            name for name in (self.this_member.member, *self._cluster.others) if members is None or name in members
+        ]
         fetches = await self._cluster.request_fetch(digests, {*selected} - skipped.keys())
         results = skipped | {result.member: result for result in fetches}
         return FetchImageResponse(members=tuple(_to_fetch_result(results[name]) for name in selected))
@@ -179,13 +183,13 @@ class ReplicationStatus:
             TooLarge: the image references more than MAX_IMAGE_BLOBS blobs.
         """
         active, confirmed = await self._active_policy()
-        if not confirmed and (view := await self.local.read(lambda txn: txn.resolve(repository, reference))):
+        if not confirmed and (view := await self.this_member.read(lambda txn: txn.resolve(repository, reference))):
             reference = view.digest
         image = await self.image(repository, reference)
         digest = Digest.parse(image.digest)
-        placement = await self.local.read(lambda txn: placement_of(txn, active.policy, repository, digest))
+        placement = await self.this_member.read(lambda txn: placement_of(txn, active.policy, repository, digest))
         pull_stats = await self._pull_stats(active.policy, repository, digest)
-        rules = await self.local.read(lambda txn: denying_rules(txn, repository))
+        rules = await self.this_member.read(lambda txn: denying_rules(txn, repository))
         return explain_placement(image, active, placement, pull_stats, denying_rules=rules, confirmed=confirmed)
 
     async def _pull_stats(
@@ -194,7 +198,7 @@ class ReplicationStatus:
         """Return the pull statistics for images with similar tags, from the regions where prefetching applies."""
         name = str(repository)
         selectors = (
-            await self.local.read(lambda txn: txn.related_manifests(repository, digest, MAX_LISTED))
+            await self.this_member.read(lambda txn: txn.related_manifests(repository, digest, MAX_LISTED))
             if policy.prefetch
             else []
         )
@@ -217,10 +221,10 @@ class ReplicationStatus:
         try:
             return await self._read(ReadTxn.policy), True
         except StateUnconfirmed:
-            return await self.local.read(ReadTxn.policy), False
+            return await self.this_member.read(ReadTxn.policy), False
 
     async def _policy_status(self, active: CurrentPolicy, confirmed: bool = True) -> PolicyStatus:
-        await self.local.status()  # This refreshes the known regions of the other members.
+        await self.this_member.status()  # This refreshes the known regions of the other members.
         return PolicyStatus(
             version=active.version,
             set_ms=active.set_ms,
@@ -243,11 +247,11 @@ class ReplicationStatus:
         """
         view = None
         if isinstance(reference, Digest):
-            view = await self.local.read(lambda txn: txn.resolve(repository, reference))
+            view = await self.this_member.read(lambda txn: txn.resolve(repository, reference))
         view = view or await self._read(lambda txn: txn.resolve(repository, reference))
         if view is None:
             raise NotFound(f"manifest {reference} not found in repository {repository}")
-        digests = await self.local.image_blobs(repository, view.digest, MAX_IMAGE_BLOBS + 1)
+        digests = await self.this_member.image_blobs(repository, view.digest, MAX_IMAGE_BLOBS + 1)
         if len(digests) > MAX_IMAGE_BLOBS:
             raise TooLarge(f"the image and its child manifests reference more than {MAX_IMAGE_BLOBS} blobs")
         return view.digest, digests

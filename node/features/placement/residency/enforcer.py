@@ -28,7 +28,7 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.cluster.candidates import candidates
 from node.cluster.client import ClusterClient, UnreachableMember
-from node.cluster.local import LocalMember
+from node.cluster.this_member import ThisMember
 from node.features.placement.gc.sweep import sweep
 from node.metadata.background_reads import BackgroundReader, run_with_reader, throttle
 from node.registry.durability import replica
@@ -67,7 +67,7 @@ class ResidencyEnforcer:
         blobs: NodeStore,
         proposer: Proposer,
         *,
-        local: LocalMember,
+        this_member: ThisMember,
         members: ClusterClient,
         min_age_seconds: float,
     ) -> None:
@@ -75,7 +75,7 @@ class ResidencyEnforcer:
         self._blobs = blobs
         self._jumps = clock.ClockJumps()
         self._proposer = proposer
-        self._local = local
+        self._this_member = this_member
         self._members = members
         self._min_age_seconds = min(MIN_AGE_SECONDS, min_age_seconds or MIN_AGE_SECONDS)
         self._round_seconds = min(ROUND_SECONDS, self._min_age_seconds / 4)
@@ -101,7 +101,7 @@ class ResidencyEnforcer:
                 log.info("residency_enforced", extra={"blobs": removed})
 
     def _has_residency_rule(self, txn: ReadTxn) -> bool:
-        return any(self._local.region in rule.regions for rule in txn.policy().policy.residency)
+        return any(self._this_member.region in rule.regions for rule in txn.policy().policy.residency)
 
     async def _remove(self, read_state: BackgroundReader, digests: list[Digest]) -> int:
         """Delete those of `digests` that are denied here and have enough copies. Return their number."""
@@ -129,7 +129,7 @@ class ResidencyEnforcer:
     def _denied_blobs(self, digests: Sequence[Digest], txn: ReadTxn) -> list[Digest]:
         """Return the blobs that belong to at least one repository, all of which are denied to this region."""
         referenced = (digest for digest in digests if txn.repositories_with(digest, 1))
-        return [digest for digest in referenced if not is_allowed(txn, self._local.region, digest)]
+        return [digest for digest in referenced if not is_allowed(txn, self._this_member.region, digest)]
 
     async def _under_replicated(
         self, read_state: BackgroundReader, policy: ReplicationPolicy, blobs: _BlobGroup
@@ -166,9 +166,11 @@ class ResidencyEnforcer:
         The number is that of the regions that the repository's pushes wait for, capped at the number of eligible
         regions. The members are `(name, region)` pairs in order of preference.
         """
-        peers = await self._local.other_members()
+        peers = await self._this_member.other_members()
         allowed = [
-            candidate for candidate, is_denied in candidates(self._local, peers, policy, repository) if not is_denied
+            candidate
+            for candidate, is_denied in candidates(self._this_member, peers, policy, repository)
+            if not is_denied
         ]
         copies = _required_copies(policy, repository)
         # Otherwise there may be regions that are not known yet.

@@ -47,7 +47,7 @@ async def run_mirrors(context: ControllerContext) -> None:
                     senders[key] = sender, group.create_task(sender.run())
                 _publish_metrics(statuses := [sender.status() for sender, _ in senders.values()])
                 with suppress(OSError):  # A full disk must not stop the mirrors.
-                    await asyncio.to_thread(write_report, context.cluster.local, statuses)
+                    await asyncio.to_thread(write_report, context.cluster.this_member, statuses)
                 await asyncio.sleep(2 * POLL_SECONDS)
     except ExceptionGroup as errors:
         raise errors.exceptions[0] from None

@@ -14,7 +14,7 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.cluster.calls import peer_call
-from node.cluster.local import LocalMember
+from node.cluster.this_member import ThisMember
 from node.features.registries.mirrors.kinds import MIRROR, Mirror
 from node.management.operation import operation
 from node.management.services import Services
@@ -75,20 +75,22 @@ def read_mirrors(txn: ReadTxn) -> list[tuple[StoredResource, Mirror]]:
     return [(e, msgspec.convert(MIRROR.without_secrets(e.spec), Mirror)) for e in list_resources(txn, MIRROR.name)]
 
 
-def write_report(local: LocalMember, mirrors: list[MirrorStatus]) -> None:
+def write_report(this_member: ThisMember, mirrors: list[MirrorStatus]) -> None:
     """Replace this member's report, without fsync. Raises OSError."""
     if not mirrors:
-        _report_file(local).unlink(missing_ok=True)
+        _report_file(this_member).unlink(missing_ok=True)
         return
-    temporary = _report_file(local).with_suffix(".new")
+    temporary = _report_file(this_member).with_suffix(".new")
     temporary.write_bytes(msgspec.json.encode(mirrors))
-    temporary.rename(_report_file(local))
+    temporary.rename(_report_file(this_member))
 
 
 @peer_call("mirrors")
-async def mirror_report(local: LocalMember, _: NoArguments) -> MirrorReport:
+async def mirror_report(this_member: ThisMember, _: NoArguments) -> MirrorReport:
     """Return the mirrors that this member runs."""
-    return MirrorReport(member=local.member, region=local.region, mirrors=await asyncio.to_thread(_read_report, local))
+    return MirrorReport(
+        member=this_member.member, region=this_member.region, mirrors=await asyncio.to_thread(_read_report, this_member)
+    )
 
 
 @operation("GET", "/mirrors", Action.INSPECT)
@@ -114,12 +116,12 @@ async def list_mirrors(services: Services, _: ApiRequest) -> Page[MirrorStatus]:
     return Page(items=tuple(items), next=None)
 
 
-def _report_file(local: LocalMember) -> Path:
-    return local.state_dir.with_name("mirrors")
+def _report_file(this_member: ThisMember) -> Path:
+    return this_member.state_dir.with_name("mirrors")
 
 
-def _read_report(local: LocalMember) -> tuple[MirrorStatus, ...]:
+def _read_report(this_member: ThisMember) -> tuple[MirrorStatus, ...]:
     with suppress(OSError, msgspec.DecodeError):
-        if abs(clock.wall_ms() - 1000 * _report_file(local).stat().st_mtime) < MAX_REPORT_AGE_MS:
-            return msgspec.json.decode(_report_file(local).read_bytes(), type=tuple[MirrorStatus, ...])
+        if abs(clock.wall_ms() - 1000 * _report_file(this_member).stat().st_mtime) < MAX_REPORT_AGE_MS:
+            return msgspec.json.decode(_report_file(this_member).read_bytes(), type=tuple[MirrorStatus, ...])
     return ()

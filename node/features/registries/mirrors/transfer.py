@@ -89,8 +89,8 @@ class PlannedSource:
 
     async def _chunks(self, grant: ReadGrant) -> AsyncGenerator[bytes]:
         try:
-            await self.context.cluster.local.fetch([grant.digest])
-            async with aclosing(self.context.cluster.local.stream_blob(grant)) as chunks:
+            await self.context.cluster.this_member.fetch([grant.digest])
+            async with aclosing(self.context.cluster.this_member.stream_blob(grant)) as chunks:
                 async for chunk in chunks:
                     yield chunk
         except StoreError as error:

@@ -65,7 +65,7 @@ class UpstreamCache(UpstreamAccess):
         self._state = services.state
         self._replicator = replicator
         self._uploads = UploadTails(services.config.data / "uploads", blobs)
-        self._mirrors = UploadTails(services.config.data / "upload-mirrors", blobs)
+        self._prefetches = UploadTails(services.config.data / "upload-mirrors", blobs)
         self._fresh_until: dict[_Key, float] = {}
         self._calls: dict[_Key, asyncio.Task[JobReply]] = {}
         self._unreachable_until: dict[str, float] = {}
@@ -222,7 +222,7 @@ class UpstreamCache(UpstreamAccess):
 
     async def _poll(self, route: UpstreamRoute, request: JobRequest) -> JobReply:
         members = self._state.read(lambda txn: route.members(txn, request.repository))
-        members = [self._services.local.member] if members is None else members
+        members = [self._services.this_member.member] if members is None else members
         reason = "its regions have no member that may store this repository"
         now = clock.monotonic()
         for member in sorted(members, key=lambda name: self._unreachable_until.get(name, 0) > now):
@@ -238,7 +238,7 @@ class UpstreamCache(UpstreamAccess):
     ) -> JobReply | UnreachableMember:
         """Call a member until its job is done, or until a reply is enough."""
         while True:
-            if member == self._services.local.member:
+            if member == self._services.this_member.member:
                 reply: JobReply | UnreachableMember = await upstream_job.handler(self._jobs, request)
             else:
                 reply = await self._services.cluster.call(member, upstream_job, request)
@@ -254,7 +254,7 @@ class UpstreamCache(UpstreamAccess):
         repository = RepositoryName(request.repository)
         digest = Digest.parse(request.reference)
         upload = RemoteUpload(started.member, early.repository, early.signed_upload_id)
-        replicator = None if started.member == self._services.local.member else self._replicator
+        replicator = None if started.member == self._services.this_member.member else self._replicator
 
         async def wait_until_stored() -> None:
             try:
@@ -267,20 +267,20 @@ class UpstreamCache(UpstreamAccess):
         async def open_upload() -> UploadTailReader | None:
             with suppress(UploadNotFound):
                 if replicator:
-                    return await self._mirrors.reader(await replicator.locate_mirror(upload), start, 0)
+                    return await self._prefetches.reader(await replicator.locate_prefetched_upload(upload), start, 0)
                 upload_id = registry.uploads.verify_id(RepositoryName(upload.repository), upload.token)
                 return await self._uploads.reader(upload_id, start, 0)
             return None
 
         async def open_stored(offset: int) -> BlobReader:
-            store = self._services.local.store_id
+            store = self._services.this_member.store_id
             blob = await self._services.read(lambda txn: build_blob_request(txn, digest, early.size_bytes, store))
             try:
                 grant = await registry.checks.authorize_read(CONTINUATION, repository, blob=digest)
             except (BlobUnknown, RegionDenied) as error:
                 raise TransferAborted(str(error), digest) from error
             if replicator:  # The fetcher continues where the copy ends.
-                await replicator.mirror_upload(upload, blob)
+                await replicator.prefetch_upload(upload, blob)
             return await registry.open_blob(grant, early.size_bytes, offset, stop)
 
         return UnverifiedReader(early.size_bytes, stop, wait_until_stored(), open_upload, open_stored)

@@ -76,8 +76,8 @@ class UpstreamJobs:
     async def handle(self, message: bytes) -> bytes:
         """Decode a JobRequest, and return the encoded JobReply within POLL_SECONDS."""
         request = msgspec.msgpack.decode(message, type=JobRequest)
-        local = self._services.local
-        reply = partial(JobReply, member=local.member, region=local.region)
+        this_member = self._services.this_member
+        reply = partial(JobReply, member=this_member.member, region=this_member.region)
         routes = await self._services.read(upstream_routes)
         await self._close_unused(routes)
         route = next((each for each in routes if each.name == request.upstream), None)

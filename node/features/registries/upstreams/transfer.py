@@ -288,13 +288,13 @@ class _ImageFetch:
     async def _store_references(self, manifest: RemoteManifest, old: RemoteManifest | None, *, is_whole: bool) -> None:
         facts = manifest.parsed.facts
         repository = self._repository
-        blobs = await self._transfers.services.local.read(lambda txn: txn.missing(repository, facts.blobs, ()))
+        blobs = await self._transfers.services.this_member.read(lambda txn: txn.missing(repository, facts.blobs, ()))
         children: Iterable[Digest] = facts.manifests
         if children and not is_whole and not await self._read(self._needs_all_platforms):
             # A tag must not move to an index whose platforms would fail to pull if the upstream then went down.
             before = _platforms(old.content) if old else {}
             after = _platforms(manifest.content)
-            absent = await self._transfers.services.local.read(lambda txn: txn.missing(repository, (), [*before]))
+            absent = await self._transfers.services.this_member.read(lambda txn: txn.missing(repository, (), [*before]))
             used = {before[each] for each in before.keys() - absent}
             children = [each for each in children if after.get(each) in used]
         await _run_all(

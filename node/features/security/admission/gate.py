@@ -21,7 +21,7 @@ from consensus.state.scans.commands import JobPriority
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from consensus.system.coalesce import result_of
-from node.cluster.local import LocalMember
+from node.cluster.this_member import ThisMember
 from node.errors import ImageRefused
 from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.verdict import Criteria, PolicyViolation, Verdict, decide, needs_scan
@@ -50,9 +50,9 @@ class _Key(NamedTuple):
 class AdmissionGate:
     """The implementation of `node.registry.admission.AdmissionCheck`. `read` makes linearizable reads."""
 
-    def __init__(self, read: BackgroundReader, local: LocalMember, proposer: Proposer) -> None:
+    def __init__(self, read: BackgroundReader, this_member: ThisMember, proposer: Proposer) -> None:
         self._read = read
-        self._local = local
+        self._this_member = this_member
         self._proposer = proposer
         self._verdicts: dict[_Key, tuple[int, Verdict]] = {}
         self._clock = clock.CacheClock(self._verdicts.clear)
@@ -123,15 +123,17 @@ class AdmissionGate:
 
     async def _compute(self, key: _Key, version: int, criteria: Criteria) -> Verdict:
         async with self._locks.setdefault(key.repository, asyncio.Lock()):  # One repository must not take all threads.
-            verdict = await self._local.read(partial(decide, criteria, key.repository, key.digest), _executor())
+            verdict = await self._this_member.read(partial(decide, criteria, key.repository, key.digest), _executor())
         if verdict.missing:  # The verdict expires soon, so that the request is repeated if it is lost.
             verdict = verdict._replace(
                 expires_ms=min(verdict.expires_ms, clock.cluster_ms() + int(1000 * WAIT_SECONDS))
             )
-            plan = partial(plan_jobs, jobs=verdict.missing, priority=JobPriority.REQUEST, own_name=self._local.member)
+            plan = partial(
+                plan_jobs, jobs=verdict.missing, priority=JobPriority.REQUEST, own_name=self._this_member.member
+            )
             with suppress(LogError, TimeoutError):
                 async with asyncio.timeout(0 if is_stale_request() else PROPOSE_SECONDS):
-                    await assign(self._proposer, await self._local.read(plan, _executor()), JobPriority.REQUEST)
+                    await assign(self._proposer, await self._this_member.read(plan, _executor()), JobPriority.REQUEST)
         if len(self._verdicts) >= MAX_CACHED:
             del self._verdicts[next(iter(self._verdicts))]
         self._verdicts[key] = version, verdict

@@ -104,7 +104,7 @@ class _Matcher:
 
     async def _build_index(self) -> dict[str, None]:
         """Build the index, and return the changes that remove the imported feeds that others have superseded."""
-        local = self._context.cluster.local
+        this_member = self._context.cluster.this_member
         for directory in (self._scratch, self._index("").parent):
             directory.mkdir(exist_ok=True)
         with tempfile.TemporaryDirectory(dir=self._scratch) as work:
@@ -112,7 +112,7 @@ class _Matcher:
                 try:
                     digests = [*map(Digest.parse, feed.content.parts)]
                     for grant in await self._context.fetch_blobs(Purpose.SCAN, feeds.REPOSITORY, digests):
-                        content = b"".join([chunk async for chunk in local.stream_blob(grant)])
+                        content = b"".join([chunk async for chunk in this_member.stream_blob(grant)])
                         await asyncio.to_thread(Path(work, str(grant.digest)).write_bytes, content)
                 except (StoreError, BlobUnknown, RegionDenied) as error:
                     raise InspectionFailed(f"cannot read the feed {name}: {error}") from error
@@ -133,7 +133,7 @@ class _Matcher:
                     added[url] = notices.worst_first(new)[: notices.MAX_IDS + 1]
                     newest_ms = max(newest_ms, *(each.found_ms for each in new))
             await self._match_new(self._digest)
-        found = await self._context.cluster.local.read(lambda txn: notices.found_notices(added, txn))
+        found = await self._context.cluster.this_member.read(lambda txn: notices.found_notices(added, txn))
         records = sum(sum(each.content.records.values()) for each in self._feeds.values())
         detail = f"{len(self._feeds)} feeds with {records} records; {len(found)} images have new findings"
         found.append(Notice("advisories.updated", detail))

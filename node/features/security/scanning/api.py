@@ -114,7 +114,7 @@ async def request_scan(services: Services, request: ScanRequest) -> ScanReport:
     def plan(txn: ReadTxn) -> tuple[Digest, Assignments]:
         builder = _builder(request, txn)
         jobs = [*(builder.jobs if request.rescan else builder.missing)]
-        return request.resolve(txn)[1], plan_jobs(txn, jobs, JobPriority.REQUEST, services.cluster.local.member)
+        return request.resolve(txn)[1], plan_jobs(txn, jobs, JobPriority.REQUEST, services.cluster.this_member.member)
 
     digest, jobs = await read_in_background(services, plan)
     await assign(services.proposer, jobs, JobPriority.REQUEST)

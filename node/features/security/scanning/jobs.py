@@ -66,7 +66,7 @@ class JobRun:
     def __init__(self, context: ControllerContext, job: Job) -> None:
         self._context = context
         self._job = job
-        self._local = context.cluster.local
+        self._this_member = context.cluster.this_member
         self._scratch = context.config.data / SCRATCH_DIRECTORY
         self._fetch = partial(context.fetch_blobs, Purpose.SCAN, job.repository)
 
@@ -100,7 +100,7 @@ class JobRun:
     def _load(self, txn: ReadTxn) -> tuple[ManifestInfo | None, ScanSettings, str | None]:
         job = self._job
         manifest = ManifestReader(txn, job.repository).get(job.digest)
-        is_denied = self._local.region in denied_regions(txn.policy().policy, job.repository.value)
+        is_denied = self._this_member.region in denied_regions(txn.policy().policy, job.repository.value)
         return manifest, ScanSettings(txn), choose_member(txn, job) if manifest and is_denied else None
 
     async def _finish(self, outcome: _Outcome | None) -> None:
@@ -149,7 +149,7 @@ class JobRun:
         notes = list[str]()
         grants = await self._fetch([Digest.parse(layer.digest) for layer in layers[:MAX_SBOMS]])
         for layer, grant in zip(layers, grants, strict=False):
-            async with aclosing(self._local.stream_blob(grant)) as stream:
+            async with aclosing(self._this_member.stream_blob(grant)) as stream:
                 inventory = await model.READ_SBOM.run(layer.media_type or "", self._scratch, limits, stream)
             packages.update(inventory.packages)
             notes += inventory.not_covered
@@ -192,7 +192,7 @@ class JobRun:
         )
         metrics().security.layers.inc()
         try:
-            async with aclosing(self._local.stream_blob(grant)) as stream:
+            async with aclosing(self._this_member.stream_blob(grant)) as stream:
                 body = await model.CATALOG_LAYER.run(request, self._scratch, limits, stream)
         except InspectionFailed as error:
             raise InspectionFailed(f"layer {str(grant.digest)[:19]}: {error}") from error
@@ -278,7 +278,7 @@ class JobRun:
 
     async def _concatenate(self, grants: list[ReadGrant]) -> AsyncGenerator[bytes]:
         for grant in grants:
-            async with aclosing(self._local.stream_blob(grant)) as stream:
+            async with aclosing(self._this_member.stream_blob(grant)) as stream:
                 async for chunk in stream:
                     yield chunk
 
@@ -293,7 +293,7 @@ class JobRun:
             model.Evidence(
                 each.media_type or "",
                 {name: value or "" for name, value in (each.annotations or {}).items()},
-                await self._local.read_blob(grant, each.size),
+                await self._this_member.read_blob(grant, each.size),
             )
             for each, grant in zip(layers, grants, strict=True)
         ]

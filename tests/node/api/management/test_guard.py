@@ -9,8 +9,8 @@ import pytest
 from starlette.requests import Request
 
 from node.api.management.app import with_management
-from node.errors import NotLocal
-from node.http.local_clients import require_local
+from node.errors import NotLoopback
+from node.http.loopback import require_local
 from tests.support.management import ManagedNode, api_client, document, managed_node, problems
 
 HOLD = {"resources": [document("UpgradePolicy", "default", {"hold": True})]}
@@ -34,7 +34,7 @@ def test_loopback_client_is_accepted(client: str) -> None:
 
 @pytest.mark.parametrize("client", ["10.0.0.1", "128.0.0.1", "::", "fe80::1%lo", "::ffff:10.0.0.1", "localhost", None])
 def test_foreign_client_is_refused(client: str | None) -> None:
-    with pytest.raises(NotLocal, match="only loopback clients"):
+    with pytest.raises(NotLoopback, match="only loopback clients"):
         check(("host", "localhost"), client=client)
 
 
@@ -57,7 +57,7 @@ def test_loopback_host_is_accepted_with_its_own_origin(host: str) -> None:
     ids=str,
 )
 def test_foreign_host_is_refused(hosts: list[str]) -> None:
-    with pytest.raises(NotLocal, match="Host header"):
+    with pytest.raises(NotLoopback, match="Host header"):
         check(*(("host", host) for host in hosts))
 
 
@@ -67,13 +67,13 @@ def test_foreign_host_is_refused(hosts: list[str]) -> None:
 )
 def test_foreign_origin_is_refused(origin: str) -> None:
     for origins in ([origin], ["http://localhost:5000", origin]):
-        with pytest.raises(NotLocal, match="cross-origin"):
+        with pytest.raises(NotLoopback, match="cross-origin"):
             check(("host", "localhost:5000"), *(("origin", each) for each in origins))
 
 
 @pytest.mark.parametrize("header", ["forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip"])
 def test_request_through_a_proxy_is_refused(header: str) -> None:
-    with pytest.raises(NotLocal, match="does not serve proxies"):
+    with pytest.raises(NotLoopback, match="does not serve proxies"):
         check(("host", "localhost"), (header, "127.0.0.1"))
 
 

@@ -22,7 +22,7 @@ FETCHES = "/meridian/peer/v1/fetches"
 PLANS = "/meridian/peer/v1/plans"
 PULL_STATS = "/meridian/peer/v1/pull-stats"
 COPIES = "/meridian/peer/v1/copies"
-UPLOAD_MIRRORS = "/meridian/peer/v1/upload-mirrors"
+UPLOAD_PREFETCH = "/meridian/peer/v1/upload-mirrors"
 ABSENT = "sha256:" + "0" * 64
 
 
@@ -104,7 +104,7 @@ async def test_malformed_digest_lists_are_rejected(cluster: InProcessCluster) ->
 
 
 COPY_REQUEST = {"repository": "team/app", "blobs": [[ABSENT, 1]], "wait_seconds": 0}
-MIRROR_REQUEST = {"member": "us", "store_id": "0" * 32, "repository": "team/app", "upload_id": "0f"}
+UPLOAD_PREFETCH_REQUEST = {"member": "us", "store_id": "0" * 32, "repository": "team/app", "upload_id": "0f"}
 INVALID_REQUESTS: dict[str, list[dict[str, Any]]] = {
     PLANS: [{"policy": []}, {"policy": {"rules": [{"repositories": ["*"], "regions": ["us\n"]}]}}],
     PULL_STATS: [{"repository": 1}, {"repository": "x" * 5000}],
@@ -115,13 +115,13 @@ INVALID_REQUESTS: dict[str, list[dict[str, Any]]] = {
         {**COPY_REQUEST, "repository": "team/app\n"},
         {**COPY_REQUEST, "wait_seconds": 1e9},
     ],
-    UPLOAD_MIRRORS: [
-        {**MIRROR_REQUEST, "store_id": "0" * 32 + "\n"},
-        {**MIRROR_REQUEST, "upload_id": "0f\n"},
-        {**MIRROR_REQUEST, "upload_id": "../identity"},
-        {**MIRROR_REQUEST, "repository": "Team"},
-        {**MIRROR_REQUEST, "blob": {"digest": ABSENT, "size_bytes": 1, "parts": "AAAA"}},
-        {**MIRROR_REQUEST, "blob": {"digest": "sha256:zz", "size_bytes": 1, "parts": ""}},
+    UPLOAD_PREFETCH: [
+        {**UPLOAD_PREFETCH_REQUEST, "store_id": "0" * 32 + "\n"},
+        {**UPLOAD_PREFETCH_REQUEST, "upload_id": "0f\n"},
+        {**UPLOAD_PREFETCH_REQUEST, "upload_id": "../identity"},
+        {**UPLOAD_PREFETCH_REQUEST, "repository": "Team"},
+        {**UPLOAD_PREFETCH_REQUEST, "blob": {"digest": ABSENT, "size_bytes": 1, "parts": "AAAA"}},
+        {**UPLOAD_PREFETCH_REQUEST, "blob": {"digest": "sha256:zz", "size_bytes": 1, "parts": ""}},
     ],
 }
 

@@ -12,7 +12,7 @@ import pytest
 
 from bench.harness.s3_server import SeaweedServer
 from consensus.model.policy import ReplicationPolicy, ReplicationRule
-from node.cluster.local import LocalMember
+from node.cluster.this_member import ThisMember
 from node.storage.s3 import client
 from node.storage.s3.identity import MAX_CLOCK_SKEW_SECONDS, resolve_store_id
 from node.storage.s3.lease import MaintenanceLease
@@ -154,7 +154,7 @@ async def test_replication_plan_lists_the_bucket_once(
     async with in_process_node(tmp_path / "pushed") as rig:
         for tag in ("v1", "v2", "v3"):
             await rig.push_image("team/app", tag, tag)
-    member = LocalMember("eu-1", "eu", state=tmp_path / "pushed" / "state", blobs=buckets.store(), replicator=None)
+    member = ThisMember("eu-1", "eu", state=tmp_path / "pushed" / "state", blobs=buckets.store(), replicator=None)
     plan = await member.plan(
         ReplicationPolicy(rules=(ReplicationRule(name="all", repositories=("**",), regions=("eu",)),))
     )

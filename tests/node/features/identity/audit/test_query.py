@@ -14,7 +14,7 @@ import pytest
 from consensus.model import globs
 from consensus.system import clock
 from node.access import Action, Caller
-from node.cluster.local import LocalMember
+from node.cluster.this_member import ThisMember
 from node.config.schema import Config, NodeConfig
 from node.features.identity.audit import files, query
 from node.features.identity.audit.query import AuditPage, AuditQuery, list_audit_records
@@ -39,7 +39,7 @@ class Pair:
         self.eu = api.services.config
         self.us = Config(node=NodeConfig(name="us-1", region="us", data_dir=str(directory)))
         (directory / "state").symlink_to(self.eu.data / "state")
-        self._remote = LocalMember("us-1", "us", state=directory / "state", blobs=api.node.blobs, replicator=None)
+        self._remote = ThisMember("us-1", "us", state=directory / "state", blobs=api.node.blobs, replicator=None)
         api.services.cluster._members, api.services.cluster._peers = ("us-1",), self
 
     async def request(self, member: str, request: PeerRequest) -> PeerResponse:

@@ -20,9 +20,9 @@ from consensus.state.commands import TrimEvents
 from consensus.state.resources import list_resources
 from consensus.system import clock
 from node.cli.audit import members
-from node.cluster.local import LocalMember
+from node.cluster.this_member import ThisMember
 from node.config.schema import AuthConfig, Config, NodeConfig
-from node.features.content.history.retention import plan_trim
+from node.features.content.history.trimming import plan_trim
 from node.features.identity.audit import chain, checkpoints
 from node.telemetry.audit import AuditType
 from replication.peers.messages import PeerRequest, PeerResponse
@@ -237,7 +237,7 @@ class OtherMember:
         self._source, state = api.services.config.data / "state", directory / "state"
         state.mkdir()
         shutil.copy(self._source / files.CURRENT, state)
-        self._local = LocalMember("us-1", "us", state=state, blobs=api.node.blobs, replicator=None)
+        self._this_member = ThisMember("us-1", "us", state=state, blobs=api.node.blobs, replicator=None)
         api.services.cluster._members, api.services.cluster._peers = ("us-1",), self
 
     async def catch_up(self) -> None:
@@ -245,7 +245,7 @@ class OtherMember:
         assert path
         with (
             closing(sqlite3.connect(path)) as one,
-            closing(sqlite3.connect(self._local.state_dir / path.name)) as other,
+            closing(sqlite3.connect(self._this_member.state_dir / path.name)) as other,
         ):
             one.backup(other)
 
@@ -254,7 +254,7 @@ class OtherMember:
         query = msgspec.json.decode(b"".join([chunk async for chunk in request.body]), type=chain.ChainQuery)
         if self.steps:
             await self.steps.pop(0)()
-        return PeerResponse(200, [], msgspec.json.encode(await chain.audit_chain.handler(self._local, query)))
+        return PeerResponse(200, [], msgspec.json.encode(await chain.audit_chain.handler(self._this_member, query)))
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from consensus.state.commands import DeliveryAttempt, RecordDeliveries, Resource
 from consensus.state.notifications.webhooks import webhook_progress
 from consensus.state.scans.commands import Notice, NoticeType, RecordNotices
 from node.access import Caller
-from node.features.content.history.retention import plan_trim
+from node.features.content.history.trimming import plan_trim
 from node.features.lifecycle.webhooks import controller
 from tests.support.gateway.audit import controller_context
 from tests.support.lifecycle.receiver import WebhookReceiver, running_receiver

@@ -149,7 +149,7 @@ async def test_dry_run_estimates_what_each_member_would_fetch(cluster: InProcess
 async def test_estimate_that_runs_out_of_time_is_a_lower_bound(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.cluster.local.PLAN_SECONDS", 0.0)
+    monkeypatch.setattr("node.cluster.this_member.PLAN_SECONDS", 0.0)
     async with first_region(cluster) as eu:
         await push_tags(eu, "tools", "v1")
         notes = (await apply(eu, REPLICATE_TO_US, dry_run=True))["notes"]
@@ -243,7 +243,7 @@ async def test_review_of_largest_policy_is_bounded_and_leaves_event_loop_free(
 
     monkeypatch.setattr(globs._Automaton, "matches", counting_matches)
     async with first_region(cluster) as eu:
-        review = Review(before, rows, False, eu.services.local, eu.services.cluster)
+        review = Review(before, rows, False, eu.services.this_member, eu.services.cluster)
         with pytest.raises(InvalidPolicy, match=r"would have \d+ bytes, and the limit is 500000"):
             await review_policy(review)
         monkeypatch.setattr(

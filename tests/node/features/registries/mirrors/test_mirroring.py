@@ -199,7 +199,7 @@ async def test_slow_copy_does_not_write_an_outdated_tag(site: Site, monkeypatch:
         fetching.set()
         await fetched.wait()
 
-    monkeypatch.setattr(site.api.services.local, "fetch", fetch_slowly)
+    monkeypatch.setattr(site.api.services.this_member, "fetch", fetch_slowly)
     await site.push(ONE, "latest")
     await site.mirror()
     async with site.running():

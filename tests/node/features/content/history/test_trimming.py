@@ -15,8 +15,8 @@ from consensus.state.commands import Command, SaveCursor, TrimEvents
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.controllers import ControllerContext
-from node.features.content.history import retention
-from node.features.content.history.retention import Trim, plan_trim, trim_events
+from node.features.content.history import trimming
+from node.features.content.history.trimming import Trim, plan_trim, trim_events
 from node.telemetry import metrics
 from tests.support.consensus.state_node import StateNode
 from tests.support.consensus.timeline import DAY_MS, START_MS, Timeline
@@ -84,7 +84,7 @@ def test_events_are_trimmed_by_count_in_batches(state: Timeline, monkeypatch: py
     assert plan(state) is None
     add_events(state, 0, 0, 0)
     assert plan(state) == Trim(TrimEvents(3, version), {})
-    monkeypatch.setattr(retention, "BATCH_SIZE", 2)
+    monkeypatch.setattr(trimming, "BATCH_SIZE", 2)
     assert plan(state) == Trim(TrimEvents(2, version), {})
 
 
@@ -97,7 +97,7 @@ def test_trimming_by_age_waits_for_a_slow_controller_up_to_a_limit(state: Timeli
     add_events(state, 0, 0, 0, 1)
     for name, cursor in {"slow": 1, "fast": 4, "removed": 0}.items():
         state.apply(SaveCursor(name, cursor))
-    limit_ms = START_MS + RETENTION_MS + 1000 * retention.MAX_WAIT_SECONDS
+    limit_ms = START_MS + RETENTION_MS + 1000 * trimming.MAX_WAIT_SECONDS
     assert plan(state, limit_ms) == Trim(TrimEvents(1, 0), {})
     assert plan(state, limit_ms + 1) == Trim(TrimEvents(3, 0), {"slow": 2})
 
@@ -118,7 +118,7 @@ def test_trimming_by_count_waits_for_a_slow_controller_up_to_a_limit(state: Time
 async def test_controller_raises_an_alarm_for_missed_events_and_needs_a_correct_clock(
     state: Timeline, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(retention, "BATCH_SIZE", 2)
+    monkeypatch.setattr(trimming, "BATCH_SIZE", 2)
     monkeypatch.setattr(clock, "wall_ms", lambda: START_MS + 2 * RETENTION_MS)
     add_events(state, 0, 0, 0, 0, 0, 179)
     state.apply(SaveCursor("slow", 2))

@@ -1,4 +1,4 @@
-"""Mirrors in-progress uploads from other nodes, so that most of a blob is already here when its push ends.
+"""Prefetches in-progress uploads from other nodes, so that most of a blob is already here when its push ends.
 
 The digest is not known during the upload, so the data is written to a local upload that is never committed. Once the
 digest is known, the blob's download adopts as much of that data as matches the part digests
@@ -17,18 +17,18 @@ from typing import Protocol
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock
-from replication.fetch.ratelimit import MIRROR_CONSUMER, UNLIMITED, BandwidthLimiter
+from replication.fetch.ratelimit import UNLIMITED, UPLOAD_PREFETCH_CONSUMER, BandwidthLimiter
 from replication.fetch.sources import BlobRequest
 from replication.peers.directory import PeerError, PeerProtocolError, PeerUnreachable, UploadEnded
 from replication.peers.messages import RemoteUpload
 from replication.stores import BlobStore, StoreError, Upload, UploadNotFound, UploadStore
 
-MAX_MIRRORS = 32
-MAX_STORED_BYTES = 32 * 1024**3  # Across active mirrors and the data left by inactive ones.
-IDLE_SECONDS = 30.0  # A mirror stops after this long without data, until the upload is announced again.
-RETENTION_SECONDS = 300.0  # How long the data of an inactive mirror is kept.
+MAX_PREFETCHES = 32
+MAX_STORED_BYTES = 32 * 1024**3  # Across active prefetches and the data left by inactive ones.
+IDLE_SECONDS = 30.0  # A prefetch stops after this long without data, until the upload is announced again.
+EXPIRY_SECONDS = 300.0  # How long the data of an inactive prefetch is kept.
 RETRY_SECONDS = 0.5
-# How long a mirror may keep receiving after its upload is committed. It is extended if the rest should arrive in the
+# How long a prefetch may keep receiving after its upload is committed. It is extended if the rest should arrive in the
 # same time again.
 DRAIN_SECONDS = 1.0
 
@@ -58,8 +58,8 @@ class UploadSource(Protocol):
         """
 
 
-class MirrorFetcher(Protocol):
-    """The operations of the fetcher that upload mirroring uses."""
+class BlobFetcher(Protocol):
+    """The operations of the fetcher that upload prefetching uses."""
 
     def prefetch(self, requests: list[BlobRequest]) -> None:
         """Queue blobs that will probably be requested soon."""
@@ -69,8 +69,8 @@ class MirrorFetcher(Protocol):
 
 
 @dataclass(eq=False, slots=True)
-class _MirrorState:
-    """The state of one mirror. `upload_id` is the ID of the local upload that stores the data."""
+class _PrefetchState:
+    """The state of one prefetch. `upload_id` is the ID of the local upload that stores the data."""
 
     upload_id: str = ""
     stored_bytes: int = 0
@@ -82,95 +82,95 @@ class _MirrorState:
         return self.task is not None and not self.task.done()
 
 
-class UploadMirror:
-    """Runs the upload mirrors of one node.
+class UploadPrefetcher:
+    """Runs the prefetched uploads of one node.
 
     The data is written to `uploads`, and ends up in `blobs` once the fetcher has adopted it.
     """
 
-    def __init__(self, source: UploadSource, uploads: UploadStore, blobs: BlobStore, fetcher: MirrorFetcher) -> None:
+    def __init__(self, source: UploadSource, uploads: UploadStore, blobs: BlobStore, fetcher: BlobFetcher) -> None:
         self._source = source
         self._uploads = uploads
         self._blobs = blobs
         self._fetcher = fetcher
         self.received_bytes = 0
-        self._mirrors: dict[RemoteUpload, _MirrorState] = {}
+        self._prefetches: dict[RemoteUpload, _PrefetchState] = {}
         self._finishing: set[asyncio.Task[None]] = set()
 
     @property
     def active_count(self) -> int:
-        """The number of uploads that are currently being mirrored."""
-        return sum(mirror.is_active for mirror in self._mirrors.values())
+        """The number of uploads that are currently being prefetched."""
+        return sum(prefetch.is_active for prefetch in self._prefetches.values())
 
     @property
     def stored_bytes(self) -> int:
-        """The bytes stored for active and inactive mirrors."""
-        return sum(mirror.stored_bytes for mirror in self._mirrors.values())
+        """The bytes stored for active and inactive prefetches."""
+        return sum(prefetch.stored_bytes for prefetch in self._prefetches.values())
 
     def start(self, remote_upload: RemoteUpload) -> bool:
-        """Start or continue mirroring the upload. Return False if the mirror or size limit has been reached."""
-        mirror = self._mirrors.get(remote_upload)
-        if mirror and mirror.is_active:
+        """Start or continue prefetching the upload. Return False if the prefetch or size limit has been reached."""
+        prefetch = self._prefetches.get(remote_upload)
+        if prefetch and prefetch.is_active:
             return True
-        if self.active_count >= MAX_MIRRORS or self.stored_bytes >= MAX_STORED_BYTES:
+        if self.active_count >= MAX_PREFETCHES or self.stored_bytes >= MAX_STORED_BYTES:
             return False
-        mirror = self._mirrors.setdefault(remote_upload, _MirrorState())
-        mirror.task = asyncio.get_running_loop().create_task(self._run(remote_upload, mirror))
+        prefetch = self._prefetches.setdefault(remote_upload, _PrefetchState())
+        prefetch.task = asyncio.get_running_loop().create_task(self._run(remote_upload, prefetch))
         return True
 
     def local_upload_id(self, remote_upload: RemoteUpload) -> str:
-        """Return the ID of the local upload that stores a mirror's data, or "" if there is none yet."""
-        mirror = self._mirrors.get(remote_upload)
-        return mirror.upload_id if mirror else ""
+        """Return the ID of the local upload that stores a prefetch's data, or "" if there is none yet."""
+        prefetch = self._prefetches.get(remote_upload)
+        return prefetch.upload_id if prefetch else ""
 
     def finish(self, remote_upload: RemoteUpload, request: BlobRequest) -> None:
-        """Finish mirroring an upload that was committed as the given blob, and fetch the rest normally."""
-        if mirror := self._mirrors.pop(remote_upload, None):
-            task = asyncio.get_running_loop().create_task(self._finish(mirror, request))
+        """Finish prefetching an upload that was committed as the given blob, and fetch the rest normally."""
+        if prefetch := self._prefetches.pop(remote_upload, None):
+            task = asyncio.get_running_loop().create_task(self._finish(prefetch, request))
             self._finishing.add(task)
             task.add_done_callback(self._finishing.discard)
             self._fetcher.delay_until(request.digest, task)
         self._fetcher.prefetch([request])
 
     async def remove_expired(self) -> int:
-        """Remove the data of abandoned mirrors, and return how many were removed. Call this about once a minute.
+        """Remove the data of abandoned prefetches, and return how many were removed. Call this about once a minute.
 
         Raises:
             StoreError: the data could not be removed.
         """
-        cutoff = clock.monotonic() - RETENTION_SECONDS
-        for remote_upload, mirror in [*self._mirrors.items()]:
-            if not mirror.is_active and mirror.last_data_at < cutoff:
-                del self._mirrors[remote_upload]
-        return await self._uploads.remove_expired(RETENTION_SECONDS)
+        cutoff = clock.monotonic() - EXPIRY_SECONDS
+        for remote_upload, prefetch in [*self._prefetches.items()]:
+            if not prefetch.is_active and prefetch.last_data_at < cutoff:
+                del self._prefetches[remote_upload]
+        return await self._uploads.remove_expired(EXPIRY_SECONDS)
 
     async def close(self) -> None:
-        """Stop all mirrors."""
-        tasks = [*self._finishing, *(mirror.task for mirror in self._mirrors.values() if mirror.task)]
+        """Stop all prefetches."""
+        tasks = [*self._finishing, *(prefetch.task for prefetch in self._prefetches.values() if prefetch.task)]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _finish(self, mirror: _MirrorState, request: BlobRequest) -> None:
-        """Stop the mirror and unlock its data, so that the blob's download can adopt it.
+    async def _finish(self, prefetch: _PrefetchState, request: BlobRequest) -> None:
+        """Stop the prefetch and unlock its data, so that the blob's download can adopt it.
 
-        If the blob is already present, the mirrored data is deleted instead.
+        If the blob is already present, the prefetched data is deleted instead.
         """
-        if mirror.task:
-            await _drain(mirror, mirror.task, request.size_bytes)
-            mirror.task.cancel()
-            await asyncio.wait({mirror.task})
+        if prefetch.task:
+            await _drain(prefetch, prefetch.task, request.size_bytes)
+            prefetch.task.cancel()
+            await asyncio.wait({prefetch.task})
         with suppress(StoreError):
-            if mirror.upload_id and await self._blobs.stat(request.digest) == request.size_bytes:
-                await (await self._uploads.resume(mirror.upload_id)).abort()
+            if prefetch.upload_id and await self._blobs.stat(request.digest) == request.size_bytes:
+                await (await self._uploads.resume(prefetch.upload_id)).abort()
 
-    async def _run(self, remote_upload: RemoteUpload, mirror: _MirrorState) -> None:
+    async def _run(self, remote_upload: RemoteUpload, prefetch: _PrefetchState) -> None:
         try:
             if await self._source.store_of(remote_upload.member) is None:
                 return
-            upload = await self._open_local_upload(mirror)
+            upload = await self._open_local_upload(prefetch)
             try:
-                await self._receive(remote_upload, mirror, upload)
+                await self._receive(remote_upload, prefetch, upload)
             finally:
                 await upload.suspend()
         except UploadEnded:
@@ -178,39 +178,39 @@ class UploadMirror:
         except (PeerError, StoreError) as error:
             log.info("upload_mirror_failed", extra={"member": remote_upload.member, "reason": str(error)})
 
-    async def _open_local_upload(self, mirror: _MirrorState) -> Upload:
-        if mirror.upload_id:
+    async def _open_local_upload(self, prefetch: _PrefetchState) -> Upload:
+        if prefetch.upload_id:
             with suppress(UploadNotFound):
-                return await self._uploads.resume(mirror.upload_id)
+                return await self._uploads.resume(prefetch.upload_id)
         upload = await self._uploads.begin()
-        mirror.upload_id = upload.upload_id
+        prefetch.upload_id = upload.upload_id
         return upload
 
-    async def _receive(self, remote_upload: RemoteUpload, mirror: _MirrorState, upload: Upload) -> None:
-        mirror.last_data_at = clock.monotonic()
-        while clock.monotonic() - mirror.last_data_at < IDLE_SECONDS and self.stored_bytes < MAX_STORED_BYTES:
+    async def _receive(self, remote_upload: RemoteUpload, prefetch: _PrefetchState, upload: Upload) -> None:
+        prefetch.last_data_at = clock.monotonic()
+        while clock.monotonic() - prefetch.last_data_at < IDLE_SECONDS and self.stored_bytes < MAX_STORED_BYTES:
             try:
                 async with self._source.stream_upload(remote_upload, upload.offset) as chunks:
                     async for chunk in chunks:
                         await upload.write(chunk)
                         self.received_bytes += len(chunk)
-                        mirror.stored_bytes = upload.offset
-                        mirror.last_data_at = clock.monotonic()
+                        prefetch.stored_bytes = upload.offset
+                        prefetch.last_data_at = clock.monotonic()
                         if self.stored_bytes >= MAX_STORED_BYTES:
                             return
             except PeerUnreachable:
                 await asyncio.sleep(RETRY_SECONDS)
 
 
-async def _drain(mirror: _MirrorState, task: asyncio.Task[None], size_bytes: int) -> None:
+async def _drain(prefetch: _PrefetchState, task: asyncio.Task[None], size_bytes: int) -> None:
     """Wait for the bytes in flight, and keep waiting while the rest should arrive in one more interval.
 
     New range requests for the remainder would take longer to reach the same speed.
     """
     while not task.done():
-        before = mirror.stored_bytes
+        before = prefetch.stored_bytes
         await asyncio.wait({task}, timeout=DRAIN_SECONDS)
-        if mirror.stored_bytes - before < max(1, size_bytes - mirror.stored_bytes):
+        if prefetch.stored_bytes - before < max(1, size_bytes - prefetch.stored_bytes):
             break
 
 
@@ -271,10 +271,10 @@ class ThrottledUploads:
                 yield slices
 
     def _is_unlimited(self, store: StoreId) -> bool:
-        return self._limiter.max_slice_bytes(MIRROR_CONSUMER, store) == UNLIMITED
+        return self._limiter.max_slice_bytes(UPLOAD_PREFETCH_CONSUMER, store) == UNLIMITED
 
     def _slice_bytes(self, store: StoreId) -> int:
-        return min(MAX_SLICE_BYTES, self._limiter.max_slice_bytes(MIRROR_CONSUMER, store))
+        return min(MAX_SLICE_BYTES, self._limiter.max_slice_bytes(UPLOAD_PREFETCH_CONSUMER, store))
 
     async def _while_unlimited(self, chunks: AsyncIterator[bytes], store: StoreId | None) -> AsyncGenerator[bytes]:
         async for chunk in chunks:
@@ -312,7 +312,7 @@ class ThrottledUploads:
             await asyncio.gather(*(task for _, task in in_flight), return_exceptions=True)
 
     async def _fetch_slice(self, remote_upload: RemoteUpload, start: int, stop: int, store: StoreId) -> bytes:
-        await self._limiter.acquire(MIRROR_CONSUMER, store, stop - start)
+        await self._limiter.acquire(UPLOAD_PREFETCH_CONSUMER, store, stop - start)
         content = bytearray()
         async with self._source.stream_upload(remote_upload, start, stop) as chunks:
             async for chunk in chunks:

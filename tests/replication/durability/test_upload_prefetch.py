@@ -1,4 +1,4 @@
-"""Tests that mirrors of remote uploads are bounded, resumable, and deleted when they are no longer needed."""
+"""Tests that prefetches of remote uploads are bounded, resumable, and deleted when they are no longer needed."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ import pytest
 from consensus.model.names import StoreId
 from node.storage.filesystem import FilesystemStore
 from node.storage.uploads import FilesystemUploads
-from replication.durability import upload_mirror
-from replication.durability.upload_mirror import UploadMirror
+from replication.durability import upload_prefetch
+from replication.durability.upload_prefetch import UploadPrefetcher
 from replication.fetch.sources import BlobRequest
 from replication.peers.directory import PeerUnreachable, UploadEnded
 from replication.peers.messages import RemoteUpload
@@ -72,17 +72,19 @@ def store(tmp_path: Path) -> Iterator[FilesystemStore]:
 
 
 @asynccontextmanager
-async def running_mirror(store: FilesystemStore) -> AsyncIterator[tuple[FakePeer, UploadMirror, FilesystemUploads]]:
+async def running_prefetch(
+    store: FilesystemStore,
+) -> AsyncIterator[tuple[FakePeer, UploadPrefetcher, FilesystemUploads]]:
     peer = FakePeer()
     uploads = FilesystemUploads.open(store.directory.parent / "upload-mirrors", store, incarnation="1")
-    mirror = UploadMirror(peer, uploads, store, peer)
+    prefetch = UploadPrefetcher(peer, uploads, store, peer)
     try:
-        yield peer, mirror, uploads
+        yield peer, prefetch, uploads
     finally:
-        await mirror.close()
+        await prefetch.close()
 
 
-def mirrored_contents(store: FilesystemStore) -> list[bytes]:
+def prefetched_contents(store: FilesystemStore) -> list[bytes]:
     return [file.read_bytes() for file in (store.directory.parent / "upload-mirrors").glob("*/data")]
 
 
@@ -91,68 +93,68 @@ def request_for(content: bytes) -> BlobRequest:
     return BlobRequest(descriptor.digest, descriptor.size_bytes, (StoreId("e" * 32),), descriptor.parts)
 
 
-async def test_finished_mirror_is_handed_to_fetcher(store: FilesystemStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upload_mirror, "RETRY_SECONDS", 0.01)
-    monkeypatch.setattr(upload_mirror, "DRAIN_SECONDS", 20.0)
-    async with running_mirror(store) as (peer, mirror, _):
+async def test_finished_prefetch_is_handed_to_fetcher(store: FilesystemStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(upload_prefetch, "RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(upload_prefetch, "DRAIN_SECONDS", 20.0)
+    async with running_prefetch(store) as (peer, prefetch, _):
         peer.content["one"], peer.failures = LAYER[:MIB], 2
-        assert mirror.start(UPLOAD)
-        assert mirror.start(UPLOAD)
-        await until(lambda: mirror.stored_bytes == MIB)
+        assert prefetch.start(UPLOAD)
+        assert prefetch.start(UPLOAD)
+        await until(lambda: prefetch.stored_bytes == MIB)
         peer.content["one"] = LAYER
-        await until(lambda: mirror.stored_bytes == len(LAYER))
-        assert mirror.active_count == 1
+        await until(lambda: prefetch.stored_bytes == len(LAYER))
+        assert prefetch.active_count == 1
         del peer.content["one"]
-        mirror.finish(UPLOAD, request_for(LAYER))
+        prefetch.finish(UPLOAD, request_for(LAYER))
         ((prefetched, finish_task),) = peer.prefetched
         assert prefetched == request_for(LAYER)
         assert finish_task
         await finish_task
-        assert mirrored_contents(store) == [LAYER]
-        assert mirror.stored_bytes == mirror.active_count == 0
+        assert prefetched_contents(store) == [LAYER]
+        assert prefetch.stored_bytes == prefetch.active_count == 0
 
 
-async def test_mirror_is_discarded_if_blob_is_already_stored(store: FilesystemStore) -> None:
-    async with running_mirror(store) as (peer, mirror, uploads):
+async def test_prefetch_is_discarded_if_blob_is_already_stored(store: FilesystemStore) -> None:
+    async with running_prefetch(store) as (peer, prefetch, uploads):
         await push(Stores(store, uploads, uploads), LAYER)
         peer.content["one"] = LAYER
-        assert mirror.start(UPLOAD)
-        await until(lambda: mirror.stored_bytes == len(LAYER))
+        assert prefetch.start(UPLOAD)
+        await until(lambda: prefetch.stored_bytes == len(LAYER))
         del peer.content["one"]
-        mirror.finish(UPLOAD, request_for(LAYER))
+        prefetch.finish(UPLOAD, request_for(LAYER))
         finish_task = peer.prefetched[0][1]
         assert finish_task
         await finish_task
-        assert not mirrored_contents(store)
+        assert not prefetched_contents(store)
 
 
 @on_virtual_time_with_threads
-async def test_idle_mirror_resumes_and_later_expires(store: FilesystemStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upload_mirror, "IDLE_SECONDS", 0.1)
-    async with running_mirror(store) as (peer, mirror, _):
+async def test_idle_prefetch_resumes_and_later_expires(store: FilesystemStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(upload_prefetch, "IDLE_SECONDS", 0.1)
+    async with running_prefetch(store) as (peer, prefetch, _):
         peer.content["one"] = LAYER[:MIB]
-        assert mirror.start(UPLOAD)
-        await until(lambda: mirror.stored_bytes == MIB and not mirror.active_count)
+        assert prefetch.start(UPLOAD)
+        await until(lambda: prefetch.stored_bytes == MIB and not prefetch.active_count)
         peer.content["one"] = LAYER
         peer.requested_offsets.clear()
-        assert mirror.start(UPLOAD)
-        await until(lambda: mirror.stored_bytes == len(LAYER) and not mirror.active_count)
+        assert prefetch.start(UPLOAD)
+        await until(lambda: prefetch.stored_bytes == len(LAYER) and not prefetch.active_count)
         assert peer.requested_offsets[0] == MIB
-        assert mirrored_contents(store) == [LAYER]
-        monkeypatch.setattr(upload_mirror, "RETENTION_SECONDS", -1.0)
-        assert await mirror.remove_expired() == 1
-        assert mirror.stored_bytes == 0
-        assert not mirrored_contents(store)
+        assert prefetched_contents(store) == [LAYER]
+        monkeypatch.setattr(upload_prefetch, "EXPIRY_SECONDS", -1.0)
+        assert await prefetch.remove_expired() == 1
+        assert prefetch.stored_bytes == 0
+        assert not prefetched_contents(store)
 
 
-async def test_mirror_count_and_stored_bytes_are_bounded(
+async def test_prefetch_count_and_stored_bytes_are_bounded(
     store: FilesystemStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(upload_mirror, "MAX_MIRRORS", 2)
-    monkeypatch.setattr(upload_mirror, "MAX_STORED_BYTES", 4 * MIB)
-    async with running_mirror(store) as (peer, mirror, _):
+    monkeypatch.setattr(upload_prefetch, "MAX_PREFETCHES", 2)
+    monkeypatch.setattr(upload_prefetch, "MAX_STORED_BYTES", 4 * MIB)
+    async with running_prefetch(store) as (peer, prefetch, _):
         peer.content = {"one": LAYER, "two": LAYER, "three": LAYER}
-        assert [mirror.start(RemoteUpload("eu", "team/app", token)) for token in peer.content] == [True, True, False]
-        await until(lambda: not mirror.active_count)
-        assert 4 * MIB <= mirror.stored_bytes <= 4 * MIB + 200_000
-        assert not mirror.start(RemoteUpload("eu", "team/app", "three"))
+        assert [prefetch.start(RemoteUpload("eu", "team/app", token)) for token in peer.content] == [True, True, False]
+        await until(lambda: not prefetch.active_count)
+        assert 4 * MIB <= prefetch.stored_bytes <= 4 * MIB + 200_000
+        assert not prefetch.start(RemoteUpload("eu", "team/app", "three"))

@@ -1,4 +1,4 @@
-"""The resources that a running node holds exclusively: its directories, sockets and shared memory."""
+"""The handles that a running node holds exclusively: its directories, sockets and shared memory."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ _POLL_SECONDS = 0.05
 _CONGESTION_CONTROLS = Path("/proc/sys/net/ipv4/tcp_allowed_congestion_control")
 
 
-class ResourceUnavailable(Exception):
-    """A resource is in use or is unsafe to use. The message names the resource and the reason."""
+class HandleUnavailable(Exception):
+    """A directory or address is in use or is unsafe to use. The message names it and the reason."""
 
 
 @dataclass(frozen=True, slots=True)
-class NodeResources:
-    """The resources that the supervisor passes to the node's processes.
+class NodeHandles:
+    """The handles that the supervisor passes to the node's processes.
 
     The `registry`, `admin`, `api` and `peer_api` sockets are listening, but no process accepts connections yet.
     `lease_status_descriptor` and `commit_counter_descriptor` refer to memory that the metadata server shares with the
@@ -63,11 +63,11 @@ class NodeResources:
 
 
 @contextlib.contextmanager
-def acquire_resources(config: Config) -> Iterator[NodeResources]:
+def acquire_handles(config: Config) -> Iterator[NodeHandles]:
     """Acquire everything that a node needs before it starts its processes, and release it on exit.
 
     Raises:
-        ResourceUnavailable: a directory or address is in use or unsuitable.
+        HandleUnavailable: a directory or address is in use or unsuitable.
         IdentityError: the data directory's identity is unusable or belongs to another node.
         VersionUnsupported: the state needs another release.
         ConfigError: the configuration would expose an unauthenticated node to the network.
@@ -75,7 +75,7 @@ def acquire_resources(config: Config) -> Iterator[NodeResources]:
     """
     check_exposure(config)
     if len(os.fsencode(os.path.realpath(config.data))) > MAX_DATA_PATH_BYTES:
-        raise ResourceUnavailable(
+        raise HandleUnavailable(
             f"{config.data}: the path of the data directory must be at most {MAX_DATA_PATH_BYTES} bytes long"
         )
     with contextlib.ExitStack() as stack:
@@ -94,7 +94,7 @@ def acquire_resources(config: Config) -> Iterator[NodeResources]:
             _set_congestion_control(peer_api, config.cluster.congestion_control)
         lease_status_descriptor = -1 if standalone else stack.enter_context(_shared_memory("leases"))
         commit_counter_descriptor = stack.enter_context(_shared_memory("commit-counter"))
-        yield NodeResources(
+        yield NodeHandles(
             identity,
             runtime,
             registry,
@@ -112,7 +112,7 @@ def lock_data_directory(data_dir: Path, wait_seconds: float | None = None) -> It
     """Create and lock a data directory, and finish any interrupted change to it.
 
     Raises:
-        ResourceUnavailable: a node still uses the directory after `wait_seconds`, by default WAIT_SECONDS.
+        HandleUnavailable: a node still uses the directory after `wait_seconds`, by default WAIT_SECONDS.
         OSError: a disk operation failed.
     """
     make_directory(data_dir)
@@ -171,9 +171,7 @@ def _locked(path: Path, wait_seconds: float) -> Iterator[None]:
         while not _try_lock(descriptor):
             if clock.monotonic() > deadline:
                 file.seek(0)
-                raise ResourceUnavailable(
-                    f"{path.parent} is in use by the node with pid {file.read(20).strip() or '?'}"
-                )
+                raise HandleUnavailable(f"{path.parent} is in use by the node with pid {file.read(20).strip() or '?'}")
             time.sleep(_POLL_SECONDS)
         file.truncate(0)
         file.write(f"{os.getpid()}\n")
@@ -209,12 +207,12 @@ def _prepare_runtime(directory: Path) -> None:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     stat = directory.lstat()
     if directory.is_symlink() or stat.st_uid != os.geteuid():
-        raise ResourceUnavailable(f"{directory} must be a directory, not a symlink, and be owned by the node's user")
+        raise HandleUnavailable(f"{directory} must be a directory, not a symlink, and be owned by the node's user")
     directory.chmod(0o700)
     for name in (*SOCKETS, FAULT_FILE, THROTTLE_FILE, UNSUPPORTED_FILE):
         (directory / name).unlink(missing_ok=True)
     if not _is_valid_socket_directory(directory):
-        raise ResourceUnavailable(
+        raise HandleUnavailable(
             f"{directory}: a socket path must be at most {MAX_SOCKET_PATH_BYTES} bytes long; "
             "set node.runtime_dir to another directory"
         )
@@ -241,7 +239,7 @@ def _listening(address: str) -> Iterator[socket.socket]:
                 break
             except OSError as error:
                 if error.errno != errno.EADDRINUSE or clock.monotonic() > deadline:
-                    raise ResourceUnavailable(f"cannot listen on {address}: {error.strerror}") from error
+                    raise HandleUnavailable(f"cannot listen on {address}: {error.strerror}") from error
                 time.sleep(_POLL_SECONDS)
         listener.listen(BACKLOG)
         yield listener
@@ -254,11 +252,11 @@ def _set_congestion_control(listener: socket.socket, algorithm: str) -> None:
     except OSError as error:
         with contextlib.suppress(OSError):
             available = _CONGESTION_CONTROLS.read_text("ascii").split()
-            raise ResourceUnavailable(
+            raise HandleUnavailable(
                 f"[cluster] congestion_control: {algorithm} is not available on this host ({error.strerror}); "
                 f"the allowed algorithms are {', '.join(available)}"
             ) from error
-        raise ResourceUnavailable(f"[cluster] congestion_control: {algorithm}: {error.strerror}") from error
+        raise HandleUnavailable(f"[cluster] congestion_control: {algorithm}: {error.strerror}") from error
 
 
 def bound_address(listener: socket.socket) -> str:

@@ -11,7 +11,7 @@ import re
 from starlette.requests import Request
 
 from node.config.addresses import parse_ip
-from node.errors import NotLocal
+from node.errors import NotLoopback
 from node.http.request import FORWARDED, Scope
 
 _HOST = re.compile(r"(?:\[(?P<ipv6>[0-9a-f:.]+)\]|(?P<name>[a-z0-9.-]+))(?::[0-9]{1,5})?")
@@ -23,25 +23,27 @@ def require_local(request: Request) -> None:
     """Check that a request comes directly from a program on this machine.
 
     Raises:
-        NotLocal: the client's address, the Host header or the Origin header is foreign, or a proxy sent the request.
+        NotLoopback: the client's address, the Host header or the Origin header is foreign, or a proxy sent the request.
     """
     if request.client is None or not _is_loopback(request.client.host):
-        raise NotLocal(f"the management API serves only loopback clients. {_HINT}")
+        raise NotLoopback(f"the management API serves only loopback clients. {_HINT}")
     if FORWARDED in request.scope or any(name in request.headers for name in _PROXY_HEADERS):
-        raise NotLocal(f"the management API does not serve proxies, including those in http.trusted_proxies. {_HINT}")
+        raise NotLoopback(
+            f"the management API does not serve proxies, including those in http.trusted_proxies. {_HINT}"
+        )
     hosts = [host.lower() for host in request.headers.getlist("host")]
     match = _HOST.fullmatch(hosts[0]) if len(hosts) == 1 else None
     if not match or not (match["name"] == "localhost" or _is_loopback(match["ipv6"] or match["name"])):
-        raise NotLocal(f"the Host header must be localhost or a loopback address. {_HINT}")
+        raise NotLoopback(f"the Host header must be localhost or a loopback address. {_HINT}")
     if any(origin.lower() != f"{request.scope['scheme']}://{hosts[0]}" for origin in request.headers.getlist("origin")):
-        raise NotLocal("the management API does not serve cross-origin requests")
+        raise NotLoopback("the management API does not serve cross-origin requests")
 
 
 def is_local(scope: Scope) -> bool:
     """Return whether `require_local` accepts the request of an ASGI scope."""
     try:
         require_local(Request(scope))
-    except NotLocal:
+    except NotLoopback:
         return False
     return True
 

@@ -1,4 +1,4 @@
-"""Upload mirrors: a download adopts the correct parts of a mirrored upload, and uploads are readable as they grow."""
+"""A download adopts the correct parts of a prefetched upload, and uploads are readable as they grow."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def store(tmp_path: Path) -> Iterator[FilesystemStore]:
     store.close()
 
 
-def open_mirrors(store: FilesystemStore, incarnation: str = "1") -> FilesystemUploads:
+def open_prefetches(store: FilesystemStore, incarnation: str = "1") -> FilesystemUploads:
     return FilesystemUploads.open(store.directory.parent / "upload-mirrors", store, incarnation=incarnation)
 
 
@@ -44,14 +44,14 @@ def open_downloads(store: FilesystemStore) -> FilesystemDownloads:
     )
 
 
-async def leave_mirror(store: FilesystemStore, content: bytes, incarnation: str = "1") -> None:
-    """Leave a mirror of a remote upload that has received `content` so far."""
-    upload = await open_mirrors(store, incarnation).begin()
+async def leave_prefetch(store: FilesystemStore, content: bytes, incarnation: str = "1") -> None:
+    """Leave a prefetch of a remote upload that has received `content` so far."""
+    upload = await open_prefetches(store, incarnation).begin()
     await upload.write(content)
     await upload.suspend()
 
 
-def mirror_count(store: FilesystemStore) -> int:
+def prefetch_count(store: FilesystemStore) -> int:
     return len(list((store.directory.parent / "upload-mirrors").iterdir()))
 
 
@@ -60,18 +60,18 @@ CUTS = (1023, 1024, 1500, PIECE, PIECE + 1, 2 * PIECE, 3 * PIECE + 2000, 6 * PIE
 
 @pytest.mark.parametrize("size", [3 * PIECE, len(CONTENT)])
 @pytest.mark.parametrize("cut", CUTS)
-async def test_download_adopts_the_mirrored_prefix(store: FilesystemStore, cut: int, size: int) -> None:
+async def test_download_adopts_the_prefetched_prefix(store: FilesystemStore, cut: int, size: int) -> None:
     content = CONTENT[:size]
     fact = fact_of(content)
-    await leave_mirror(store, content[:cut])
+    await leave_prefetch(store, content[:cut])
     download = await open_downloads(store).open_download(fact.digest, fact.size_bytes, fact.parts)
     received = min(cut, size)
-    # A mirror that is shorter than the first part cannot be matched to a blob.
+    # A prefetch that is shorter than the first part cannot be matched to a blob.
     assert download.pieces.received_bytes == (received if cut >= 1024 else 0)
     assert download.pieces.verified_extent(0) == (
         received if received == size else parts.part_start(parts.part_at(received))
     )
-    assert mirror_count(store) == (cut < 1024)
+    assert prefetch_count(store) == (cut < 1024)
     await fill(download, *range(download.pieces.count), content=content)
     assert await download.commit(fact.digest) == size
     await download.discard()
@@ -81,7 +81,7 @@ async def test_download_adopts_the_mirrored_prefix(store: FilesystemStore, cut: 
 @pytest.mark.parametrize("wrong", [0, 1024, PIECE + 5, 3 * PIECE + 2000, 6 * PIECE + 1, len(CONTENT) - 1])
 async def test_download_adopts_only_the_parts_before_a_mismatch(store: FilesystemStore, wrong: int) -> None:
     fact = fact_of(CONTENT)
-    await leave_mirror(store, CONTENT[:wrong] + bytes([CONTENT[wrong] ^ 1]) + CONTENT[wrong + 1 :])
+    await leave_prefetch(store, CONTENT[:wrong] + bytes([CONTENT[wrong] ^ 1]) + CONTENT[wrong + 1 :])
     download = await open_downloads(store).open_download(fact.digest, fact.size_bytes, fact.parts)
     assert (
         download.pieces.received_bytes == download.pieces.verified_extent(0) == parts.part_start(parts.part_at(wrong))
@@ -92,26 +92,26 @@ async def test_download_adopts_only_the_parts_before_a_mismatch(store: Filesyste
     assert await stored_digests(store) == {fact.digest}
 
 
-async def test_unrelated_stale_or_excess_mirror_data_is_not_adopted(store: FilesystemStore) -> None:
-    await leave_mirror(store, noise(len(CONTENT), 9))
-    await leave_mirror(store, CONTENT, incarnation="before power was lost")
+async def test_unrelated_stale_or_excess_prefetch_data_is_not_adopted(store: FilesystemStore) -> None:
+    await leave_prefetch(store, noise(len(CONTENT), 9))
+    await leave_prefetch(store, CONTENT, incarnation="before power was lost")
     fact = fact_of(CONTENT)
     download = await open_downloads(store).open_download(fact.digest, fact.size_bytes, fact.parts)
     assert download.pieces.received_bytes == 0
     await download.discard()
-    await leave_mirror(store, CONTENT + b"more")
+    await leave_prefetch(store, CONTENT + b"more")
     download = await open_downloads(store).open_download(fact.digest, fact.size_bytes, fact.parts)
     assert download.pieces.verified_extent(0) == 6 * PIECE
     await download.discard()
-    assert mirror_count(store) == 2
-    assert await open_mirrors(store).remove_expired(ANY_IDLE_TIME) == 2
+    assert prefetch_count(store) == 2
+    assert await open_prefetches(store).remove_expired(ANY_IDLE_TIME) == 2
 
 
-async def test_locked_mirror_is_not_adopted(store: FilesystemStore) -> None:
-    upload = await open_mirrors(store).begin()
+async def test_locked_prefetch_is_not_adopted(store: FilesystemStore) -> None:
+    upload = await open_prefetches(store).begin()
     await upload.write(CONTENT)
     await upload.suspend()
-    upload = await open_mirrors(store).resume(upload.upload_id)
+    upload = await open_prefetches(store).resume(upload.upload_id)
     fact = fact_of(CONTENT)
     download = await open_downloads(store).open_download(fact.digest, fact.size_bytes, fact.parts)
     assert download.pieces.received_bytes == 0
@@ -121,7 +121,7 @@ async def test_locked_mirror_is_not_adopted(store: FilesystemStore) -> None:
 
 async def test_upload_is_readable_while_it_grows(store: FilesystemStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upload_tail, "POLL_SECONDS", 0.001)
-    uploads, tails = open_mirrors(store), UploadTails(store.directory.parent / "upload-mirrors", store)
+    uploads, tails = open_prefetches(store), UploadTails(store.directory.parent / "upload-mirrors", store)
     upload = await uploads.begin()
     empty_reader = await tails.reader(upload.upload_id, 0, 0.0)
     assert empty_reader.size_bytes == 0
@@ -141,8 +141,8 @@ async def test_upload_is_readable_while_it_grows(store: FilesystemStore, monkeyp
     for name in (upload.upload_id, "../../blobs", ""):
         with pytest.raises(UploadNotFound):
             await tails.reader(name, 0, 1.0)
-    mirrors = str(store.directory.parent / "upload-mirrors")
-    assert not [name for name in os.listdir("/proc/self/fd") if mirrors in _target(name)]
+    prefetches = str(store.directory.parent / "upload-mirrors")
+    assert not [name for name in os.listdir("/proc/self/fd") if prefetches in _target(name)]
 
 
 def _target(descriptor: str) -> str:

@@ -1,4 +1,4 @@
-"""Tests of upload mirroring, which streams a layer to another region while it is being pushed."""
+"""Tests of upload prefetching, which streams a layer to another region while it is being pushed."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from chaos.harness.images import IMAGE_MANIFEST, digest_of
 from consensus.model.names import Digest
 from consensus.model.policy import BandwidthLimit, ReplicationPolicy, ResidencyRule
 from node.replicator import process
-from replication.durability import upload_mirror
+from replication.durability import upload_prefetch
 from replication.fetch.ratelimit import SLICES_PER_SECOND
 from replication.peers.client import PeerClient
-from replication.peers.messages import MIRROR_STREAMS, REGION_HEADER
+from replication.peers.messages import REGION_HEADER, UPLOAD_PREFETCH_STREAMS
 from tests.support.content import MIB, noise
 from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster, two_regions
 from tests.support.gateway.node import image
@@ -24,7 +24,7 @@ from tests.support.gateway.replication import EMPTY, durable, set_policy, until_
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
 
-DATA_STATUSES = {206, 499}  # 499 means that the mirror had all the data and disconnected before the response ended.
+DATA_STATUSES = {206, 499}  # 499 means that the prefetch had all the data and disconnected before the response ended.
 TwoNodes = tuple[ClusterNode, ClusterNode]
 
 
@@ -40,16 +40,16 @@ async def durable_regions(
 
 @pytest.fixture
 def no_hedging(no_hedging: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Extend the shared fixture, so that a mirror finishes receiving a committed upload however busy the machine is."""
-    monkeypatch.setattr(upload_mirror, "DRAIN_SECONDS", 20.0)
+    """Extend the shared fixture, so that a prefetch finishes receiving a committed upload on a busy machine."""
+    monkeypatch.setattr(upload_prefetch, "DRAIN_SECONDS", 20.0)
 
 
-def mirrored_bytes(region: ClusterNode) -> int:
-    """Return the number of bytes that the node has mirrored from uploads on other nodes."""
+def prefetched_bytes(region: ClusterNode) -> int:
+    """Return the number of bytes that the node has prefetched from uploads on other nodes."""
     return sum(file.stat().st_size for file in (region.directory / "upload-mirrors").glob("*/data"))
 
 
-def mirror_count(region: ClusterNode) -> int:
+def prefetch_count(region: ClusterNode) -> int:
     return len(list((region.directory / "upload-mirrors").iterdir()))
 
 
@@ -58,8 +58,8 @@ def bytes_sent(region: ClusterNode, route: str) -> int:
     return sum(record.bytes_out for record in region.peer_recorder.finished if record.route == route)
 
 
-def mirror_responses(region: ClusterNode) -> list[int]:
-    """Return the size of each response in which the node sent upload data to a mirror."""
+def prefetch_responses(region: ClusterNode) -> list[int]:
+    """Return the size of each response in which the node sent upload data to a prefetch."""
     records = region.peer_recorder.finished
     return [each.bytes_out for each in records if each.route == "upload_tail" and each.status in DATA_STATUSES]
 
@@ -87,24 +87,26 @@ async def put(region: ClusterNode, layer: bytes, tag: str = "v1") -> httpx.Respo
 
 @pytest.mark.usefixtures("no_hedging")
 @on_uvloop
-async def test_chunked_upload_is_mirrored_without_blob_fetch(cluster: InProcessCluster) -> None:
+async def test_chunked_upload_is_prefetched_without_blob_fetch(cluster: InProcessCluster) -> None:
     async with durable_regions(cluster) as (eu, us):
-        layer, location = noise(11 * MIB + 77, "mirrored"), await start_upload(eu)
+        layer, location = noise(11 * MIB + 77, "prefetched"), await start_upload(eu)
         for start in range(0, len(layer), 3 * MIB):
             location = await patch(eu, location, layer[start : start + 3 * MIB], start)
             uploaded = min(start + 3 * MIB, len(layer))
             # Up to 2 MiB may still be buffered.
-            await until(lambda: mirrored_bytes(us) >= uploaded - 2 * MIB)  # noqa: B023
+            await until(lambda: prefetched_bytes(us) >= uploaded - 2 * MIB)  # noqa: B023
         assert await us.has_blob(digest_of(layer)) is False
         await finish_upload(eu, location, layer)
         await until(lambda: us.blobs.contains(Digest.parse(digest_of(layer))))
-        await until(lambda: len(mirror_responses(eu)) >= MIRROR_STREAMS)
+        await until(lambda: len(prefetch_responses(eu)) >= UPLOAD_PREFETCH_STREAMS)
         assert (
             0 <= bytes_sent(eu, "upload_tail") - len(layer) < 1000
         )  # The excess is the response that reports the end.
-        assert len(mirror_responses(eu)) == MIRROR_STREAMS  # Each further request would restart TCP slow start.
+        assert (
+            len(prefetch_responses(eu)) == UPLOAD_PREFETCH_STREAMS
+        )  # Each further request would restart TCP slow start.
         assert bytes_sent(eu, "peer_blob") == 0
-        assert not mirrored_bytes(us)
+        assert not prefetched_bytes(us)
         for content in (EMPTY, layer):
             await us.record_blob(content, eu.store_id)
         await eu.push(EMPTY)
@@ -113,7 +115,7 @@ async def test_chunked_upload_is_mirrored_without_blob_fetch(cluster: InProcessC
 
 @pytest.mark.usefixtures("no_hedging")
 @on_uvloop
-async def test_monolithic_upload_is_mirrored(cluster: InProcessCluster) -> None:
+async def test_monolithic_upload_is_prefetched(cluster: InProcessCluster) -> None:
     async with durable_regions(cluster) as (eu, us):
         layer = noise(24 * MIB, "at once")
 
@@ -121,7 +123,7 @@ async def test_monolithic_upload_is_mirrored(cluster: InProcessCluster) -> None:
             for start in range(0, len(layer), MIB):
                 yield layer[start : start + MIB]
                 await asyncio.sleep(0.01)
-            await until(lambda: mirrored_bytes(us) >= len(layer) - 2 * MIB)
+            await until(lambda: prefetched_bytes(us) >= len(layer) - 2 * MIB)
 
         url = f"/v2/{REPOSITORY}/blobs/uploads/?digest={digest_of(layer)}"
         assert (await eu.client.post(url, content=slow_body())).status_code == 201
@@ -136,30 +138,30 @@ async def test_upload_with_equal_requests_is_copied_as_its_digest_shows(cluster:
         chunk, location = noise(3 * MIB, f"sent twice, meant {copies}"), await start_upload(eu)
         for _ in range(2):
             assert (await eu.client.patch(location, content=chunk)).status_code == 202
-            await until(lambda: mirrored_bytes(us) >= MIB)
+            await until(lambda: prefetched_bytes(us) >= MIB)
         await finish_upload(eu, location, chunk * copies)
         assert await us.wait_for_blob(digest_of(chunk * copies))
 
 
 @on_uvloop
-async def test_mirror_of_cancelled_upload_is_removed(
+async def test_prefetch_of_cancelled_upload_is_removed(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(process, "CLEANUP_SECONDS", 0.1)
     monkeypatch.setattr(process, "POLL_SECONDS", 0.1)
-    monkeypatch.setattr(upload_mirror, "RETENTION_SECONDS", 0.5)
+    monkeypatch.setattr(upload_prefetch, "EXPIRY_SECONDS", 0.5)
     async with durable_regions(cluster) as (eu, us):
         layer, location = noise(3 * MIB, "cancelled"), await start_upload(eu)
         location = await patch(eu, location, layer, 0)
-        await until(lambda: mirrored_bytes(us) >= MIB)
+        await until(lambda: prefetched_bytes(us) >= MIB)
         assert (await eu.client.delete(location)).status_code == 204
-        await until(lambda: not mirror_count(us))
+        await until(lambda: not prefetch_count(us))
         assert not await us.has_blob(digest_of(layer))
 
 
 @pytest.mark.usefixtures("no_hedging")
 @on_uvloop
-async def test_mirror_with_wrong_bytes_is_repaired_by_fetching(cluster: InProcessCluster) -> None:
+async def test_prefetch_with_wrong_bytes_is_repaired_by_fetching(cluster: InProcessCluster) -> None:
     """A gateway that crashes can leave bytes that the upload state does not cover. The client sends them again."""
     async with durable_regions(cluster) as (eu, us):
         layer, location = noise(9 * MIB, "otherwise"), await start_upload(eu)
@@ -167,7 +169,7 @@ async def test_mirror_with_wrong_bytes_is_repaired_by_fetching(cluster: InProces
         (data,) = (eu.directory / "uploads").glob("*/data")
         with data.open("ab") as file:
             file.write(bytes(2 * MIB))
-        await until(lambda: mirrored_bytes(us) >= 6 * MIB)
+        await until(lambda: prefetched_bytes(us) >= 6 * MIB)
         location = await patch(eu, location, layer[5 * MIB :], 5 * MIB)
         await finish_upload(eu, location, layer)
         assert await us.wait_for_blob(digest_of(layer))
@@ -177,34 +179,34 @@ async def test_mirror_with_wrong_bytes_is_repaired_by_fetching(cluster: InProces
 
 @pytest.mark.usefixtures("no_hedging")
 @on_uvloop
-async def test_mirror_respects_bandwidth_limit(cluster: InProcessCluster) -> None:
+async def test_prefetch_respects_bandwidth_limit(cluster: InProcessCluster) -> None:
     limit = BandwidthLimit(bytes_per_second=4 * MIB, sources=("eu",), targets=("us",))
     async with durable_regions(cluster, durable(limits=(limit,))) as (eu, us):
         await until(lambda: us.fetcher.acquire_bandwidth(eu.store_id, 1))
         layer, location = noise(5 * MIB, "bounded"), await start_upload(eu)
         location = await patch(eu, location, layer, 0)
-        await until(lambda: mirrored_bytes(us) >= 4 * MIB)
+        await until(lambda: prefetched_bytes(us) >= 4 * MIB)
         await finish_upload(eu, location, layer)
         assert await us.wait_for_blob(digest_of(layer))
-        assert max(mirror_responses(eu)) <= limit.bytes_per_second / SLICES_PER_SECOND
-        assert sum(mirror_responses(eu)) <= len(layer)
+        assert max(prefetch_responses(eu)) <= limit.bytes_per_second / SLICES_PER_SECOND
+        assert sum(prefetch_responses(eu)) <= len(layer)
 
 
 @on_uvloop
-async def test_new_residency_rule_stops_mirror(cluster: InProcessCluster) -> None:
+async def test_new_residency_rule_stops_prefetch(cluster: InProcessCluster) -> None:
     async with durable_regions(cluster) as (eu, us):
         layer, location = noise(9 * MIB, "denied during the upload"), await start_upload(eu)
         location = await patch(eu, location, layer[: 3 * MIB], 0)
-        await until(lambda: mirrored_bytes(us) >= MIB)
+        await until(lambda: prefetched_bytes(us) >= MIB)
         await set_policy((eu, us), durable(residency=(ResidencyRule(repositories=("team/*",), regions=("us",)),)))
         location = await patch(eu, location, layer[3 * MIB :], 3 * MIB)
-        await until(lambda: mirror_responses(eu))
+        await until(lambda: prefetch_responses(eu))
         await finish_upload(eu, location, layer)
         assert bytes_sent(eu, "upload_tail") <= 3 * MIB + 1000
 
 
 @on_uvloop
-async def test_upload_is_not_mirrored_without_rule_or_to_denied_region(cluster: InProcessCluster) -> None:
+async def test_upload_is_not_prefetched_without_rule_or_to_denied_region(cluster: InProcessCluster) -> None:
     async with durable_regions(cluster) as (eu, us):
         await eu.push(noise(3 * MIB, "elsewhere"), "tools")
         residency_rule = ResidencyRule(repositories=("team/*",), regions=("us",))

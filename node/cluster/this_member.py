@@ -100,7 +100,7 @@ class MetadataApi(Protocol):
         """
 
 
-class LocalMember:
+class ThisMember:
     """The local member of the cluster. Without a replicator and a metadata client, it is a standalone node.
 
     `others` has the names of the other members. If it is given, removed members are forgotten.

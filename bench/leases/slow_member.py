@@ -36,7 +36,7 @@ from chaos.disk.faults import Fault
 from chaos.lab.cluster import Lab
 from consensus.leases import LEASE_SECONDS
 from consensus.system.clock import monotonic
-from node.schemas.replication import ClusterLeases
+from node.features.operations.members.api import ClusterLeases
 
 WRITE_RATE = 10.0  # Writes per second, across both healthy regions.
 BASELINE_MINUTES = 1.0

@@ -27,7 +27,7 @@ from node.cluster.store_owner import StoreGuard
 from node.metadata.rpc import MetadataClient, MetadataStatus
 from node.runtime.alarm import read_alarm
 from node.runtime.launch import ProcessSpec
-from node.schemas.replication import NodeStatus
+from node.schemas.status import NodeStatus
 from node.telemetry.metrics import render_metrics
 from replication.stores import StoreError, UploadStore
 

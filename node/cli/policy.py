@@ -9,8 +9,8 @@ from node.cli.client import NOT_READY, ApiClient, parse_image, pass_client
 from node.cli.output import json_option, show_json, show_table, warn
 from node.features.placement.replication.api import ImageQuery, explain_replication_policy, get_replication_policy
 from node.features.placement.replication.placement import warning_lines
+from node.features.placement.replication.schemas import PolicyExplanation, PolicyStatus, RegionPlacement
 from node.schemas.api import ApiRequest
-from node.schemas.replication import PolicyExplanation, PolicyStatus, RegionPlacement
 from node.telemetry.logs import timestamp
 from node.units import format_duration, format_size
 from replication.reports import PullStatsReport

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Protocol
 import click
 
 from consensus.system import clock
-from node.schemas.replication import MemberImageStatus, MemberStatus
+from node.features.placement.replication.schemas import MemberImageStatus
+from node.schemas.replication import MemberStatus
 from node.telemetry.logs import timestamp
 from node.units import format_duration, format_size
 from replication.reports import ReplicatorReport, TransferReport

@@ -27,8 +27,9 @@ from node.cli.progress import (
 )
 from node.cli.wait import ImageWaiter, print_timeout_report
 from node.features.placement.replication.api import BlobQuery, get_blob, get_cluster_replication, get_replication
+from node.features.placement.replication.schemas import MemberStatuses
 from node.schemas.api import ApiRequest
-from node.schemas.replication import MemberStatus, MemberStatuses
+from node.schemas.replication import MemberStatus
 from node.telemetry.logs import timestamp
 from node.units import format_size
 

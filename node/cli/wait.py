@@ -14,7 +14,7 @@ from consensus.system import clock
 from node.cli.client import REQUEST_TIMEOUT_SECONDS, ApiClient, ApiUnavailable, RequestFailed
 from node.cli.progress import image_progress, member_label
 from node.features.placement.replication.api import FetchImageRequest, ImageQuery, fetch_image, get_image
-from node.schemas.replication import ImageStatus, MemberImageStatus
+from node.features.placement.replication.schemas import ImageStatus, MemberImageStatus
 from node.units import format_size
 
 POLL_SECONDS = 0.5

@@ -16,6 +16,7 @@ from typing import Any, Generic, Protocol, TypeVar, get_type_hints
 
 from consensus.model.names import Digest
 from node.cluster.this_member import PLAN_SECONDS, ThisMember
+from node.schemas.base import NoArguments, Schema
 from node.schemas.replication import (
     BlobPresence,
     DigestsRequest,
@@ -24,10 +25,8 @@ from node.schemas.replication import (
     MemberPlan,
     MemberPullStats,
     MemberStatus,
-    NoArguments,
     PolicyDraft,
     RepositoryRequest,
-    Schema,
 )
 
 

@@ -12,7 +12,7 @@ from node.access import Action
 from node.errors import ManagementError
 from node.management.services import Services
 from node.schemas.api import ApiRequest
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 
 PREFIX = "/api/v1"
 

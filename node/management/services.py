@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from node.registry.service import Registry
     from node.resources.keys import Keyring
     from node.resources.service import ResourceService
-    from node.schemas.replication import NodeStatus
+    from node.schemas.status import NodeStatus
 
 
 async def _unrestricted() -> Caller:

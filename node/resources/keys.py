@@ -32,7 +32,7 @@ from node.errors import SecretUnavailable
 from node.metadata.background_reads import BackgroundReader
 from node.metadata.outcomes import propose
 from node.resources.kinds import ResourceKind, S
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 
 KEY_KIND = "SecretKey"  # An internal kind, which the API does not expose. The name of a resource is a key id.
 KEY_BYTES = 32

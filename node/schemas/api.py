@@ -8,7 +8,7 @@ from typing import Annotated, Generic, TypeVar
 from msgspec import Meta
 
 from consensus.model.globs import END
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 
 MAX_PAGE_SIZE = 1000
 

@@ -1,4 +1,4 @@
-"""Request and response bodies of the peer API, and of the management API's replication operations.
+"""Request and response bodies of the peer API's calls about blobs, leases and the replication policy.
 
 The same types encode responses on the server, decode them in the CLI, and generate the OpenAPI document. Fields that
 end in `_ms` are wall-clock times in milliseconds.
@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-import msgspec
 from msgspec import Meta
 
 from consensus.model.parts import valid_part_digests
-from consensus.model.policy import DurabilityRule, ReplicationPolicy
+from consensus.model.policy import ReplicationPolicy
+from node.schemas.base import Schema
 from node.schemas.leases import LeaseReport
 from node.schemas.scrub import ScrubReport
 from replication.reports import FailureReport, PullStatsReport, ReplicatorReport, TransferReport
@@ -25,14 +25,6 @@ MAX_WAIT_SECONDS = 5.0  # The longest time for which one member may make another
 MAX_BODY_BYTES = 1024 * 1024  # For requests between members. The largest replication policy must fit.
 
 DigestText = Annotated[str, Meta(max_length=160)]
-
-
-class Schema(msgspec.Struct, frozen=True, kw_only=True):
-    """The base class of all JSON request and response bodies."""
-
-
-class NoArguments(Schema, frozen=True):
-    """The request of a call that takes no arguments."""
 
 
 class DigestsRequest(Schema, frozen=True):
@@ -67,12 +59,6 @@ class MemberStatus(Schema, frozen=True):
     reason: str = ""
     replication: ReplicatorReport | None = None
     scrub: ScrubReport | None = None
-
-
-class MemberStatuses(Schema, frozen=True):
-    """The replication status of every member, starting with the member that received the request."""
-
-    members: tuple[MemberStatus, ...]
 
 
 class BlobPresence(Schema, frozen=True):
@@ -181,119 +167,6 @@ class UploadPrefetchResponse(Schema, frozen=True):
     mirroring: bool
 
 
-class MemberBlobStatus(Schema, frozen=True):
-    """The status of a blob at one member.
-
-    Attributes:
-        recorded: Whether the log lists the member's store as a location of the blob.
-        reason: A human-readable explanation of the state.
-    """
-
-    member: str
-    region: str
-    state: Literal["present", "in_flight", "missing", "unreachable"]
-    recorded: bool
-    received_bytes: int
-    bytes_per_second: float
-    failure: FailureReport | None
-    reason: str
-
-
-class ManifestName(Schema, frozen=True):
-    """A manifest, identified by its repository and digest."""
-
-    repository: str
-    digest: str
-
-
-class BlobStatus(Schema, frozen=True):
-    """The locations of a blob.
-
-    Attributes:
-        repositories: Up to 20 repositories that contain the blob.
-        manifests: Up to 20 manifests that reference the blob.
-        members: The status of the blob at each member.
-        lost_stores: Stores that the log lists as locations, but that belong to no known member.
-    """
-
-    digest: str
-    size_bytes: int
-    pushed_ms: int
-    repositories: tuple[str, ...]
-    manifests: tuple[ManifestName, ...]
-    members: tuple[MemberBlobStatus, ...]
-    lost_stores: tuple[str, ...]
-
-
-class MissingBlob(Schema, frozen=True):
-    """A blob of an image that is missing at a member, with the reason."""
-
-    digest: str
-    size_bytes: int
-    reason: str
-
-
-class MemberImageStatus(Schema, frozen=True):
-    """The replication progress of an image at one member.
-
-    Attributes:
-        missing: Up to 20 of the missing blobs.
-        denied: Whether a residency rule denies the repository in the member's region, which then does not serve it.
-            The `state` is then "denied", whichever blobs the member still has.
-    """
-
-    member: str
-    region: str
-    state: Literal["complete", "incomplete", "unreachable", "denied"]
-    present_blobs: int
-    present_bytes: int
-    in_flight_bytes: int
-    bytes_per_second: float
-    missing: tuple[MissingBlob, ...]
-    reason: str
-    denied: bool = False
-
-
-class ImageStatus(Schema, frozen=True):
-    """The replication progress of an image at every member.
-
-    The blobs of an image are all blobs that its manifest or any of its child manifests references.
-    """
-
-    repository: str
-    digest: str
-    blobs: int
-    size_bytes: int
-    members: tuple[MemberImageStatus, ...]
-
-
-class MemberFetchResult(Schema, frozen=True):
-    """The result of a fetch request at one member, as counts of blobs. All counts are 0 if it is unreachable.
-
-    Attributes:
-        queued: Blobs that were queued for fetching.
-        present: Blobs that the member already has.
-        unknown: Blobs that are not yet in the member's log.
-        denied: Blobs that a residency rule keeps out of the member's region.
-        reason: The reason why the member is unreachable.
-    """
-
-    member: str
-    region: str
-    state: Literal["ok", "unreachable"]
-    queued: int
-    present: int
-    unknown: int
-    denied: int
-    reason: str
-
-
-class FetchImageResponse(Schema, frozen=True):
-    """The result of a fetch request at each selected member."""
-
-    members: tuple[MemberFetchResult, ...]
-
-
 class MemberLeases(Schema, frozen=True):
     """The read lease status of one member.
 
@@ -311,47 +184,6 @@ class MemberLeases(Schema, frozen=True):
     state: Literal["ok", "unresponsive", "unreachable", "standalone"]
     reason: str = ""
     leases: LeaseReport | None = None
-
-
-class ClusterLeases(Schema, frozen=True):
-    """The read lease status of every member, starting with the member that received the request.
-
-    Only the leader's entry lists the lease holders. `ineligible` names the members that are set to hold no lease.
-    """
-
-    members: tuple[MemberLeases, ...]
-    ineligible: tuple[str, ...] = ()
-
-
-class PolicyWarnings(Schema, frozen=True):
-    """The parts of a replication policy that cannot be satisfied.
-
-    Attributes:
-        unknown_regions: Regions that the policy names, but that have no known member.
-        unsatisfiable_durability: Durability rules that require more copies than there are known regions whose copies
-            count. Each lists the affected repositories.
-        unsatisfiable_rules: The names of rules for which residency rules leave fewer regions than required copies.
-    """
-
-    unknown_regions: tuple[str, ...]
-    unsatisfiable_durability: tuple[DurabilityRule, ...] = ()
-    unsatisfiable_rules: tuple[str, ...] = ()
-
-
-class PolicyStatus(PolicyWarnings, frozen=True, kw_only=True):
-    """The active replication policy, with warnings about the parts that cannot be satisfied.
-
-    Attributes:
-        version: The log index of the last change to any of the policy's resources, or 0 if there has been none.
-        set_ms: The time of that change.
-        confirmed: Whether the policy is confirmed to be the latest. If false, this is the node's local copy, and a
-            newer version may exist.
-    """
-
-    version: int
-    set_ms: int
-    policy: ReplicationPolicy
-    confirmed: bool = True
 
 
 class PolicyDraft(Schema, frozen=True):
@@ -387,31 +219,6 @@ class MemberPlan(Schema, frozen=True):
     reason: str = ""
 
 
-class PolicyPlan(PolicyWarnings, frozen=True, kw_only=True):
-    """The blobs that each member would fetch under a policy, with warnings about its unsatisfiable parts."""
-
-    members: tuple[MemberPlan, ...]
-
-
-class GcStatus(Schema, frozen=True):
-    """The blobs that no manifest in their repository references, which garbage collection will delete.
-
-    Attributes:
-        grace_seconds: The time between marking an unreferenced blob and deleting it. 0 disables deletion.
-        marked: The number of blobs whose grace period has already started.
-        repositories: The 20 repositories with the most unreferenced bytes. A blob that several repositories share is
-            counted in each of them.
-        complete: Whether the scan finished in time. If false, the totals are lower bounds.
-    """
-
-    grace_seconds: float
-    blobs: int
-    marked: int
-    size_bytes: int
-    repositories: tuple[RepositoryBlobs, ...]
-    complete: bool
-
-
 class RepositoryRequest(Schema, frozen=True):
     """A request about one repository."""
 
@@ -424,75 +231,3 @@ class MemberPullStats(Schema, frozen=True):
     member: str
     region: str
     pull_stats: tuple[PullStatsReport, ...]
-
-
-class RegionPlacement(Schema, frozen=True):
-    """The replication policy's requirements for an image in one region, and the image's state there.
-
-    Attributes:
-        role: "required" if `rules` require the image in the region, "denied" if the residency `rules` forbid it,
-            "pull_only" if the region is pull-only, and "allowed" if the region may store it when it is pulled.
-        state: The state at the region's member that has most of the image, or "absent" if the region has no known
-            member.
-        pull_stats: If the policy enables prefetching, whether images with similar tags are prefetched.
-    """
-
-    region: str
-    role: Literal["required", "denied", "pull_only", "allowed"]
-    rules: tuple[str, ...]
-    priority: int
-    deadline_seconds: int | None
-    state: Literal["complete", "incomplete", "unreachable", "denied", "absent"]
-    missing_blobs: int
-    missing_bytes: int
-    pull_stats: tuple[PullStatsReport, ...] = ()
-
-
-class PolicyExplanation(Schema, frozen=True):
-    """The regions in which the replication policy places an image and its related artifacts.
-
-    Attributes:
-        unsatisfiable_rules: The names of rules that require more copies than there are regions that may store the
-            image.
-        durability: The durability rule that pushes to the repository wait for, or null if there is none.
-        durable_regions: The regions that have the complete image and whose copies count towards durability.
-        confirmed: Whether the policy is confirmed to be the latest. If false, a newer version may exist.
-    """
-
-    repository: str
-    digest: str
-    version: int
-    blobs: int
-    size_bytes: int
-    regions: tuple[RegionPlacement, ...]
-    unsatisfiable_rules: tuple[str, ...]
-    durability: DurabilityRule | None = None
-    durable_regions: tuple[str, ...] = ()
-    confirmed: bool = True
-
-
-class NodeStatus(Schema, frozen=True):
-    """The status of one node. A field is null if the component that supplies it is unavailable.
-
-    Attributes:
-        ready: Whether /readyz succeeds.
-        checks: The result of each readiness check, which is "ok" or a reason.
-    """
-
-    region: str
-    node: str
-    version: str
-    uptime_seconds: int
-    applied: int | None
-    commit: int | None
-    term: int | None
-    leader: str | None
-    metadata_pid: int | None
-    replicator_pid: int | None
-    fetches: int | None
-    gateway_pid: int
-    gateways: int
-    free_bytes: int | None
-    uploads: int | None
-    ready: bool
-    checks: dict[str, str]

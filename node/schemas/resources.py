@@ -9,7 +9,7 @@ from msgspec import Meta
 from consensus.model.globs import END
 from consensus.model.spec import ResourceName
 from node.schemas.api import ApiRequest
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 
 MAX_DOCUMENTS = 10_000
 

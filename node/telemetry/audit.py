@@ -24,7 +24,7 @@ from consensus.system import clock
 from node.access import ANONYMOUS
 from node.config.schema import Config
 from node.schemas.api import Time
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.telemetry.logs import Debounce, timestamp
 from node.telemetry.metrics import metrics
 

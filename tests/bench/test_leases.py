@@ -23,7 +23,7 @@ from bench.leases.bounds import percentile
 from bench.leases.clients import RecordedResponse, RequestHistory, RequestKind
 from chaos.harness.history import Write
 from chaos.lab.topology import load_topology
-from node.schemas.replication import ClusterLeases
+from node.features.operations.members.api import ClusterLeases
 
 OLD, NEW = "sha256:old", "sha256:new"
 

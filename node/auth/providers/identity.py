@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from starlette.responses import Response
 from node.console.view import View, page
 from node.features.content.catalog import images, search
 from node.features.placement.replication.api import LocationsQuery, locate_images
-from node.schemas.replication import ImageStatus, MemberImageStatus
+from node.features.placement.replication.schemas import ImageStatus, MemberImageStatus
 
 
 class RegionCopy(NamedTuple):

@@ -15,7 +15,8 @@ from node.cluster.calls import LOCAL_CALLS, PeerCall, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.this_member import ThisMember
 from node.registry.durability.replica import COPY_CALLS
-from node.schemas.replication import MemberLeases, NoArguments
+from node.schemas.base import NoArguments
+from node.schemas.replication import MemberLeases
 from replication.peers.directory import PeerUnreachable
 from replication.peers.messages import PeerRequest, PeerResponse
 from replication.reports import MemberReport

@@ -68,7 +68,7 @@ _FEATURE = f'''
 from consensus.model.spec import ResourceSpec
 from consensus.state.commands import AddNote
 from node.access import Action
-from node.features.declaration import Feature
+from node.features.declaration import Feature, ServerParts
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.outcomes import propose
@@ -95,7 +95,8 @@ async def add_note(services: Services, request: Note) -> Note:
     return request
 
 
-FEATURE = Feature(kinds=(ResourceKind("NotePolicy", NotePolicy, since={NEXT_VERSION}),), operations=(add_note,))
+PARTS = ServerParts(kinds=(ResourceKind("NotePolicy", NotePolicy, since={NEXT_VERSION}),), operations=(add_note,))
+FEATURE = Feature(server_parts=lambda: PARTS)
 '''
 
 
@@ -109,9 +110,9 @@ def create_next_build(root: Path) -> Path:
     _append(root / "consensus/db/migrations.py", _MIGRATION)
     _append(root / "consensus/state/commands.py", _COMMAND)
     _append(root / "consensus/state/machine.py", _HANDLER)
-    (root / "node/features/notes.py").write_text(_FEATURE)
-    enabled = "from node.features.notes import FEATURE as NOTES\n\nFEATURES = (\n    NOTES,"
-    _replace(root / "node/features/enabled.py", "FEATURES = (", enabled)
+    (root / "node/features/content/notes").mkdir()
+    (root / "node/features/content/notes/feature.py").write_text(_FEATURE)
+    _replace(root / "node/features/enabled.py", "PACKAGES = (", 'PACKAGES = ("content.notes",')
     return root
 
 

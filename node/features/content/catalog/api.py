@@ -14,7 +14,7 @@ from node.errors import NotFound
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import MAX_PAGE_SIZE, ApiRequest, Limit, NameCursor, NumberCursor, Page, Repository, Time, page_of
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
 

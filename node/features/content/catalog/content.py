@@ -13,7 +13,7 @@ from typing import Any, Literal
 import msgspec
 
 from consensus.errors import DECODE_ERRORS
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 
 MAX_ITEMS = 200
 MAX_TEXT_CHARACTERS = 2000

@@ -29,7 +29,8 @@ from node.management.services import Services
 from node.registry.conditions import UNCONDITIONAL, Condition
 from node.registry.purposes import Exemption, Purpose
 from node.schemas.api import Page, Repository, Time
-from node.schemas.replication import DigestText, Schema
+from node.schemas.base import Schema
+from node.schemas.replication import DigestText
 from node.telemetry.logs import timestamp
 from replication.stores import StoreError
 

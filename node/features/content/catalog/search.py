@@ -17,7 +17,7 @@ from node.features.content.catalog.api import RepositorySummary, TagSummary, rep
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, NumberCursor, Page
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 
 T = TypeVar("T")
 

@@ -25,7 +25,7 @@ from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.lease_reads import read_options
 from node.schemas.api import ApiRequest, Limit, NumberCursor, Page, Repository, Time, page_of
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
 LATEST = "latest"

@@ -35,7 +35,8 @@ from node.registry.checks import ROLLBACK_ACTIONS, require_access
 from node.registry.purposes import Purpose
 from node.registry.rules import Addition
 from node.schemas.api import ApiRequest
-from node.schemas.replication import DigestText, Schema
+from node.schemas.base import Schema
+from node.schemas.replication import DigestText
 from node.telemetry.logs import timestamp
 
 MAX_MOVES = 10_000

@@ -18,7 +18,7 @@ from node.errors import Conflict, NotFound
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Limit, NameCursor, Page, page_of
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.schemas.resources import ApplyRequest, ApplyResult, KindName, Owner, ResourceDocument, Version
 
 MAX_PAGE_BYTES = 1024 * 1024  # A page ends early once its specs have this size.

@@ -25,7 +25,7 @@ from node.management.operation import operation
 from node.management.services import Services
 from node.resources.kinds import Review
 from node.schemas.api import ApiRequest, Limit, NameCursor, Page, page_of
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 
 CLEANUP_BATCH_SIZE = 500
 

@@ -23,7 +23,7 @@ from node.management.operation import operation
 from node.management.services import Services
 from node.resources.validation import check_items
 from node.schemas.api import ApiRequest, Page, Time
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
 MAX_KEYS = 50  # For each robot or user.

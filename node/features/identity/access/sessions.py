@@ -24,7 +24,7 @@ from node.features.identity.access.accounts import AccountChanged, change_creden
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Page
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 
 if TYPE_CHECKING:
     from node.auth.providers.oidc import OidcClient

@@ -13,7 +13,7 @@ from node.errors import SecretUnavailable
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 
 KEY_LIFETIME_MS = 30 * 86400 * 1000
 INTERVAL_SECONDS = 600.0

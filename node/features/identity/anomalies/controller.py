@@ -19,7 +19,8 @@ from node.controllers import Controller, ControllerContext
 from node.features.identity.anomalies.api import POLICY, AnomalyPolicy
 from node.features.identity.anomalies.detector import RELEASE_TAG, TAG_EVENTS, ActivityDetector, PrincipalProfile
 from node.features.identity.anomalies.summary import ActivityCursor, MemberActivity, recent_activity, summarize
-from node.schemas.replication import MAX_BODY_BYTES, Schema
+from node.schemas.base import Schema
+from node.schemas.replication import MAX_BODY_BYTES
 from node.telemetry.audit import AuditRecord
 from node.telemetry.metrics import metrics
 

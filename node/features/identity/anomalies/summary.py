@@ -17,7 +17,7 @@ from node.cluster.calls import peer_call
 from node.cluster.this_member import ThisMember
 from node.features.identity.audit.chain import MAX_REPLY_BYTES
 from node.features.identity.audit.files import START, Position
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.telemetry.audit import AUDIT_DIRECTORY, AuditRecord, audit_files
 
 MAX_BYTES = {"pulls": 8 * 1024**2, "access": 1024**2, "denials": 1024**2, "failed-logins": 1024**2}  # Per call.

@@ -29,7 +29,7 @@ from node.features.content.history.trimming import history_policy
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Limit, NumberCursor
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.telemetry.audit import AuditRecord
 from node.telemetry.logs import timestamp
 

@@ -37,7 +37,7 @@ from node.metadata.background_reads import BackgroundReader
 from node.metadata.outcomes import propose
 from node.resources.keys import KEY_KIND, Keyring
 from node.schemas.api import ApiRequest, Time
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.telemetry.audit import AuditRecord
 from node.telemetry.logs import timestamp
 

@@ -33,7 +33,7 @@ from node.features.identity.audit.files import MAX_DELAY_MS, START, AuditScan, P
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import MAX_PAGE_SIZE, ApiRequest, Limit
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.telemetry.audit import AUDIT_DIRECTORY, CATEGORIES, AuditRecord
 from node.telemetry.logs import timestamp
 

@@ -26,7 +26,7 @@ from node.registry.checks import ContentDestination, record_read, require_access
 from node.registry.purposes import Purpose
 from node.registry.rules import Addition
 from node.schemas.api import ApiRequest
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.telemetry.metrics import metrics
 from replication.placement.rules import durability_of
 

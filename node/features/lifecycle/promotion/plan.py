@@ -28,7 +28,7 @@ from node.features.security.admission.verdict import needs_scan
 from node.features.security.scanning.manifests import ManifestReader
 from node.features.security.scanning.settings import SETTINGS_KINDS
 from node.registry.rules import Addition
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 
 MAX_WITHHELD = 500  # Their digests must fit in the command.
 

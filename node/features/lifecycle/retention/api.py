@@ -35,7 +35,7 @@ from node.registry.checks import ROLLBACK_ACTIONS
 from node.registry.purposes import Purpose
 from node.registry.rules import Addition
 from node.schemas.api import ApiRequest, Page
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 
 MAX_ROWS = 250_000
 

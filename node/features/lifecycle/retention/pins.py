@@ -27,7 +27,7 @@ from node.features.lifecycle.retention.kinds import PIN, require_version
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Page, Repository, Time
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
 MAX_PINS_PER_PRINCIPAL = 2000  # For callers without the permission manage, so that one cannot use up all pins.

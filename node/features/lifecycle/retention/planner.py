@@ -24,7 +24,7 @@ from node.features.lifecycle.retention.graph import ImageGraph, Item
 from node.features.lifecycle.retention.kinds import retention_policies
 from node.features.lifecycle.retention.timeline import Timeline
 from node.schemas.api import Time
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
 BATCH_STEPS = 100  # A batch ends at the next image after this many steps. Larger batches would delay pushes.

@@ -30,7 +30,7 @@ from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.this_member import ThisMember
 from node.controllers import Controller, ControllerContext
 from node.features.lifecycle.retention.kinds import retention_policies
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.telemetry.audit import Auditor, AuditType
 from node.telemetry.logs import Debounce
 

@@ -33,7 +33,8 @@ from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.outcomes import propose
 from node.schemas.api import ApiRequest
-from node.schemas.replication import MAX_DIGESTS, DigestsRequest, DigestText, Schema
+from node.schemas.base import Schema
+from node.schemas.replication import MAX_DIGESTS, DigestsRequest, DigestText
 from node.telemetry.metrics import metrics
 
 MAX_ATTEMPTS = 3

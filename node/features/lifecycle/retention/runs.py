@@ -26,7 +26,7 @@ from node.features.lifecycle.retention.planner import PlanInputs, RepositoryRemo
 from node.features.security.advisories.feeds import REPOSITORY as ADVISORY_REPOSITORY
 from node.metadata.background_reads import BackgroundReader, throttle
 from node.schemas.api import Time
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 from node.telemetry.metrics import metrics
 

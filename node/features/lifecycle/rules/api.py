@@ -24,7 +24,7 @@ from node.errors import describe_naming_rule
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Limit, NameCursor, Page, Repository, page_of
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.units import format_size
 
 

@@ -28,7 +28,7 @@ from node.management.services import Services
 from node.metadata.outcomes import propose
 from node.registry.purposes import Purpose
 from node.schemas.api import ApiRequest, Page, Time
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
 TEST_EVENT = "webhook.test"

@@ -33,7 +33,7 @@ from node.management.operation import operation
 from node.management.services import Services
 from node.resources.kinds import ResourceKind, Secret
 from node.schemas.api import ApiRequest
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.telemetry import metrics
 from replication.stores import StoreError
 

@@ -23,7 +23,7 @@ from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.outcomes import propose
 from node.schemas.api import ApiRequest
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 
 INTERVAL_SECONDS = 6 * 3600.0
 POLL_SECONDS = 600.0

@@ -25,7 +25,7 @@ from node.cluster.calls import peer_call
 from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
 from node.runtime.alarm import raise_alarm, read_alarm
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.telemetry import metrics
 
 INTERVAL_SECONDS = 5.0

@@ -26,7 +26,7 @@ from node.features.content.history.events import EventPage, EventRecord
 from node.features.loaded import KINDS
 from node.management.operation import PREFIX
 from node.schemas.api import MAX_PAGE_SIZE, ErrorResponse
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 from replication.stores import BlobNotFound, BlobReader, BlobStore, StoreError
 

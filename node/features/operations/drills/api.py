@@ -16,7 +16,7 @@ from node.access import Action
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Page, Time
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 
 KIND = "DrillRecord"  # An internal kind. The name of a resource is the record's id, which sorts by start time.
 MAX_RECORDS = 100

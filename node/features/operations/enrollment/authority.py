@@ -41,7 +41,7 @@ from node.pki.credentials import NEW_CA_FILE, TLS_DIRECTORY, read_certificate
 from node.pki.reloading import TlsConfigError
 from node.resources.keys import KeyFiles, Keyring
 from node.schemas.api import ApiRequest
-from node.schemas.replication import NoArguments, Schema
+from node.schemas.base import NoArguments, Schema
 
 KIND, NAME = "ClusterAuthority", "default"  # An internal kind, which the API does not expose.
 POLL_SECONDS = 0.5  # Longer than the metadata server needs to load new files.

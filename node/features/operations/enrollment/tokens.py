@@ -38,7 +38,7 @@ from node.management.services import Services
 from node.pki.ca import RENEWED_VALIDITY_DAYS, CertificateAuthorityError, valid_from
 from node.pki.certificates import fingerprint
 from node.schemas.api import ApiRequest, Time
-from node.schemas.replication import NoArguments, Schema
+from node.schemas.base import NoArguments, Schema
 from node.telemetry.logs import timestamp
 
 KIND = "JoinToken"  # An internal kind, which the API does not expose. The name of a resource is the hash of the secret.

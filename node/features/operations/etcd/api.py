@@ -19,7 +19,7 @@ from node.features.operations.members.members import change_membership
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest
-from node.schemas.replication import NoArguments, Schema
+from node.schemas.base import NoArguments, Schema
 
 _PATH = "/cluster/migration"
 

@@ -19,7 +19,7 @@ from node.management.services import Services
 from node.runtime.faults import Fault
 from node.runtime.faults import FaultType as FaultType  # noqa: PLC0414  # Part of the API.
 from node.schemas.api import ApiRequest
-from node.schemas.replication import NoArguments, Schema
+from node.schemas.base import NoArguments, Schema
 from node.telemetry.audit import AuditType
 
 MAX_SECONDS = 3600

@@ -14,7 +14,7 @@ from node.config.schema import Config
 from node.controllers import Controller, ControllerContext
 from node.management.services import Services
 from node.runtime.faults import CACHE_SECONDS, Fault, FaultFile
-from node.schemas.replication import NoArguments, Schema
+from node.schemas.base import NoArguments, Schema
 from node.supervisor.handles import runtime_directory
 from node.telemetry.audit import AuditLog, AuditType
 from node.telemetry.metrics import metrics

@@ -14,7 +14,19 @@ from node.errors import Conflict, MemberUnknown
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest
-from node.schemas.replication import ClusterLeases, MemberLeases, NoArguments, NodeStatus
+from node.schemas.base import NoArguments, Schema
+from node.schemas.replication import MemberLeases
+from node.schemas.status import NodeStatus
+
+
+class ClusterLeases(Schema, frozen=True):
+    """The read lease status of every member, starting with the member that received the request.
+
+    Only the leader's entry lists the lease holders. `ineligible` names the members that are set to hold no lease.
+    """
+
+    members: tuple[MemberLeases, ...]
+    ineligible: tuple[str, ...] = ()
 
 
 class LeaderName(ApiRequest, frozen=True):

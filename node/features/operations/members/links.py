@@ -20,7 +20,7 @@ from node.config.addresses import reachable_address, split_address
 from node.config.schema import Config
 from node.pki.credentials import credential_paths
 from node.runtime.faults import ISOLATED
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 
 PROBE_SECONDS = 3.0
 

@@ -22,7 +22,7 @@ from node.management.services import Services
 from node.metadata.background_reads import BackgroundReader
 from node.metadata.rpc import MetadataClient
 from node.schemas.api import ApiRequest
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 
 CHANGE_SECONDS = 15.0
 RETRY_SECONDS = 0.1

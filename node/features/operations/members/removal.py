@@ -35,7 +35,8 @@ from node.metadata.background_reads import BackgroundReader
 from node.resources.keys import KEY_KIND
 from node.runtime.alarm import read_alarm
 from node.schemas.api import ApiRequest
-from node.schemas.replication import MAX_DIGESTS, Schema
+from node.schemas.base import Schema
+from node.schemas.replication import MAX_DIGESTS
 
 _PATH = "/cluster/members/{member}/removal"
 BLOCKED_RETRY_SECONDS = 3.0

@@ -34,7 +34,8 @@ from node.pki.tls import TlsConfigError
 from node.runtime.alarm import read_alarm
 from node.runtime.faults import FaultFile
 from node.schemas.api import ApiRequest
-from node.schemas.replication import MemberLeases, NoArguments, Schema
+from node.schemas.base import NoArguments, Schema
+from node.schemas.replication import MemberLeases
 from node.supervisor.handles import runtime_directory
 
 Role = Literal["leader", "voter", "learner", "joining", "leaving", "standalone", "unknown"]

@@ -25,7 +25,7 @@ from node.management.operation import operation
 from node.management.services import Services
 from node.resources.kinds import ResourceKind
 from node.schemas.api import ApiRequest
-from node.schemas.replication import NoArguments, Schema
+from node.schemas.base import NoArguments, Schema
 
 INTERVAL_SECONDS = 1.0
 FIRST_INTERVAL_SECONDS = 0.05  # The interval doubles from here, so that a new cluster is not kept waiting.

@@ -31,7 +31,8 @@ from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import BackgroundReader
 from node.schemas.api import ApiRequest
-from node.schemas.replication import MAX_DIGESTS, Schema
+from node.schemas.base import Schema
+from node.schemas.replication import MAX_DIGESTS
 
 MAX_ATTEMPTS = 5
 _PATH = "/regions/{region}/drain"

@@ -11,7 +11,7 @@ from consensus.errors import LogUnavailable
 from consensus.system import clock
 from node.cluster.calls import peer_call
 from node.management.services import Services
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.storage.upload_session import last_modified
 
 ABANDONED_SECONDS = 30.0  # An upload that has been idle for this long no longer delays a drain.

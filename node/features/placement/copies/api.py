@@ -21,7 +21,8 @@ from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import BackgroundReader
 from node.schemas.api import ApiRequest
-from node.schemas.replication import MAX_DIGESTS, BlobPresence, DigestsRequest, Schema
+from node.schemas.base import Schema
+from node.schemas.replication import MAX_DIGESTS, BlobPresence, DigestsRequest
 
 MAX_IMAGES = 1000
 MAX_EXAMINED_BLOBS = 10_000  # Further blobs without a reachable store are counted, but not looked up.

@@ -19,7 +19,8 @@ from node.cluster.this_member import ThisMember
 from node.controllers import ControllerContext
 from node.features.placement.copies.plan import Blob, Holder, Layout
 from node.features.placement.copies.queries import load_blobs
-from node.schemas.replication import MAX_DIGESTS, DigestText, Schema, StoreCopiesResponse
+from node.schemas.base import Schema
+from node.schemas.replication import MAX_DIGESTS, DigestText, StoreCopiesResponse
 from node.telemetry import metrics
 from replication.stores import StoreError
 

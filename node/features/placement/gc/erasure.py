@@ -21,7 +21,8 @@ from node.features.placement.gc.controller import DIGESTS_PER_COMMAND
 from node.management.services import Services
 from node.metadata.background_reads import BackgroundReader
 from node.runtime import threads
-from node.schemas.replication import DigestsRequest, Schema
+from node.schemas.base import Schema
+from node.schemas.replication import DigestsRequest
 from node.storage.base import NodeStore
 from node.storage.downloads import discard_partial_copies
 from replication.stores import StoreError, StoreFailed

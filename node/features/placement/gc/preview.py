@@ -13,9 +13,29 @@ from node.cluster.this_member import PLAN_SECONDS
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest
-from node.schemas.replication import MAX_LISTED, GcStatus, RepositoryBlobs
+from node.schemas.base import Schema
+from node.schemas.replication import MAX_LISTED, RepositoryBlobs
 
 SCAN_BATCH_SIZE = 1000
+
+
+class GcStatus(Schema, frozen=True):
+    """The blobs that no manifest in their repository references, which garbage collection will delete.
+
+    Attributes:
+        grace_seconds: The time between marking an unreferenced blob and deleting it. 0 disables deletion.
+        marked: The number of blobs whose grace period has already started.
+        repositories: The 20 repositories with the most unreferenced bytes. A blob that several repositories share is
+            counted in each of them.
+        complete: Whether the scan finished in time. If false, the totals are lower bounds.
+    """
+
+    grace_seconds: float
+    blobs: int
+    marked: int
+    size_bytes: int
+    repositories: tuple[RepositoryBlobs, ...]
+    complete: bool
 
 
 @operation("GET", "/gc", Action.INSPECT)

@@ -29,7 +29,7 @@ from node.management.services import Services
 from node.metadata.background_reads import throttle
 from node.runtime import threads
 from node.schemas.api import ApiRequest
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.storage.base import MAX_UNKNOWN_OBJECTS, time_for_ages
 from node.storage.protection import end_protection, protected_before_ms
 from node.telemetry.metrics import metrics

@@ -10,22 +10,20 @@ from consensus.model.names import Digest, Reference, RepositoryName, parse_refer
 from consensus.model.policy import ReplicationPolicy
 from node.access import Action
 from node.errors import NotFound, TooLarge
-from node.features.placement.replication.status import ReplicationStatus
-from node.management.operation import operation
-from node.management.services import Services
-from node.schemas.api import ApiRequest, Page, Repository
-from node.schemas.replication import (
-    MAX_MEMBERS,
+from node.features.placement.replication.schemas import (
     BlobStatus,
-    DigestText,
     FetchImageResponse,
     ImageStatus,
-    MemberStatus,
     MemberStatuses,
     PolicyExplanation,
     PolicyPlan,
     PolicyStatus,
 )
+from node.features.placement.replication.status import ReplicationStatus
+from node.management.operation import operation
+from node.management.services import Services
+from node.schemas.api import ApiRequest, Page, Repository
+from node.schemas.replication import MAX_MEMBERS, DigestText, MemberStatus
 
 _IMAGE = "images/{repository}/manifests/{reference}"
 

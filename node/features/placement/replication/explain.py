@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from node.cluster.client import PresenceReply
-from node.schemas.replication import MAX_LISTED, BlobPresence, MemberBlobStatus, MemberImageStatus, MissingBlob
+from node.features.placement.replication.schemas import MemberBlobStatus, MemberImageStatus, MissingBlob
+from node.schemas.replication import MAX_LISTED, BlobPresence
 from node.telemetry.logs import timestamp
 from replication.reports import FailureReport
 

@@ -9,14 +9,14 @@ from itertools import accumulate
 from msgspec.structs import replace
 
 from consensus.model.policy import MAX_PATTERNS, CurrentPolicy, DurabilityRule, ReplicationPolicy, ReplicationRule
-from node.schemas.replication import (
+from node.features.placement.replication.schemas import (
     ImageStatus,
     MemberImageStatus,
-    MemberPullStats,
     PolicyExplanation,
     PolicyWarnings,
     RegionPlacement,
 )
+from node.schemas.replication import MemberPullStats
 from replication.placement.rules import Placement, denied_regions, durability_of, non_quorum_regions, rules_of
 
 MAX_SAMPLES = 1000

@@ -22,27 +22,29 @@ from node.features.placement.replication.explain import (
     member_image_status,
 )
 from node.features.placement.replication.placement import explain_placement, policy_warnings
-from node.management.services import Services
-from node.metadata.lease_reads import read_options
-from node.registry.checks import denying_rules
-from node.schemas.replication import (
-    MAX_IMAGE_BLOBS,
-    MAX_LISTED,
+from node.features.placement.replication.schemas import (
     BlobStatus,
-    FetchBlobsResponse,
     FetchImageResponse,
     ImageStatus,
     ManifestName,
     MemberFetchResult,
-    MemberPlan,
-    MemberPullStats,
-    MemberStatus,
     MemberStatuses,
-    NoArguments,
-    PolicyDraft,
     PolicyExplanation,
     PolicyPlan,
     PolicyStatus,
+)
+from node.management.services import Services
+from node.metadata.lease_reads import read_options
+from node.registry.checks import denying_rules
+from node.schemas.base import NoArguments
+from node.schemas.replication import (
+    MAX_IMAGE_BLOBS,
+    MAX_LISTED,
+    FetchBlobsResponse,
+    MemberPlan,
+    MemberPullStats,
+    MemberStatus,
+    PolicyDraft,
     RepositoryRequest,
 )
 from replication.placement.pull_model import tag_pattern_of

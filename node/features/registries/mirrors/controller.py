@@ -25,7 +25,7 @@ from node.features.registries.mirrors.status import (
     write_report,
 )
 from node.features.security.scanning.settings import SETTINGS_KINDS
-from node.schemas.replication import NoArguments
+from node.schemas.base import NoArguments
 from node.telemetry import metrics
 
 

@@ -19,7 +19,7 @@ from node.features.registries.mirrors.kinds import MIRROR, Mirror
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Page, Time
-from node.schemas.replication import NoArguments, Schema
+from node.schemas.base import NoArguments, Schema
 
 MAX_LISTED = 20
 MAX_REPORT_AGE_MS = 15_000  # An older report was left by a process that has ended.

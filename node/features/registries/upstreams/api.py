@@ -11,7 +11,7 @@ from node.features.registries.upstreams.kinds import UpstreamRoute, upstream_rou
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Page
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 
 
 class UpstreamStatus(Schema, frozen=True):

@@ -9,7 +9,7 @@ import msgspec
 from node.cluster.calls import peer_call
 from node.errors import UpstreamNotFound, UpstreamRateLimited, UpstreamRefused, UpstreamUnavailable
 from node.runtime.ipc import IpcClient
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 
 POLL_SECONDS = 2.0  # A call returns after this time at the latest, so that callers notice a failed member.
 TAGS_PER_REPLY = 1000

@@ -24,7 +24,7 @@ from node.features.security.scanning.signatures import read_claims, signer_ids
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Limit
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 
 PAGE_SECONDS = 1.0
 MAX_LISTED = 100

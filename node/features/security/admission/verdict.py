@@ -26,7 +26,7 @@ from node.features.security.scanning.manifests import ManifestInfo, ManifestRead
 from node.features.security.scanning.report import ATTACHED_SBOM, ReportBuilder, ScanFinding, ScanReport
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import ImageClaims, read_claims
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 
 NEVER_MS = 1 << 62
 AGE_STEP_MS = 60_000  # How long the verdict of an expression that uses an image's age stays valid.

@@ -19,7 +19,7 @@ from node.management.services import Services
 from node.registry.purposes import CONTINUATION
 from node.registry.rules import Addition
 from node.schemas.api import ApiRequest, Page, Time
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
 MAX_IMPORTED_FEEDS = 100

@@ -20,7 +20,7 @@ from node.metadata.background_reads import BackgroundReader
 from node.metadata.outcomes import propose
 from node.registry.artifacts import ArtifactWriter, descriptor
 from node.schemas.api import ApiRequest
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 
 REPOSITORY = RepositoryName("meridian/advisories")
 MEDIA_TYPE = "application/vnd.meridian.advisories.v1"

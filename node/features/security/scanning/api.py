@@ -29,7 +29,7 @@ from node.features.security.scanning.settings import ScanSettings
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Limit, NumberCursor, Page, Repository
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 
 MAX_LISTED = 10  # Tags or matches per image.
 

@@ -18,7 +18,7 @@ from node.features.security.scanning.manifests import ManifestInfo, ManifestRead
 from node.features.security.scanning.results import ExternalReport, ScanResult
 from node.features.security.scanning.settings import ScanSettings
 from node.schemas.api import Time
-from node.schemas.replication import Schema
+from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
 BUILT_IN = "meridian"

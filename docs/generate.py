@@ -21,9 +21,9 @@ from node.cli.main import cli
 from node.config.loader import describe_accepted_values, key_types, section_types
 from node.config.schema import Config
 from node.features.loaded import KINDS, OPERATIONS
+from node.gateway.initial_metrics import create_collectors
 from node.management.operation import PREFIX
 from node.supervisor import reload
-from node.telemetry.metrics import metrics
 
 HELP_COLUMNS = 88
 MARKER = re.compile(r"^<!-- generated: (\w+) -->$", re.MULTILINE)
@@ -75,7 +75,7 @@ def configuration_reference() -> Iterator[str]:
 def metrics_reference() -> Iterator[str]:
     """Yield a table of all metrics, sorted by name."""
     yield "| Metric | Type | Description |\n| --- | --- | --- |"
-    for metric in sorted(metrics().collectors(), key=lambda collector: collector.describe()[0].name):
+    for metric in sorted(create_collectors(), key=lambda collector: collector.describe()[0].name):
         [family] = metric.describe()
         name = f"{family.name}_total" if family.type == "counter" else family.name
         labels = ", ".join(f"`{label}`" for label in metric._labelnames)  # The library has no public accessor.

@@ -134,7 +134,7 @@ class StoreGuard:
     def report(self) -> None:
         """Publish a refusal, or its end, in the log, in a gauge and in the file that `meridian doctor` reads."""
         refusal = self.refusal()
-        metrics.metrics().lifecycle.store_refused.set(refusal == FOREIGN)
+        metrics.metrics().store_refused.set(refusal == FOREIGN)
         file = self._config.data / STORE_REFUSAL_FILE
         with suppress(OSError):
             if not refusal:

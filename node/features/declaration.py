@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from node.controllers import Controller
     from node.management.operation import Operation
     from node.resources.kinds import ResourceKind
+    from node.telemetry.feature_metrics import Counter, Gauge
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,6 +25,7 @@ class ServerParts:
     kinds: tuple[ResourceKind[Any], ...] = ()
     controllers: tuple[Controller, ...] = ()
     operations: tuple[Operation[Any, Any], ...] = ()
+    metrics: tuple[Counter | Gauge, ...] = ()
     peer_calls: tuple[PeerCall[ThisMember, Any, Any], ...] = ()
 
 

@@ -12,12 +12,10 @@ from typing import Any, get_args
 
 from consensus.errors import HaltKind
 from consensus.state.commands import Command, ResultStatus
-from consensus.state.scans.commands import JobKind
 from consensus.version import RELEASE
 from node.api.oci.routes import BASE, BLOB, CATALOG, MANIFEST, REFERRERS, TAGS, TOKEN, UPLOAD, UPLOADS
 from node.config.schema import Config
-from node.features.identity.anomalies.detector import SIGNALS
-from node.features.loaded import CONTROLLERS
+from node.features.loaded import CONTROLLERS, METRICS
 from node.metadata.lease_reads import ReadMode
 from node.telemetry.audit import CATEGORIES
 from node.telemetry.metrics import metrics
@@ -32,13 +30,13 @@ _S3_OPERATIONS = (
 
 
 def initial_series() -> dict[Any, Iterable[tuple[str, ...]]]:
-    """Return the label values with which each metric starts. Every labelled counter and histogram must be listed."""
+    """Return the label values with which each labelled counter and histogram of `Metrics` starts."""
     all_metrics = metrics()
-    controllers = [(each.name,) for each in CONTROLLERS]
+    controllers = [(controller.name,) for controller in CONTROLLERS]
     endpoints = [(method, route.name) for route in _CLIENT_ROUTES for method in route.endpoints]
-    commands = [str(each.__struct_config__.tag) for each in Command.__subclasses__()]
+    commands = [str(command.__struct_config__.tag) for command in Command.__subclasses__()]
     return {
-        all_metrics.requests: [(*each, status) for each in endpoints for status in ("500", "503", "507")],
+        all_metrics.requests: [(*endpoint, status) for endpoint in endpoints for status in ("500", "503", "507")],
         all_metrics.request_seconds: [*product(("GET", "HEAD", "PUT"), [MANIFEST.name]), ("GET", BLOB.name)],
         all_metrics.logins: product(("succeeded", "failed", "throttled")),
         all_metrics.commands: product(commands, ResultStatus),
@@ -54,23 +52,20 @@ def initial_series() -> dict[Any, Iterable[tuple[str, ...]]]:
         all_metrics.reads: product(ReadMode),
         all_metrics.read_wait_seconds: product(ReadMode),
         all_metrics.policy.prefetch_images: product(("pulled", "wasted")),
-        all_metrics.lifecycle.retention_removed: product(("tag", "manifest")),
-        all_metrics.lifecycle.rule_refusals: product(("move", "delete", "name", "bytes", "tags")),
-        all_metrics.security.jobs: product(JobKind, ("ok", "failed")),
-        all_metrics.security.violations: product(("denied", "warned", "bypassed")),
-        all_metrics.security.unusual_activity: product(SIGNALS),
+        all_metrics.rule_refusals: product(("move", "delete", "name", "bytes", "tags")),
         # These labels name resources. Their series are created when the node first sees the resource.
         all_metrics.policy.images: (),
-        all_metrics.upstreams.fetches: (),
-        all_metrics.upstreams.received_bytes: (),
-        all_metrics.upstreams.stale_responses: (),
-        all_metrics.backup_failures: (),
-        all_metrics.lifecycle.webhook_attempts: (),
     }
+
+
+def create_collectors() -> set[Any]:
+    """Create the metrics of the node and of every feature if they do not exist yet, and return them."""
+    return {metric.collector for metric in METRICS}.union(metrics().collectors())
 
 
 def initialize_metrics(config: Config) -> None:
     """Publish the node's identity and create the initial series. Call this before serving the admin address."""
+    create_collectors()
     metrics().build_info.labels(RELEASE, config.node.name, config.node.region, config.cluster.id).set(1)
     for metric, series in initial_series().items():
         for values in series:

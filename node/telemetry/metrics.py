@@ -1,6 +1,8 @@
 """The node's Prometheus metrics, aggregated across its processes.
 
-Every metric is declared in `Metrics`. Each process keeps its values in files in a shared directory, so that any process
+Features declare their metrics with `node.telemetry.feature_metrics`, and all others are in `Metrics`.
+
+Each process keeps its values in files in a shared directory, so that any process
 can serve the metrics of the whole node. A label value is never a repository, a digest or anything else that a client
 chooses. A counter or histogram with labels also needs an entry in `node.gateway.initial_metrics`, which creates its
 series at zero.
@@ -24,9 +26,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from node.config import loader
-from node.telemetry.lifecycle_metrics import LifecycleMetrics
-from node.telemetry.security_metrics import SecurityMetrics
-from node.telemetry.upstream_metrics import UpstreamMetrics
 from replication.placement.slo import SloTracker
 from replication.reports import BacklogReport
 
@@ -118,7 +117,7 @@ class PolicyMetrics:
 
 
 class Metrics:
-    """All metrics of a node. Metric names include their unit, and counter names end in `_total`."""
+    """The metrics that belong to no feature. Metric names include their unit, and counter names end in `_total`."""
 
     def __init__(self) -> None:
         from prometheus_client import Counter, Histogram
@@ -175,14 +174,12 @@ class Metrics:
         self._add_lease_metrics()
         self._add_audit_metrics()
         self.policy = PolicyMetrics()
-        self.lifecycle = LifecycleMetrics()
-        self.security = SecurityMetrics()
-        self.upstreams = UpstreamMetrics()
+        self.of_features: list[Counter | Gauge] = []
 
     def collectors(self) -> list[Any]:
-        """Return all declared metrics."""
-        groups = (self, self.policy, self.lifecycle, self.security, self.upstreams)
-        return [each for group in groups for each in vars(group).values() if hasattr(each, "describe")]
+        """Return the metrics that this process has created."""
+        attributes = [*vars(self).values(), *vars(self.policy).values()]
+        return [attribute for attribute in attributes if hasattr(attribute, "describe")] + self.of_features
 
     def _add_node_metrics(self) -> None:
         self.build_info: Gauge = _gauge(
@@ -210,40 +207,14 @@ class Metrics:
         self.peer_reachable: Gauge = _gauge(
             "meridian_peer_reachable", "1 if another member answered this node's last peer API probe, else 0.", "member"
         )
-        self.region_drained: Gauge = _gauge("meridian_region_drained", "1 while this member's region is drained.")
-        self.fault_active: Gauge = _gauge(
-            "meridian_fault_active", "1 while a drill has a fault on this member, else 0."
-        )
         self.members: Gauge = _gauge("meridian_members", "Members of the cluster, according to this node's log.")
         self.voters: Gauge = _gauge("meridian_voters", "Voters of the cluster, according to this node's log.")
         self.tolerated_failures: Gauge = _gauge(
             "meridian_tolerated_failures", "On the leader, the further voters that can fail without stopping writes."
         )
-        self.hashes_disagree: Gauge = _gauge(
-            "meridian_hashes_disagree",
-            "1 while this member's log or state differs from a voter's, and no majority of the voters agrees.",
-        )
-        self.certificate_expiry: Gauge = _gauge(
-            "meridian_certificate_expiry_timestamp_seconds",
-            "The Unix time at which this member's certificate or its CA expires. Absent on a standalone node.",
-        )
         self.cluster_version: Gauge = _gauge("meridian_cluster_version", "The cluster version in this node's state.")
         self.controller_failures: Counter = Counter(
             "meridian_controller_failures_total", "Errors after which a controller was restarted.", ["controller"]
-        )
-        self.backup_failures: Counter = Counter(
-            "meridian_backup_failures_total", "Scheduled backups that failed or lack unavailable blobs.", ["schedule"]
-        )
-        self.backup_last_success: Gauge = _gauge(
-            "meridian_backup_last_success_timestamp_seconds",
-            "Unix time at which a schedule's last successful backup began, or 0. Only the leader reports it.",
-            "schedule",
-        )
-        self.backup_interval: Gauge = _gauge(
-            "meridian_backup_interval_seconds", "On the leader, the time between a schedule's backups.", "schedule"
-        )
-        self.backup_failed: Gauge = _gauge(
-            "meridian_backup_last_run_failed", "On the leader, 1 if a schedule's last run failed, else 0.", "schedule"
         )
         self.controller_missed_events: Counter = Counter(
             "meridian_controller_missed_events_total",
@@ -306,6 +277,15 @@ class Metrics:
             "Requests to the S3 bucket, by operation and final status after retries.",
             ["operation", "status"],
         )
+        self.store_refused: Gauge = _gauge(
+            "meridian_store_refused",
+            "1 if the node serves nothing because its blob store belongs to another cluster, otherwise 0.",
+        )
+        self.rule_refusals: Counter = Counter(
+            "meridian_rule_refusals_total",
+            "Requests refused by an immutability rule (move, delete), a naming rule (name) or a quota (bytes, tags).",
+            ["kind"],
+        )
         self.scrubbed_bytes: Counter = Counter("meridian_scrubbed_bytes_total", "Blob bytes verified by the scrubber.")
         self.corrupt_blobs: Counter = Counter("meridian_corrupt_blobs_total", "Corrupt blobs found and quarantined.")
         self.gc_deleted_blobs: Counter = Counter(
@@ -320,20 +300,6 @@ class Metrics:
             "that only removed or unreachable members have.",
             summed=True,
         )
-        self.copy_timeouts: Counter = Counter(
-            "meridian_copy_timeouts_total",
-            "On the leader, times that a blob did not get a required further copy within two minutes. It is retried.",
-        )
-        self.single_copy_bytes: Gauge = _gauge(
-            "meridian_single_copy_bytes",
-            "Bytes of the blobs that are recorded in only one store. Every member reports the whole cluster.",
-            summed=True,
-        )
-        self.single_copy_age_seconds: Gauge = _gauge(
-            "meridian_single_copy_age_seconds",
-            "Time since the push of the oldest blob that is recorded in only one store in the cluster.",
-            summed=True,
-        )
 
     def _add_audit_metrics(self) -> None:
         from prometheus_client import Counter
@@ -343,9 +309,6 @@ class Metrics:
         )
         self.audit_dropped: Counter = Counter(
             "meridian_audit_dropped_records_total", "Audit records lost because the disk was full, failing or too slow."
-        )
-        self.audit_exported: Counter = Counter(
-            "meridian_audit_exported_records_total", "Audit records and checkpoints that the OTLP collector accepted."
         )
 
     def _add_lease_metrics(self) -> None:

@@ -9,7 +9,7 @@ from itertools import product
 import pytest
 import yaml
 
-from node.telemetry.metrics import metrics
+from node.gateway.initial_metrics import create_collectors
 from tests.support.deploy.tools import ROOT, run
 
 pytestmark = pytest.mark.e2e
@@ -47,7 +47,7 @@ def test_every_alert_links_to_its_own_runbook_entry() -> None:
 
 def test_alerts_and_dashboards_name_only_existing_metrics() -> None:
     suffixes = {"counter": ["_total"], "gauge": [""], "histogram": ["_bucket", "_sum", "_count"]}
-    families = [each.describe()[0] for each in metrics().collectors()]
+    families = [each.describe()[0] for each in create_collectors()]
     text = "".join(file.read_text() for file in (MONITORING / "alerts.yaml", *DASHBOARDS))
     assert set(re.findall(r"meridian_\w+", text)) <= {
         each.name + end for each in families for end in suffixes[each.type]

@@ -312,7 +312,7 @@ def _error_response(error: Exception) -> Response:
         case RuleViolated():
             status = 409
             code = "DENIED"
-            metrics().lifecycle.rule_refusals.labels(error.violation.kind).inc()
+            metrics().rule_refusals.labels(error.violation.kind).inc()
         case InvalidCommand() | InvalidName() | MalformedRequest():
             status = InvalidRequest.status
             code = InvalidRequest.code

@@ -237,7 +237,7 @@ def error_response(request: Request, error: Exception) -> Response:
     if rule.logged:
         log.error("request_failed", exc_info=error, extra={"route": request.route, "repository": request.repository})
     if isinstance(error, errors.RuleViolated):
-        metrics().lifecycle.rule_refusals.labels(error.violation.kind).inc()
+        metrics().rule_refusals.labels(error.violation.kind).inc()
     message = rule.message or str(error)
     if isinstance(error, errors.ManifestIncomplete):
         entries = [_error(rule, message, {"digest": str(digest)}) for digest in error.missing]

@@ -11,8 +11,8 @@ from prometheus_client import Gauge
 from prometheus_client.parser import text_string_to_metric_families
 
 from consensus.version import RELEASE
-from node.gateway.initial_metrics import initial_series
-from node.telemetry.metrics import metrics
+from node.features.loaded import METRICS
+from node.gateway.initial_metrics import create_collectors, initial_series
 
 PROGRAM = """
 from node.config.schema import Config, NodeConfig
@@ -27,7 +27,8 @@ print(render_metrics()[0].decode())
 
 
 def test_every_labelled_counter_and_histogram_has_initial_series() -> None:
-    labelled = {each for each in metrics().collectors() if each._labelnames and not isinstance(each, Gauge)}
+    labelled = {each for each in create_collectors() if each._labelnames and not isinstance(each, Gauge)}
+    labelled -= {metric.collector for metric in METRICS}  # Their declarations have the label values.
     assert not labelled - initial_series().keys(), "add these to node/gateway/initial_metrics.py"
 
 
@@ -35,7 +36,7 @@ def test_first_scrape_has_every_counter_at_zero_and_no_removed_series(tmp_path: 
     variables = {**os.environ, "PROMETHEUS_MULTIPROC_DIR": str(tmp_path)}
     body = subprocess.check_output([sys.executable, "-c", PROGRAM], env=variables, text=True)
     families = {each.name: each for each in text_string_to_metric_families(body)}
-    assert families.keys() == {each.describe()[0].name for each in metrics().collectors()}
+    assert families.keys() == {each.describe()[0].name for each in create_collectors()}
     counters = [each for each in families.values() if each.type in {"counter", "histogram"}]
     assert {sample.value for each in counters for sample in each.samples} == {0}
     assert {each.name for each in counters if not each.samples} == {

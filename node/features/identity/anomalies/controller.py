@@ -18,11 +18,11 @@ from node.cluster.this_member import ThisMember
 from node.controllers import Controller, ControllerContext
 from node.features.identity.anomalies.api import POLICY, AnomalyPolicy
 from node.features.identity.anomalies.detector import RELEASE_TAG, TAG_EVENTS, ActivityDetector, PrincipalProfile
+from node.features.identity.anomalies.metrics import UNUSUAL_ACTIVITY
 from node.features.identity.anomalies.summary import ActivityCursor, MemberActivity, recent_activity, summarize
 from node.schemas.base import Schema
 from node.schemas.replication import MAX_BODY_BYTES
 from node.telemetry.audit import AuditRecord
-from node.telemetry.metrics import metrics
 
 INTERVAL_SECONDS = 10.0
 SAVE_SECONDS = 300.0
@@ -72,7 +72,7 @@ async def detect(context: ControllerContext) -> None:
                 resource, detail = (re.sub("[^ -~]", "?", text) for text in (f"{signal}/{principal}", reason))
                 notice = Notice("activity.unusual", detail[:1000], resource=resource[:255])
                 await context.propose(RecordNotices((notice,)))
-                metrics().security.unusual_activity.labels(signal).inc()
+                UNUSUAL_ACTIVITY.labels(signal).inc()
             has_changed |= bool(summaries)
         if has_changed and clock.monotonic() >= save_at:
             await cluster.call_all(save_profiles, await asyncio.to_thread(_pack, [*profiles.items()]))

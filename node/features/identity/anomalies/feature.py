@@ -4,13 +4,14 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.identity.anomalies import api, controller, summary
+    from node.features.identity.anomalies import api, controller, metrics, summary
 
     return ServerParts(
         kinds=(api.POLICY,),
         controllers=(controller.CONTROLLER,),
         operations=(api.list_anomalies,),
         peer_calls=(summary.recent_activity, controller.save_profiles),
+        metrics=metrics.METRICS,
     )
 
 

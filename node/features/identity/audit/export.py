@@ -24,8 +24,8 @@ from node.controllers import Controller, ControllerContext
 from node.features.identity.audit.chain import cursor_range, read_changes, to_milliseconds
 from node.features.identity.audit.checkpoints import CHECKPOINT_KIND, AuditCheckpoint, stored_checkpoints
 from node.features.identity.audit.files import SINCE, START, Position, scan_files
+from node.features.identity.audit.metrics import AUDIT_EXPORTED
 from node.telemetry.audit import AUDIT_DIRECTORY, CATEGORIES, AuditRecord
-from node.telemetry.metrics import metrics
 
 POLL_SECONDS = 1.0
 TIMEOUT_SECONDS = 10.0
@@ -100,7 +100,7 @@ async def _send(config: Config, logs: _Logs) -> None:
         problem = type(error).__name__  # The message could contain a password from the URL.
     if problem:
         raise ConnectionError(f"the collector at audit.otlp_endpoint did not accept the records: {problem}")
-    metrics().audit_exported.inc(len(logs))
+    AUDIT_EXPORTED.inc(len(logs))
 
 
 def _encode(config: Config, logs: _Logs) -> bytes:

@@ -4,7 +4,7 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.identity.audit import chain, checkpoints, export, files, query
+    from node.features.identity.audit import chain, checkpoints, export, files, metrics, query
 
     return ServerParts(
         controllers=(checkpoints.CONTROLLER, export.EVENT_CONTROLLER, export.FILE_CONTROLLER, files.CONTROLLER),
@@ -15,6 +15,7 @@ def _server_parts() -> ServerParts:
             checkpoints.create_checkpoint,
         ),
         peer_calls=(query.audit_requests, chain.audit_chain),
+        metrics=metrics.METRICS,
     )
 
 

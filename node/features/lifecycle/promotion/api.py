@@ -18,6 +18,7 @@ from consensus.state.view import ReadTxn
 from node import errors
 from node.access import Action
 from node.errors import Conflict, InvalidRequest, NotDurable, NotFound, Problem
+from node.features.lifecycle.promotion.metrics import PROMOTED_IMAGES
 from node.features.lifecycle.promotion.plan import PromotedImage, PromotionPreview, preview_promotion, refusal_error
 from node.http.errors import ClientLimitExceeded, Overloaded
 from node.management.operation import operation
@@ -27,7 +28,6 @@ from node.registry.purposes import Purpose
 from node.registry.rules import Addition
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
-from node.telemetry.metrics import metrics
 from replication.placement.rules import durability_of
 
 MAX_IMAGES = 100
@@ -228,7 +228,7 @@ async def _commit(services: Services, preview: PromotionPreview, locations: list
         record_read(services.requester(Purpose.PROMOTION), image.source, manifest=image.digest, destination=target)
     result = await services.proposer.propose(preview.command)
     if result.status is ResultStatus.DONE:
-        metrics().lifecycle.promoted_images.inc(len(preview.images))
+        PROMOTED_IMAGES.inc(len(preview.images))
         for command in locations:  # These apply only to blobs that the target has.
             await services.proposer.propose(command)
     elif result.violation:

@@ -4,10 +4,12 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
+    from node.features.lifecycle.promotion import metrics
     from node.features.lifecycle.promotion.api import promote_images
 
     return ServerParts(
         operations=(promote_images,),
+        metrics=metrics.METRICS,
     )
 
 

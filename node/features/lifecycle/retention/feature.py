@@ -4,7 +4,7 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.lifecycle.retention import api, kinds, pins, pulls, purge, schedule
+    from node.features.lifecycle.retention import api, kinds, metrics, pins, pulls, purge, schedule
 
     return ServerParts(
         kinds=(kinds.RETENTION_POLICY, kinds.PIN),
@@ -20,6 +20,7 @@ def _server_parts() -> ServerParts:
             purge.purge_digest,
         ),
         peer_calls=(pulls.pending_pulls,),
+        metrics=metrics.METRICS,
     )
 
 

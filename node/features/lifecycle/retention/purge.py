@@ -27,6 +27,7 @@ from node.errors import Conflict, NotFound
 from node.features.content.catalog.search import read_in_background
 from node.features.lifecycle.retention.graph import ImageGraph, Item
 from node.features.lifecycle.retention.kinds import require_version
+from node.features.lifecycle.retention.metrics import PURGED_MANIFESTS
 from node.features.lifecycle.retention.planner import BATCH_STEPS
 from node.features.placement.gc.erasure import MemberPurge, call_member, purge_blobs
 from node.management.operation import operation
@@ -35,7 +36,6 @@ from node.metadata.outcomes import propose
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
 from node.schemas.replication import MAX_DIGESTS, DigestsRequest, DigestText
-from node.telemetry.metrics import metrics
 
 MAX_ATTEMPTS = 3
 MAX_SHARED_BLOBS = 100
@@ -204,7 +204,7 @@ async def _apply(services: Services, purge: _Purge, digest: Digest, *, force: bo
             batch = tuple(steps[start : start + BATCH_STEPS])
             await propose(services.proposer, PurgeImages(repository, batch, (), force, delete_only))
     await propose(services.proposer, PurgeImages(repository, (), (digest,)))
-    metrics().lifecycle.purged_manifests.inc(len(purge.content.manifests))
+    PURGED_MANIFESTS.inc(len(purge.content.manifests))
 
 
 def _plan(request: PurgeRequest, txn: ReadTxn) -> tuple[list[_Purge], tuple[SharedBlob, ...]]:

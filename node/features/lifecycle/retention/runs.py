@@ -22,13 +22,13 @@ from consensus.state.resources import list_resources
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.features.lifecycle.retention.kinds import retention_policies
+from node.features.lifecycle.retention.metrics import RETENTION_REMOVED
 from node.features.lifecycle.retention.planner import PlanInputs, RepositoryRemovals, RetentionPlan, make_plan
 from node.features.security.advisories.feeds import REPOSITORY as ADVISORY_REPOSITORY
 from node.metadata.background_reads import BackgroundReader, throttle
 from node.schemas.api import Time
 from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
-from node.telemetry.metrics import metrics
 
 RUN_KIND = "RetentionRun"  # An internal kind. The name of a resource is the run's id, padded with zeros.
 MAX_RUNS = 100
@@ -154,8 +154,8 @@ async def execute(
     tags = counts.get(events.EventType.TAG_DELETED, 0)
     manifests = counts.get(events.EventType.MANIFEST_DELETED, 0)
     skipped = sum(each.tags + each.manifests for each in applied) - tags - manifests
-    metrics().lifecycle.retention_removed.labels("tag").inc(tags)
-    metrics().lifecycle.retention_removed.labels("manifest").inc(manifests)
+    RETENTION_REMOVED.labels("tag").inc(tags)
+    RETENTION_REMOVED.labels("manifest").inc(manifests)
     run = replace(run, tags=tags, manifests=manifests, skipped=skipped, finished=True)
     await _record(proposer, read, run, expected=None)
     return run

@@ -15,10 +15,10 @@ from consensus.system import clock
 from node.controllers import Controller, ControllerContext
 from node.features.lifecycle.retention import runs
 from node.features.lifecycle.retention.kinds import retention_policies
+from node.features.lifecycle.retention.metrics import RETENTION_HELD
 from node.features.lifecycle.retention.pins import expired_pins
 from node.features.lifecycle.retention.planner import PlanInputs
 from node.features.lifecycle.retention.pulls import collect_pulls
-from node.telemetry import metrics
 
 POLL_SECONDS = 2.0
 PIN_CLEANUP_SECONDS = 3600.0
@@ -52,7 +52,7 @@ def policy_states(txn: ReadTxn) -> dict[str, PolicyState]:
 
 async def run_policies(context: ControllerContext) -> None:
     """Run the policies that are due, until cancelled. A new leader may repeat a run that had nothing to remove."""
-    gauge = metrics.metrics().lifecycle.retention_held
+    gauge = RETENTION_HELD
     cleaned_at = clock.monotonic()
     ran: dict[str, tuple[int, bool]] = {}  # The time of each policy's last run here, and whether it removed nothing.
     noticed: dict[int, int] = {}
@@ -64,7 +64,7 @@ async def run_policies(context: ControllerContext) -> None:
             ran = {name: last for name, last in ran.items() if not clock.is_future(last[0], now_ms)}
             ran = {name: last for name, last in ran.items() if name in states and last[0] >= states[name].last_ms}
             held = {name: each.is_held and not ran.get(name, (0, False))[1] for name, each in states.items()}
-            metrics.replace_series(gauge, held)
+            gauge.replace_series(held)
             due = frozenset(
                 name
                 for name, each in states.items()
@@ -79,7 +79,7 @@ async def run_policies(context: ControllerContext) -> None:
                 if command and await context.is_clock_in_sync():
                     await context.proposer.propose(command)
     finally:
-        metrics.replace_series(gauge, {})  # The next leader reports the policies.
+        gauge.replace_series({})  # The next leader reports the policies.
 
 
 def _without_future_times(

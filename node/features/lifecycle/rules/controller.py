@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from consensus.model.rules import RULES_VERSION
 from node.controllers import Controller, ControllerContext
 from node.features.lifecycle.rules.api import QuotaStatus, quota_statuses
-from node.telemetry.metrics import metrics, replace_series
+from node.features.lifecycle.rules.metrics import QUOTA_LIMIT_BYTES, QUOTA_LIMIT_TAGS, QUOTA_USED_BYTES, QUOTA_USED_TAGS
 
 INTERVAL_SECONDS = 5.0
 
@@ -22,11 +22,10 @@ async def report_quotas(context: ControllerContext) -> None:
 
 
 def _report(statuses: Sequence[QuotaStatus]) -> None:
-    gauges = metrics().lifecycle
-    replace_series(gauges.quota_used_bytes, {each.name: each.size_bytes for each in statuses})
-    replace_series(gauges.quota_used_tags, {each.name: each.tags for each in statuses})
-    replace_series(gauges.quota_limit_bytes, {s.name: s.max_bytes for s in statuses if s.max_bytes is not None})
-    replace_series(gauges.quota_limit_tags, {s.name: s.max_tags for s in statuses if s.max_tags is not None})
+    QUOTA_USED_BYTES.replace_series({each.name: each.size_bytes for each in statuses})
+    QUOTA_USED_TAGS.replace_series({each.name: each.tags for each in statuses})
+    QUOTA_LIMIT_BYTES.replace_series({s.name: s.max_bytes for s in statuses if s.max_bytes is not None})
+    QUOTA_LIMIT_TAGS.replace_series({s.name: s.max_tags for s in statuses if s.max_tags is not None})
 
 
 CONTROLLER = Controller("quotas", report_quotas, since=RULES_VERSION)

@@ -4,6 +4,7 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
+    from node.features.lifecycle.rules import metrics
     from node.features.lifecycle.rules.api import get_repository_rules, list_quotas
     from node.features.lifecycle.rules.controller import CONTROLLER
     from node.features.lifecycle.rules.kinds import KINDS
@@ -12,6 +13,7 @@ def _server_parts() -> ServerParts:
         kinds=KINDS,
         controllers=(CONTROLLER,),
         operations=(list_quotas, get_repository_rules),
+        metrics=metrics.METRICS,
     )
 
 

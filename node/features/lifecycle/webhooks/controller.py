@@ -22,6 +22,7 @@ from node.controllers import Controller, ControllerContext
 from node.errors import RegistryError
 from node.features.lifecycle.webhooks.endpoint import WebhookEndpoint
 from node.features.lifecycle.webhooks.kinds import WEBHOOK
+from node.features.lifecycle.webhooks.metrics import WEBHOOK_ATTEMPTS, WEBHOOK_FAILING, WEBHOOK_LAG
 from node.features.lifecycle.webhooks.payload import build_body
 from node.registry.purposes import Purpose
 from node.telemetry import metrics
@@ -53,7 +54,7 @@ class _Sender:
         self._has_saved = asyncio.Event()
         self._version = 0
         for result in ("delivered", "failed"):
-            metrics.metrics().lifecycle.webhook_attempts.labels(name, result)  # The series starts at 0.
+            WEBHOOK_ATTEMPTS.labels(name, result)  # The series starts at 0.
         self._tasks = {"save": group.create_task(self._save_progress())}
 
     def update(self, stored: StoredResource, latest: int) -> None:
@@ -117,7 +118,7 @@ class _Sender:
             attempt = await endpoint.send(event, body)
             self._attempts.append(attempt)
             result = "failed" if attempt.error else "delivered"
-            metrics.metrics().lifecycle.webhook_attempts.labels(self._name, result).inc()
+            WEBHOOK_ATTEMPTS.labels(self._name, result).inc()
             if not attempt.error:
                 self.lag_since_ms = 0
                 return
@@ -185,11 +186,10 @@ async def _stable_cursor(context: ControllerContext, previous: int) -> int:
 
 
 def _publish_metrics(senders: dict[str, _Sender], progress: dict[str, WebhookProgress]) -> None:
-    lifecycle = metrics.metrics().lifecycle
     lagging = {name: each.lag_since_ms for name, each in senders.items()}
     failing = {name: since and progress[name].failing_since_ms for name, since in lagging.items()}  # 0 while paused.
-    for gauge, times in ((lifecycle.webhook_lag, lagging), (lifecycle.webhook_failing, failing)):
-        metrics.replace_series(gauge, {name: since and clock.age_ms(since) / 1000 for name, since in times.items()})
+    for gauge, times in ((WEBHOOK_LAG, lagging), (WEBHOOK_FAILING, failing)):
+        gauge.replace_series({name: since and clock.age_ms(since) / 1000 for name, since in times.items()})
 
 
 CONTROLLER = Controller("webhooks", deliver_webhooks, since=WEBHOOK.since)

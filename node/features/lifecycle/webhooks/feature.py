@@ -4,7 +4,7 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.lifecycle.webhooks import api
+    from node.features.lifecycle.webhooks import api, metrics
     from node.features.lifecycle.webhooks.controller import CONTROLLER
     from node.features.lifecycle.webhooks.kinds import WEBHOOK
 
@@ -12,6 +12,7 @@ def _server_parts() -> ServerParts:
         kinds=(WEBHOOK,),
         controllers=(CONTROLLER,),
         operations=(api.list_webhooks, api.list_webhook_deliveries, api.send_webhook_test, api.replay_webhook),
+        metrics=metrics.METRICS,
     )
 
 

@@ -4,12 +4,13 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.operations.backup import schedule
+    from node.features.operations.backup import metrics, schedule
 
     return ServerParts(
         kinds=(schedule.BACKUP_SCHEDULE,),
         controllers=(schedule.CONTROLLER,),
         operations=(schedule.list_backup_schedules,),
+        metrics=metrics.METRICS,
     )
 
 

@@ -26,6 +26,7 @@ from node.controllers import Controller, ControllerContext
 from node.errors import SecretUnavailable
 from node.features.operations.backup.archive import BackupArchive, open_archive
 from node.features.operations.backup.create import create_backup
+from node.features.operations.backup.metrics import BACKUP_FAILED, BACKUP_FAILURES, BACKUP_INTERVAL, BACKUP_LAST_SUCCESS
 from node.features.operations.backup.prune import prune_backups
 from node.features.operations.backup.source import open_source
 from node.features.operations.backup.streams import BackupError
@@ -34,7 +35,6 @@ from node.management.services import Services
 from node.resources.kinds import ResourceKind, Secret
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
-from node.telemetry import metrics
 from replication.stores import StoreError
 
 POLL_SECONDS = 1.0
@@ -124,14 +124,13 @@ async def _run_when_due(context: ControllerContext) -> None:
 
 
 def _report(schedules: Sequence[tuple[StoredResource, ScheduleStatus]]) -> None:
-    gauges = metrics.metrics()
     statuses = [status for _, status in schedules]
     specs = {stored.name: msgspec.json.decode(stored.spec, type=BackupSchedule) for stored, _ in schedules}
-    metrics.replace_series(gauges.backup_interval, {name: spec.interval_seconds for name, spec in specs.items()})
-    metrics.replace_series(gauges.backup_last_success, {each.name: each.last_success_ms / 1000 for each in statuses})
-    metrics.replace_series(gauges.backup_failed, {each.name: bool(each.error) for each in statuses})
+    BACKUP_INTERVAL.replace_series({name: spec.interval_seconds for name, spec in specs.items()})
+    BACKUP_LAST_SUCCESS.replace_series({each.name: each.last_success_ms / 1000 for each in statuses})
+    BACKUP_FAILED.replace_series({each.name: bool(each.error) for each in statuses})
     for name in specs:
-        gauges.backup_failures.labels(name)  # The series starts at 0.
+        BACKUP_FAILURES.labels(name)  # The series starts at 0.
 
 
 async def _run(context: ControllerContext, stored: StoredResource, previous: ScheduleStatus) -> ScheduleStatus:
@@ -154,7 +153,7 @@ async def _run(context: ControllerContext, stored: StoredResource, previous: Sch
         status = replace(status, error=f"cannot remove old backups: {error}" if status.backup else str(error))
     if status.error:
         log.warning("backup_failed", extra={"schedule": name, "reason": status.error})
-        metrics.metrics().backup_failures.labels(name).inc()
+        BACKUP_FAILURES.labels(name).inc()
     else:
         log.info("backup_completed", extra={"schedule": name, "backup": status.backup, "denied": status.denied_images})
         status = replace(status, last_success_ms=started_ms)

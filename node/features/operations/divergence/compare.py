@@ -24,9 +24,9 @@ from consensus.state.view import ReadTxn
 from node.cluster.calls import peer_call
 from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
+from node.features.operations.divergence.metrics import HASHES_DISAGREE
 from node.runtime.alarm import raise_alarm, read_alarm
 from node.schemas.base import Schema
-from node.telemetry import metrics
 
 INTERVAL_SECONDS = 5.0
 
@@ -144,7 +144,7 @@ async def compare_periodically(this_member: ThisMember, cluster: ClusterClient) 
     while True:
         await asyncio.sleep(INTERVAL_SECONDS)
         mismatch = await compare_once(this_member, cluster)
-        metrics.metrics().hashes_disagree.set(mismatch is not None and not mismatch.is_decided)
+        HASHES_DISAGREE.set(mismatch is not None and not mismatch.is_decided)
         if mismatch and mismatch.is_decided:
             await asyncio.to_thread(raise_alarm, this_member.state_dir.parent, mismatch.kind, mismatch.reason)
         elif mismatch and mismatch != previous:

@@ -4,12 +4,13 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.operations.divergence import check, compare
+    from node.features.operations.divergence import check, compare, metrics
 
     return ServerParts(
         controllers=(check.CONTROLLER,),
         operations=(check.start_check, check.get_check),
         peer_calls=(compare.hashes,),
+        metrics=metrics.METRICS,
     )
 
 

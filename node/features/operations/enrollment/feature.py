@@ -4,7 +4,7 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.operations.enrollment import authority, tokens
+    from node.features.operations.enrollment import authority, metrics, tokens
 
     return ServerParts(
         controllers=(authority.CONTROLLER,),
@@ -15,6 +15,7 @@ def _server_parts() -> ServerParts:
             authority.import_ca,
             authority.rotate_ca,
         ),
+        metrics=metrics.METRICS,
     )
 
 

@@ -29,6 +29,7 @@ from node.features.operations.enrollment.authority import (
     new_ca_file,
     store_authority,
 )
+from node.features.operations.enrollment.metrics import CERTIFICATE_EXPIRY
 from node.metadata.background_reads import BackgroundReader
 from node.metadata.rpc import MetadataClient
 from node.pki import credentials, shared_key
@@ -42,7 +43,6 @@ from node.pki.ca import (
 from node.pki.certificates import MemberCertificate, utc_now
 from node.pki.reloading import TlsConfigError
 from node.resources.keys import KEY_KIND, Keyring
-from node.telemetry import metrics
 
 POLL_SECONDS = 0.5
 CHECK_SECONDS = 30.0  # The interval between checks while nothing changes, and the longest retry delay.
@@ -98,7 +98,7 @@ class Renewal:
             elif await self.read(lambda txn: txn.cluster_version) >= MEMBERSHIP_VERSION:
                 await self._store_new_ca()
         finally:
-            metrics.metrics().certificate_expiry.set(credentials.certificate_expiry(self.config).timestamp())
+            CERTIFICATE_EXPIRY.set(credentials.certificate_expiry(self.config).timestamp())
         credentials.require_valid(self.config)
         return has_all_keys
 

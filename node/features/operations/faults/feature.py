@@ -4,11 +4,12 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.operations.faults import api, member
+    from node.features.operations.faults import api, member, metrics
 
     return ServerParts(
         controllers=(member.CONTROLLER,),
         operations=(api.inject_fault, api.clear_fault, api.list_faults),
+        metrics=metrics.METRICS,
     )
 
 

@@ -12,12 +12,12 @@ from consensus.system import clock
 from node.cluster.calls import peer_call
 from node.config.schema import Config
 from node.controllers import Controller, ControllerContext
+from node.features.operations.faults.metrics import FAULT_ACTIVE
 from node.management.services import Services
 from node.runtime.faults import CACHE_SECONDS, Fault, FaultFile
 from node.schemas.base import NoArguments, Schema
 from node.supervisor.handles import runtime_directory
 from node.telemetry.audit import AuditLog, AuditType
-from node.telemetry.metrics import metrics
 
 SINCE = 6  # The first cluster version in which every member supports faults.
 WATCH_SECONDS = 1.0
@@ -109,7 +109,7 @@ async def watch_fault(context: ControllerContext) -> None:
     while context.config.cluster.members:
         if file.read():
             _record_expiry(context.config)
-        metrics().fault_active.set(file.active() is not None)
+        FAULT_ACTIVE.set(file.active() is not None)
         await asyncio.sleep(WATCH_SECONDS)
 
 

@@ -13,9 +13,9 @@ from consensus.state.view import ReadTxn
 from node.cluster.client import ClusterClient
 from node.cluster.drains import DRAIN_KIND, DRAIN_VERSION, active_drains, stored_drains
 from node.controllers import Controller, ControllerContext
+from node.features.operations.regions.metrics import REGION_DRAINED
 from node.features.operations.regions.report import HealthRequest, MemberHealth, member_health
 from node.metadata.rpc import MetadataClient
-from node.telemetry import metrics
 
 INTERVAL_SECONDS = 0.5
 REPORT_SECONDS = 1.0
@@ -34,7 +34,7 @@ async def maintain_drains(context: ControllerContext) -> None:
 async def report_drain(context: ControllerContext) -> None:
     """Set the gauge that shows whether this member's region is drained, until cancelled."""
     while context.config.cluster.members:
-        metrics.metrics().region_drained.set(context.config.node.region in await context.read(active_drains))
+        REGION_DRAINED.set(context.config.node.region in await context.read(active_drains))
         await asyncio.sleep(REPORT_SECONDS)
 
 

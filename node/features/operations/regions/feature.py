@@ -4,11 +4,12 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.operations.regions import api, controller
+    from node.features.operations.regions import api, controller, metrics
 
     return ServerParts(
         controllers=(controller.CONTROLLER, controller.REPORTER),
         operations=(api.list_regions, api.drain_region, api.get_drain, api.undrain_region),
+        metrics=metrics.METRICS,
     )
 
 

@@ -17,6 +17,7 @@ from consensus.system import clock
 from node.controllers import POLL_SECONDS, Controller, ControllerContext
 from node.features.placement.copies.api import assess
 from node.features.placement.copies.copier import BATCH_SIZE, Copier
+from node.features.placement.copies.metrics import SINGLE_COPY_AGE_SECONDS, SINGLE_COPY_BYTES
 from node.features.placement.copies.queries import changed_blobs, scan
 from node.features.placement.copies.survey import Replies, read_layout, record_stores, survey
 from node.telemetry import metrics
@@ -55,8 +56,8 @@ async def report_blobs(context: ControllerContext) -> None:
         started_at = clock.monotonic()
         safety = await assess(context.read, context.cluster, layout)
         gauges.lost_blobs.set(missing := safety.lost_blobs + safety.unreachable_blobs)
-        gauges.single_copy_bytes.set(safety.single_copy_bytes)
-        gauges.single_copy_age_seconds.set(safety.oldest_seconds or 0)
+        SINGLE_COPY_BYTES.set(safety.single_copy_bytes)
+        SINGLE_COPY_AGE_SECONDS.set(safety.oldest_seconds or 0)
         if safety.lost_blobs > lost:
             log.error("images_lost", extra={"blobs": safety.lost_blobs, "images": len(safety.images)})
         lost = safety.lost_blobs

@@ -17,11 +17,11 @@ from consensus.system import clock
 from node.cluster.calls import peer_call
 from node.cluster.this_member import ThisMember
 from node.controllers import ControllerContext
+from node.features.placement.copies.metrics import COPY_TIMEOUTS
 from node.features.placement.copies.plan import Blob, Holder, Layout
 from node.features.placement.copies.queries import load_blobs
 from node.schemas.base import Schema
 from node.schemas.replication import MAX_DIGESTS, DigestText, StoreCopiesResponse
-from node.telemetry import metrics
 from replication.stores import StoreError
 
 BATCH_SIZE = 256  # The number of blobs that are handled in one step.
@@ -89,7 +89,7 @@ class Copier:
                 unreadable += [blob] if targets or layout.is_lost(blob.stores) else []
             elif targets and age > GIVE_UP_SECONDS:
                 self.has_skipped = True
-                metrics.metrics().copy_timeouts.inc()
+                COPY_TIMEOUTS.inc()
             elif targets:
                 holder, repository = min(targets, key=lambda each: self._stalled_at.get(each[0].name, 0.0))
                 batches[holder].append((blob, repository))

@@ -4,13 +4,14 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.placement.copies import api, controller, copier, plan
+    from node.features.placement.copies import api, controller, copier, metrics, plan
 
     return ServerParts(
         kinds=(plan.COPY_RULE,),
         controllers=(controller.CONTROLLER, controller.REPORTER),
         operations=(api.get_blob_safety,),
         peer_calls=(copier.keep_blobs,),
+        metrics=metrics.METRICS,
     )
 
 

@@ -4,11 +4,12 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.placement.gc import controller, preview, unknown
+    from node.features.placement.gc import controller, metrics, preview, unknown
 
     return ServerParts(
         controllers=(controller.CONTROLLER,),
         operations=(preview.get_gc_status, unknown.get_unknown_blobs, unknown.delete_unknown_blobs),
+        metrics=metrics.METRICS,
     )
 
 

@@ -24,6 +24,7 @@ from node.cluster.calls import peer_call
 from node.cluster.client import UnreachableMember
 from node.errors import NotFound
 from node.features.placement.gc.erasure import ERASE_SECONDS, BlobEraser, call_member
+from node.features.placement.gc.metrics import UNKNOWN_BLOBS
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import throttle
@@ -32,7 +33,6 @@ from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
 from node.storage.base import MAX_UNKNOWN_OBJECTS, time_for_ages
 from node.storage.protection import end_protection, protected_before_ms
-from node.telemetry.metrics import metrics
 from replication.stores import BlobNotFound, StoreError
 
 BATCH_SIZE = 1000
@@ -121,7 +121,7 @@ class UnknownContentScan:
 
         if self._delete and protected_ms:
             await end_protection(self._store)
-        metrics().lifecycle.unknown_blobs.set(self.blobs - self.recent_blobs + self.objects - self.deleted)
+        UNKNOWN_BLOBS.set(self.blobs - self.recent_blobs + self.objects - self.deleted)
 
     async def _scan_blobs(self, digests: list[Digest], protected_ms: int) -> None:
         started = clock.monotonic()

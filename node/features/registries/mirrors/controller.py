@@ -16,6 +16,7 @@ from consensus.state.resources import StoredResource
 from consensus.system import clock
 from node.controllers import POLL_SECONDS, Controller, ControllerContext
 from node.features.registries.mirrors.kinds import MIRROR, Mirror
+from node.features.registries.mirrors.metrics import MIRROR_BACKLOG, MIRROR_FAILED, MIRROR_FAILING, MIRROR_SKIPPED
 from node.features.registries.mirrors.sender import MirrorSender
 from node.features.registries.mirrors.status import (
     MirrorReport,
@@ -26,7 +27,6 @@ from node.features.registries.mirrors.status import (
 )
 from node.features.security.scanning.settings import SETTINGS_KINDS
 from node.schemas.base import NoArguments
-from node.telemetry import metrics
 
 
 async def run_mirrors(context: ControllerContext) -> None:
@@ -78,14 +78,13 @@ async def _own_mirrors(context: ControllerContext) -> list[tuple[StoredResource,
 
 
 def _publish_metrics(statuses: list[MirrorStatus]) -> None:
-    gauges = metrics.metrics().lifecycle
     since = {e.name: datetime.fromisoformat(e.failing_since).timestamp() if e.failing_since else 0 for e in statuses}
-    metrics.replace_series(
-        gauges.mirror_failing, {name: clock.age_ms(1000 * time) / 1000 if time else 0 for name, time in since.items()}
+    MIRROR_FAILING.replace_series(
+        {name: clock.age_ms(1000 * time) / 1000 if time else 0 for name, time in since.items()}
     )
-    metrics.replace_series(gauges.mirror_backlog, {each.name: each.backlog for each in statuses})
-    metrics.replace_series(gauges.mirror_failed, {each.name: each.failed for each in statuses})
-    metrics.replace_series(gauges.mirror_skipped, {each.name: each.skipped for each in statuses})
+    MIRROR_BACKLOG.replace_series({each.name: each.backlog for each in statuses})
+    MIRROR_FAILED.replace_series({each.name: each.failed for each in statuses})
+    MIRROR_SKIPPED.replace_series({each.name: each.skipped for each in statuses})
 
 
 CONTROLLER = Controller("mirrors", run_mirrors, since=MIRROR.since, on_every_member=True)

@@ -4,6 +4,7 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
+    from node.features.registries.mirrors import metrics
     from node.features.registries.mirrors.controller import CONTROLLER
     from node.features.registries.mirrors.kinds import MIRROR
     from node.features.registries.mirrors.status import list_mirrors, mirror_report
@@ -13,6 +14,7 @@ def _server_parts() -> ServerParts:
         controllers=(CONTROLLER,),
         operations=(list_mirrors,),
         peer_calls=(mirror_report,),
+        metrics=metrics.METRICS,
     )
 
 

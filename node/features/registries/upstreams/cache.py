@@ -22,6 +22,7 @@ from node.errors import BlobUnknown, ManifestUnknown, RegionDenied, UpstreamNotF
 from node.features.registries.upstreams.jobs import UpstreamJobs
 from node.features.registries.upstreams.kinds import UpstreamRoute, route_of, upstream_routes
 from node.features.registries.upstreams.messages import TAGS_PER_REPLY, JobReply, JobRequest, JobType, upstream_job
+from node.features.registries.upstreams.metrics import STALE_RESPONSES
 from node.features.security.admission.kinds import admission_policies
 from node.management.services import Services
 from node.metadata.lease_reads import is_stale_request
@@ -34,7 +35,6 @@ from node.runtime.ipc import IpcClient, serve_ipc
 from node.runtime.launch import UPSTREAM_SOCKET, ProcessSpec
 from node.storage.base import NodeStore
 from node.storage.upload_tail import UploadTailReader, UploadTails
-from node.telemetry.metrics import metrics
 from replication.fetch.sources import TransferAborted
 from replication.peers.messages import RemoteUpload
 from replication.placement.scan import build_blob_request
@@ -185,7 +185,7 @@ class UpstreamCache(UpstreamAccess):
                 reply = await self._fetch(route, key, MOVE_SECONDS, accepts_early=False)
             return reply  # noqa: TRY300
         except UpstreamUnavailable:
-            metrics().upstreams.stale_responses.labels(route.name).inc()
+            STALE_RESPONSES.labels(route.name).inc()
             self._remember(key, RETRY_SECONDS)
             return None
 

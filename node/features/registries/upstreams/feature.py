@@ -4,12 +4,14 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
+    from node.features.registries.upstreams import metrics
     from node.features.registries.upstreams.api import list_upstreams
     from node.features.registries.upstreams.kinds import UPSTREAM
 
     return ServerParts(
         kinds=(UPSTREAM,),
         operations=(list_upstreams,),
+        metrics=metrics.METRICS,
     )
 
 

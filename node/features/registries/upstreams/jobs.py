@@ -32,10 +32,10 @@ from node.features.registries.upstreams.messages import (
     JobReply,
     JobRequest,
 )
+from node.features.registries.upstreams.metrics import FETCHES
 from node.features.registries.upstreams.transfer import UpstreamTransfers
 from node.http.errors import RequestError
 from node.management.services import Services
-from node.telemetry.metrics import metrics
 from replication.stores import DigestMismatch, StoreError, StoreFull
 
 EARLY_SECONDS = 1.0  # Most small images are stored within this time, and their pulls then take the ordinary path.
@@ -154,7 +154,7 @@ class UpstreamJobs:
             job.early = None
             result = {200: "ok", 403: "refused", 404: "not_found", 429: "rate_limited"}
             status = job.failure.status if job.failure else 200
-            metrics().upstreams.fetches.labels(route.name, request.type, result.get(status, "failed")).inc()
+            FETCHES.labels(route.name, request.type, result.get(status, "failed")).inc()
 
     async def _perform(self, job: _Job, route: UpstreamRoute, request: JobRequest) -> float:
         """Do the work, and return the number of seconds for which the result is fresh."""

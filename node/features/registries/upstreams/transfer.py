@@ -28,6 +28,7 @@ from node.features.registries.distribution.client import RegistryClient, RemoteM
 from node.features.registries.distribution.session import RegistrySession, RemoteError
 from node.features.registries.upstreams.kinds import ACTOR, UPSTREAM, UpstreamRoute
 from node.features.registries.upstreams.messages import EarlyContent
+from node.features.registries.upstreams.metrics import RECEIVED_BYTES
 from node.features.security.admission.kinds import admission_policies
 from node.management.services import Services
 from node.outbound import Outbound
@@ -36,7 +37,6 @@ from node.registry.manifest_push import ManifestPush
 from node.registry.purposes import Purpose, Requester
 from node.registry.rules import Addition, ArrivingBlob
 from node.telemetry.audit import AuditType
-from node.telemetry.metrics import metrics
 
 MAX_DOWNLOADS = 16  # Blobs per upstream.
 MAX_PARALLEL = 8  # The blobs, platforms or attachments of one manifest.
@@ -186,7 +186,7 @@ class UpstreamTransfers:
         async def counted(allowed_bytes: float) -> AsyncIterator[bytes]:
             received_bytes = 0
             async for chunk in chunks:
-                metrics().upstreams.received_bytes.labels(self.route.name).inc(len(chunk))
+                RECEIVED_BYTES.labels(self.route.name).inc(len(chunk))
                 if (received_bytes := received_bytes + len(chunk)) > size_bytes > 0:
                     raise RemoteError(f"sent more than the {size_bytes} bytes of the blob")
                 if clock.monotonic() > grace_until + received_bytes / MIN_BYTES_PER_SECOND:

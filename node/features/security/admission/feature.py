@@ -4,12 +4,14 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
+    from node.features.security.admission import metrics
     from node.features.security.admission.api import get_admission, preview_admission, preview_admission_draft
     from node.features.security.admission.kinds import ADMISSION_POLICY
 
     return ServerParts(
         kinds=(ADMISSION_POLICY,),
         operations=(get_admission, preview_admission, preview_admission_draft),
+        metrics=metrics.METRICS,
     )
 
 

@@ -24,12 +24,12 @@ from consensus.system.coalesce import result_of
 from node.cluster.this_member import ThisMember
 from node.errors import ImageRefused
 from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
+from node.features.security.admission.metrics import VIOLATIONS
 from node.features.security.admission.verdict import Criteria, PolicyViolation, Verdict, decide, needs_scan
 from node.features.security.scanning.assignment import assign, plan_jobs
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
 from node.metadata.background_reads import BackgroundReader
 from node.metadata.lease_reads import is_stale_request
-from node.telemetry.metrics import metrics
 
 WAIT_SECONDS = 8.0  # How long a request waits for a verification or scan that could admit its image.
 PROPOSE_SECONDS = 2.0
@@ -85,7 +85,7 @@ class AdmissionGate:
             self._waiting -= 1
         if not verdict.violations:
             return ""
-        metrics().security.violations.labels("warned" if not enforced else "bypassed" if is_exempt else "denied").inc()
+        VIOLATIONS.labels("warned" if not enforced else "bypassed" if is_exempt else "denied").inc()
         if enforced and not is_exempt:
             advice = "Nothing was promoted." if target else "See `meridian admission check`."
             is_pending = all(violation.pending for violation in enforced)

@@ -4,12 +4,13 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.security.advisories import api, matching, notices, sources
+    from node.features.security.advisories import api, matching, metrics, notices, sources
 
     return ServerParts(
         kinds=(sources.SOURCE,),
         controllers=(matching.CONTROLLER, notices.CONTROLLER, sources.CONTROLLER),
         operations=(api.get_advisory_status, api.upload_feed_part, api.publish_feeds, api.remove_feed),
+        metrics=metrics.METRICS,
     )
 
 

@@ -17,11 +17,11 @@ from consensus.version import RELEASE
 from node.controllers import Controller, ControllerContext
 from node.errors import BlobUnknown, RegionDenied
 from node.features.security.advisories import feeds, notices
+from node.features.security.advisories.metrics import MATCHING_SECONDS
 from node.features.security.inspection import model
 from node.features.security.inspection.model import SEVERITIES, Advisory, PackageMatches
 from node.features.security.inspection.sandbox import SCRATCH_DIRECTORY, InspectionFailed, ProcessLimits
 from node.registry.purposes import Purpose
-from node.telemetry.metrics import metrics
 from replication.stores import StoreError
 
 INDEX_DIRECTORY = "advisories"  # In the data directory.
@@ -70,7 +70,7 @@ class _Matcher:
                     await feeds.change_feeds(self._context.read, self._context.proposer, building.result())
                 if self._matched_version != self._version:
                     await self._match_all()
-                    metrics().security.matching_seconds.set(clock.monotonic() - started)
+                    MATCHING_SECONDS.set(clock.monotonic() - started)
                 await self._match_new(self._digest)
                 for path in set(self._index("").parent.glob("*")) - {self._index(self._digest)}:
                     await asyncio.to_thread(path.unlink)

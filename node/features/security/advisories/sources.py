@@ -18,13 +18,18 @@ from consensus.system import clock
 from node.controllers import Controller, ControllerContext
 from node.errors import RegistryError
 from node.features.security.advisories import feeds
+from node.features.security.advisories.metrics import (
+    ADVISORIES_AGE,
+    MATCHING_FAILURES,
+    MATCHING_SECONDS,
+    SOURCE_FAILURES,
+)
 from node.features.security.inspection.model import CONVERT_FEED, ConvertRequest
 from node.features.security.inspection.sandbox import SCRATCH_DIRECTORY, InspectionFailed, ProcessLimits
 from node.outbound import Outbound, OutboundError
 from node.registry.purposes import Purpose
 from node.registry.rules import Addition
 from node.resources.kinds import ResourceKind
-from node.telemetry.metrics import metrics, replace_series
 from replication.stores import StoreError
 
 POLL_SECONDS = 1.0
@@ -49,7 +54,6 @@ SOURCE = ResourceKind("AdvisorySource", AdvisorySource, since=SCANS_VERSION, max
 
 async def sync_sources(context: ControllerContext) -> None:
     """Sync the sources that are due, one at a time, remove what deleted sources leave, and report the metrics."""
-    gauges = metrics().security
     kinds = (SOURCE.name, feeds.TASK_KIND)
     try:
         while True:
@@ -66,12 +70,12 @@ async def sync_sources(context: ControllerContext) -> None:
             for name, source in (await context.resources(SOURCE) if versions else {}).items():
                 if name in versions:
                     failures[name] = await _sync_if_due(context, name, source, versions[name], stored.get(name))
-            replace_series(gauges.source_failures, failures)
-            gauges.matching_failures.set((await context.read(partial(feeds.read_task, feeds.MATCHING))).failures)
-            gauges.advisories_age.set(min((clock.age_ms(feed.time_ms) / 1000 for feed in stored.values()), default=0))
+            SOURCE_FAILURES.replace_series(failures)
+            MATCHING_FAILURES.set((await context.read(partial(feeds.read_task, feeds.MATCHING))).failures)
+            ADVISORIES_AGE.set(min((clock.age_ms(feed.time_ms) / 1000 for feed in stored.values()), default=0))
     finally:
-        replace_series(gauges.source_failures, {})  # The next leader reports them.
-        for gauge in (gauges.matching_failures, gauges.advisories_age, gauges.matching_seconds):
+        SOURCE_FAILURES.replace_series({})  # The next leader reports them.
+        for gauge in (MATCHING_FAILURES, ADVISORIES_AGE, MATCHING_SECONDS):
             gauge.set(math.nan)
 
 

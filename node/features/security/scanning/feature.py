@@ -4,7 +4,7 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.security.scanning import planner, worker
+    from node.features.security.scanning import metrics, planner, worker
     from node.features.security.scanning.api import get_scan, request_scan, search_contents
     from node.features.security.scanning.kinds import EXCEPTION, EXTERNAL_SCANNER, SCAN_POLICY, VEX_SOURCE
 
@@ -12,6 +12,7 @@ def _server_parts() -> ServerParts:
         kinds=(SCAN_POLICY, EXTERNAL_SCANNER, EXCEPTION, VEX_SOURCE),
         controllers=(planner.CONTROLLER, worker.CONTROLLER),
         operations=(get_scan, request_scan, search_contents),
+        metrics=metrics.METRICS,
     )
 
 

@@ -34,12 +34,12 @@ from node.features.security.scanning.manifests import (
     ManifestInfo,
     ManifestReader,
 )
+from node.features.security.scanning.metrics import FINISHED_JOBS, SCANNED_LAYERS
 from node.features.security.scanning.results import ExternalReport, ScanResult, SignatureResult
 from node.features.security.scanning.settings import ScanSettings
 from node.registry.artifacts import descriptor
 from node.registry.checks import ContentDestination
 from node.registry.purposes import Purpose
-from node.telemetry.metrics import metrics
 from replication.placement.rules import denied_regions
 from replication.stores import StoreError
 
@@ -113,7 +113,7 @@ class JobRun:
         notices = (Notice(outcome.event, detail, job.repository, job.digest, resource),) if outcome.event else ()
         await self._context.propose(FinishJob(job, msgspec.msgpack.encode(outcome.result), outcome.packages, notices))
         is_failure = outcome.event in ("scan.failed", "signature.rejected")
-        metrics().security.jobs.labels(job.kind.value, "failed" if is_failure else "ok").inc()
+        FINISHED_JOBS.labels(job.kind.value, "failed" if is_failure else "ok").inc()
 
     async def _failure(self, reason: str, *, is_temporary: bool) -> _Outcome:
         if self._job.kind is JobKind.SIGNATURE:
@@ -190,7 +190,7 @@ class JobRun:
         request = model.LayerRequest(
             size_bytes, self._settings.policy.max_unpacked_bytes, self._settings.policy.use_syft
         )
-        metrics().security.layers.inc()
+        SCANNED_LAYERS.inc()
         try:
             async with aclosing(self._this_member.stream_blob(grant)) as stream:
                 body = await model.CATALOG_LAYER.run(request, self._scratch, limits, stream)

@@ -34,13 +34,13 @@ from node.features.security.scanning.assignment import (
     plan_jobs,
 )
 from node.features.security.scanning.manifests import ManifestInfo, ManifestReader
+from node.features.security.scanning.metrics import OLDEST_JOB, QUEUED_JOBS
 from node.features.security.scanning.report import has_sbom
 from node.features.security.scanning.results import ExternalReport, ScanResult, SignatureResult
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import SIGNER_KINDS
 from node.metadata.background_reads import throttle
 from node.schemas.replication import DigestsRequest
-from node.telemetry.metrics import metrics
 
 SWEEP_SECONDS = 3600.0
 CHECK_SECONDS = 2.0  # The interval between checks of the members that have jobs.
@@ -100,8 +100,8 @@ class _Planner:
         query = "SELECT member, count(*), min(iif(priority < ?, time_ms, NULL)) FROM jobs GROUP BY 1"
         while True:
             rows = await context.read(lambda txn: txn.query(query, JobPriority.BACKLOG.value))
-            metrics().security.queued_jobs.set(sum(count for _, count, _ in rows))
-            metrics().security.oldest_job.set(max((clock.age_ms(t) for *_, t in rows if t), default=0) / 1000)
+            QUEUED_JOBS.set(sum(count for _, count, _ in rows))
+            OLDEST_JOB.set(max((clock.age_ms(t) for *_, t in rows if t), default=0) / 1000)
             if rows or self._unreachable:
                 replies = await context.cluster.call_others(calls.blob_presence, DigestsRequest(digests=()))
                 self._unreachable = frozenset(each.member for each in replies if isinstance(each, UnreachableMember))

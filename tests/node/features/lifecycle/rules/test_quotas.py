@@ -16,9 +16,9 @@ from chaos.harness.images import digest_of
 from consensus.model.names import RepositoryName
 from node.features.lifecycle.rules import controller
 from node.features.lifecycle.rules.api import quota_statuses
+from node.features.lifecycle.rules.metrics import QUOTA_LIMIT_BYTES
 from node.registry.purposes import CONTINUATION
 from node.registry.rules import Addition, ArrivingBlob
-from node.telemetry.metrics import metrics
 from tests.support.access import secured_node
 from tests.support.console.client import Browser, Document
 from tests.support.content import noise
@@ -143,7 +143,7 @@ async def test_usage_in_the_api_the_console_and_the_metrics(api: ManagedNode) ->
     assert [status[name] for name in ("size_bytes", "saved_bytes", "tags")] == [used_bytes, used_bytes, 2]
     assert "Full" in Document(await Browser(api, "http://localhost").get("/ui/policies/quotas")).text
     controller._report(api.node.state_reader.read(lambda txn: [*quota_statuses(txn)]))
-    gauge = metrics().lifecycle.quota_limit_bytes.labels("team")._value
+    gauge = QUOTA_LIMIT_BYTES.labels("team")._value
     assert gauge.get() == used_bytes
     controller._report(())
     assert math.isnan(gauge.get())

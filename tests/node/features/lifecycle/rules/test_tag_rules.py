@@ -47,7 +47,7 @@ async def test_push_to_an_immutable_tag_is_denied_unless_it_changes_nothing(api:
     await api.apply(immutable())
     first = await api.node.push_image("team/app", "v1", "first")
     assert await api.node.push_image("team/app", "v1", "first") == first
-    counter = metrics().lifecycle.rule_refusals.labels("move")._value
+    counter = metrics().rule_refusals.labels("move")._value
     before = counter.get()
     response = await api.node.push_manifest("team/app", "v1", image(annotations={"a": "x" * padding}))
     assert (response.status_code, error_code(response), counter.get() - before) == (403, "DENIED", 1)

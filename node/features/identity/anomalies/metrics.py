@@ -1,0 +1,8 @@
+"""The metrics of the `anomalies` feature."""
+
+from node.features.identity.anomalies.detector import SIGNALS
+from node.telemetry.feature_metrics import Counter
+
+UNUSUAL_ACTIVITY = Counter("meridian_unusual_activity_total", "Reports of unusual activity.", signal=SIGNALS)
+
+METRICS = (UNUSUAL_ACTIVITY,)

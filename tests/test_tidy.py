@@ -50,7 +50,7 @@ SUB_LAYERS = {
         "replicator",
         "registry",
         "resources",
-        "auth controllers distribution",
+        "auth distribution",
         "management",
         "api features",
         "console local",

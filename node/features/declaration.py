@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from node.cluster.calls import PeerCall
     from node.cluster.this_member import ThisMember
-    from node.controllers import Controller
+    from node.management.controllers import Controller
     from node.management.operation import Operation
     from node.resources.kinds import ResourceKind
     from node.telemetry.feature_metrics import Counter, Gauge

@@ -28,7 +28,6 @@ from node.cluster.membership import MemberView, open_member_view
 from node.cluster.store_owner import StoreGuard
 from node.cluster.this_member import ThisMember
 from node.config.schema import Config
-from node.controllers import ControllerContext, run_controllers
 from node.features.loaded import CONTROLLERS
 from node.features.operations.divergence.compare import compare_periodically
 from node.features.operations.enrollment.renewal import Renewal
@@ -40,6 +39,7 @@ from node.features.security.inspection.sandbox import SCRATCH_DIRECTORY
 from node.maintenance.certificate_expiry import report_certificate_expiry
 from node.maintenance.clock_skew import ClockSkewCheck
 from node.maintenance.upload_purge import run_upload_purge, run_with_restarts
+from node.management.controllers import ControllerContext, run_controllers
 from node.metadata.background_reads import BackgroundReader, run_with_reader
 from node.metadata.rpc import MetadataClient
 from node.registry.artifacts import ArtifactWriter

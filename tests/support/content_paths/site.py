@@ -13,8 +13,8 @@ import httpx
 from click.testing import CliRunner
 
 from node.cli.main import cli
-from node.controllers import ControllerContext
 from node.features.registries.upstreams.cache import start_cache
+from node.management.controllers import ControllerContext
 from tests.support.access import Credentials, RealServer, SecuredNode, headers_of
 from tests.support.console.client import console_node
 from tests.support.gateway.audit import controller_context

@@ -14,8 +14,8 @@ from click.testing import CliRunner, Result
 from consensus.db import files
 from node.cli.main import cli
 from node.config.schema import Config, LimitsConfig
-from node.controllers import ControllerContext
 from node.http.server import HttpServer
+from node.management.controllers import ControllerContext
 from node.metadata.rpc import MetadataClient
 from node.telemetry.audit import AuditLog, AuditType
 from tests.support.management import ManagedNode

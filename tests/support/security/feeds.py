@@ -16,9 +16,9 @@ import msgspec
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.scans.commands import FEED_KIND, AssignJobs, FinishJob, Job, JobKind, JobPriority, Notice
 from consensus.state.view import ReadTxn
-from node.controllers import Controller, ControllerContext
 from node.features.security.advisories import feeds, matching
 from node.features.security.inspection.model import ConvertRequest, PackageMatches
+from node.management.controllers import Controller, ControllerContext
 from tests.support.management import ManagedNode
 from tests.support.security.advisories import osv_zip
 from tests.support.waiting import until

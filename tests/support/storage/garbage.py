@@ -18,9 +18,9 @@ from consensus.system import clock
 from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
 from node.config.schema import Config, GcConfig, NodeConfig
-from node.controllers import ControllerContext
 from node.features.placement.gc.collector import AsyncPredicate, GarbageCollector
 from node.features.placement.gc.controller import CONTROLLER
+from node.management.controllers import ControllerContext
 from node.metadata.consistency import StandaloneConsistency
 from node.metadata.rpc import MetadataClient
 from node.metadata.service import MetadataService

@@ -18,7 +18,7 @@ from consensus.state.commands import TrimEvents
 from consensus.state.notifications.webhooks import webhook_progress
 from consensus.state.view import ReadTxn
 from consensus.system import clock
-from node.controllers import Controller, ControllerContext
+from node.management.controllers import Controller, ControllerContext
 from node.resources.kinds import ResourceKind, Review
 from node.telemetry import metrics
 

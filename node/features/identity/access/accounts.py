@@ -19,8 +19,8 @@ from node.auth.principal import Principal
 from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER
 from node.auth.state import EXTERNAL_USER, Account
 from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS
-from node.controllers import Controller, ControllerContext
 from node.errors import Conflict, NotFound
+from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
 from node.resources.kinds import Review

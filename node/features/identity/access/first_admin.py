@@ -13,7 +13,7 @@ from consensus.state.view import ReadTxn
 from node.auth.credentials import new_password, with_credentials
 from node.auth.kinds import ROLE_BINDING, SINCE, USER, RoleBinding, User
 from node.config.loader import read_initial_password
-from node.controllers import Controller, ControllerContext
+from node.management.controllers import Controller, ControllerContext
 
 NAME = "admin"
 BINDING = "user-admin"  # The name that `meridian user create` would choose, so `meridian user delete` removes it.

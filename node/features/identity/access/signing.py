@@ -8,8 +8,8 @@ from consensus.system import clock
 from node.access import Action
 from node.auth import signing_keys
 from node.auth.kinds import SINCE
-from node.controllers import Controller, ControllerContext
 from node.errors import SecretUnavailable
+from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest

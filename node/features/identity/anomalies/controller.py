@@ -15,11 +15,11 @@ from consensus.state.view import ReadTxn
 from consensus.system import atomic_file, clock
 from node.cluster.calls import peer_call
 from node.cluster.this_member import ThisMember
-from node.controllers import Controller, ControllerContext
 from node.features.identity.anomalies.api import POLICY, AnomalyPolicy
 from node.features.identity.anomalies.detector import RELEASE_TAG, TAG_EVENTS, ActivityDetector, PrincipalProfile
 from node.features.identity.anomalies.metrics import UNUSUAL_ACTIVITY
 from node.features.identity.anomalies.summary import ActivityCursor, MemberActivity, recent_activity, summarize
+from node.management.controllers import Controller, ControllerContext
 from node.schemas.base import Schema
 from node.schemas.replication import MAX_BODY_BYTES
 from node.telemetry.audit import AuditRecord

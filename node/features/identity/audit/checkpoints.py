@@ -26,11 +26,11 @@ from consensus.state.resources import StoredResource, list_resources
 from consensus.state.view import ReadTxn
 from consensus.system import clock, entropy
 from node.access import Action
-from node.controllers import Controller, ControllerContext
 from node.errors import ChainBroken, Conflict, SecretUnavailable
 from node.features.content.history import trimming
 from node.features.identity.audit.chain import cursor_range, read_changes, to_milliseconds, verify_chain
 from node.features.identity.audit.files import SINCE
+from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import BackgroundReader

@@ -20,11 +20,11 @@ from consensus.state.events import controller_cursor
 from consensus.state.view import ReadTxn
 from consensus.system import atomic_file
 from node.config.schema import Config
-from node.controllers import Controller, ControllerContext
 from node.features.identity.audit.chain import cursor_range, read_changes, to_milliseconds
 from node.features.identity.audit.checkpoints import CHECKPOINT_KIND, AuditCheckpoint, stored_checkpoints
 from node.features.identity.audit.files import SINCE, START, Position, scan_files
 from node.features.identity.audit.metrics import AUDIT_EXPORTED
+from node.management.controllers import Controller, ControllerContext
 from node.telemetry.audit import AUDIT_DIRECTORY, CATEGORIES, AuditRecord
 
 POLL_SECONDS = 1.0

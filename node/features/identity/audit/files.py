@@ -14,7 +14,7 @@ from msgspec import Meta
 from consensus.errors import DECODE_ERRORS
 from consensus.state.commands import MAX_TIME_MS
 from consensus.system import clock
-from node.controllers import Controller, ControllerContext
+from node.management.controllers import Controller, ControllerContext
 from node.schemas.base import Schema
 from node.telemetry.audit import AUDIT_DIRECTORY, CATEGORIES, AuditRecord, audit_files
 from node.telemetry.logs import timestamp

@@ -28,8 +28,8 @@ from consensus.system import clock
 from node.cluster.calls import peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.this_member import ThisMember
-from node.controllers import Controller, ControllerContext
 from node.features.lifecycle.retention.kinds import retention_policies
+from node.management.controllers import Controller, ControllerContext
 from node.schemas.base import Schema
 from node.telemetry.audit import Auditor, AuditType
 from node.telemetry.logs import Debounce

@@ -12,13 +12,13 @@ from consensus.model.rules import RETENTION_KIND, RULES_VERSION
 from consensus.state.resources import list_resources
 from consensus.state.view import ReadTxn
 from consensus.system import clock
-from node.controllers import Controller, ControllerContext
 from node.features.lifecycle.retention import runs
 from node.features.lifecycle.retention.kinds import retention_policies
 from node.features.lifecycle.retention.metrics import RETENTION_HELD
 from node.features.lifecycle.retention.pins import expired_pins
 from node.features.lifecycle.retention.planner import PlanInputs
 from node.features.lifecycle.retention.pulls import collect_pulls
+from node.management.controllers import Controller, ControllerContext
 
 POLL_SECONDS = 2.0
 PIN_CLEANUP_SECONDS = 3600.0

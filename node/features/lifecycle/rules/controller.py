@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from consensus.model.rules import RULES_VERSION
-from node.controllers import Controller, ControllerContext
 from node.features.lifecycle.rules.api import QuotaStatus, quota_statuses
 from node.features.lifecycle.rules.metrics import QUOTA_LIMIT_BYTES, QUOTA_LIMIT_TAGS, QUOTA_USED_BYTES, QUOTA_USED_TAGS
+from node.management.controllers import Controller, ControllerContext
 
 INTERVAL_SECONDS = 5.0
 

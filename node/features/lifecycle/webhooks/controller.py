@@ -18,12 +18,12 @@ from consensus.state.notifications.webhooks import WebhookProgress, webhook_prog
 from consensus.state.resources import StoredResource, list_resources
 from consensus.state.view import ReadTxn
 from consensus.system import clock, entropy
-from node.controllers import Controller, ControllerContext
 from node.errors import RegistryError
 from node.features.lifecycle.webhooks.endpoint import WebhookEndpoint
 from node.features.lifecycle.webhooks.kinds import WEBHOOK
 from node.features.lifecycle.webhooks.metrics import WEBHOOK_ATTEMPTS, WEBHOOK_FAILING, WEBHOOK_LAG
 from node.features.lifecycle.webhooks.payload import build_body
+from node.management.controllers import Controller, ControllerContext
 from node.registry.purposes import Purpose
 from node.telemetry import metrics
 

@@ -22,7 +22,6 @@ from consensus.state.resources import StoredResource, get_resource, list_resourc
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
-from node.controllers import Controller, ControllerContext
 from node.errors import SecretUnavailable
 from node.features.operations.backup.archive import BackupArchive, open_archive
 from node.features.operations.backup.create import create_backup
@@ -30,6 +29,7 @@ from node.features.operations.backup.metrics import BACKUP_FAILED, BACKUP_FAILUR
 from node.features.operations.backup.prune import prune_backups
 from node.features.operations.backup.source import open_source
 from node.features.operations.backup.streams import BackupError
+from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
 from node.resources.kinds import ResourceKind, Secret

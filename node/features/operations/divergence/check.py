@@ -16,9 +16,9 @@ from consensus.system import clock
 from node.access import Action
 from node.cluster.client import UnreachableMember
 from node.cluster.this_member import STANDALONE_REASON
-from node.controllers import Controller, ControllerContext
 from node.errors import Conflict
 from node.features.operations.divergence.compare import HashesRequest, MemberHashes, hashes, majority_hash
+from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.outcomes import propose

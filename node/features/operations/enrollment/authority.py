@@ -31,8 +31,8 @@ from node.access import Action
 from node.cluster.calls import peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.config.schema import Config
-from node.controllers import Controller, ControllerContext
 from node.errors import Conflict, InvalidRequest, SecretUnavailable
+from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
 from node.pki.ca import CA_CERTIFICATE, CA_KEY, CertificateAuthority, CertificateAuthorityError

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from consensus.system import clock
 from node.cluster.calls import peer_call
 from node.config.schema import Config
-from node.controllers import Controller, ControllerContext
 from node.features.operations.faults.metrics import FAULT_ACTIVE
+from node.management.controllers import Controller, ControllerContext
 from node.management.services import Services
 from node.runtime.faults import CACHE_SECONDS, Fault, FaultFile
 from node.schemas.base import NoArguments, Schema

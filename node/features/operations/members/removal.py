@@ -22,13 +22,13 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.auth import signing_keys
-from node.controllers import POLL_SECONDS, Controller, ControllerContext
 from node.errors import Conflict, InvalidRequest, MemberUnknown, SecretUnavailable
 from node.features.operations.members.members import change_membership, require_member, voter_warnings
 from node.features.placement.copies.api import AffectedImage, assess
 from node.features.placement.copies.plan import Layout
 from node.features.placement.copies.queries import load_blobs, scan
 from node.features.placement.copies.survey import read_layout, survey
+from node.management.controllers import POLL_SECONDS, Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import BackgroundReader

@@ -20,7 +20,7 @@ from node.access import Action
 from node.cluster.calls import peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.this_member import ThisMember
-from node.controllers import Controller, ControllerContext
+from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
 from node.resources.kinds import ResourceKind

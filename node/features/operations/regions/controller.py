@@ -12,9 +12,9 @@ from consensus.state.commands import ResourceWrite, WriteResources
 from consensus.state.view import ReadTxn
 from node.cluster.client import ClusterClient
 from node.cluster.drains import DRAIN_KIND, DRAIN_VERSION, active_drains, stored_drains
-from node.controllers import Controller, ControllerContext
 from node.features.operations.regions.metrics import REGION_DRAINED
 from node.features.operations.regions.report import HealthRequest, MemberHealth, member_health
+from node.management.controllers import Controller, ControllerContext
 from node.metadata.rpc import MetadataClient
 
 INTERVAL_SECONDS = 0.5

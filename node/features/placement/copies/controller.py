@@ -14,12 +14,12 @@ from functools import partial
 from consensus.model.members import MEMBERSHIP_VERSION
 from consensus.state.cluster import get_membership
 from consensus.system import clock
-from node.controllers import POLL_SECONDS, Controller, ControllerContext
 from node.features.placement.copies.api import assess
 from node.features.placement.copies.copier import BATCH_SIZE, Copier
 from node.features.placement.copies.metrics import SINGLE_COPY_AGE_SECONDS, SINGLE_COPY_BYTES
 from node.features.placement.copies.queries import changed_blobs, scan
 from node.features.placement.copies.survey import Replies, read_layout, record_stores, survey
+from node.management.controllers import POLL_SECONDS, Controller, ControllerContext
 from node.telemetry import metrics
 
 SURVEY_SECONDS = 3.0

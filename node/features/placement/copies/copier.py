@@ -16,10 +16,10 @@ from consensus.state.commands import BlobDescriptor, RecordBlobs
 from consensus.system import clock
 from node.cluster.calls import peer_call
 from node.cluster.this_member import ThisMember
-from node.controllers import ControllerContext
 from node.features.placement.copies.metrics import COPY_TIMEOUTS
 from node.features.placement.copies.plan import Blob, Holder, Layout
 from node.features.placement.copies.queries import load_blobs
+from node.management.controllers import ControllerContext
 from node.schemas.base import Schema
 from node.schemas.replication import MAX_DIGESTS, DigestText, StoreCopiesResponse
 from replication.stores import StoreError

@@ -22,8 +22,8 @@ from consensus.state.gc_queries import (
     marked_blobs,
 )
 from consensus.system import clock
-from node.controllers import Controller, ControllerContext
 from node.features.content.history.trimming import history_policy
+from node.management.controllers import Controller, ControllerContext
 from node.metadata.background_reads import throttle
 
 MAX_ROUND_SECONDS = 600.0  # The longest pause between two rounds.

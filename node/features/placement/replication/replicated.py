@@ -24,8 +24,8 @@ from consensus.state.notifications.replicated import region_mark
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.cluster.inventory_db import InventoryReader
-from node.controllers import Controller, ControllerContext
 from node.errors import RegistryError
+from node.management.controllers import Controller, ControllerContext
 from replication.placement.rules import denied_regions
 from replication.stores import StoreError
 

@@ -14,7 +14,6 @@ from consensus.errors import LogUnavailable
 from consensus.state.cluster import get_membership
 from consensus.state.resources import StoredResource
 from consensus.system import clock
-from node.controllers import POLL_SECONDS, Controller, ControllerContext
 from node.features.registries.mirrors.kinds import MIRROR, Mirror
 from node.features.registries.mirrors.metrics import MIRROR_BACKLOG, MIRROR_FAILED, MIRROR_FAILING, MIRROR_SKIPPED
 from node.features.registries.mirrors.sender import MirrorSender
@@ -26,6 +25,7 @@ from node.features.registries.mirrors.status import (
     write_report,
 )
 from node.features.security.scanning.settings import SETTINGS_KINDS
+from node.management.controllers import POLL_SECONDS, Controller, ControllerContext
 from node.schemas.base import NoArguments
 
 

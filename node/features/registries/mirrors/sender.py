@@ -18,7 +18,6 @@ from consensus.model.names import RepositoryName, Tag
 from consensus.state import events
 from consensus.state.resources import StoredResource
 from consensus.system import clock
-from node.controllers import POLL_SECONDS, ControllerContext
 from node.errors import ImageRefused, MemberUnreachable, RegionDenied, RegistryError, TooLarge
 from node.features.registries.distribution.copy import CopyError, run_all
 from node.features.registries.distribution.session import RegistrySession, RemoteError
@@ -27,6 +26,7 @@ from node.features.registries.mirrors.kinds import MIRROR, Mirror
 from node.features.registries.mirrors.plan import ImageSkipped, MirroredTag, changed_tags, tag_page
 from node.features.registries.mirrors.status import MAX_LISTED, MirrorProblem, MirrorStatus
 from node.features.registries.mirrors.transfer import MirrorTarget
+from node.management.controllers import POLL_SECONDS, ControllerContext
 from node.outbound import Outbound
 from node.telemetry.logs import timestamp
 

@@ -13,7 +13,6 @@ from weakref import WeakValueDictionary
 from consensus.model.manifest import parse_manifest
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from node.access import ReadGrant
-from node.controllers import ControllerContext
 from node.errors import ImageRefused
 from node.features.registries.distribution.client import RemoteManifest, pull_scope
 from node.features.registries.distribution.copy import ImageCopier
@@ -22,6 +21,7 @@ from node.features.registries.distribution.session import RegistrySession, Remot
 from node.features.registries.mirrors.kinds import Mirror
 from node.features.registries.mirrors.plan import ImageSkipped, MirroredTag, MirrorPlan, own_digest, plan_tag, tag_time
 from node.features.security.admission.stored import StoredVerdicts
+from node.management.controllers import ControllerContext
 from node.registry.checks import ContentDestination
 from node.registry.purposes import Purpose
 from replication.stores import StoreError

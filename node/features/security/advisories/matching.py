@@ -14,13 +14,13 @@ from consensus.state.scans.commands import FEED_KIND, MAX_BODY_BYTES, Notice, Re
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from consensus.version import RELEASE
-from node.controllers import Controller, ControllerContext
 from node.errors import BlobUnknown, RegionDenied
 from node.features.security.advisories import feeds, notices
 from node.features.security.advisories.metrics import MATCHING_SECONDS
 from node.features.security.inspection import model
 from node.features.security.inspection.model import SEVERITIES, Advisory, PackageMatches
 from node.features.security.inspection.sandbox import SCRATCH_DIRECTORY, InspectionFailed, ProcessLimits
+from node.management.controllers import Controller, ControllerContext
 from node.registry.purposes import Purpose
 from replication.stores import StoreError
 

@@ -10,8 +10,8 @@ import msgspec
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.scans.commands import SCANS_VERSION, Notice, RecordNotices
 from consensus.state.view import ReadTxn
-from node.controllers import Controller, ControllerContext
 from node.features.security.inspection.model import SEVERITIES, Advisory, PackageMatches
+from node.management.controllers import Controller, ControllerContext
 
 POLL_SECONDS = 0.25
 MAX_IMAGES, MAX_IDS = 10_000, 3  # Per update, and per event.

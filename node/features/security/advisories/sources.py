@@ -15,7 +15,6 @@ from consensus.model.spec import ResourceSpec
 from consensus.state.resources import list_resources
 from consensus.state.scans.commands import SCANS_VERSION
 from consensus.system import clock
-from node.controllers import Controller, ControllerContext
 from node.errors import RegistryError
 from node.features.security.advisories import feeds
 from node.features.security.advisories.metrics import (
@@ -26,6 +25,7 @@ from node.features.security.advisories.metrics import (
 )
 from node.features.security.inspection.model import CONVERT_FEED, ConvertRequest
 from node.features.security.inspection.sandbox import SCRATCH_DIRECTORY, InspectionFailed, ProcessLimits
+from node.management.controllers import Controller, ControllerContext
 from node.outbound import Outbound, OutboundError
 from node.registry.purposes import Purpose
 from node.registry.rules import Addition

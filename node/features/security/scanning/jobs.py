@@ -19,7 +19,6 @@ from consensus.state.scans.commands import FinishJob, Job, JobKind, JobPriority,
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import ReadGrant
-from node.controllers import ControllerContext
 from node.errors import BlobUnknown, RegionDenied, RuleViolated
 from node.features.security.inspection import model
 from node.features.security.inspection.model import SEVERITIES, PackageList, Verification
@@ -37,6 +36,7 @@ from node.features.security.scanning.manifests import (
 from node.features.security.scanning.metrics import FINISHED_JOBS, SCANNED_LAYERS
 from node.features.security.scanning.results import ExternalReport, ScanResult, SignatureResult
 from node.features.security.scanning.settings import ScanSettings
+from node.management.controllers import ControllerContext
 from node.registry.artifacts import descriptor
 from node.registry.checks import ContentDestination
 from node.registry.purposes import Purpose

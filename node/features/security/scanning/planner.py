@@ -22,7 +22,6 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.cluster import calls
 from node.cluster.client import UnreachableMember
-from node.controllers import POLL_SECONDS, Controller, ControllerContext
 from node.errors import TooLarge
 from node.features.security.scanning import kinds
 from node.features.security.scanning.assignment import (
@@ -39,6 +38,7 @@ from node.features.security.scanning.report import has_sbom
 from node.features.security.scanning.results import ExternalReport, ScanResult, SignatureResult
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import SIGNER_KINDS
+from node.management.controllers import POLL_SECONDS, Controller, ControllerContext
 from node.metadata.background_reads import throttle
 from node.schemas.replication import DigestsRequest
 

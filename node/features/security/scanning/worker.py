@@ -14,11 +14,11 @@ from consensus.state.cluster import get_membership
 from consensus.state.scans.commands import SCANS_VERSION, Job, JobKind
 from consensus.state.view import ReadTxn
 from consensus.system import clock
-from node.controllers import POLL_SECONDS, Controller, ControllerContext
 from node.errors import RegistryError
 from node.features.security.scanning.assignment import NO_MEMBER
 from node.features.security.scanning.jobs import JobRun
 from node.features.security.scanning.planner import decode_job
+from node.management.controllers import POLL_SECONDS, Controller, ControllerContext
 from replication.stores import StoreError
 
 CONCURRENCY = {JobKind.SCAN: max(1, (os.cpu_count() or 1) // 4), JobKind.SIGNATURE: 2, JobKind.EXTERNAL: 4}

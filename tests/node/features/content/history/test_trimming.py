@@ -14,9 +14,9 @@ from consensus.model.history import HISTORY_POLICY_KIND, HistoryPolicy
 from consensus.state.commands import Command, SaveCursor, TrimEvents
 from consensus.state.view import ReadTxn
 from consensus.system import clock
-from node.controllers import ControllerContext
 from node.features.content.history import trimming
 from node.features.content.history.trimming import Trim, plan_trim, trim_events
+from node.management.controllers import ControllerContext
 from node.telemetry import metrics
 from tests.support.consensus.state_node import StateNode
 from tests.support.consensus.timeline import DAY_MS, START_MS, Timeline

@@ -13,8 +13,8 @@ from consensus.state.resources import list_resources
 from node.auth import signing_keys
 from node.auth.providers.identity import ExternalIdentity
 from node.auth.state import EXTERNAL_USER
-from node.controllers import Controller, ControllerContext
 from node.features.identity.access import accounts, first_admin, signing
+from node.management.controllers import Controller, ControllerContext
 from tests.support.access import SecuredNode, advance_wall_clock, secured_node
 from tests.support.management import Json, document
 from tests.support.waiting import until

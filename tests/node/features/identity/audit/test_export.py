@@ -18,8 +18,8 @@ from opentelemetry.proto.collector.logs.v1.logs_service_pb2 import ExportLogsSer
 
 from consensus.state.commands import SaveCursor
 from consensus.state.events import controller_cursor
-from node.controllers import ControllerContext
 from node.features.identity.audit import export, files
+from node.management.controllers import ControllerContext
 from node.telemetry.audit import AuditType, audit_files
 from tests.support.gateway.audit import controller_context, record
 from tests.support.management import ManagedNode, managed_node

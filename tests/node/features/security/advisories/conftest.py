@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from node import controllers
 from node.features.security.advisories import matching, notices, sources
 from node.features.security.inspection.sandbox import InspectionFailed, IsolatedCall
+from node.management import controllers
 from tests.support.management import ManagedNode, managed_node
 
 

@@ -15,9 +15,9 @@ from consensus.errors import LogUnavailable
 from consensus.state.commands import ResourceWrite, SaveCursor, TrimEvents, WriteResources
 from consensus.state.events import controller_cursor
 from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
-from node import controllers
-from node.controllers import Controller, ControllerContext, run_controllers
 from node.features.operations.members import upgrade
+from node.management import controllers
+from node.management.controllers import Controller, ControllerContext, run_controllers
 from node.metadata.rpc import MetadataClient, MetadataStatus
 from tests.support.management import ManagedNode, document, managed_node
 from tests.support.toy_kinds import HOOK, NEXT_VERSION, TOY, Hook, raise_to_next_version

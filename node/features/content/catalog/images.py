@@ -19,14 +19,16 @@ from consensus.state.view import ReadTxn
 from node import errors
 from node.access import Action, ReadGrant
 from node.errors import Conflict, NotFound
-from node.features.content.catalog import content, queries
+from node.features.content.catalog import queries
 from node.features.content.catalog.api import require_repository
-from node.features.content.catalog.content import ImageKind, ImageLayer, JsonValue
-from node.features.content.catalog.search import SortedQuery, read_in_background
+from node.features.content.catalog.search import SortedQuery
 from node.features.placement.replication.api import ImageQuery
 from node.management.operation import operation
+from node.management.reads import read_in_background
 from node.management.services import Services
 from node.registry.conditions import UNCONDITIONAL, Condition
+from node.registry.images import description
+from node.registry.images.description import ImageKind, ImageLayer, JsonValue
 from node.registry.purposes import Exemption, Purpose
 from node.schemas.api import Page, Repository, Time
 from node.schemas.base import Schema
@@ -193,13 +195,13 @@ async def describe_image(services: Services, query: ImageQuery) -> ImageDetails:
     summary = _with_platform(image.summary, config)
     config = config or JsonValue()
     if any(each.is_cut for each in (manifest["layers"], manifest["manifests"], config["history"])):
-        notes.append(f"Only the first {content.MAX_ITEMS} layers, build steps or platforms are listed.")
+        notes.append(f"Only the first {description.MAX_ITEMS} layers, build steps or platforms are listed.")
     return ImageDetails(
         summary=summary,
         subject=manifest["subject"]["digest"].text,
         children=tuple(children),
-        layers=content.layers_of(manifest, config),
-        properties=content.properties_of(summary.kind, config),
+        layers=description.layers_of(manifest, config),
+        properties=description.properties_of(summary.kind, config),
         environment=tuple(each.text for each in config["config"]["Env"]),
         labels=config["config"]["Labels"].pairs,
         annotations=manifest["annotations"].pairs,
@@ -241,8 +243,10 @@ class _Loader:
         source = queries.manifest_bytes(self._txn, row.content, max_bytes)
         manifest = JsonValue.parse(source, max_bytes)
         change = tag or row
-        kind = content.kind_of(row.artifact_type, manifest)
-        platforms = (content.platform_of(e["platform"]) for e in manifest["manifests"] if not content.is_attestation(e))
+        kind = description.kind_of(row.artifact_type, manifest)
+        platforms = (
+            description.platform_of(e["platform"]) for e in manifest["manifests"] if not description.is_attestation(e)
+        )
         source_ms = tag.source_ms if tag else None
         summary = ImageSummary(
             tags=(tag.name,) if tag else tuple(sorted((row.tags or "").split())),
@@ -268,13 +272,13 @@ class _Loader:
         """Return either the attestations in an index or its other entries, if the repository has them."""
         return [
             RelatedImage(
-                kind="attestation" if attestations else content.kind_of(row.artifact_type, JsonValue()),
+                kind="attestation" if attestations else description.kind_of(row.artifact_type, JsonValue()),
                 digest=str(digest),
                 size_bytes=row.image_bytes,
-                platform="" if attestations else content.platform_of(entry["platform"]),
+                platform="" if attestations else description.platform_of(entry["platform"]),
             )
             for entry in index["manifests"]
-            if content.is_attestation(entry) == attestations
+            if description.is_attestation(entry) == attestations
             and (digest := _digest(entry))
             and (row := self._get(digest.packed))
         ]
@@ -287,7 +291,7 @@ class _Loader:
                 kinds[tag.digest] = kind
         return [
             RelatedImage(
-                kind=kind or content.kind_of(row.artifact_type, JsonValue()),
+                kind=kind or description.kind_of(row.artifact_type, JsonValue()),
                 digest=str(Digest.from_bytes(digest)),
                 size_bytes=row.image_bytes,
                 artifact_type="" if kind else row.artifact_type or "",
@@ -337,7 +341,7 @@ async def _read_configs(
 
 
 def _with_platform(summary: ImageSummary, config: JsonValue | None) -> ImageSummary:
-    platform = content.platform_of(config) if config and summary.kind == "image" else ""
+    platform = description.platform_of(config) if config and summary.kind == "image" else ""
     return replace(summary, platforms=(platform,)) if platform else summary
 
 

@@ -1,10 +1,9 @@
-"""The search across repositories and tags, and the way in which the catalog runs its slow queries."""
+"""The search across repositories and tags."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from functools import cache, partial
+from collections.abc import Iterator
+from functools import partial
 from itertools import islice
 from typing import Annotated, Literal, TypeVar
 
@@ -15,6 +14,7 @@ from node.access import Action, Caller
 from node.features.content.catalog import queries
 from node.features.content.catalog.api import RepositorySummary, TagSummary, repository_summary, tag_summary
 from node.management.operation import operation
+from node.management.reads import read_in_background
 from node.management.services import Services
 from node.schemas.api import ApiRequest, NumberCursor, Page
 from node.schemas.base import Schema
@@ -54,14 +54,6 @@ class TagMatch(Schema, frozen=True):
     tag: TagSummary
 
 
-async def read_in_background(services: Services, query: Callable[[ReadTxn], T]) -> T:
-    """Run a slow query as a linearizable read. A gateway runs one at a time, so that they cannot crowd out pulls."""
-    await services.read(lambda txn: txn.cluster_version)  # From now on, the local state has every acknowledged change.
-    result = await services.this_member.read(query, _executor())
-    await services.read(lambda txn: txn.query("SELECT 1"))  # This waits until every region has what the query saw.
-    return result
-
-
 @operation("GET", "/search/repositories", Action.PULL, delegated=Action.PULL)
 async def search_repositories(services: Services, query: SortedQuery) -> Page[RepositorySummary]:
     """Find the repositories that the caller may pull and whose names contain a text."""
@@ -96,8 +88,3 @@ def _find_tags(caller: Caller, query: SearchQuery, txn: ReadTxn) -> list[TagMatc
                 offset = max(offset - count, 0)
 
     return [*islice(matches(query.offset), query.limit + 1)]
-
-
-@cache
-def _executor() -> ThreadPoolExecutor:
-    return ThreadPoolExecutor(1, thread_name_prefix="catalog")

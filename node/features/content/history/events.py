@@ -20,8 +20,8 @@ from consensus.system import clock
 from node.access import ALL_REPOSITORIES, AccessDenied, Action, Caller, RateLimited
 from node.errors import Gone, InvalidRequest, NotFound, Problem, RegistryError
 from node.features.content.catalog.api import require_repository
-from node.features.content.catalog.search import read_in_background
 from node.management.operation import operation
+from node.management.reads import read_in_background
 from node.management.services import Services
 from node.metadata.lease_reads import read_options
 from node.schemas.api import ApiRequest, Limit, NumberCursor, Page, Repository, Time, page_of

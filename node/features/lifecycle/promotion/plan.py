@@ -25,8 +25,8 @@ from consensus.state.view import ReadTxn
 from node.errors import Conflict, ManagementError, TooLarge, UpgradeUnfinished
 from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.verdict import needs_scan
-from node.features.security.scanning.manifests import ManifestReader
 from node.features.security.scanning.settings import SETTINGS_KINDS
+from node.registry.images.graph import ManifestReader
 from node.registry.rules import Addition
 from node.schemas.base import Schema
 

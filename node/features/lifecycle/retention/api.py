@@ -16,7 +16,6 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action
 from node.errors import Conflict, NotFound
-from node.features.content.catalog.search import read_in_background
 from node.features.lifecycle.retention import runs
 from node.features.lifecycle.retention.kinds import require_version
 from node.features.lifecycle.retention.planner import (
@@ -28,6 +27,7 @@ from node.features.lifecycle.retention.planner import (
 )
 from node.features.lifecycle.retention.pulls import ClusterPulls, collect_pulls
 from node.management.operation import operation
+from node.management.reads import read_in_background
 from node.management.services import Services
 from node.metadata.background_reads import throttle
 from node.metadata.outcomes import propose

@@ -22,9 +22,9 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action, Caller
 from node.errors import Conflict, NotFound
-from node.features.content.catalog.search import read_in_background
 from node.features.lifecycle.retention.kinds import PIN, require_version
 from node.management.operation import operation
+from node.management.reads import read_in_background
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Page, Repository, Time
 from node.schemas.base import Schema

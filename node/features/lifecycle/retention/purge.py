@@ -24,13 +24,13 @@ from consensus.state.view import ReadTxn
 from node.access import ALL_REPOSITORIES, Action
 from node.cluster.client import UnreachableMember
 from node.errors import Conflict, NotFound
-from node.features.content.catalog.search import read_in_background
 from node.features.lifecycle.retention.graph import ImageGraph, Item
 from node.features.lifecycle.retention.kinds import require_version
 from node.features.lifecycle.retention.metrics import PURGED_MANIFESTS
 from node.features.lifecycle.retention.planner import BATCH_STEPS
 from node.features.placement.gc.erasure import MemberPurge, call_member, purge_blobs
 from node.management.operation import operation
+from node.management.reads import read_in_background
 from node.management.services import Services
 from node.metadata.outcomes import propose
 from node.schemas.api import ApiRequest

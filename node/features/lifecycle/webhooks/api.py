@@ -18,12 +18,12 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock, entropy
 from node.access import Action
 from node.errors import Gone, InvalidRequest, NotFound, Problem
-from node.features.content.catalog.search import read_in_background
 from node.features.content.history.events import LATEST
 from node.features.lifecycle.webhooks.endpoint import WebhookEndpoint, public_spec
 from node.features.lifecycle.webhooks.kinds import WEBHOOK
 from node.features.lifecycle.webhooks.payload import build_body
 from node.management.operation import operation
+from node.management.reads import read_in_background
 from node.management.services import Services
 from node.metadata.outcomes import propose
 from node.registry.purposes import Purpose

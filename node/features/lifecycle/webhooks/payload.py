@@ -16,10 +16,10 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.cluster.this_member import ThisMember
 from node.errors import BlobUnknown, RegionDenied
-from node.features.content.catalog.content import JsonValue, kind_of, platform_of
 from node.features.content.catalog.images import MAX_DOCUMENT_BYTES
 from node.metadata.background_reads import BackgroundReader
 from node.registry.checks import ContentChecks
+from node.registry.images.description import JsonValue, kind_of, platform_of
 from node.registry.purposes import Exemption, Requester
 from node.telemetry.logs import timestamp
 from replication.stores import StoreError

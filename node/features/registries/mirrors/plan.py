@@ -14,7 +14,7 @@ from consensus.state.catalog import with_tag_order
 from consensus.state.tags import MIRRORED_DETAIL, MIRRORED_SUFFIX
 from consensus.state.view import ReadTxn
 from node.features.registries.mirrors.kinds import Mirror
-from node.features.security.scanning.manifests import MAX_RELATIVES, ManifestReader
+from node.registry.images.graph import MAX_RELATIVES, ManifestReader
 
 MAX_EVENTS = 500
 MAX_TAG_HISTORY = 100

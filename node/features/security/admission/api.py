@@ -14,15 +14,15 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, TooLarge
-from node.features.content.catalog.search import read_in_background
 from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.verdict import Criteria, PolicyViolation, decide
 from node.features.security.scanning.api import ImageSelector, require_version
-from node.features.security.scanning.manifests import ManifestReader
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import read_claims, signer_ids
 from node.management.operation import operation
+from node.management.reads import read_in_background
 from node.management.services import Services
+from node.registry.images.graph import ManifestReader
 from node.schemas.api import ApiRequest, Limit
 from node.schemas.base import Schema
 

@@ -20,12 +20,14 @@ from node.errors import TooLarge
 from node.features.security.admission.expression import SIGNATURE_FIELDS, ExpressionFailed, evaluate
 from node.features.security.admission.kinds import AdmissionPolicy, ProvenanceRule, VulnerabilityRule
 from node.features.security.inspection.model import SEVERITIES, Claim
-from node.features.security.scanning.exceptions import parse_package
 from node.features.security.scanning.kinds import Signers
-from node.features.security.scanning.manifests import ManifestInfo, ManifestReader
 from node.features.security.scanning.report import ATTACHED_SBOM, ReportBuilder, ScanFinding, ScanReport
+from node.features.security.scanning.results import content_problem, verification_job
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import ImageClaims, read_claims
+from node.features.security.scanning.vulnerability_exceptions import parse_package
+from node.registry.images.graph import ManifestReader
+from node.registry.images.manifests import ManifestInfo
 from node.schemas.base import Schema
 
 NEVER_MS = 1 << 62
@@ -152,7 +154,7 @@ class _Decision:
         self, manifest: ManifestInfo, attachments: list[ManifestInfo], policy: AdmissionPolicy
     ) -> list[_BrokenRule]:
         """Exempt a manifest if its attachments are known to be only documents, which clients must be able to read."""
-        problems = [self._reader.content_problem(attachment) for attachment in attachments]
+        problems = [content_problem(self._reader, attachment) for attachment in attachments]
         if all(problem == "" for problem in problems):
             return []
 
@@ -165,7 +167,7 @@ class _Decision:
 
         for attachment, outcome in zip(attachments, problems, strict=True):
             if outcome is None:
-                self.dependencies.missing[self._reader.verification_job(attachment)] = None
+                self.dependencies.missing[verification_job(self._reader, attachment)] = None
         return [_BrokenRule(broken[0].rule, "its layers are still being checked", pending=True)]
 
     def _new_facts(self, digest: Digest) -> _Facts:
@@ -284,7 +286,7 @@ class _Facts:
     def _check_expression(self, policy: AdmissionPolicy) -> str:
         manifest = self._reader.get(self._digest)
         assert manifest
-        problem = self._reader.content_problem(manifest)
+        problem = content_problem(self._reader, manifest)
         if problem != "":  # Its type and annotations may not be those that a client sees.
             return f"the policy's expression cannot be evaluated: {problem or 'its layers have not been checked'}"
 

@@ -247,7 +247,8 @@ class Verification(_Value, frozen=True):
 
     def applies_at(self, now_ms: int) -> bool:
         """Return whether the rejections hold at a Unix time in milliseconds."""
-        return self.since_ms <= now_ms and not 0 < self.until_ms <= now_ms
+        has_ended = 0 < self.until_ms <= now_ms
+        return self.since_ms <= now_ms and not has_ended
 
 
 class AttachmentBlobs(_Value, frozen=True):
@@ -262,8 +263,13 @@ CHECK_DOCUMENTS = IsolatedCall("signatures.documents:check_documents", Attachmen
 VERIFY = IsolatedCall("signatures.verify:verify_attachment", VerifyRequest, Verification)
 
 _ALL: tuple[IsolatedCall[Any, Any], ...] = (
-    *(CATALOG_LAYER, CATALOG_IMAGE, READ_SBOM),
-    *(CONVERT_FEED, BUILD_INDEX, MATCH_PACKAGES),
-    *(CHECK_DOCUMENTS, VERIFY),
+    CATALOG_LAYER,
+    CATALOG_IMAGE,
+    READ_SBOM,
+    CONVERT_FEED,
+    BUILD_INDEX,
+    MATCH_PACKAGES,
+    CHECK_DOCUMENTS,
+    VERIFY,
 )
-CALLS = {each.target: each for each in _ALL}
+CALLS = {call.target: call for call in _ALL}

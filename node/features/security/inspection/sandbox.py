@@ -7,11 +7,7 @@ user. It runs no code from the content that it reads.
 from __future__ import annotations
 
 import asyncio
-import ctypes
-import errno
-import importlib
 import os
-import resource
 import shutil
 import signal
 import subprocess
@@ -26,14 +22,12 @@ from typing import Generic, TypeVar
 import msgspec
 
 SCRATCH_DIRECTORY = "scratch"  # In the data directory.
-NICENESS = 5
 POLL_SECONDS = 0.02
 
 Q = TypeVar("Q")
 R = TypeVar("R")
 
-_MAIN = "from node.features.security.inspection.sandbox import main; main()"
-_PR_SET_PDEATHSIG = 1
+_MAIN = "from node.features.security.inspection.child import main; main()"
 _CRASH_SIGNALS = (signal.SIGABRT, signal.SIGBUS, signal.SIGSEGV, signal.SIGXFSZ)
 
 
@@ -91,11 +85,18 @@ def _prepare(scratch: Path, request: bytes) -> Path:
     return directory
 
 
+def _environment(work_directory: Path) -> dict[str, str]:
+    """Return only the variables that the process needs, because the node's environment can hold credentials."""
+    inherited = {name: os.environ[name] for name in ("PATH", "LANG", "PYTHONDONTWRITEBYTECODE") if name in os.environ}
+    return {
+        **inherited,
+        "HOME": str(work_directory),
+        "TMPDIR": str(work_directory),
+        "PYTHONPATH": os.pathsep.join(filter(None, sys.path)),
+    }
+
+
 async def _run_process(target: str, directory: Path, limits: ProcessLimits, stream: AsyncIterable[bytes] | None) -> int:
-    # The node's environment can hold credentials, so the process gets only what it needs.
-    environment = {name: os.environ[name] for name in ("PATH", "LANG", "PYTHONDONTWRITEBYTECODE") if name in os.environ}
-    environment |= dict.fromkeys(("HOME", "TMPDIR"), str(directory / "work"))
-    environment["PYTHONPATH"] = os.pathsep.join(filter(None, sys.path))
     command = [sys.executable, "-P", "-c", _MAIN, target, str(limits.memory_bytes), str(limits.file_bytes)]
     # Unlike the event loop's own function, Popen does not copy this process, which has threads.
     process = subprocess.Popen(  # noqa: ASYNC220
@@ -103,7 +104,7 @@ async def _run_process(target: str, directory: Path, limits: ProcessLimits, stre
         stdin=subprocess.PIPE,
         stdout=subprocess.DEVNULL,
         cwd=directory / "work",
-        env=environment,
+        env=_environment(directory / "work"),
         start_new_session=True,
     )
     assert process.stdin
@@ -134,35 +135,3 @@ def _read_result(directory: Path, status: int, result_type: type[R]) -> R:
     if (directory / "error").exists():
         raise InspectionFailed((directory / "error").read_text())
     return msgspec.msgpack.decode((directory / "result").read_bytes(), type=result_type)
-
-
-def main() -> None:
-    """Run the call that the command line names, and write the file `result` or `error` beside the request."""
-    from node.features.security.inspection.model import CALLS
-
-    target = sys.argv[1]
-    memory_bytes = int(sys.argv[2])
-    file_bytes = int(sys.argv[3])
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    os.nice(NICENESS)
-    for limit, value in ((resource.RLIMIT_DATA, memory_bytes), (resource.RLIMIT_FSIZE, file_bytes)):
-        resource.setrlimit(limit, (value, value))
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    directory = Path.cwd().parent
-    (module, _, name) = target.partition(":")
-    try:
-        request = msgspec.msgpack.decode((directory / "request").read_bytes(), type=CALLS[target].request_type)
-        result = getattr(importlib.import_module(f"node.features.security.inspection.{module}"), name)(
-            request, sys.stdin.buffer
-        )
-        (directory / "result").write_bytes(msgspec.msgpack.encode(result))
-        return  # noqa: TRY300
-    except InspectionFailed as error:
-        reason = str(error)
-    except MemoryError:
-        reason = f"the memory limit of {memory_bytes // 1024**2} MiB was exceeded"
-    except Exception as error:
-        if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise SystemExit(os.EX_TEMPFAIL) from error
-        reason = f"unexpected error: {error!r}"
-    (directory / "error").write_text("".join(each if each.isprintable() else "?" for each in reason[:400]))

@@ -18,16 +18,16 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action, Caller
 from node.errors import Conflict, InvalidRequest, ManifestUnknown, NotFound, TooLarge, UpgradeUnfinished
-from node.features.content.catalog.search import read_in_background
 from node.features.security.inspection.model import Severity
 from node.features.security.scanning.assignment import Assignments, assign, plan_jobs
-from node.features.security.scanning.exceptions import normalize_name, parse_package
-from node.features.security.scanning.manifests import ManifestReader
 from node.features.security.scanning.report import ReportBuilder, ScanReport, decode_matches
 from node.features.security.scanning.results import ExternalReport
 from node.features.security.scanning.settings import ScanSettings
+from node.features.security.scanning.vulnerability_exceptions import normalize_name, parse_package
 from node.management.operation import operation
+from node.management.reads import read_in_background
 from node.management.services import Services
+from node.registry.images.graph import ManifestReader
 from node.schemas.api import ApiRequest, Limit, NumberCursor, Page, Repository
 from node.schemas.base import Schema
 

@@ -27,18 +27,19 @@ from node.features.security.inspection.sandbox import SCRATCH_DIRECTORY, Inspect
 from node.features.security.scanning.adapter import scan_externally
 from node.features.security.scanning.assignment import assign, choose_member, queued_priority
 from node.features.security.scanning.kinds import EXTERNAL_SCANNER
-from node.features.security.scanning.manifests import (
-    OWN_SBOM_ANNOTATION,
-    SIGNATURE_TYPE,
-    ManifestInfo,
-    ManifestReader,
-)
 from node.features.security.scanning.metrics import FINISHED_JOBS, SCANNED_LAYERS
-from node.features.security.scanning.results import ExternalReport, ScanResult, SignatureResult
+from node.features.security.scanning.results import (
+    ExternalReport,
+    ScanResult,
+    SignatureResult,
+    stored_result,
+)
 from node.features.security.scanning.settings import ScanSettings
 from node.management.controllers import ControllerContext
 from node.registry.artifacts import descriptor
 from node.registry.checks import ContentDestination
+from node.registry.images.graph import ManifestReader
+from node.registry.images.manifests import OWN_SBOM_ANNOTATION, SIGNATURE_TYPE, ManifestInfo
 from node.registry.purposes import Purpose
 from replication.placement.rules import denied_regions
 from replication.stores import StoreError
@@ -159,7 +160,10 @@ class JobRun:
 
     def _earlier_results(self, image: ManifestInfo, txn: ReadTxn) -> tuple[ScanResult | None, dict[Digest, bytes]]:
         """Return the image's last result and those of its layers. A request to repeat a scan reuses no layer."""
-        previous, _ = ManifestReader(txn, self._job.repository).result(image, JobKind.SCAN, ScanResult) or (None, 0)
+        previous, _ = stored_result(ManifestReader(txn, self._job.repository), image, JobKind.SCAN, ScanResult) or (
+            None,
+            0,
+        )
         if previous and not previous.error and queued_priority(self._job, txn) is JobPriority.REQUEST:
             return previous, {}
         digests = (Digest.parse(each.digest) for each in image.layers[:MAX_LAYERS] if not each.is_foreign)
@@ -254,7 +258,7 @@ class JobRun:
     def _earlier_verification(self, txn: ReadTxn) -> SignatureResult:
         reader = ManifestReader(txn, self._job.repository)
         manifest = reader.get(self._job.digest)
-        stored = reader.result(manifest, JobKind.SIGNATURE, SignatureResult) if manifest else None
+        stored = stored_result(reader, manifest, JobKind.SIGNATURE, SignatureResult) if manifest else None
         return stored[0] if stored else SignatureResult("", Verification())
 
     async def _check_content(self, attachment: ManifestInfo) -> str:
@@ -330,7 +334,7 @@ class JobRun:
         def read(txn: ReadTxn) -> ExternalReport | None:
             reader = ManifestReader(txn, self._job.repository)
             manifest = reader.get(self._job.digest)
-            stored = manifest and reader.result(manifest, JobKind.EXTERNAL, ExternalReport, self._job.scanner)
+            stored = manifest and stored_result(reader, manifest, JobKind.EXTERNAL, ExternalReport, self._job.scanner)
             return stored[0] if stored and not stored[0].error else None
 
         return await self._context.read(read)

@@ -32,14 +32,21 @@ from node.features.security.scanning.assignment import (
     choose_member,
     plan_jobs,
 )
-from node.features.security.scanning.manifests import ManifestInfo, ManifestReader
 from node.features.security.scanning.metrics import OLDEST_JOB, QUEUED_JOBS
 from node.features.security.scanning.report import has_sbom
-from node.features.security.scanning.results import ExternalReport, ScanResult, SignatureResult
+from node.features.security.scanning.results import (
+    ExternalReport,
+    ScanResult,
+    SignatureResult,
+    content_problem,
+    stored_result,
+)
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import SIGNER_KINDS
 from node.management.controllers import POLL_SECONDS, Controller, ControllerContext
 from node.metadata.background_reads import throttle
+from node.registry.images.graph import ManifestReader
+from node.registry.images.manifests import ManifestInfo
 from node.schemas.replication import DigestsRequest
 
 SWEEP_SECONDS = 3600.0
@@ -167,11 +174,11 @@ def _page(before: tuple[int, int], txn: ReadTxn) -> list[tuple[int, int, str, by
 
 def _needs_verification(reader: ManifestReader, attachment: ManifestInfo, settings: ScanSettings) -> bool:
     may_be_in_report = settings.is_active and not attachment.is_own_sbom
-    if (settings.has_admission_policies or may_be_in_report) and reader.content_problem(attachment) is None:
+    if (settings.has_admission_policies or may_be_in_report) and content_problem(reader, attachment) is None:
         return True
     if not (attachment.has_signatures and settings.trust.fingerprint):
         return False
-    stored = reader.result(attachment, JobKind.SIGNATURE, SignatureResult)
+    stored = stored_result(reader, attachment, JobKind.SIGNATURE, SignatureResult)
     return stored is None or stored[0].signers != settings.trust.fingerprint
 
 
@@ -186,13 +193,13 @@ def _needed_jobs(reader: ManifestReader, manifest: ManifestInfo, settings: ScanS
     if manifest.kind == "attachment" and _needs_verification(reader, manifest, settings):
         needed.append((JobKind.SIGNATURE, ""))
     if (manifest.kind == "image" or manifest.sbom_layers) and settings.scans_on_push(repository.value):
-        scan, _ = reader.result(manifest, JobKind.SCAN, ScanResult) or (None, 0)
+        scan, _ = stored_result(reader, manifest, JobKind.SCAN, ScanResult) or (None, 0)
         wants_sbom = is_push and manifest.kind == "image" and settings.policy.store_sbom
         lacks_sbom = wants_sbom and scan and not scan.error and not has_sbom(reader, scan)
         if not scan or lacks_sbom or (scan.error and scan.policy_version != settings.policy_version):
             needed.append((JobKind.SCAN, ""))
     for name, scanner in settings.scanners(repository.value).items() if manifest.kind == "image" else ():
-        report, time_ms = reader.result(manifest, JobKind.EXTERNAL, ExternalReport, name) or (None, 0)
+        report, time_ms = stored_result(reader, manifest, JobKind.EXTERNAL, ExternalReport, name) or (None, 0)
         if not report or report.error or report.rescan_error or clock.age_ms(time_ms) > 1000 * scanner.rescan_seconds:
             needed.append((JobKind.EXTERNAL, name))
     return [Job(kind, repository, manifest.digest, scanner) for kind, scanner in needed]

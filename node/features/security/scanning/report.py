@@ -13,10 +13,17 @@ from consensus.model.names import Digest
 from consensus.state.scans.commands import Job, JobKind
 from node.errors import TooLarge
 from node.features.security.inspection.model import SEVERITIES, Advisory, PackageMatches, Severity
-from node.features.security.scanning.exceptions import Suppressions, normalize_name, parse_package
-from node.features.security.scanning.manifests import ManifestInfo, ManifestReader
-from node.features.security.scanning.results import ExternalReport, ScanResult
+from node.features.security.scanning.results import (
+    ExternalReport,
+    ScanResult,
+    content_problem,
+    stored_result,
+    verification_job,
+)
 from node.features.security.scanning.settings import ScanSettings
+from node.features.security.scanning.vulnerability_exceptions import Suppressions, normalize_name, parse_package
+from node.registry.images.graph import ManifestReader
+from node.registry.images.manifests import ManifestInfo
 from node.schemas.api import Time
 from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
@@ -169,12 +176,12 @@ class ReportBuilder:
 
     def _check_content(self, part: ManifestInfo) -> None:
         """A manifest is left out of the scan because of its media types, so the scan fails if those are false."""
-        problem = self._reader.content_problem(part)
+        problem = content_problem(self._reader, part)
         if part.kind == "attachment" and problem != "":
-            self.jobs[self._reader.verification_job(part)] = None
+            self.jobs[verification_job(self._reader, part)] = None
 
         if problem is None:
-            self.missing[self._reader.verification_job(part)] = None
+            self.missing[verification_job(self._reader, part)] = None
             self._is_pending = True
         elif problem:
             self._errors.append(f"manifest {str(part.digest)[:19]} does not match its media types: {problem}")
@@ -254,7 +261,7 @@ class ReportBuilder:
     def _result(self, of: ManifestInfo, kind: JobKind, type_: type[R], scanner: str = "") -> tuple[R, int] | None:
         job = Job(kind, self._reader.repository, of.digest, scanner)
         self.jobs[job] = None
-        if (stored := self._reader.result(of, kind, type_, scanner)) is None:
+        if (stored := stored_result(self._reader, of, kind, type_, scanner)) is None:
             self.missing[job] = None
         return stored
 

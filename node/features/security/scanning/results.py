@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Generic, NamedTuple, TypeVar
+
 import msgspec
 
+from consensus.state.scans.commands import Job, JobKind
 from node.features.security.inspection.model import Severity, Verification
+from node.features.security.scanning import queries
+from node.registry.images.graph import ManifestReader
+from node.registry.images.manifests import ManifestInfo
+
+T = TypeVar("T")
 
 
 class _Stored(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -63,3 +71,40 @@ class SignatureResult(_Stored, frozen=True):
     signers: str
     verification: Verification
     content_problem: str | None = None
+
+
+class StoredResult(NamedTuple, Generic[T]):
+    """The result of a job, and the Unix time at which it was stored."""
+
+    result: T
+    time_ms: int
+
+
+def stored_result(
+    reader: ManifestReader, manifest: ManifestInfo, kind: JobKind, result_type: type[T], scanner: str = ""
+) -> StoredResult[T] | None:
+    """Return the result of a job, or None if there is none. Raise TooLarge beyond the reader's limits."""
+    row = queries.job_result(reader.txn, manifest.content, kind, scanner)
+    reader.count_read(len(row.body) if row else 0)
+    if row is None:
+        return None
+    return StoredResult(msgspec.msgpack.decode(row.body, type=result_type), row.time_ms)
+
+
+def content_problem(reader: ManifestReader, manifest: ManifestInfo) -> str | None:
+    """Return why a manifest is not of the kind that its media types declare, or "" if nothing contradicts them.
+
+    Return None for an attachment whose blobs have not been checked yet. `verification_job` checks them.
+    """
+    if manifest.resembles_image:
+        return f"it has the fields of an image, but the unsupported media type {manifest.media_type}"
+    if manifest.kind != "attachment":
+        return ""
+
+    stored = stored_result(reader, manifest, JobKind.SIGNATURE, SignatureResult)
+    return stored.result.content_problem if stored else None
+
+
+def verification_job(reader: ManifestReader, attachment: ManifestInfo) -> Job:
+    """Return the job that checks the content of an attachment and verifies its signatures."""
+    return Job(JobKind.SIGNATURE, reader.repository, attachment.digest)

@@ -18,8 +18,8 @@ from consensus.state.scans.commands import Job, JobKind
 from consensus.state.view import ReadTxn, ResourceRows
 from node.features.security.inspection.model import Claim, TrustedSigners
 from node.features.security.scanning.kinds import VEX_SOURCE, Signers
-from node.features.security.scanning.manifests import ManifestReader
-from node.features.security.scanning.results import SignatureResult
+from node.features.security.scanning.results import SignatureResult, stored_result, verification_job
+from node.registry.images.graph import ManifestReader
 
 ADMISSION_KIND = "AdmissionPolicy"
 SIGNER_KINDS = (ADMISSION_KIND, VEX_SOURCE.name)
@@ -65,12 +65,12 @@ def read_claims(reader: ManifestReader, digest: Digest, fingerprint: str, now_ms
     found = ImageClaims([], [], [], [])
     for subject in reader.with_ancestors(digest):
         for attachment in (each for each in reader.attachments(subject) if each.has_signatures):
-            stored = reader.result(attachment, JobKind.SIGNATURE, SignatureResult)
+            stored = stored_result(reader, attachment, JobKind.SIGNATURE, SignatureResult)
             if stored and stored[0].verification.until_ms > now_ms:
                 found.starts_ms.append(stored[0].verification.until_ms)
             is_current = stored and stored[0].signers == fingerprint and stored[0].verification.applies_at(now_ms)
             if fingerprint and not is_current:
-                found.pending.append(reader.verification_job(attachment))
+                found.pending.append(verification_job(reader, attachment))
             for claim in stored[0].verification.claims if stored else ():
                 if str(subject) not in claim.subjects:
                     found.rejected.append("a signature was made for another image")

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from chaos.harness.access import binding
-from node.features.content.catalog.content import MAX_ITEMS, MAX_TEXT_CHARACTERS
 from node.local import artifacts
 from node.local.artifacts import CONFIG_TYPE, BuiltBlob, build_config, build_index, build_manifest, json_blob
+from node.registry.images.description import MAX_ITEMS, MAX_TEXT_CHARACTERS
 from tests.support.access import SecuredNode
 from tests.support.console.images import push_built
 from tests.support.management import ManagedNode, document, managed_node, problems

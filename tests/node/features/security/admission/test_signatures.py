@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from node.features.security.admission import gate
 from node.features.security.inspection.model import Evidence
 from node.features.security.inspection.sandbox import InspectionFailed, IsolatedCall
-from node.features.security.scanning import manifests
+from node.registry.images import graph
 from tests.support.management import document, managed_node, problems
 from tests.support.security.images import Pushable, image_of, index_of, python_image, referrer, tag_attachment
 from tests.support.security.node import ScanningNode, scanning_node
@@ -146,7 +146,7 @@ async def test_error_in_the_verifier_denies(node: ScanningNode, monkeypatch: pyt
 
 
 async def test_too_many_attachments_deny(node: ScanningNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(manifests, "MAX_RELATIVES", 3)
+    monkeypatch.setattr(graph, "MAX_RELATIVES", 3)
     for number in range(4):
         await node.push("prod/app", referrer(IMAGE, Evidence("application/spdx+json", {}, b"%d" % number)))
     assert "too many platforms, indexes and attachments" in await node.refusal("prod/app", "v1")

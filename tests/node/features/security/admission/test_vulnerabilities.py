@@ -13,7 +13,7 @@ import pytest
 from chaos.harness.images import build_index
 from node.features.security.admission import gate, verdict
 from node.features.security.inspection.model import Evidence
-from node.features.security.scanning import manifests
+from node.registry.images import graph
 from tests.support.access import advance_wall_clock
 from tests.support.management import document, managed_node, problems
 from tests.support.security.advisories import osv_record
@@ -290,7 +290,7 @@ async def test_mistakes_are_pointed_out_when_applied(node: ScanningNode) -> None
 
 
 async def test_work_for_a_verdict_is_limited(node: ScanningNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(manifests, "MAX_STEPS", 500)
+    monkeypatch.setattr(graph, "MAX_STEPS", 500)
     chain = [index_of(CLEAN)]
     await node.push("prod/app", chain[0], "v1")
     assert not await node.refusal("prod/app", "v1")

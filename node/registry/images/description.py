@@ -150,12 +150,17 @@ def kind_of(artifact_type: str | None, manifest: JsonValue) -> ImageKind:
     if artifact_type is None and manifest["manifests"]:
         return "image"
     layer_type = next(iter(manifest["layers"]), JsonValue())["mediaType"].text
-    return next((kind for text, kind in _KINDS if text in f"{artifact_type} {layer_type}"), "artifact")
+    declared_types = f"{artifact_type} {layer_type}"
+    for text, kind in _KINDS:
+        if text in declared_types:
+            return kind
+    return "artifact"
 
 
 def platform_of(value: JsonValue) -> str:
     """Return the platform in a configuration or in an index entry's `platform`, such as `linux/arm/v7`, or ""."""
-    return "/".join(filter(None, (value[name].text[:32] for name in ("os", "architecture", "variant"))))
+    parts = [value[name].text[:32] for name in ("os", "architecture", "variant")]
+    return "/".join(part for part in parts if part)
 
 
 def is_attestation(entry: JsonValue) -> bool:
@@ -165,34 +170,43 @@ def is_attestation(entry: JsonValue) -> bool:
 
 def layers_of(manifest: JsonValue, config: JsonValue) -> tuple[ImageLayer, ...]:
     """Return the layers in order, merged with the build steps of the configuration (image-spec, config.md)."""
-    layers = (
-        ImageLayer(
-            digest=each["digest"].text,
-            media_type=each["mediaType"].text,
-            size_bytes=each["size"].size,
-            file=next(filter(None, (each["annotations"][name].text for name in _FILE_ANNOTATIONS)), ""),
-        )
-        for each in manifest["layers"] or manifest["blobs"]
-    )
-    steps = [
-        msgspec.structs.replace(
-            ImageLayer() if step["empty_layer"] else next(layers, ImageLayer()),
-            command=step["created_by"].text.removeprefix("/bin/sh -c #(nop)").removesuffix("# buildkit").strip(),
-        )
-        for step in config["history"]
-    ]
-    return (*steps, *layers)
+    remaining_layers = map(_describe_layer, manifest["layers"] or manifest["blobs"])
+
+    steps = []
+    for step in config["history"]:
+        layer = ImageLayer() if step["empty_layer"] else next(remaining_layers, ImageLayer())
+        command = step["created_by"].text.removeprefix("/bin/sh -c #(nop)").removesuffix("# buildkit").strip()
+        steps.append(msgspec.structs.replace(layer, command=command))
+    return (*steps, *remaining_layers)
 
 
 def properties_of(kind: ImageKind, config: JsonValue) -> dict[str, str]:
     """Return the values in a configuration that matter for this kind of artifact, keyed by their labels."""
     properties = {}
     for label, paths in _PROPERTIES.get(kind, {}).items():
+        separator = " " if label in ("Entrypoint", "Command") else ", "
         for path in paths.split():
-            parent, _, name = path.rpartition(".")
-            value = (config[parent] if parent else config)[name]
-            items = [each.text or f"{each['name'].text} {each['version'].text}".strip() for each in value]
-            separator = " " if label in ("Entrypoint", "Command") else ", "
-            if text := value.text or separator.join(items or value.pairs):
+            value = config
+            for key in path.split("."):
+                value = value[key]
+            if text := _format_property(value, separator):
                 properties[label] = JsonValue(text).text
     return properties
+
+
+def _describe_layer(descriptor: JsonValue) -> ImageLayer:
+    file_names = (descriptor["annotations"][name].text for name in _FILE_ANNOTATIONS)
+    return ImageLayer(
+        digest=descriptor["digest"].text,
+        media_type=descriptor["mediaType"].text,
+        size_bytes=descriptor["size"].size,
+        file=next(filter(None, file_names), ""),
+    )
+
+
+def _format_property(value: JsonValue, separator: str) -> str:
+    """Format a string, a list of strings or of objects with a name and a version, or the keys of an object."""
+    if value.text:
+        return value.text
+    entries = [entry.text or f"{entry['name'].text} {entry['version'].text}".strip() for entry in value]
+    return separator.join(entries or value.pairs)

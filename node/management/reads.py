@@ -1,0 +1,30 @@
+"""Linearizable reads for queries that are too slow for a gateway's event loop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache
+from typing import TypeVar
+
+from consensus.state.view import ReadTxn
+from node.management.services import Services
+
+T = TypeVar("T")
+
+
+async def read_in_background(services: Services, query: Callable[[ReadTxn], T]) -> T:
+    """Run a slow query as a linearizable read. A gateway runs one at a time, so that they cannot crowd out pulls."""
+    # After any linearizable read, this member's state has every acknowledged change.
+    await services.read(lambda txn: txn.cluster_version)
+
+    result = await services.local.read(query, _executor())
+
+    # Wait until every region has applied the changes that the query may have seen.
+    await services.read(lambda txn: txn.observe(txn.applied))
+    return result
+
+
+@cache
+def _executor() -> ThreadPoolExecutor:
+    return ThreadPoolExecutor(1, thread_name_prefix="slow-reads")

@@ -1,0 +1,200 @@
+"""The reader of the image graph, from which scans, admission and mirrors learn how manifests are related.
+
+The graph has three kinds of edge:
+
+- An *entry* of a parsed index carries trust. A signature, provenance, VEX statement or exception for the index also
+  covers the entry. `with_ancestors` and `with_descendants` follow only entries.
+- A *reference* is an entry, or any digest in the text of an opaque manifest. It keeps content from deletion, and
+  copies follow it. `with_referenced` and `with_relatives` follow references, so they can only lead to a refusal.
+- A `subject`, a cosign tag or a BuildKit annotation leads to an *attachment*. Any writer can add this edge, so it
+  only shows where to look for evidence.
+
+Reading the graph can take many milliseconds, so it must not happen on an event loop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import cache
+
+from consensus.model.names import Digest, RepositoryName
+from consensus.state.view import ReadTxn
+from node.errors import TooLarge
+from node.registry.images import queries
+from node.registry.images.manifests import ManifestInfo, inspect_manifest
+
+MAX_RELATIVES = 2000  # The manifests that one decision may read.
+MAX_RELATIVES_BYTES = 32 * 1024 * 1024
+MAX_STEPS = 200_000  # The references that one decision may follow.
+BYTES_PER_STEP = 256  # Reading this much of a job's result counts as one step.
+
+_BUILDKIT_SUBJECT = "vnd.docker.reference.digest"  # An annotation of an attestation's entry in its index.
+
+
+class ManifestReader:
+    """A reader of one repository within a transaction. Its methods raise TooLarge beyond the limits above."""
+
+    def __init__(self, txn: ReadTxn, repository: RepositoryName) -> None:
+        self.txn = txn
+        self.repository = repository
+        self._id = txn.repository_id(repository)
+        self._manifests_read = 0
+        self._bytes_read = 0
+        self._steps = 0
+        self._scope: set[Digest] | None = None
+
+        # The caches belong to the instance, because their results are valid only within its transaction.
+        self.get = cache(self._get)
+        self.with_ancestors = cache(self._with_ancestors)
+        self.with_descendants = cache(self._with_descendants)
+        self.with_referenced = cache(self._with_referenced)
+        self.with_relatives = cache(self._with_relatives)
+        self._parents = cache(self._read_parents)
+        self._children = cache(self._read_children)
+        self._indexes = cache(self._read_indexes)
+        self._attachments = cache(self._read_attachments)
+
+    def limit_to(self, digest: Digest) -> None:
+        """From now on, `with_ancestors` ignores the indexes that a promotion of this manifest would not copy."""
+        self._scope = {part.digest for part in self.with_referenced(digest)}
+
+    def leaves(self, digest: Digest) -> list[ManifestInfo]:
+        """Return the images and other artifacts that a manifest is or contains, without attachments."""
+        return [part for part in self.with_descendants(digest) if part.kind in ("image", "artifact")]
+
+    def is_referrers_list(self, digest: Digest) -> bool:
+        """Return whether an index lists only attachments of one subject (distribution-spec, referrers tag schema)."""
+        entries = self.with_descendants(digest)[1:]
+        if not all(entry.kind == "attachment" and entry.subject for entry in entries):
+            return False
+        return len({entry.subject for entry in entries}) == 1 and not self.absent_entries(digest)
+
+    def absent_entries(self, digest: Digest) -> list[str]:
+        """Return the digests that an index lists, at any depth, but that are not among its manifests here.
+
+        A client may still get such an entry from the blobs, from a URL or from the index itself, and run it.
+        """
+        parts = self.with_descendants(digest)
+        present = {str(part.digest) for part in parts}
+
+        absent: list[str] = []
+        for part in parts:
+            self._count_steps(len(part.entries))
+            absent += [entry.digest for entry in part.entries if entry.digest not in present]
+        return absent
+
+    def attachments(self, digest: Digest) -> Sequence[ManifestInfo]:
+        """Return the attachments that refer to a manifest by their subject or their tag."""
+        attachments = self._attachments(digest)
+        self._count_steps(len(attachments))
+        return attachments
+
+    def attached_sboms(self, digest: Digest) -> list[ManifestInfo]:
+        """Return the SBOMs that users have attached to a manifest or its indexes, or that BuildKit has added."""
+        subject = str(digest)
+        candidates: list[ManifestInfo] = []
+        for holder in self._get_existing(self.with_ancestors(digest)):
+            candidates += self.attachments(holder.digest)
+
+            self._count_steps(len(holder.entries))
+            attestations = [entry for entry in holder.entries if entry.annotation(_BUILDKIT_SUBJECT) == subject]
+            candidates += self._get_existing(Digest.parse(entry.digest) for entry in attestations)
+
+        sboms = []
+        for candidate in candidates:
+            self._count_steps(len(candidate.layers))
+            if candidate.sbom_layers:
+                sboms.append(candidate)
+        return sboms
+
+    def count_read(self, size_bytes: int) -> None:
+        """Count other data that the decision reads, such as the result of a scan, against the limit on steps."""
+        self._count_steps(size_bytes // BYTES_PER_STEP)
+
+    def _with_descendants(self, digest: Digest) -> list[ManifestInfo]:
+        """Return a manifest and then its entries at any depth, as far as the repository has them."""
+
+        def entries(parent: Digest) -> list[Digest]:
+            manifest = self.get(parent)
+            return self._children(parent) if manifest and manifest.kind == "index" else []
+
+        return self._get_existing(self._walk([digest], entries))
+
+    def _with_ancestors(self, digest: Digest) -> list[Digest]:
+        """Return a manifest and the indexes that contain it."""
+
+        def parents(child: Digest) -> list[Digest]:
+            indexes = self._indexes(child)
+            self._count_steps(len(indexes))
+            return [index for index in indexes if self._scope is None or index in self._scope]
+
+        return self._walk([digest], parents)
+
+    def _with_referenced(self, digest: Digest) -> list[ManifestInfo]:
+        """Return a manifest and then all manifests in the repository that it keeps from deletion."""
+        return self._get_existing(self._walk([digest], self._children))
+
+    def _with_relatives(self, digest: Digest) -> list[Digest]:
+        """Return a manifest, everything that it references, and the manifests that reference any of those."""
+        return self._walk((part.digest for part in self.with_referenced(digest)), self._parents)
+
+    def _read_children(self, digest: Digest) -> list[Digest]:
+        if self.get(digest) is None:
+            return []
+        return queries.children(self.txn, self._id, digest)
+
+    def _read_parents(self, digest: Digest) -> list[Digest]:
+        return queries.parents(self.txn, self._id, digest, MAX_RELATIVES + 1)
+
+    def _read_indexes(self, entry: Digest) -> list[Digest]:
+        return queries.parent_indexes(self.txn, self._id, entry, MAX_RELATIVES + 1)
+
+    def _read_attachments(self, digest: Digest) -> list[ManifestInfo]:
+        edges = queries.attachments(self.txn, self._id, digest, MAX_RELATIVES + 1)
+        self._count_steps(len(edges))
+
+        # A tag without a suffix is for a list of referrers. Promotions and mirrors do not copy a signature under it.
+        attached = [edge.digest for edge in edges if edge.tag is None or "." in edge.tag.value]
+        manifests = self._get_existing(dict.fromkeys(attached))
+        return [manifest for manifest in manifests if manifest.kind == "attachment"]
+
+    def _walk(self, start: Iterable[Digest], neighbors_of: Callable[[Digest], list[Digest]]) -> list[Digest]:
+        """Return `start` and everything that is reachable from it, breadth first."""
+        found = list(start)
+        seen = set(found)
+        for digest in found:  # The list grows while the loop runs.
+            neighbors = neighbors_of(digest)
+            self._count_steps(len(neighbors))
+
+            unseen = [neighbor for neighbor in neighbors if neighbor not in seen]
+            found += unseen
+            seen.update(unseen)
+            self._check_limits(manifests=len(found))
+        return found
+
+    def _get(self, digest: Digest) -> ManifestInfo | None:
+        """Return a manifest, or None if the repository does not have it."""
+        row = queries.manifest(self.txn, self._id, digest)
+        if row is None:
+            return None
+
+        self._manifests_read += 1
+        self._bytes_read += len(row.body)
+        self._check_limits(manifests=self._manifests_read)
+        return inspect_manifest(digest, row)
+
+    def _get_existing(self, digests: Iterable[Digest]) -> list[ManifestInfo]:
+        return [manifest for manifest in map(self.get, digests) if manifest]
+
+    def _count_steps(self, results: int) -> None:
+        """Count one step for a lookup, and one for each of its results."""
+        self._steps += 1 + results
+        self._check_limits()
+
+    def _check_limits(self, manifests: int = 0) -> None:
+        if manifests > MAX_RELATIVES or self._bytes_read > MAX_RELATIVES_BYTES or self._steps > MAX_STEPS:
+            raise TooLarge(
+                f"the image has too many platforms, indexes and attachments to check (the limits are {MAX_RELATIVES} "
+                f"manifests, {MAX_RELATIVES_BYTES // 1024**2} MiB and {MAX_STEPS} references). Delete those that you "
+                "do not need."
+            )

@@ -1,0 +1,177 @@
+"""The classification of a manifest as an index, an image, an attachment or another artifact."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from consensus.errors import InvalidManifest, InvalidName
+from consensus.model.manifest import DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST, is_foreign, is_opaque
+from consensus.model.manifest_json import decode_document
+from consensus.model.names import Digest
+from node.registry.images.queries import ManifestRow
+
+MAX_ATTACHMENT_BYTES = 256 * 1024  # A larger manifest is never treated as a signature or an SBOM.
+OWN_SBOM_ANNOTATION = "dev.meridian.scan.engine"
+
+# The media types of layers. The writer chooses them, so they only select the check that a manifest gets.
+SIGNATURE_TYPE = re.compile(
+    r"application/(vnd\.dev\.cosign\.simplesigning\.v1\+json|vnd\.dsse\.envelope\.v1\+json|jose\+json|cose"
+    r"|vnd\.dev\.sigstore\.bundle(\.v0\.\d)?\+json)"
+)
+_SBOM_TYPE = re.compile(r"(application|text)/(vnd\.cyclonedx|spdx)\+json")
+_OTHER_ATTACHMENT_TYPE = re.compile(
+    r"application/(vnd\.in-toto|vnd\.syft|(vnd\.)?openvex|sarif)\+json|application/vnd\.cyclonedx(\+xml)?|text/spdx"
+)
+_ATTACHMENT_TYPES = (SIGNATURE_TYPE, _SBOM_TYPE, _OTHER_ATTACHMENT_TYPE)
+# cosign and BuildKit name the type of an attestation in these annotations.
+_PREDICATE_ANNOTATIONS = ("predicateType", "dev.sigstore.bundle.predicateType", "in-toto.io/predicate-type")
+_IMAGE_CONFIGS = (
+    "application/vnd.oci.image.config.v1+json",
+    "application/vnd.docker.container.image.v1+json",
+    "application/octet-stream",  # Docker runs images with this type, and those without one.
+    "",
+)
+# With these annotations, runtimes that pull lazily take a layer's files from within its blob or from another blob.
+_LAZY_PULL_ANNOTATIONS = ("containerd.io/snapshot", "io.containers.", "io.github.containers.")
+_IMAGE_FIELD = re.compile(r'"(fslayers|layers|manifests)"\s*+:\s*+\[')
+_JSON_ESCAPE = re.compile(r"\\u([0-9a-fA-F]{4})")
+_IMAGE_LAYERS = ("application/vnd.oci.image.layer.", "application/vnd.docker.image.rootfs.")
+
+
+class LayerDescriptor(msgspec.Struct, rename="camel", frozen=True):
+    """A layer, a configuration or an entry of an index (image-spec, descriptor.md)."""
+
+    digest: str
+    size: int
+    media_type: str | None = None
+    annotations: dict[str, str | None] | None = None
+    urls: list[str | None] | None = None
+
+    @property
+    def is_foreign(self) -> bool:
+        """Whether the push did not have to prove access to the layer. It may belong to others, so it is never read."""
+        return is_foreign(self.media_type, self.urls)
+
+    def has_type(self, *patterns: re.Pattern[str]) -> bool:
+        """Return whether the media type, without its parameters, matches any of the patterns."""
+        media_type = (self.media_type or "").partition(";")[0]
+        return any(pattern.fullmatch(media_type) for pattern in patterns)
+
+    def annotation(self, name: str) -> str:
+        """Return the value of an annotation, or "" if it is absent."""
+        return (self.annotations or {}).get(name) or ""
+
+
+class _Document(msgspec.Struct, rename="camel"):
+    config: LayerDescriptor | None = None
+    layers: list[LayerDescriptor] | None = None
+    manifests: list[LayerDescriptor] | None = None
+    annotations: dict[str, str | None] | None = None
+
+
+class ManifestInfo(NamedTuple):
+    """A manifest in a repository.
+
+    `kind` follows from media types, which the writer chose. All layers of an "attachment" are labeled as documents
+    such as signatures and SBOMs. Only a check of its blobs shows whether that is true.
+    """
+
+    content: int
+    digest: Digest
+    media_type: str
+    size_bytes: int
+    kind: Literal["index", "image", "attachment", "artifact"]
+    subject: Digest | None
+    pushed_ms: int
+    pushed_by: str
+    layers: list[LayerDescriptor]
+    annotations: dict[str, str]
+    entries: Sequence[LayerDescriptor] = ()  # Those of an index.
+    config: LayerDescriptor | None = None
+    resembles_image: bool = False  # It is opaque, but a client that guesses its type could find an image in it.
+
+    @property
+    def is_standard(self) -> bool:
+        """Whether its bytes were validated as an OCI or Docker manifest or index when it was pushed."""
+        return self.media_type in (OCI_MANIFEST, OCI_INDEX, DOCKER_MANIFEST, DOCKER_LIST)
+
+    @property
+    def has_signatures(self) -> bool:
+        """Whether it is an attachment with signatures or attestations."""
+        return self.kind == "attachment" and any(layer.has_type(SIGNATURE_TYPE) for layer in self.layers)
+
+    @property
+    def is_own_sbom(self) -> bool:
+        """Whether it is the SBOM of a scan by this registry."""
+        return self.kind == "attachment" and self.subject is not None and OWN_SBOM_ANNOTATION in self.annotations
+
+    @property
+    def sbom_layers(self) -> list[LayerDescriptor]:
+        """The SBOMs that a user has attached, plain or as attestations. They only add findings, so none is verified."""
+        if self.kind != "attachment" or self.is_own_sbom:
+            return []
+
+        manifest_predicates = " ".join(self.annotations.get(name, "")[:200] for name in _PREDICATE_ANNOTATIONS)
+        return [layer for layer in self.layers if _is_sbom(layer, manifest_predicates)]
+
+
+def inspect_manifest(digest: Digest, row: ManifestRow) -> ManifestInfo:
+    """Parse and classify a stored manifest. One that is opaque or cannot be parsed is an "artifact"."""
+    artifact = ManifestInfo(
+        content=row.content,
+        digest=digest,
+        media_type=row.media_type,
+        size_bytes=len(row.body),
+        kind="artifact",
+        subject=row.subject,
+        pushed_ms=row.pushed_ms,
+        pushed_by=row.pushed_by,
+        layers=[],
+        annotations={},
+    )
+    if not is_opaque(row.media_type):
+        with suppress(InvalidManifest, InvalidName):
+            return _classify(artifact, row.body)
+    return artifact._replace(resembles_image=_has_image_fields(row.body))
+
+
+def _classify(manifest: ManifestInfo, body: bytes) -> ManifestInfo:
+    document = decode_document(body, lambda text: msgspec.json.decode(text, type=_Document))
+    layers = document.layers or []
+    annotations = {name: value or "" for name, value in (document.annotations or {}).items()}
+    manifest = manifest._replace(layers=layers, annotations=annotations, config=document.config)
+    if document.manifests is not None:
+        return manifest._replace(kind="artifact" if layers else "index", entries=document.manifests)
+    if document.config is None:
+        return manifest
+
+    is_checkable = len(body) <= MAX_ATTACHMENT_BYTES and not document.config.is_foreign
+    if is_checkable and layers and all(map(_is_labeled_as_document, layers)):
+        return manifest._replace(kind="attachment")
+
+    # Podman ignores the type of the config in a Docker manifest.
+    has_image_config = manifest.media_type == DOCKER_MANIFEST or (document.config.media_type or "") in _IMAGE_CONFIGS
+    has_image_layer = any((layer.media_type or "").startswith(_IMAGE_LAYERS) for layer in layers)
+    return manifest._replace(kind="image") if has_image_config or has_image_layer else manifest
+
+
+def _is_sbom(layer: LayerDescriptor, manifest_predicates: str) -> bool:
+    predicates = " ".join(layer.annotation(name) for name in _PREDICATE_ANNOTATIONS) + manifest_predicates
+    return layer.has_type(_SBOM_TYPE) or "cyclonedx" in predicates or "spdx" in predicates
+
+
+def _is_labeled_as_document(layer: LayerDescriptor) -> bool:
+    is_pulled_lazily = any(name.startswith(_LAZY_PULL_ANNOTATIONS) for name in layer.annotations or ())
+    return layer.has_type(*_ATTACHMENT_TYPES) and not layer.is_foreign and not is_pulled_lazily
+
+
+def _has_image_fields(body: bytes) -> bool:
+    """Search the text instead of parsing it, because Go accepts keys in any case, and JSON that msgspec rejects."""
+    text = body.decode(errors="replace")
+    unescaped = _JSON_ESCAPE.sub(lambda escape: chr(int(escape[1], 16)), text)
+    return _IMAGE_FIELD.search(unescaped.casefold()) is not None

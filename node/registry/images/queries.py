@@ -1,0 +1,110 @@
+"""The manifests of a repository and the edges between them.
+
+`repository` is always the result of `ReadTxn.repository_id`. If it is None, the queries find nothing. A *child* is an
+entry of an index, or any digest in the text of an opaque manifest. Only entries carry trust (see `graph`).
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from consensus.model.manifest import DOCKER_LIST, OCI_INDEX
+from consensus.model.names import Digest, Tag
+from consensus.state import reachability
+from consensus.state.view import ReadTxn
+
+
+class ManifestRow(NamedTuple):
+    """A manifest with its bytes. `content` is the id by which other tables refer to it."""
+
+    content: int
+    media_type: str
+    subject: Digest | None
+    pushed_ms: int
+    pushed_by: str
+    body: bytes
+
+
+class ChildEdge(NamedTuple):
+    """A manifest and one of its children. The digests are packed, because a repository can have very many edges."""
+
+    parent: bytes
+    child: bytes
+
+
+class AttachmentEdge(NamedTuple):
+    """A manifest that is attached by a tag such as `sha256-<hex>.sig`, or by its subject if `tag` is None."""
+
+    tag: Tag | None
+    digest: Digest
+
+
+def manifest(txn: ReadTxn, repository: int | None, digest: Digest) -> ManifestRow | None:
+    """Return a manifest, or None if the repository does not have it."""
+    query = (
+        "SELECT c.id, m.media_type, m.subject, m.time_ms, m.actor, c.bytes FROM contents c"
+        " CROSS JOIN manifests m ON m.content = c.id AND m.repository = ? WHERE c.digest = ?"
+    )
+    rows = txn.query(query, repository, digest.packed)
+    if not rows:
+        return None
+
+    content, media_type, packed_subject, pushed_ms, pushed_by, body = rows[0]
+    subject = Digest.from_bytes(packed_subject) if packed_subject else None
+    return ManifestRow(content, media_type, subject, pushed_ms, pushed_by, body)
+
+
+def children(txn: ReadTxn, repository: int | None, parent: Digest) -> list[Digest]:
+    """Return the children of a manifest, sorted by digest, whether or not the repository has them."""
+    query = (
+        "SELECT k.child FROM contents c CROSS JOIN manifest_children k ON k.content = c.id AND k.repository = ?"
+        " WHERE c.digest = ? ORDER BY k.child"
+    )
+    return _digests(txn, query, repository, parent.packed)
+
+
+def parents(
+    txn: ReadTxn, repository: int | None, child: Digest, limit: int, *, newest_first: bool = False
+) -> list[Digest]:
+    """Return up to `limit` manifests that have this child, in the order in which their content was first stored."""
+    query = (
+        "SELECT c.digest FROM manifest_children k INDEXED BY manifest_children_by_child"
+        " CROSS JOIN contents c ON c.id = k.content WHERE k.repository = ? AND k.child = ?"
+    )
+    direction = "DESC" if newest_first else "ASC"
+    return _digests(txn, f"{query} ORDER BY k.content {direction} LIMIT ?", repository, child.packed, limit)
+
+
+def parent_indexes(txn: ReadTxn, repository: int | None, entry: Digest, limit: int) -> list[Digest]:
+    """Return up to `limit` parents that are OCI indexes or Docker manifest lists."""
+    query = (
+        "SELECT c.digest FROM manifest_children k INDEXED BY manifest_children_by_child"
+        " CROSS JOIN manifests m USING (content, repository) CROSS JOIN contents c ON c.id = k.content"
+        " WHERE k.repository = ? AND k.child = ? AND m.media_type IN (?, ?) LIMIT ?"
+    )
+    return _digests(txn, query, repository, entry.packed, OCI_INDEX, DOCKER_LIST, limit)
+
+
+def child_edges(txn: ReadTxn, repository: int | None) -> list[ChildEdge]:
+    """Return all edges from parents to children in a repository, sorted by child."""
+    query = (
+        "SELECT c.digest, k.child FROM manifest_children k CROSS JOIN contents c ON c.id = k.content"
+        " WHERE k.repository = ? ORDER BY k.child, k.content"
+    )
+    return [ChildEdge(*row) for row in txn.query(query, repository)]
+
+
+def referrers(txn: ReadTxn, repository: int | None, subject: Digest, limit: int) -> list[Digest]:
+    """Return up to `limit` manifests whose `subject` field has this digest."""
+    query = "SELECT digest FROM referrers WHERE repository = ? AND subject = ? LIMIT ?"
+    return _digests(txn, query, repository, subject.packed, limit)
+
+
+def attachments(txn: ReadTxn, repository: int | None, subject: Digest, limit: int) -> list[AttachmentEdge]:
+    """Return up to `limit` tags that are named after the subject, followed by up to `limit` referrers."""
+    edges = txn.inspect(lambda connection: reachability.attachments(connection, repository, subject, limit))
+    return [AttachmentEdge(*edge) for edge in edges]
+
+
+def _digests(txn: ReadTxn, query: str, *values: object) -> list[Digest]:
+    return [Digest.from_bytes(packed) for (packed,) in txn.query(query, *values)]

@@ -1,6 +1,6 @@
 """The `meridian chaos` command group, which injects faults into nodes and checks the results.
 
-The CLI discovers this group through the `meridian.commands` entry points, so the product never imports this package.
+The help does not list this group, and the CLI imports it only when it is used.
 """
 
 from __future__ import annotations

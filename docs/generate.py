@@ -16,8 +16,9 @@ from typing import Any
 import click
 
 from node.access import Action
-from node.cli.config import format_toml, key_description
+from node.cli.config import key_description
 from node.cli.main import cli
+from node.config.editing import format_toml
 from node.config.loader import describe_accepted_values, key_types, section_types
 from node.config.schema import Config
 from node.features.loaded import KINDS, OPERATIONS

@@ -13,7 +13,7 @@ import httpx
 import pytest
 
 from chaos.harness.ports import free_base_port
-from node.local.cluster import RegionDirectory
+from node.client.local_cluster import RegionDirectory
 from tests.support.cli import MERIDIAN, clean_environment, fails, succeeds
 from tests.support.waiting import eventually
 

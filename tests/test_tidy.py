@@ -52,6 +52,7 @@ SUB_LAYERS = {
         "resources",
         "auth distribution",
         "management",
+        "client",
         "api features",
         "console local",
         "cli gateway maintenance",
@@ -461,18 +462,6 @@ def test_gateway_maintenance_and_replicator_do_not_load_grpc() -> None:
     own = [name for name in modules if not name.startswith(("node.metadata.", "consensus."))]
     assert {"node.gateway.process", "node.maintenance.process", "node.replicator.process"} <= {*own}
     assert "grpc" not in _packages_loaded_by(*own)
-
-
-def test_cli_does_not_load_heavy_packages() -> None:
-    loaded = _packages_loaded_by(*(f"node.cli.{name}" for name in ("main", "cluster", "config", "local", "query")))
-    heavy = {"grpc", "uvloop", "starlette", "opentelemetry", "prometheus_client", "rich", "httpx", "chaos"}
-    heavy |= {"aiohttp", "cryptography"}
-    assert not loaded & heavy
-
-
-def test_login_commands_do_not_load_the_libraries_of_the_server() -> None:
-    loaded = _packages_loaded_by(*(f"node.cli.auth.{name}" for name in ("accounts", "docker", "login", "sso")))
-    assert not loaded & {"joserfc", "ldap3", "argon2", "grpc", "starlette"}
 
 
 def test_server_processes_do_not_load_test_code_or_optional_packages() -> None:

@@ -1,4 +1,4 @@
-"""The `meridian drill` commands. The CLI finds them through the `meridian.commands` entry points."""
+"""The `meridian drill` commands."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ from chaos.drills.spec import ClusterNotReady, InvalidDrill, built_in_files, fin
 from chaos.lab.directory import DEFAULT_LAB_DIR, LabDirectory
 from consensus.errors import InvalidName
 from consensus.model.names import RepositoryName
-from node.cli.auth.store import is_local_url
-from node.cli.client import NOT_READY, SLOW_TIMEOUT_SECONDS, RequestFailed, ca_option, open_client
-from node.cli.output import json_option, show_json, show_table
+from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, RequestFailed
+from node.client.connection import ca_option, open_client
+from node.client.logins import is_local_url
+from node.client.output import json_option, show_json, show_table
 from node.config.addresses import parse_ip
 from node.config.loader import environment
 

@@ -20,11 +20,11 @@ from chaos.drills.spec import ClusterNotReady, DrillAborted, DrillError
 from chaos.drills.targets import Target
 from chaos.lab.errors import LabError
 from consensus.system.clock import monotonic, wall_ms
-from node.cli.client import ApiError
+from node.client.api import ApiError
+from node.client.local_cluster import LocalClusterError
 from node.features.content.catalog.api import ManifestQuery, ManifestSummary, list_manifests
 from node.features.operations.members.api import get_leases
 from node.features.operations.members.status import get_cluster_status
-from node.local.cluster import LocalClusterError
 from node.schemas.api import MAX_PAGE_SIZE, ApiRequest
 
 POLL_SECONDS = 0.25

@@ -25,7 +25,7 @@ from chaos.drills.report import LABELS, PHASE_LABELS, format_value, summarize, w
 from chaos.drills.runner import FAILURES, IDLE_SECONDS, DrillRunner, open_prober, remove_canaries
 from chaos.drills.targets import Target
 from consensus.system.clock import monotonic, wall_ms
-from node.cli.output import show_table, warn
+from node.client.output import show_table, warn
 from node.features.operations.drills.api import RecordDrillRequest, record_drill
 from node.features.operations.regions.api import list_regions
 from node.schemas.api import ApiRequest

@@ -25,11 +25,12 @@ from chaos.drills.spec import ClusterNotReady, DrillAborted, InvalidDrill
 from chaos.harness import procfs
 from chaos.lab.directory import LabDirectory
 from chaos.lab.process import send_command
-from node.cli.client import ApiClient, ApiUnavailable, RequestFailed
+from node.client.api import ApiClient, ApiUnavailable, RequestFailed
+from node.client.local_cluster import ADMIN
 from node.config.loader import load
 from node.features.operations.faults.api import FaultRegion, FaultRequest, FaultType, clear_fault, inject_fault
 from node.features.operations.regions.api import RegionList
-from node.local.cluster import ADMIN, LocalCluster, stop
+from node.local.cluster import LocalCluster, stop
 from node.management.operation import Operation, Q, R
 from node.runtime.launch import API_SOCKET
 from node.supervisor.handles import runtime_directory

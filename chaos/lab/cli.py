@@ -1,6 +1,6 @@
 """The `meridian lab` command group, which runs regions connected by an emulated WAN on this machine.
 
-The CLI discovers this group through the `meridian.commands` entry points, so the product never imports this package.
+The help does not list this group, and the CLI imports it only when it is used.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import click
 from chaos.lab.directory import DEFAULT_LAB_DIR, LabDirectory
 from chaos.lab.errors import LabError, LabStateError
 from chaos.lab.topology import DEFAULT_TOPOLOGY, load_topology
-from node.cli.output import show_json, show_table
+from node.client.output import show_json, show_table
 
 _SOURCE_ROOT = Path(__file__).resolve().parent.parent.parent
 _DETACH_TIMEOUT_SECONDS = 120.0

@@ -25,7 +25,7 @@ from chaos.lab.errors import LabStateError
 from chaos.lab.topology import Topology
 from chaos.lab.wan import REGISTRY_PORT, Wan, WanKind
 from consensus.system.clock import monotonic
-from node.cli.dns.powerdns import Zone, generate
+from node.features.operations.dns.powerdns import Zone, generate
 
 GLOBAL_NAME = "registry.meridian.test"
 PDNS_SERVER = shutil.which("pdns_server") or shutil.which("pdns_server", path="/usr/sbin")

@@ -20,7 +20,7 @@ from chaos.crash.single import CrashPlan, run_crash_test
 
 PACKAGES = ("consensus", "replication", "node")
 # The first module defines the sync functions. The second only measures their latency, on a temporary file.
-_EXCLUDED_MODULES = ("consensus/system/disk.py", "node/cli/doctor.py")
+_EXCLUDED_MODULES = ("consensus/system/disk.py", "node/features/operations/members/cli/doctor.py")
 _CALLS = frozenset({"sync_data", "sync_file", "sync_directory"})
 _SQLITE_REPLACEMENTS = (
     # SQLite calls fsync internally. These replacements turn that off.

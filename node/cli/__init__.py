@@ -1,5 +1,5 @@
-"""The `meridian` command-line interface.
+"""The entry point of `meridian`, and the commands that belong to no feature.
 
-`main` defines the root command and imports each command group on demand, so that the CLI starts quickly. Most commands
-call the management API through `client`, and print their results with `output` and `progress`.
+Each feature declares its own commands, and `tree` imports a command only when it is used. `node.client` has the code
+that commands share.
 """

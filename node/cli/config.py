@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,9 +10,10 @@ from typing import Any
 import click
 import msgspec
 
-from node.cli.main import config_option, find_config
-from node.cli.output import show_json
+from node.client.options import config_option, find_config
+from node.client.output import show_json
 from node.config.addresses import is_loopback
+from node.config.editing import format_toml
 from node.config.loader import (
     ConfigError,
     ConfigWithOrigins,
@@ -137,15 +137,6 @@ def _listen_settings(address: str) -> dict[str, str]:
         raise click.BadParameter("expected HOST:PORT", param_hint="'--listen'") from None
     secure = {"auth.mode": "rbac", "listen.tls_certificate": "registry.crt", "listen.tls_key": "registry.key"}
     return {"listen.address": address} | ({} if is_loopback(address) else secure)
-
-
-def format_toml(value: object) -> str:
-    """Format a value as TOML.
-
-    JSON strings, numbers and booleans are also valid TOML, except for escaped surrogate pairs and an unescaped DEL
-    character.
-    """
-    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
 def _rows(traced: ConfigWithOrigins) -> Iterator[dict[str, Any]]:

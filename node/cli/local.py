@@ -8,9 +8,10 @@ from contextlib import contextmanager
 import click
 
 from consensus.system import clock
-from node.cli.output import show_json, show_table
+from node.client.local_cluster import LocalClusterError
+from node.client.output import show_json, show_table
 from node.config.loader import environment
-from node.local.cluster import LocalCluster, LocalClusterError, LocalRegion, stop, wait_started
+from node.local.cluster import LocalCluster, LocalRegion, stop, wait_started
 from node.local.members import LocalMembership, removed_regions
 
 START_SECONDS = 55.0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -57,3 +58,12 @@ def _edited(text: str, settings: Mapping[str, Any]) -> str:
         elif key in table:
             del table[key]
     return tomlkit.dumps(document)
+
+
+def format_toml(value: object) -> str:
+    """Format a value as TOML.
+
+    JSON strings, numbers and booleans are also valid TOML, except for escaped surrogate pairs and an unescaped DEL
+    character.
+    """
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")

@@ -19,6 +19,7 @@ PACKAGES = (
     "content.catalog",
     "operations.members",
     "operations.divergence",
+    "operations.dns",
     "operations.drills",
     "operations.enrollment",
     "operations.faults",
@@ -33,6 +34,7 @@ PACKAGES = (
     "lifecycle.retention",
     "lifecycle.rules",
     "security.scanning",
+    "registries.transfer",
     "registries.upstreams",
     "lifecycle.webhooks",
 )

@@ -17,8 +17,9 @@ import httpx
 from consensus.state.resources import get_resource
 from consensus.system import clock, entropy
 from node.auth.kinds import SINCE
+from node.client.local_cluster import ADMIN, POLL_SECONDS, LocalClusterError
 from node.config.loader import load
-from node.local.cluster import ADMIN, POLL_SECONDS, LocalCluster, LocalClusterError, LocalRegion
+from node.local.cluster import LocalCluster, LocalRegion
 from node.local.members import cluster_lock
 from node.runtime.launch import API_SOCKET
 from node.supervisor.handles import runtime_directory

@@ -11,7 +11,6 @@ stale pid file is therefore harmless, even if the pid has been reused.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import http.client
 import json
 import os
@@ -23,8 +22,7 @@ import sqlite3
 import subprocess
 import sys
 import time
-import tomllib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
@@ -34,7 +32,15 @@ import msgspec
 from consensus.errors import ConsensusError, InvalidName
 from consensus.model.names import Region
 from consensus.state.view import ReadTxn, StateReader
-from consensus.system import atomic_file, clock
+from consensus.system import clock
+from node.client.local_cluster import (
+    POLL_SECONDS,
+    ClusterDirectory,
+    ClusterRecord,
+    LocalClusterError,
+    RegionDirectory,
+    find_local_cluster,
+)
 from node.config.addresses import split_address
 from node.config.etcd import EtcdConfig
 from node.config.loader import ConfigError, load
@@ -42,112 +48,18 @@ from node.runtime.alarm import read_alarm
 
 DEFAULT_REGIONS = "eu,us,ap"
 DEFAULT_BASE_PORT = "5100"
-DEFAULT_DATA = "./.meridian"
-ADMIN = "admin"
-RECORD_FILE = "cluster.json"
 MAX_REGIONS = 32
 LAST_PORT_OFFSET = 300  # Offset of the last of the four port ranges, which are 100 apart.
 MAX_LOG_BYTES = 64 * 1024 * 1024
-TAIL_BYTES = 4096
-START_LOG_BYTES = 1024 * 1024  # The part of the log that is searched for the reason of a failed start.
 STOP_SECONDS = 18.0  # Time until SIGKILL. With the later steps, this keeps `down` within its documented 30 s.
 KILL_SECONDS = 5.0
 RELEASE_SECONDS = 5.0  # Time for the processes of a killed supervisor to release its ports.
 PROBE_SECONDS = 2.0
 QUORUM_WAIT_SECONDS = 10.0  # Long enough to reach a quorum if one is available, even on a busy machine.
-POLL_SECONDS = 0.05
 
 _RESERVED_VARIABLES = re.compile(r"MERIDIAN_(NODE|LISTEN|CLUSTER)_.*")
 
 T = TypeVar("T")
-
-
-class LocalClusterError(Exception):
-    """An error to show to the user: one line, optionally followed by the end of a log."""
-
-
-class RegionDirectory:
-    """The directory of one region, and the supervisor that may be running in it."""
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        self.config_file = path / "meridian.toml"
-        self.log_file = path / "meridian.log"
-        self.pid_file = path / "meridian.pid"
-
-    @property
-    def name(self) -> str:
-        """The name of the region."""
-        return self.path.name
-
-    def url(self) -> str:
-        """Return the URL of the registry as of the region's last start, or "" if that is unknown."""
-        with contextlib.suppress(OSError, ValueError, KeyError):
-            return f"http://{tomllib.loads(self.config_file.read_text('utf-8'))['listen']['address']}"
-        return ""
-
-    def supervisor_pid(self) -> int | None:
-        """Return the pid of the supervisor that is running in this directory, or None."""
-        try:
-            text = self.pid_file.read_text("ascii").strip()
-            arguments = Path("/proc", str(int(text)), "cmdline").read_bytes().split(b"\0")
-        except (OSError, ValueError):
-            return None
-        return int(text) if {b"serve", os.fsencode(self.config_file)} <= set(arguments) else None
-
-    @contextlib.contextmanager
-    def lock(self, deadline: float) -> Iterator[None]:
-        """Hold the lock that serializes starting and stopping this region.
-
-        Raises:
-            LocalClusterError: the lock was not acquired by `deadline`, a time on the monotonic clock.
-        """
-        with (self.path / "meridian.lock").open("ab") as file:
-            while not _try_lock(file.fileno()):
-                if clock.monotonic() > deadline:
-                    raise LocalClusterError(f"region {self.name}: another command is starting or stopping it")
-                time.sleep(POLL_SECONDS)
-            yield
-
-    def tail(self, start: int = 0) -> str:
-        """Return the end of the log, starting no earlier than byte offset `start`."""
-        size = self.log_bytes()
-        with contextlib.suppress(OSError), self.log_file.open("rb") as file:
-            file.seek(max(start if start <= size else 0, size - TAIL_BYTES))
-            return file.read(TAIL_BYTES).decode("utf-8", "replace")
-        return ""
-
-    def start_failure(self, start: int) -> str:
-        """Return the logged reason why the start that began at byte offset `start` cannot succeed, or "".
-
-        A region whose metadata server keeps failing may keep running to serve pulls, but it never becomes ready.
-        """
-        reason = ""
-        with contextlib.suppress(OSError), self.log_file.open("rb") as file:
-            file.seek(start if start <= self.log_bytes() else 0)
-            for line in file.readlines(START_LOG_BYTES):
-                with contextlib.suppress(ValueError):
-                    match json.loads(line):
-                        case {"event": "node_start_failed", "reason": str(reason)}:
-                            break
-                        case {"event": "process_keeps_failing", "child": "metadata", "reason": str(cause)}:
-                            reason = f"the metadata server keeps failing: {cause}"
-        return reason
-
-    def log_bytes(self) -> int:
-        """Return the size of the log in bytes, or 0 if there is no log."""
-        try:
-            return self.log_file.stat().st_size
-        except OSError:
-            return 0
-
-
-def _try_lock(descriptor: int) -> bool:
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
 
 
 @dataclass(frozen=True, slots=True)
@@ -345,28 +257,10 @@ def replace_file(path: Path, text: str) -> None:
     temporary.replace(path)
 
 
-class ClusterRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The content of `cluster.json`. The order of the regions determines their ports, so regions are only appended."""
-
-    regions: tuple[str, ...]
-    id: str  # Empty for a single standalone region.
-
-    @classmethod
-    def load(cls, data: Path) -> ClusterRecord | None:
-        """Read the record in a directory, if there is one. Raises LocalClusterError if it is corrupt."""
-        try:
-            return msgspec.json.decode((data / RECORD_FILE).read_bytes(), type=cls)
-        except FileNotFoundError:
-            return None
-        except msgspec.MsgspecError as error:
-            raise LocalClusterError(f"{data / RECORD_FILE} is corrupt: {error}") from error
-
-
 @dataclass(frozen=True, slots=True)
-class LocalCluster:
+class LocalCluster(ClusterDirectory):
     """The regions of the local cluster, and the directory that holds them."""
 
-    data: Path
     regions: tuple[LocalRegion, ...]
     etcd: tuple[str, ...] = ()  # The endpoints in the variable ETCD.
 
@@ -379,7 +273,7 @@ class LocalCluster:
         Raises:
             LocalClusterError: a variable or `add` has an invalid value, or the record is corrupt.
         """
-        data = Path(environ.get("MERIDIAN_DATA") or DEFAULT_DATA).resolve()
+        data = find_local_cluster(environ).data
         record = ClusterRecord.load(data)
         recorded = record.regions if record else ()
         names = [name.strip() for name in environ.get("REGIONS", ",".join(recorded) or DEFAULT_REGIONS).split(",")]
@@ -420,25 +314,6 @@ class LocalCluster:
                 return region
         known = ", ".join(region.name for region in self.regions)
         raise LocalClusterError(f"unknown region {name!r}; the regions are {known}")
-
-    @property
-    def password_file(self) -> Path:
-        """The file with the password of the user `admin`."""
-        return self.data / "admin-password"
-
-    def admin_password(self) -> str:
-        """Return the password of the user `admin`, or "" if its file is missing or unreadable."""
-        with contextlib.suppress(OSError, ValueError):
-            return self.password_file.read_text("utf-8").rstrip("\r\n")
-        return ""
-
-    def save_admin_password(self, password: str) -> None:
-        """Replace the password file, which only its owner can read."""
-        atomic_file.put(self.password_file, f"{password}\n".encode())
-
-    def directories(self) -> list[RegionDirectory]:
-        """Return the directory of every region that was ever started here, even if REGIONS no longer lists it."""
-        return [RegionDirectory(file.parent) for file in sorted(self.data.glob("*/meridian.pid"))]
 
 
 def _etcd_endpoints(text: str) -> tuple[str, ...]:

@@ -18,10 +18,11 @@ from types import FrameType
 import httpx
 
 from consensus.system import clock, entropy
+from node.client.local_cluster import ADMIN, LocalClusterError
 from node.features.security.inspection.model import ConvertRequest
 from node.local import access
 from node.local.artifacts import MANIFEST_TYPE, BuiltManifest, build_config, build_layer, build_manifest
-from node.local.cluster import ADMIN, LocalCluster, LocalClusterError, LocalRegion, stop, wait_ready
+from node.local.cluster import LocalCluster, LocalRegion, stop, wait_ready
 from node.local.members import LocalMembership, removed_regions
 from node.local.samples import sample_advisories, sample_repositories, sample_resources
 from node.local.up import READY_SECONDS, Echo

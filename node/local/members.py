@@ -27,9 +27,10 @@ import msgspec
 from consensus.model.members import Membership
 from consensus.state.cluster import get_membership
 from consensus.system import atomic_file, clock
+from node.client.local_cluster import RECORD_FILE, ClusterRecord, LocalClusterError
 from node.config.loader import ConfigError, load
 from node.errors import SecretUnavailable
-from node.local.cluster import RECORD_FILE, ClusterRecord, LocalCluster, LocalClusterError, LocalRegion, stop
+from node.local.cluster import LocalCluster, LocalRegion, stop
 from node.runtime.data_swap import PREVIOUS_DIRECTORY
 from node.runtime.identity import IdentityError, NodeIdentity
 

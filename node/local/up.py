@@ -19,16 +19,9 @@ from pathlib import Path
 from types import FrameType
 
 from consensus.system import clock
+from node.client.local_cluster import POLL_SECONDS, LocalClusterError
 from node.local import access
-from node.local.cluster import (
-    KILL_SECONDS,
-    POLL_SECONDS,
-    LocalCluster,
-    LocalClusterError,
-    LocalRegion,
-    stop,
-    wait_ready,
-)
+from node.local.cluster import KILL_SECONDS, LocalCluster, LocalRegion, stop, wait_ready
 from node.local.members import LocalMembership, latest_membership, removed_regions
 
 READY_SECONDS = 240.0

@@ -18,7 +18,7 @@ from chaos.drills.report import summarize, write_reports
 from chaos.drills.routing import Route
 from chaos.drills.spec import Drill, Fault, Objectives
 from chaos.drills.targets import Target
-from node.cli.client import ApiClient
+from node.client.api import ApiClient
 from node.features.operations.drills.api import DrillFault, DrillObjective, DrillSummary
 
 pytestmark = pytest.mark.fast

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from node.cli.cluster.certificates import MEMBER_DAYS
 from node.config.loader import load
+from node.features.operations.enrollment.cli.certificates import MEMBER_DAYS
 from node.pki.credentials import check_credentials
 from tests.support.cli import fails, meridian, read_files, succeeds
 

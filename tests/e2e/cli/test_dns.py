@@ -23,8 +23,8 @@ from click.testing import CliRunner, Result
 from chaos.harness.node import KILL_ON_PARENT_EXIT
 from chaos.harness.ports import free_ports
 from chaos.lab.nameservers import PDNS_SERVER
-from node.cli.client import ApiClient
-from node.cli.dns.commands import dns as command
+from node.client.api import ApiClient
+from node.features.operations.dns.cli import dns as command
 from node.features.operations.regions.api import RegionList, RegionMember, RegionStatus, list_regions
 from tests.support.certificates import make_certificate
 from tests.support.waiting import eventually

@@ -10,9 +10,10 @@ import subprocess
 import tomllib
 from pathlib import Path
 
+import click
 import pytest
 
-from node.cli.main import _LAZY, cli
+from node.cli.main import cli
 from node.config.loader import key_types, load, load_with_origins, section_types
 from tests.support.cli import MERIDIAN, clean_environment, fails, meridian, succeeds
 
@@ -29,7 +30,7 @@ def test_help_lists_commands_and_exit_codes(tmp_path: Path) -> None:
     assert "Exit codes: 0 done, 1 failed" in text
 
 
-@pytest.mark.parametrize("command", sorted({*_LAZY, *cli.commands}))
+@pytest.mark.parametrize("command", cli.list_commands(click.Context(cli)))
 def test_every_command_has_help(command: str, tmp_path: Path) -> None:
     assert "Usage: meridian " + command in succeeds(tmp_path, command, "-h")
 
@@ -37,7 +38,7 @@ def test_every_command_has_help(command: str, tmp_path: Path) -> None:
 def test_missing_command_prints_help_and_fails(tmp_path: Path) -> None:
     result = meridian(cwd=tmp_path)
     assert result.returncode == 2
-    assert "Commands:" in result.stderr
+    assert "Images:" in result.stderr
 
 
 def test_usage_error_is_reported_in_one_line(tmp_path: Path) -> None:

@@ -19,8 +19,7 @@ from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
 from chaos.harness.ports import free_ports
 from consensus.system import clock
-from node.cli.client import parse_image
-from node.cli.replication import parse_duration
+from node.client.options import parse_duration, parse_image
 from node.units import format_duration, format_size
 from tests.support.cli import MERIDIAN, clean_environment, meridian
 from tests.support.nodes import replication_status, running_cluster, running_node

@@ -12,9 +12,9 @@ import pytest
 from chaos.harness.cluster import loopback_cluster
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess, Settings
 from chaos.harness.procfs import is_alive
+from node.client.local_cluster import RegionDirectory
 from node.config.addresses import split_address
 from node.config.loader import load
-from node.local.cluster import RegionDirectory
 from node.runtime.identity import NodeIdentity
 from node.supervisor.startup import START_ATTEMPTS
 from tests.support.cli import fails

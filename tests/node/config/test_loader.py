@@ -11,7 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from node.cli.config import format_toml, key_description
+from node.cli.config import key_description
+from node.config.editing import format_toml
 from node.config.loader import (
     ConfigError,
     describe_accepted_values,

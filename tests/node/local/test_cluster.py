@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.ports import free_base_port
-from node.cli import client
+from node.client import connection
+from node.client.local_cluster import LocalClusterError, RegionDirectory
 from node.local import cluster as local_cluster
-from node.local.cluster import LocalCluster, LocalClusterError, RegionDirectory, stop, wait_ready
+from node.local.cluster import LocalCluster, stop, wait_ready
 from node.local.up import foreground_pid
 from node.runtime.alarm import raise_alarm
 
@@ -92,14 +93,14 @@ def test_start_names_port_used_by_another_program(tmp_path: Path, monkeypatch: p
 
 def test_commands_prefer_a_region_that_has_not_halted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(client, "environment", dict)
+    monkeypatch.setattr(connection, "environment", dict)
     monkeypatch.setattr(RegionDirectory, "supervisor_pid", lambda _: 1)
     regions = LocalCluster.from_environment({}).regions
     for region in regions:
         region.data.mkdir(parents=True)
         region.configure("")
     raise_alarm(regions[0].data, "removed", "it was removed")
-    assert client.load_config(None).node.region == "us"
+    assert connection.load_config(None).node.region == "us"
 
 
 def test_halted_region_fails_the_start_with_the_remedy(tmp_path: Path) -> None:

@@ -14,8 +14,9 @@ from consensus.model.members import Member
 from consensus.state.cluster import get_membership
 from consensus.state.machine import StateMachine
 from consensus.system import clock
+from node.client.local_cluster import LocalClusterError
 from node.config.loader import load
-from node.local.cluster import LocalCluster, LocalClusterError
+from node.local.cluster import LocalCluster
 from node.local.members import LocalMembership, latest_membership, removed_regions
 from node.runtime.identity import NodeIdentity
 from tests.support.cli import read_files

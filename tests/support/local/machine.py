@@ -13,7 +13,8 @@ import httpx
 from chaos.harness.client import NO_TLS
 from chaos.harness.ports import free_base_port
 from chaos.harness.procfs import descendants
-from node.local.cluster import LocalCluster, RegionDirectory, stop
+from node.client.local_cluster import RegionDirectory
+from node.local.cluster import LocalCluster, stop
 from tests.support.cli import MERIDIAN, clean_environment, meridian
 
 TEST_ENVIRONMENT = {

@@ -1,6 +1,6 @@
 """What the `catalog` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Feature, ServerParts
+from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -20,4 +20,11 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(server_parts=_server_parts)
+FEATURE = Feature(
+    commands=(
+        Command("repo", f"{__package__}.cli:repo", "Inspect repositories.", "Images"),
+        Command("tag", f"{__package__}.cli:tag", "Inspect tags and roll them back.", "Images"),
+        Command("manifest", f"{__package__}.cli:manifest", "Inspect manifests.", "Images"),
+    ),
+    server_parts=_server_parts,
+)

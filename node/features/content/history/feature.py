@@ -1,6 +1,6 @@
 """What the `history` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Feature, ServerParts
+from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -13,4 +13,13 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(server_parts=_server_parts)
+FEATURE = Feature(
+    commands=(
+        Command(
+            "events", f"{__package__}.cli.events:events", "List the changes to the cluster, oldest first.", "Operations"
+        ),
+        Command("tag history", f"{__package__}.cli.tags:history", "Show the changes to a tag, newest first."),
+        Command("tag rollback", f"{__package__}.cli.tags:rollback", "Move tags back to earlier manifests."),
+    ),
+    server_parts=_server_parts,
+)

@@ -1,6 +1,6 @@
 """What the `resources` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Feature, ServerParts
+from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -19,4 +19,14 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(server_parts=_server_parts)
+FEATURE = Feature(
+    commands=(
+        Command("apply", f"{__package__}.cli:apply", "Create or replace resources from files.", "Resources"),
+        Command("get", f"{__package__}.cli:get", "Show resources, or list the kinds.", "Resources"),
+        Command("delete", f"{__package__}.cli:delete", "Delete a resource.", "Resources"),
+        Command(
+            "export", f"{__package__}.cli:export", "Print all resources as input for `meridian apply`.", "Resources"
+        ),
+    ),
+    server_parts=_server_parts,
+)

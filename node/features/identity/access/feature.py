@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from node.features.declaration import Feature, ServerParts
+from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -47,4 +47,32 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(server_parts=_server_parts)
+FEATURE = Feature(
+    commands=(
+        Command(
+            "login", f"{__package__}.cli.login:login", "Log in to a cluster, and make it the current one.", "Access"
+        ),
+        Command("logout", f"{__package__}.cli.login:logout", "End a session, and delete its saved login.", "Access"),
+        Command(
+            "whoami",
+            f"{__package__}.cli.login:whoami",
+            "Show the server that commands use, who you are there, and where the credentials come from.",
+        ),
+        Command(
+            "auth",
+            f"{__package__}.cli.login:auth",
+            "Switch between clusters, check permissions and rotate the signing key.",
+            "Access",
+        ),
+        Command("user", f"{__package__}.cli.accounts:user", "Manage the accounts of people.", "Access"),
+        Command(
+            "robot", f"{__package__}.cli.accounts:robot", "Manage the accounts of programs, such as CI jobs.", "Access"
+        ),
+        Command(
+            "token",
+            f"{__package__}.cli.accounts:token",
+            "Manage personal access tokens, which stand in for your password.",
+        ),
+    ),
+    server_parts=_server_parts,
+)

@@ -1,6 +1,6 @@
 """What the `anomalies` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Feature, ServerParts
+from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -15,4 +15,13 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(server_parts=_server_parts)
+FEATURE = Feature(
+    commands=(
+        Command(
+            "anomalies",
+            f"{__package__}.cli:anomalies",
+            "List the unusual activity that the cluster has detected, newest first.",
+        ),
+    ),
+    server_parts=_server_parts,
+)

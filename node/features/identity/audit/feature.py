@@ -1,6 +1,6 @@
 """What the `audit` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Feature, ServerParts
+from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -19,4 +19,9 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(server_parts=_server_parts)
+FEATURE = Feature(
+    commands=(
+        Command("audit", f"{__package__}.cli.commands:audit", "Query, export and verify the audit trail.", "Security"),
+    ),
+    server_parts=_server_parts,
+)

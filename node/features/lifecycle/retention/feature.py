@@ -1,6 +1,6 @@
 """What the `retention` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Feature, ServerParts
+from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -24,4 +24,15 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(server_parts=_server_parts)
+FEATURE = Feature(
+    commands=(
+        Command(
+            "retention", f"{__package__}.cli:retention", "Preview, run and undo the removal of old images.", "Images"
+        ),
+        Command("pin", f"{__package__}.cli:pin", "Protect images that are in use from retention policies."),
+        Command(
+            "purge", f"{__package__}.cli:purge", "Permanently delete an image or a layer from all regions.", "Images"
+        ),
+    ),
+    server_parts=_server_parts,
+)

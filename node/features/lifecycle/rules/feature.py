@@ -1,6 +1,6 @@
 """What the `rules` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Feature, ServerParts
+from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -17,4 +17,14 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(server_parts=_server_parts)
+FEATURE = Feature(
+    commands=(
+        Command("quota", f"{__package__}.cli:quota", "Show the usage of quotas."),
+        Command(
+            "tag rules",
+            f"{__package__}.cli:show_rules",
+            "Show the tag rules and quotas that apply to a repository or a tag.",
+        ),
+    ),
+    server_parts=_server_parts,
+)

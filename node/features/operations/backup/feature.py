@@ -1,6 +1,6 @@
 """What the `backup` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Feature, ServerParts
+from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -14,4 +14,7 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(server_parts=_server_parts)
+FEATURE = Feature(
+    commands=(Command("backup", f"{__package__}.cli:backup", "Back up the registry, and restore it.", "Operations"),),
+    server_parts=_server_parts,
+)

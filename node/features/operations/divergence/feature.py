@@ -1,6 +1,6 @@
 """What the `divergence` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Feature, ServerParts
+from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -14,4 +14,17 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(server_parts=_server_parts)
+FEATURE = Feature(
+    commands=(
+        Command(
+            "cluster check", f"{__package__}.cli:check", "Check that all members have the same metadata.", "Health"
+        ),
+        Command(
+            "cluster salvage",
+            f"{__package__}.cli:salvage",
+            "List and replay the writes that only this halted member has.",
+            "Recovery",
+        ),
+    ),
+    server_parts=_server_parts,
+)

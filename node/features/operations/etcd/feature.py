@@ -1,6 +1,6 @@
 """What the `etcd` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Feature, ServerParts
+from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -12,4 +12,14 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(server_parts=_server_parts)
+FEATURE = Feature(
+    commands=(
+        Command(
+            "cluster migrate",
+            f"{__package__}.cli:migrate",
+            "Move the cluster's log from the embedded Raft to etcd.",
+            "Operations",
+        ),
+    ),
+    server_parts=_server_parts,
+)

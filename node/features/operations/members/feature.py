@@ -1,6 +1,6 @@
 """What the `members` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Feature, ServerParts
+from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -24,4 +24,73 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(server_parts=_server_parts)
+FEATURE = Feature(
+    commands=(
+        Command(
+            "doctor",
+            f"{__package__}.cli.doctor:doctor",
+            "Check a node and its cluster, and show how to fix each problem.",
+            "Health",
+        ),
+        Command(
+            "cluster status",
+            f"{__package__}.cli.status:status",
+            "Show the members, and how many failures the cluster can tolerate.",
+            "Health",
+        ),
+        Command("lease", f"{__package__}.cli.leases:lease", "Inspect read leases.", "Health"),
+        Command("status", f"{__package__}.cli.node:status", "Show the status and readiness of a node."),
+        Command("state", f"{__package__}.cli.node:state", "Inspect the replicated metadata state."),
+        Command("cluster promote", f"{__package__}.cli.members:promote", "Make a learner a voter.", "Members"),
+        Command("cluster demote", f"{__package__}.cli.members:demote", "Make a voter a learner.", "Members"),
+        Command(
+            "cluster update",
+            f"{__package__}.cli.members:update",
+            "Change the address or the read lease of a member.",
+            "Members",
+        ),
+        Command(
+            "cluster move-leader",
+            f"{__package__}.cli.members:move_leader",
+            "Transfer leadership to another member.",
+            "Members",
+        ),
+        Command(
+            "cluster version",
+            f"{__package__}.cli.members:version",
+            "Show the cluster version and each member's release.",
+            "Health",
+        ),
+        Command(
+            "cluster remove",
+            f"{__package__}.cli.removal:remove",
+            "Remove a member from the cluster, and revoke its certificate.",
+            "Members",
+        ),
+        Command(
+            "cluster rejoin",
+            f"{__package__}.cli.recovery:rejoin",
+            "Discard a stopped member's log, so that it joins again.",
+            "Recovery",
+        ),
+        Command(
+            "cluster recover",
+            f"{__package__}.cli.recovery:recover",
+            "Make a new cluster from this node after the quorum is lost for good.",
+            "Recovery",
+        ),
+        Command(
+            "cluster adopt-store",
+            f"{__package__}.cli.recovery:adopt_store",
+            "Let this node use a blob store of a cluster that is gone.",
+            "Recovery",
+        ),
+        Command(
+            "cluster clear-alarm",
+            f"{__package__}.cli.recovery:clear_alarm",
+            "Let a stopped member start again with the data that it has.",
+            "Recovery",
+        ),
+    ),
+    server_parts=_server_parts,
+)

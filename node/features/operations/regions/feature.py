@@ -1,6 +1,6 @@
 """What the `regions` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Feature, ServerParts
+from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -13,4 +13,14 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(server_parts=_server_parts)
+FEATURE = Feature(
+    commands=(
+        Command(
+            "region",
+            f"{__package__}.cli:region",
+            "Show the health of the regions, and drain one for maintenance.",
+            "Operations",
+        ),
+    ),
+    server_parts=_server_parts,
+)

@@ -1,6 +1,6 @@
 """What the `copies` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Feature, ServerParts
+from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -15,4 +15,14 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(server_parts=_server_parts)
+FEATURE = Feature(
+    commands=(
+        Command(
+            "cluster blobs",
+            f"{__package__}.cli:blobs",
+            "Show the blobs that have only one copy, and the images that cannot be pulled.",
+            "Health",
+        ),
+    ),
+    server_parts=_server_parts,
+)

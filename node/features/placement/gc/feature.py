@@ -1,6 +1,6 @@
 """What the `gc` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Feature, ServerParts
+from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -13,4 +13,7 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(server_parts=_server_parts)
+FEATURE = Feature(
+    commands=(Command("gc", f"{__package__}.cli:gc", "Inspect garbage collection and unknown blobs.", "Operations"),),
+    server_parts=_server_parts,
+)

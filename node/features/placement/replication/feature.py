@@ -1,6 +1,6 @@
 """What the `replication` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Feature, ServerParts
+from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -23,4 +23,14 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(server_parts=_server_parts)
+FEATURE = Feature(
+    commands=(
+        Command(
+            "replication",
+            f"{__package__}.cli.commands:replication",
+            "Monitor and manage replication between regions.",
+            "Operations",
+        ),
+    ),
+    server_parts=_server_parts,
+)

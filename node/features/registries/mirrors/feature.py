@@ -1,6 +1,6 @@
 """What the `mirrors` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Feature, ServerParts
+from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -18,4 +18,9 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(server_parts=_server_parts)
+FEATURE = Feature(
+    commands=(
+        Command("mirror", f"{__package__}.cli:mirror", "Inspect the mirrors that copy images to other registries."),
+    ),
+    server_parts=_server_parts,
+)

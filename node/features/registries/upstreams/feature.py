@@ -1,6 +1,6 @@
 """What the `upstreams` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Feature, ServerParts
+from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -15,4 +15,13 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(server_parts=_server_parts)
+FEATURE = Feature(
+    commands=(
+        Command(
+            "upstream",
+            f"{__package__}.cli:upstream",
+            "Inspect the registries that the pull-through cache fetches from.",
+        ),
+    ),
+    server_parts=_server_parts,
+)

@@ -1,6 +1,6 @@
 """What the `admission` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Feature, ServerParts
+from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -15,4 +15,14 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(server_parts=_server_parts)
+FEATURE = Feature(
+    commands=(
+        Command(
+            "admission",
+            f"{__package__}.cli:admission",
+            "Check images against the admission policies, which are resources of the kind AdmissionPolicy.",
+            "Security",
+        ),
+    ),
+    server_parts=_server_parts,
+)

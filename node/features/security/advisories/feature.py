@@ -1,6 +1,6 @@
 """What the `advisories` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Feature, ServerParts
+from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -14,4 +14,14 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(server_parts=_server_parts)
+FEATURE = Feature(
+    commands=(
+        Command(
+            "advisories",
+            f"{__package__}.cli:advisories",
+            "Manage the advisories against which packages are matched.",
+            "Security",
+        ),
+    ),
+    server_parts=_server_parts,
+)

@@ -1,6 +1,6 @@
 """What the `scanning` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Feature, ServerParts
+from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -16,4 +16,19 @@ def _server_parts() -> ServerParts:
     )
 
 
-FEATURE = Feature(server_parts=_server_parts)
+FEATURE = Feature(
+    commands=(
+        Command(
+            "scan",
+            f"{__package__}.cli:scan",
+            "Show the vulnerabilities of an image, and request its scan if necessary.",
+            "Security",
+        ),
+        Command(
+            "vulnerabilities",
+            f"{__package__}.cli:vulnerabilities",
+            "Find the scanned images that contain a vulnerability or a package.",
+        ),
+    ),
+    server_parts=_server_parts,
+)

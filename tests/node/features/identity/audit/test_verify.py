@@ -19,11 +19,11 @@ from consensus.state import events
 from consensus.state.commands import TrimEvents
 from consensus.state.resources import list_resources
 from consensus.system import clock
-from node.cli.audit import members
 from node.cluster.this_member import ThisMember
 from node.config.schema import AuthConfig, Config, NodeConfig
 from node.features.content.history.trimming import plan_trim
 from node.features.identity.audit import chain, checkpoints
+from node.features.identity.audit.cli import members
 from node.telemetry.audit import AuditType
 from replication.peers.messages import PeerRequest, PeerResponse
 from tests.support.access import advance_wall_clock

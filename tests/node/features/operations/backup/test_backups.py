@@ -38,9 +38,9 @@ from consensus.state.machine import StateMachine
 from consensus.state.rules import quotas
 from consensus.state.view import StateReader
 from consensus.system import clock
-from node.cli.backup import backup
 from node.config.schema import Config, NodeConfig, StorageConfig
 from node.features.operations.backup.archive import BackupArchive, open_archive
+from node.features.operations.backup.cli import backup
 from node.features.operations.backup.create import CreatedBackup, create_backup
 from node.features.operations.backup.prune import prune_backups
 from node.features.operations.backup.restore import RestoredBackup, choose_backup, restore_backup

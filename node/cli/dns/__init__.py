@@ -1,1 +1,0 @@
-"""The `meridian dns` commands. `powerdns` generates the configuration, and `check` tests a live name."""

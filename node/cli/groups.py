@@ -1,0 +1,23 @@
+"""The command groups that have no commands of their own. Features add the commands."""
+
+from __future__ import annotations
+
+import click
+
+
+@click.group("cluster")
+def cluster() -> None:
+    """Create a cluster, and manage its members and certificates.
+
+    \b
+    Create a cluster of three machines:
+      meridian cluster create --region eu --address 10.0.0.1
+      meridian cluster token --count 2
+      meridian cluster join TOKEN --region us --address 10.1.0.1
+    Check it:
+      meridian cluster status
+      meridian doctor
+
+    The members are recorded in the log. Voters elect the leader and commit writes, and a cluster should have three or
+    five of them. Learners serve clients without voting.
+    """

@@ -1,1 +1,0 @@
-"""The commands for retention, pins, purges, quotas, promotion, webhooks and mirrors."""

@@ -1,1 +1,0 @@
-"""The commands for scanning, advisories, admission and unusual activity."""

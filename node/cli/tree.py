@@ -1,0 +1,120 @@
+"""Builds the tree of commands from their declarations, and lists them by task without importing them."""
+
+from __future__ import annotations
+
+import inspect
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from node.features import enabled
+from node.features.declaration import Command
+
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
+
+# The order of the headings in the help of any group. Other headings follow these.
+SECTIONS = ("Run", "Health", "Images", "Resources", "Access", "Security", "Setup", "Members", "Operations", "Recovery")
+HIDDEN_SECTION = "Test tools"
+
+COMMANDS = (
+    Command("serve", "node.cli.program:serve", "Run a node in the foreground.", "Run"),
+    Command("version", "node.cli.program:version", "Print the Meridian and Python versions.", "Other"),
+    Command("completion", "node.cli.program:completion", "Generate a shell completion script.", "Other"),
+    Command("config", "node.cli.config:config", "Create, validate and print the node configuration.", "Run"),
+    Command("local", "node.cli.local:local", "Run a local cluster for evaluation and testing.", "Run"),
+    Command(
+        "cluster", "node.cli.groups:cluster", "Create a cluster, and manage its members and certificates.", "Health"
+    ),
+    Command(
+        "drill",
+        "chaos.drills.cli:drill",
+        "Run failover drills, and measure how fast the cluster recovers.",
+        "Operations",
+    ),
+    Command("chaos", "chaos.cli:chaos", "Run fault injection tests against nodes on this machine.", HIDDEN_SECTION),
+    Command(
+        "lab", "chaos.lab.cli:lab", "Run a multi-region cluster over an emulated WAN on this machine.", HIDDEN_SECTION
+    ),
+    *enabled.COMMANDS,
+)
+
+
+def summary_of(command: click.Command) -> str:
+    """Return the first paragraph of a command's help, as one line."""
+    paragraph = inspect.cleandoc(command.help or "").partition("\n\n")[0]
+    return " ".join(paragraph.split())
+
+
+class CommandGroup(click.Group):
+    """A group with its own subcommands and those that are declared for its `path`, the words after `meridian`."""
+
+    def __init__(self, *args: Any, path: str = "", **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._path = path
+        self._declared: dict[str, Command] = {}
+        for declaration in COMMANDS:
+            parent, _, name = declaration.path.rpartition(" ")
+            if parent == path:
+                self._declared[name] = declaration
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        """Return the names of all subcommands, including the hidden ones."""
+        return sorted({*self.commands, *self._declared})
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        """Return a subcommand, importing its module if necessary."""
+        command = self.commands.get(cmd_name)
+        if cmd_name in self._declared:
+            module, _, attribute = self._declared[cmd_name].location.partition(":")
+            command = getattr(import_module(module), attribute)
+        if not isinstance(command, click.Group):
+            return command
+
+        return CommandGroup(
+            cmd_name,
+            path=f"{self._path} {cmd_name}".strip(),
+            commands=command.commands,
+            callback=command.callback,
+            params=command.params,
+            help=command.help,
+        )
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Find the subcommand in `args`. Raises UsageError with a suggestion if there is no such command."""
+        try:
+            return super().resolve_command(ctx, args)
+        except click.NoSuchCommand as error:
+            raise click.NoSuchCommand(error.command_name, possibilities=self.list_commands(ctx), ctx=ctx) from None
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the visible subcommands under their headings. A long summary is wrapped, and never cut off."""
+        width = max(map(len, self.list_commands(ctx)), default=0)
+        for heading, summaries in self._sections().items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), summaries[name]) for name in sorted(summaries)])
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        """Complete the options and the names of the visible subcommands."""
+        from click.shell_completion import CompletionItem
+
+        completions = click.Command.shell_complete(self, ctx, incomplete)
+        for summaries in self._sections().values():
+            for name, summary in summaries.items():
+                if name.startswith(incomplete):
+                    completions.append(CompletionItem(name, help=summary))
+        return sorted(completions, key=lambda completion: completion.value)
+
+    def _sections(self) -> dict[str, dict[str, str]]:
+        """Return the summaries of the visible subcommands, by heading and by name."""
+        sections: dict[str, dict[str, str]] = {heading: {} for heading in SECTIONS}
+        sections["Commands"] = {name: summary_of(command) for name, command in self.commands.items()}
+        for name, declaration in self._declared.items():
+            summaries = sections.setdefault(declaration.section or "Commands", {})
+            summaries[name] = declaration.summary
+
+        sections.pop(HIDDEN_SECTION, None)
+        return {heading: summaries for heading, summaries in sections.items() if summaries}

@@ -1,0 +1,181 @@
+"""Selects the node and the credentials for a command, from its options, the environment and the saved logins."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Concatenate, ParamSpec
+
+import click
+
+from node.client.api import ApiClient
+from node.client.local_cluster import ADMIN, ClusterDirectory, LocalClusterError, RegionDirectory, find_local_cluster
+from node.client.logins import is_local_url, read_logins, server_url
+from node.client.options import config_option, find_config
+from node.config.addresses import split_address
+from node.config.loader import ConfigError, environment, load
+from node.config.schema import Config
+from node.runtime.alarm import read_alarm
+
+P = ParamSpec("P")
+
+
+def _remember(ctx: click.Context, parameter: click.Parameter, value: object) -> None:
+    ctx.meta[f"{__name__}.{parameter.name}"] = value
+
+
+_REMEMBERED: dict[str, Any] = {"expose_value": False, "callback": _remember}
+registry_option = click.option("--registry", metavar="URL", help="An alias of --server.", **_REMEMBERED)
+ca_option = functools.partial(
+    click.option,
+    "--ca",
+    envvar="MERIDIAN_CA",
+    type=click.Path(exists=True, dir_okay=False),
+    help="PEM file of the CA that signed the server's TLS certificate. Defaults to $MERIDIAN_CA.",
+)
+
+
+def pass_client(command: Callable[Concatenate[ApiClient, P], None]) -> Callable[P, None]:
+    """Add `--server`, `--ca` and `--config` to a command, which receives an ApiClient as its first argument."""
+
+    @click.option(
+        "--server",
+        metavar="URL",
+        help="The node to connect to: an http, https or unix:///PATH URL, HOST:PORT, or the name of a saved login. "
+        "For the default and for credentials, see `meridian auth --help`.",
+        **_REMEMBERED,
+    )
+    @ca_option(**_REMEMBERED)
+    @functools.wraps(command)
+    def run(*args: P.args, **kwargs: P.kwargs) -> None:
+        with contextlib.closing(connect(click.get_current_context())) as client:
+            command(client, *args, **kwargs)
+
+    return config_option(run, **_REMEMBERED)
+
+
+def connect(ctx: click.Context) -> ApiClient:
+    """Create a client for the node that the options of `pass_client` select."""
+    server, alias, ca, path = (ctx.meta.get(f"{__name__}.{name}") for name in ("server", "registry", "ca", "path"))
+    return open_client(alias if server is None else server, ca, path)
+
+
+def open_client(server: str | None = None, ca: str | None = None, path: Path | None = None) -> ApiClient:
+    """Create a client with the server and the credentials that `meridian auth --help` lists, in that order."""
+    password = _password_from_environment()
+    config = None
+    server = _chosen_server(path) if server is None else server
+    if server is None:
+        config = load_config(path)
+        server = _registry_url(config)
+        is_local = not find_config(path) and _local_admin(server)
+        if (socket := _socket_url(config)) and (path or not (password or is_local)):
+            return ApiClient(socket, ca, config)
+        login = None if is_local else read_logins().find(server)
+    elif server.startswith("unix:"):
+        return ApiClient(server, ca)
+    else:
+        login = read_logins().find(server)
+    url = login.server if login else server_url(server, ca)
+    if not (password or login) and (local := _local_admin(url)):
+        return ApiClient(_as_address(url), ca, config, password=local[0], socket=ApiClient(local[1]))
+    return ApiClient(url, ca, config, password=password, login=login)
+
+
+def open_registry_client(client: ApiClient) -> contextlib.AbstractContextManager[ApiClient]:
+    """Return a client of the same node with the address and credentials for the OCI API, which a socket lacks."""
+    if not client.server.startswith("unix:"):
+        return contextlib.nullcontext(client)
+    if client.config is None:
+        raise click.UsageError("a node's socket does not serve images; give the registry's address with --server")
+    return contextlib.closing(open_client(_registry_url(client.config), client.ca))
+
+
+def default_server() -> str:
+    """Return the server, or the name of the saved login, that commands use without options. It is never a socket."""
+    return _chosen_server(None) or _registry_url(load_config(None))
+
+
+def _password_from_environment() -> tuple[str, str] | None:
+    username, password = (environment().get(f"MERIDIAN_{name}", "") for name in ("USERNAME", "PASSWORD"))
+    if bool(username) != bool(password):
+        raise ConfigError("MERIDIAN_USERNAME and MERIDIAN_PASSWORD: expected both or neither")
+    return (username, password) if username else None
+
+
+def _chosen_server(path: Path | None) -> str | None:
+    """Return $MERIDIAN_SERVER or the name of the current login, unless a node on this machine takes precedence."""
+    if not path and (server := environment().get("MERIDIAN_SERVER")):
+        return server
+    if find_config(path) or not (current := (logins := read_logins()).named(logins.current)):
+        return None
+    regions = _local_regions()
+    is_running = any(each.supervisor_pid() for each in regions.values())
+    return current.name if _as_address(current.server) in regions or not is_running else None
+
+
+def _local_regions() -> dict[str, RegionDirectory]:
+    """Return the regions of the local cluster by their URLs."""
+    with contextlib.suppress(OSError):
+        return {region.url(): region for region in find_local_cluster(environment()).directories()}
+    return {}
+
+
+def _local_admin(url: str) -> tuple[tuple[str, str], str] | None:
+    """Return the credentials of `admin` and the URL of the socket, if a running local region serves `url`."""
+
+    region = _local_regions().get(_as_address(url)) if is_local_url(url) else None
+    if not (region and region.supervisor_pid()):
+        return None
+    password = ClusterDirectory(region.path.parent).admin_password()
+    socket = _socket_url(load(region.config_file, {}))
+    return ((ADMIN, password), socket) if password and socket else None
+
+
+def _as_address(url: str) -> str:
+    """Replace the name localhost, which may also lead to another program on the IPv6 loopback address."""
+    return url.replace("http://localhost:", "http://127.0.0.1:")
+
+
+def _socket_url(config: Config) -> str | None:
+    """Return the URL of a node's Unix socket, if this user can access it."""
+    from node.runtime.launch import API_SOCKET
+    from node.supervisor.handles import runtime_directory
+
+    socket = runtime_directory(config) / API_SOCKET
+    with contextlib.suppress(OSError):  # The directory may be under /tmp, where another user could have created it.
+        if os.access(socket, os.W_OK) and socket.parent.lstat().st_uid in (os.geteuid(), config.data.stat().st_uid):
+            return f"unix://{socket}"
+    return None
+
+
+def _registry_url(config: Config) -> str:
+    host, port = split_address(config.listen.address)
+    host = "localhost" if host in ("0.0.0.0", "::") else f"[{host}]" if ":" in host else host  # noqa: S104
+    return f"{'https' if config.listen.tls_certificate else 'http'}://{host}:{port}"
+
+
+def load_config(path: Path | None) -> Config:
+    """Load the configuration as `meridian serve` would.
+
+    If there is no configuration file, use that of the local cluster's first running region, or else its first region.
+    A halted region is used only if no other one is running.
+    """
+    return load(find_config(path) or _local_config_file(), environment())
+
+
+def _local_config_file() -> Path | None:
+    try:
+        regions = find_local_cluster(environment()).directories_by_port()
+    except LocalClusterError:
+        return None
+    if not regions:
+        return None
+
+    running = [region for region in regions if region.supervisor_pid()]
+    healthy = [region for region in running if read_alarm(region.path / "data") is None]
+    config_file = (healthy or running or regions)[0].config_file
+    return config_file if config_file.is_file() else None

@@ -1,0 +1,106 @@
+"""`docker-credential-meridian`, which gives container tools the logins that `meridian login` has saved.
+
+The protocol is that of https://github.com/docker/docker-credential-helpers: the action is the only argument, the
+request is on standard input, and the response or the error is on standard output.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from contextlib import closing, suppress
+from pathlib import Path
+
+import click
+import msgspec
+
+from consensus.errors import DECODE_ERRORS
+from consensus.system import atomic_file, clock
+from node.client.logins import DOCKER_PREFIX, SavedLogin, edit_logins, read_logins, server_url
+from node.config.loader import environment
+
+NOT_FOUND = "credentials not found in native keychain"  # Clients compare this text, and then continue anonymously.
+IDENTITY_TOKEN = "<token>"  # noqa: S105 (The user name that marks a secret as a refresh token.)
+
+
+class _Entry(msgspec.Struct, rename={"server": "ServerURL", "username": "Username", "secret": "Secret"}):
+    server: str
+    username: str
+    secret: str
+
+
+def main(arguments: list[str] | None = None) -> None:
+    """Run the action in `arguments`, by default those of the program."""
+    try:
+        match arguments or sys.argv[1:]:
+            case ["get"]:
+                click.echo(msgspec.json.encode(_get(sys.stdin.read().strip())))
+            case ["list"]:
+                logins = read_logins()
+                used = filter(None, map(logins.for_docker, logins.docker))
+                click.echo(json.dumps({each.host: each.username for each in used}))
+            case ["store"]:
+                _store(msgspec.json.decode(sys.stdin.read(), type=_Entry))
+            case ["erase"]:
+                host = _host(sys.stdin.read().strip())
+                with edit_logins() as logins:
+                    logins.detach_docker(host)
+            case _:
+                raise click.UsageError("usage: docker-credential-meridian get|list|store|erase")
+    except (click.ClickException, OSError, *DECODE_ERRORS) as error:
+        click.echo(error.message if isinstance(error, click.ClickException) else str(error))
+        sys.exit(1)
+
+
+def _host(server: str) -> str:
+    return server.removeprefix("https://").removeprefix("http://").partition("/")[0]
+
+
+def _get(server: str) -> _Entry:
+    """Return a refresh token as the password, which works with every client."""
+    if (login := read_logins().for_docker(_host(server))) is None:
+        raise click.ClickException(NOT_FOUND)
+    if clock.wall_ms() >= login.refresh_ms:
+        from node.client.api import ApiClient, ApiUnavailable, RequestFailed
+
+        # If the node is unavailable, the tool reports that, or reaches another region.
+        with suppress(RequestFailed, ApiUnavailable), closing(ApiClient(login.server, login=login)) as client:
+            client.credentials()
+    # With a name that starts with "workload+", the registry would expect the workload's own token.
+    return _Entry(server, login.username.replace("workload+", "workload-", 1), login.refresh_token)
+
+
+def _store(entry: _Entry) -> None:
+    """Save the login of `docker login` under a name of its own. A password is exchanged for a refresh token first."""
+    earlier = read_logins().for_server(_host(entry.server))
+    host = _host(entry.server)
+    url = f"https://{host}" if entry.server.startswith("https://") else server_url(host)
+    login = SavedLogin(DOCKER_PREFIX + host, earlier.server if earlier else url, ca=earlier.ca if earlier else "")
+    login.username = entry.username
+    login.refresh_token = entry.secret
+    if entry.username != IDENTITY_TOKEN:
+        from node.client.api import ApiClient
+
+        with closing(ApiClient(login.server, environment().get("MERIDIAN_CA"), login=login)) as client:
+            client.require_encryption()
+            client.request_tokens("password", username=entry.username, password=entry.secret)
+    with edit_logins() as logins:
+        logins.add(login, docker=True)
+
+
+def docker_config_file() -> Path:
+    """Return the path of Docker's configuration file, which need not exist."""
+    return (Path(environment().get("DOCKER_CONFIG") or Path("~/.docker").expanduser()) / "config.json").resolve()
+
+
+def register_helper(host: str) -> Path:
+    """Name this helper for `host` in Docker's configuration file, which other tools read too, and return its path."""
+    path = docker_config_file()
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    try:
+        settings = json.loads(path.read_bytes() or b"{}") if path.exists() else {}
+        settings.setdefault("credHelpers", {})[host] = "meridian"
+    except (ValueError, TypeError, AttributeError) as error:
+        raise click.ClickException(f"{path} is not a valid Docker configuration: {error}") from error
+    atomic_file.put(path, json.dumps(settings, indent="\t").encode() + b"\n")
+    return path

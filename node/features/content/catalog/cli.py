@@ -1,0 +1,101 @@
+"""The commands that list the registry's repositories, tags and manifests."""
+
+from __future__ import annotations
+
+import click
+
+from consensus.model.names import RepositoryName
+from node.client.api import ApiClient
+from node.client.connection import pass_client, registry_option
+from node.client.output import json_option, row_of, show_json, show_table
+from node.features.content.catalog import api
+from node.units import format_size
+
+
+@click.group("repo")
+def repo() -> None:
+    """Inspect repositories."""
+
+
+@repo.command("list")
+@pass_client
+@registry_option
+@json_option
+def list_repositories(client: ApiClient, as_json: bool) -> None:
+    """List repositories, sorted by name.
+
+    SIZE counts each blob of a repository once, including blobs that await garbage collection.
+
+    \b
+    Examples:
+      meridian repo list
+      meridian repo list --server http://127.0.0.1:5101 --json
+    """
+    items = [*client.items(api.list_repositories, api.RepositoryQuery())]
+    if as_json:
+        show_json({"repositories": [each.name for each in items], "items": items})
+    else:
+        rows = [row_of(each, repository=each.name, size=format_size(each.size_bytes)) for each in items]
+        show_table(["repository", "tags", "manifests", "size", "updated"], rows)
+
+
+@click.group("manifest")
+def manifest() -> None:
+    """Inspect manifests."""
+
+
+@manifest.command("list")
+@click.argument("repository")
+@click.option("--untagged", is_flag=True, help="List only the manifests that no tag points to.")
+@pass_client
+@json_option
+def list_manifests(client: ApiClient, repository: str, untagged: bool, as_json: bool) -> None:
+    """List the manifests of a repository, including untagged ones.
+
+    REPOSITORY is the name of the repository, without a registry host. The children of an image index and referrers such
+    as signatures are usually untagged.
+
+    \b
+    Examples:
+      meridian manifest list team/app
+      meridian manifest list team/app --untagged --json
+    """
+    query = api.ManifestQuery(repository=str(RepositoryName.parse(repository)))
+    items = [each for each in client.items(api.list_manifests, query) if not (untagged and each.tags)]
+    if as_json:
+        show_json({"name": repository, "items": items})
+    else:
+        rows = [row_of(each, tags=",".join(each.tags) or None, size=format_size(each.size_bytes)) for each in items]
+        show_table(["digest", "tags", "size", "pushed", "pushed by"], rows)
+
+
+@click.group("tag")
+def tag() -> None:
+    """Inspect tags and roll them back."""
+
+
+@tag.command("list")
+@click.argument("repository")
+@pass_client
+@registry_option
+@json_option
+def list_tags(client: ApiClient, repository: str, as_json: bool) -> None:
+    """List the tags of a repository, sorted by name.
+
+    REPOSITORY is the name of the repository, without a registry host.
+
+    A tag is marked as undated if it was imported without a usable time. UPDATED is then the time of the import.
+
+    \b
+    Example:
+      meridian tag list team/app
+    """
+    items = [*client.items(api.list_tags, api.TagQuery(repository=str(RepositoryName.parse(repository))))]
+    if as_json:
+        show_json({"name": repository, "tags": [each.name for each in items], "items": items})
+    else:
+        rows = []
+        for item in items:
+            updated = f"{item.updated} (undated)" if item.undated else item.updated
+            rows.append(row_of(item, tag=item.name, size=format_size(item.size_bytes), updated=updated))
+        show_table(["tag", "digest", "size", "updated", "updated by"], rows)

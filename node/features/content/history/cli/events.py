@@ -1,0 +1,96 @@
+"""The `meridian events` command, which lists and follows the changes to a cluster."""
+
+from __future__ import annotations
+
+import os
+import select
+import sys
+import time
+from collections.abc import Iterator
+
+import click
+import msgspec
+
+from node.client.api import ApiClient, ApiUnavailable, RequestFailed
+from node.client.connection import pass_client
+from node.client.output import warn
+from node.features.content.history.events import HEARTBEAT_SECONDS, EventQuery, EventRecord, list_events
+from node.schemas.api import MAX_PAGE_SIZE
+
+MIN_BACKOFF_SECONDS = 0.1
+MAX_BACKOFF_SECONDS = 5.0
+
+
+@click.command("events")
+@click.option("--follow", "-f", is_flag=True, help="Keep printing new events until you press Ctrl-C.")
+@click.option("--after", metavar="CURSOR", default="", help='Start after this event. "latest" skips all past events.')
+@click.option("--repository", metavar="GLOB", default="", help="Show only the events of matching repositories.")
+@click.option("--type", "types", metavar="GLOB", default="", help="Show only matching types, such as 'tag.*'.")
+@pass_client
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
+def events(client: ApiClient, *, follow: bool, after: str, repository: str, types: str, as_json: bool) -> None:
+    """List the changes to the cluster, oldest first.
+
+    Each line shows an event's cursor, time, type, region, actor and subject. Every region has the same events in the
+    same order, so a cursor is valid in all of them.
+
+    With --follow, the command reconnects after an interruption, and neither repeats nor misses an event. It fails if
+    the events after its cursor have been trimmed.
+
+    \b
+    Examples:
+      meridian events --repository 'team/**' --type 'tag.*'
+      meridian events --follow --after latest
+      meridian events --after 4711 --json
+    """
+    query = EventQuery(after=after, repositories=repository, types=types, limit=MAX_PAGE_SIZE)
+    closed_output = select.poll()
+    closed_output.register(sys.stdout, select.POLLERR)
+    try:
+        for event in follow_events(client, query) if follow else _past_events(client, query):
+            if event:
+                click.echo(msgspec.json.encode(event) if as_json else _format(event))  # This also flushes the line.
+            elif closed_output.poll(0):  # Without this check, `| head` would not end until the next event.
+                return
+    except BrokenPipeError:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python flushes the output again at exit.
+
+
+def _past_events(client: ApiClient, query: EventQuery) -> Iterator[EventRecord]:
+    return (event for page in client.pages(list_events, query) for event in page.items)
+
+
+def follow_events(client: ApiClient, query: EventQuery) -> Iterator[EventRecord | None]:
+    """Yield events forever, and None for each heartbeat. Reconnect from the last cursor after an interruption.
+
+    Raises:
+        RequestFailed: the server has never responded, so its address is probably wrong.
+        ApiError: the server returned an error that a retry cannot fix.
+    """
+    client.timeout = 4 * HEARTBEAT_SECONDS
+    has_responded = False
+    backoff = MIN_BACKOFF_SECONDS
+    while True:
+        reason = "the node ended the event stream"
+        try:
+            for message in client.stream(list_events, query):
+                has_responded = True
+                backoff = MIN_BACKOFF_SECONDS
+                yield client.decode(message[b"data"], EventRecord) if b"data" in message else None
+                if b"id" in message:
+                    query = msgspec.structs.replace(query, after=message[b"id"].decode("ascii", "replace"))
+        except (ApiUnavailable, RequestFailed) as error:
+            if not has_responded and isinstance(error, RequestFailed):
+                raise
+            has_responded = True
+            reason = error.message
+        if backoff == MIN_BACKOFF_SECONDS:
+            warn(f"{reason}; reconnecting")
+        time.sleep(backoff)
+        backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)
+
+
+def _format(event: EventRecord) -> str:
+    image = event.repository + (f":{event.tag}" if event.tag else "") + (f"@{event.digest}" if event.digest else "")
+    subject = " ".join(filter(None, (event.resource, image, event.detail and f"({event.detail})")))
+    return f"{event.cursor:<6}  {event.time}  {event.type:<18}  {event.region or '-':<4}  {event.actor}  {subject}"

@@ -1,0 +1,1 @@
+"""The commands for logins, users, robots and personal access tokens."""

@@ -1,0 +1,374 @@
+"""The command groups `user`, `robot` and `token`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, get_args
+
+import click
+import msgspec
+
+from consensus.system import clock
+from node.access import ALL_REPOSITORIES
+from node.auth.kinds import ActionName
+from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError
+from node.client.connection import pass_client
+from node.client.local_cluster import ADMIN, find_local_cluster
+from node.client.logins import edit_logins
+from node.client.options import parse_duration
+from node.client.output import json_option, row_of, show_json, show_table, warn
+from node.config.loader import environment
+from node.config.schema import MIN_PASSWORD_CHARACTERS
+from node.errors import Conflict, InvalidRequest, NotFound
+from node.features.content.resources import api
+from node.features.identity.access import accounts, keys, sessions
+from node.features.identity.access.cli.login import password_stdin_option, read_password
+from node.schemas.api import ApiRequest
+from node.schemas.resources import ApplyRequest, ResourceDocument
+from node.telemetry.logs import timestamp
+
+OWNER = "cli"  # With an owner, `meridian apply --prune` does not delete an account and its credentials by accident.
+
+_role_option = click.option(
+    "--role", help="Grant reader, writer, maintainer, auditor, admin or a custom role, in a new role binding."
+)
+_user_option = click.option("--user", "username", metavar="NAME", default="", help="Act on another user's tokens.")
+
+
+def _repository_option(text: str) -> Callable[[Any], Any]:
+    return click.option("--repository", "repositories", metavar="GLOB", multiple=True, help=f"{text} Can be repeated.")
+
+
+def _duration_option(name: str, default: str | None, text: str) -> Callable[[Any], Any]:
+    def parse(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
+        return None if value is None else round(parse_duration(ctx, param, value))
+
+    return click.option(name, metavar="DURATION", default=default, show_default=True, callback=parse, help=text)
+
+
+@contextmanager
+def _new_account(
+    client: ApiClient, account: ResourceDocument, role: str | None, globs: Sequence[str]
+) -> Iterator[None]:
+    """Create a user or robot and its role binding atomically, and delete them again if the block fails."""
+    client.timeout, kind, name = SLOW_TIMEOUT_SECONDS, account.kind.lower(), account.name
+    spec = {"subjects": [f"{kind}:{name}"], "role": role, "repositories": [*globs] or [ALL_REPOSITORIES]}
+    documents = [account, *([ResourceDocument(kind="RoleBinding", name=f"{kind}-{name}", spec=spec)] if role else [])]
+    request = ApplyRequest(resources=tuple(msgspec.structs.replace(each, version=0) for each in documents), owner=OWNER)
+    try:
+        result = client.call(api.apply_resources, request)
+    except ApiError as error:
+        problem = error.problems[0]
+        if problem.code == Conflict.code and problem.field.endswith("].version"):
+            taken = documents[problem.field.startswith("resources[1]")]
+            raise click.ClickException(f"{taken.kind} {taken.name} exists already; delete it first") from error
+        raise
+    try:
+        yield
+    except BaseException:
+        try:
+            for each in reversed(documents):
+                client.call(api.delete_resource, api.ResourceDeletion(kind=each.kind, name=each.name))
+        except click.ClickException:
+            warn(f"the {kind} is incomplete; remove it with `meridian {kind} delete {name}`")
+        raise
+    for warning in result.warnings:
+        warn(warning)
+
+
+def _delete_binding(client: ApiClient, kind: str, name: str) -> None:
+    """Delete the role binding that `create` made for an account, unless it now has other subjects or is a deny rule."""
+    query = api.ResourceQuery(kind="RoleBinding", name=f"{kind}-{name}")
+    try:
+        binding = client.call(api.get_resource, query)
+    except ApiError as error:
+        if error.problems[0].code in (NotFound.code, InvalidRequest.code):  # The name can be too long for a resource.
+            return
+        raise
+    if binding.spec["subjects"] == [f"{kind}:{name}"] and binding.spec.get("effect") != "deny":
+        deletion = api.ResourceDeletion(kind=query.kind, name=query.name, version=binding.version)
+        client.call(api.delete_resource, deletion)
+        click.echo(f"RoleBinding/{query.name} deleted")
+
+
+def _show_list(columns: Sequence[str], items: Sequence[Any], as_json: bool) -> None:
+    if as_json:
+        show_json(items)
+        return
+    rows = [each if isinstance(each, dict) else row_of(each) for each in items]
+    show_table(columns, [{k: ", ".join(v) if isinstance(v, tuple | list) else v for k, v in r.items()} for r in rows])
+
+
+def _show_key(key: keys.NewKey, as_json: bool) -> None:
+    if as_json:
+        show_json(key)
+    else:
+        click.echo(f"username: {key.username}\nsecret:   {key.secret}\nexpires:  {key.expires or 'never'}")
+        click.echo("Store the secret now, because it cannot be shown again.")
+
+
+def _new_password(client: ApiClient, *, from_stdin: bool) -> str:
+    if not client.login:  # A saved login to an http URL was made with --allow-plaintext.
+        client.require_encryption()
+    password = read_password("New password", from_stdin=from_stdin, confirm=True)
+    if len(password) < MIN_PASSWORD_CHARACTERS:
+        raise click.UsageError(f"a password must have at least {MIN_PASSWORD_CHARACTERS} characters")
+    return password
+
+
+@click.group("user")
+def user() -> None:
+    """Manage the accounts of people."""
+
+
+@user.command("create")
+@click.argument("name")
+@_role_option
+@_repository_option("The repositories on which to grant --role, by default all.")
+@password_stdin_option
+@pass_client
+def create_user(
+    client: ApiClient, name: str, role: str | None, repositories: Sequence[str], password_stdin: bool
+) -> None:
+    """Create a local user with a password.
+
+    NAME must be new. The role binding is named user-NAME. To create a cluster's first administrator, run this on a node
+    as the user that runs the node. The command then uses the node's socket, which needs no login.
+
+    \b
+    Examples:
+      meridian user create alice --role admin --config /etc/meridian/meridian.toml
+      meridian user create bob --role maintainer --repository 'team/**' --password-stdin < file
+    """
+    if repositories and not role:
+        raise click.UsageError("--repository needs --role")
+    password = _new_password(client, from_stdin=password_stdin)
+    with _new_account(client, ResourceDocument(kind="User", name=name, spec={}), role, repositories):
+        client.call(accounts.set_password, accounts.PasswordChange(name=name, password=password))
+    click.echo(f"user:{name} created" + (f" with the role {role}" if role else ""))
+
+
+@user.command("list")
+@pass_client
+@json_option
+def list_users(client: ApiClient, as_json: bool) -> None:
+    """List the local users, and the users of identity providers who have logged in."""
+    users = [*client.items(accounts.list_users, accounts.UsersQuery())]
+    _show_list(["name", "provider", "groups", "disabled", "has password", "tokens"], users, as_json)
+
+
+@user.command("set-password")
+@click.argument("name", required=False)
+@password_stdin_option
+@pass_client
+def set_password(client: ApiClient, name: str | None, password_stdin: bool) -> None:
+    """Set a local user's password, which ends that user's sessions.
+
+    NAME defaults to you. Unless you are an administrator, you can set only your own password, and you are asked for the
+    current one. With --password-stdin, the new password is on the first line, and the current one on the second.
+
+    \b
+    Examples:
+      meridian user set-password
+      meridian user set-password bob --password-stdin < file
+    """
+    client.timeout, own = SLOW_TIMEOUT_SECONDS, client.call(sessions.get_identity, ApiRequest())
+    if not (name := name or own.username):
+        raise click.UsageError("Missing argument 'NAME'.")
+    password = _new_password(client, from_stdin=password_stdin)
+    login = client.login if own.principal == f"user:{name}" and not client.password else None
+    if login and not client.call(sessions.check_permission, sessions.PermissionQuery(action="manage")).allowed:
+        client.password = name, read_password("Current password", from_stdin=password_stdin)
+    client.call(accounts.set_password, accounts.PasswordChange(name=name, password=password))
+    if client.socket and name == ADMIN:
+        find_local_cluster(environment()).save_admin_password(password)
+    click.echo(f"the password of user:{name} is set")
+    if login:
+        client.request_tokens("password", username=name, password=password)
+        with edit_logins() as logins:
+            logins.add(login)
+
+
+@user.command("delete")
+@click.argument("name")
+@pass_client
+def delete_user(client: ApiClient, name: str) -> None:
+    """Delete a user, with its tokens and the role binding user-NAME.
+
+    NAME is a local user, or PROVIDER/USER. The user of an identity provider can log in again if the provider allows it.
+    Other role bindings and groups that name the user are kept, and apply to a later user with the same name.
+
+    \b
+    Example:
+      meridian user delete bob
+    """
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    if client.call(sessions.get_identity, ApiRequest()).principal == f"user:{name}":
+        raise click.ClickException("you cannot delete yourself; use another administrator, or --config on a node")
+    client.call(accounts.delete_user, accounts.UserDeletion(user=name))
+    click.echo(f"user:{name} deleted")
+    if "/" not in name:
+        _delete_binding(client, "user", name)
+
+
+@click.group("robot")
+def robot() -> None:
+    """Manage the accounts of programs, such as CI jobs."""
+
+
+@robot.command("create")
+@click.argument("name")
+@_role_option
+@_repository_option("The repositories to which the robot is confined, by default all. A maintainer must give them.")
+@_duration_option("--expires", None, "How long the robot is valid, such as 12h or 90d. By default it does not expire.")
+@pass_client
+@json_option
+def create_robot(
+    client: ApiClient, name: str, role: str | None, repositories: Sequence[str], *, expires: int | None, as_json: bool
+) -> None:
+    """Create a robot, and print its user name and secret.
+
+    NAME must be new. The role binding is named robot-NAME. Without --role, the robot gets its permissions from the role
+    bindings that name robot:NAME.
+
+    \b
+    Examples:
+      meridian robot create ci --role writer --repository 'team/**' --expires 90d
+      meridian robot create deploy --json
+    """
+    spec: dict[str, Any] = {"repositories": [*repositories]} if repositories else {}
+    spec |= {} if expires is None else {"expires": timestamp(clock.wall_ms() + 1000 * expires)}
+    with _new_account(client, ResourceDocument(kind="Robot", name=name, spec=spec), role, repositories):
+        key = client.call(keys.create_robot_key, keys.RobotKeyRequest(name=name))
+    _show_key(key, as_json)
+
+
+@robot.command("list")
+@pass_client
+@json_option
+def list_robots(client: ApiClient, as_json: bool) -> None:
+    """List the robots that you may see."""
+    defaults = {"repositories": [ALL_REPOSITORIES], "expires": None, "disabled": False, "description": ""}
+    robots = client.items(api.list_resources, api.ResourcesQuery(kind="Robot"))
+    _show_list(["name", *defaults], [{"name": each.name, **defaults, **each.spec} for each in robots], as_json)
+
+
+@robot.command("rotate")
+@click.argument("name")
+@_duration_option("--overlap", "24h", "How long the other keys stay valid. With 0, they are refused at once.")
+@pass_client
+@json_option
+def rotate_robot(client: ApiClient, name: str, overlap: int, as_json: bool) -> None:
+    """Create a new key for the robot NAME, and let its other keys expire.
+
+    \b
+    Example:
+      meridian robot rotate ci --overlap 7d
+    """
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    _show_key(client.call(keys.create_robot_key, keys.RobotKeyRequest(name=name, overlap_seconds=overlap)), as_json)
+
+
+@robot.command("keys")
+@click.argument("name")
+@pass_client
+@json_option
+def list_keys(client: ApiClient, name: str, as_json: bool) -> None:
+    """List the keys of the robot NAME, without their secrets."""
+    items = client.call(keys.list_robot_keys, keys.RobotQuery(name=name)).items
+    _show_list(["id", "created", "expires"], items, as_json)
+
+
+@robot.command("revoke")
+@click.argument("name")
+@click.argument("key_id")
+@pass_client
+def revoke_key(client: ApiClient, name: str, key_id: str) -> None:
+    """Revoke one key of the robot NAME, and the tokens issued for it.
+
+    `meridian robot keys NAME` shows each KEY_ID.
+    """
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    client.call(keys.delete_robot_key, keys.RobotKeyDeletion(name=name, id=key_id))
+    click.echo(f"key {key_id} of robot:{name} revoked")
+
+
+@robot.command("delete")
+@click.argument("name")
+@pass_client
+def delete_robot(client: ApiClient, name: str) -> None:
+    """Delete a robot, with its keys and the role binding robot-NAME.
+
+    Once the command returns, every region refuses the robot's keys and tokens. Other role bindings and groups that name
+    the robot are kept, and apply to a later robot with the same name.
+
+    \b
+    Example:
+      meridian robot delete ci
+    """
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    client.call(api.delete_resource, api.ResourceDeletion(kind="Robot", name=name))
+    click.echo(f"robot:{name} deleted")
+    _delete_binding(client, "robot", name)
+
+
+@click.group("token")
+def token() -> None:
+    """Manage personal access tokens, which stand in for your password."""
+
+
+@token.command("create")
+@click.argument("name")
+@_duration_option("--expires", "90d", "How long the token is valid. The maximum is 366d.")
+@click.option(
+    "--action",
+    "actions",
+    multiple=True,
+    type=click.Choice(get_args(ActionName)),
+    help="Limit the token to this action. Can be repeated.",
+)
+@_repository_option("Limit the token to these repositories.")
+@pass_client
+@json_option
+def create_token(client: ApiClient, /, name: str, expires: int, as_json: bool, **limits: Any) -> None:
+    """Create a token named NAME, and print its user name and secret.
+
+    The token can never do more than you can. You must be logged in with a password or single sign-on.
+
+    \b
+    Example:
+      meridian token create laptop --action pull --repository 'team/**' --expires 30d
+    """
+    if not 0 < expires <= keys.MAX_TOKEN_SECONDS:
+        raise click.BadParameter("expected a duration between 1s and 366d", param_hint="'--expires'")
+    client.timeout, request = SLOW_TIMEOUT_SECONDS, keys.PersonalTokenRequest(name=name, ttl_seconds=expires, **limits)
+    _show_key(client.call(keys.create_personal_token, request), as_json)
+    if "push" in request.actions and "pull" not in request.actions:
+        warn("clients need pull in order to push, and this token lacks it; create one with --action pull as well")
+
+
+@token.command("list")
+@_user_option
+@pass_client
+@json_option
+def list_tokens(client: ApiClient, username: str, as_json: bool) -> None:
+    """List your tokens, without their secrets."""
+    items = client.call(keys.list_personal_tokens, keys.PersonalTokensQuery(user=username)).items
+    _show_list(["name", "created", "expires", "actions", "repositories"], items, as_json)
+
+
+@token.command("revoke")
+@click.argument("name")
+@_user_option
+@pass_client
+def revoke_token(client: ApiClient, name: str, username: str) -> None:
+    """Revoke the token NAME in every region.
+
+    \b
+    Example:
+      meridian token revoke laptop
+    """
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    client.call(keys.delete_personal_token, keys.PersonalTokenDeletion(name=name, user=username))
+    click.echo(f"token {name} revoked")

@@ -1,0 +1,125 @@
+"""The `meridian audit` commands, which query, export and verify the audit trail."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from datetime import datetime
+from itertools import chain
+
+import click
+import msgspec
+
+from consensus.model import globs
+from consensus.state.events import EventType
+from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
+from node.client.connection import pass_client
+from node.client.options import parse_principal, parse_time
+from node.client.output import warn
+from node.features.identity.audit.checkpoints import create_checkpoint, list_checkpoints
+from node.features.identity.audit.cli.members import MemberCopy
+from node.features.identity.audit.cli.verify import export_header, verify
+from node.features.identity.audit.query import AuditQuery, list_audit_records
+from node.schemas.api import ApiRequest
+from node.telemetry.audit import AuditRecord, AuditType
+
+_TIME = "an RFC 3339 time, or a duration ago such as 15m, 2h or 3d"
+
+
+@click.group("audit", commands=[verify])
+def audit() -> None:
+    """Query, export and verify the audit trail.
+
+    The trail has every change, login, denial and pull in all regions. The changes are hash-chained, and signed
+    checkpoints protect the chain.
+    """
+
+
+@audit.command("list")
+@click.option("--principal", metavar="NAME", default="", help="Show only this principal or login name.")
+@click.option("--repository", "repositories", metavar="GLOB", default="", help="Show only matching repositories.")
+@click.option("--type", "types", metavar="GLOB", default="", help="Show only matching types, such as 'login.*'.")
+@click.option("--since", metavar="TIME", callback=parse_time, help=f"The earliest time: {_TIME}.")
+@click.option("--until", metavar="TIME", callback=parse_time, help="The latest time.")
+@pass_client
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
+def list_records(client: ApiClient, /, *, principal: str, types: str, as_json: bool, **filters: object) -> None:
+    """List the audit records of all regions, roughly in time order.
+
+    Each line shows a record's time, type, region, principal, address and subject. If a member is unreachable, the
+    command lists the other records, names the member, and exits with 3.
+
+    \b
+    Examples:
+      meridian audit list --principal robot:ci --since 2h
+      meridian audit list --repository 'team/**' --type '*.pulled' --json
+    """
+    known = sorted(map(str, [*AuditType, *EventType]))
+    if types and not any(globs.matches((types,), each) for each in known):
+        similar = [each for each in known if types in each] or known
+        raise click.BadParameter(f"{types!r} matches no type; try {', '.join(similar)}", param_hint="'--type'")
+    for record in _records(client, filters | {"principal": parse_principal(principal), "types": types}):
+        click.echo(msgspec.json.encode(record) if as_json else _format(record))
+
+
+@audit.command("export")
+@click.option("--since", metavar="TIME", callback=parse_time, help=f"Omit the requests before this time: {_TIME}.")
+@pass_client
+def export(client: ApiClient, since: datetime | None) -> None:
+    """Print the audit trail as JSON lines.
+
+    The first line has the checkpoints and their public keys. The whole chain of changes follows, and then the requests
+    of all regions. If a member is unreachable, the command prints the rest, names the member, and exits with 3.
+
+    \b
+    Examples:
+      meridian audit export > audit.jsonl
+      meridian audit verify audit.jsonl
+    """
+    checkpoints = client.call(list_checkpoints, ApiRequest())
+    copy = MemberCopy(client, "", checkpoints.index)
+    header = export_header(checkpoints, copy)
+    changes = copy.records()
+    if not header.checkpoints:  # A later event could have stored the first one.
+        changes = (record for record in changes if record.cursor <= max(header.latest, header.trimmed))
+    requests = (record for record in _records(client, {"since": since}) if not record.hash)
+    for line in chain([header], changes, requests):
+        click.echo(msgspec.json.encode(line))
+
+
+@audit.command("checkpoint")
+@pass_client
+def checkpoint(client: ApiClient) -> None:
+    """Sign a checkpoint of the changes, and print it as JSON.
+
+    Keep it outside the cluster. It then reveals any later change to the history, even by an attacker who has the
+    cluster's keys.
+
+    \b
+    Examples:
+      meridian audit checkpoint >> checkpoints.jsonl
+      meridian audit verify --checkpoint checkpoints.jsonl
+    """
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    click.echo(msgspec.json.encode(client.call(create_checkpoint, ApiRequest())))
+
+
+def _records(client: ApiClient, filters: dict[str, object]) -> Iterator[AuditRecord]:
+    """Yield the matching records, and then exit if those of a member are missing."""
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    query = AuditQuery(**{name: value for name, value in msgspec.to_builtins(filters).items() if value})
+    for page in client.pages(list_audit_records, query):
+        yield from page.items
+    for member, reason in page.unreachable.items():
+        warn(f"the records of member {member} are missing, because it is unreachable: {reason}")
+    if page.unreachable:
+        sys.exit(NOT_READY)
+
+
+def _format(record: AuditRecord) -> str:
+    image = record.repository + (record.tag and f":{record.tag}") + (record.digest and f"@{record.digest}")
+    subject = " ".join(filter(None, (record.resource, image, record.detail and f"({record.detail})")))
+    origin = f"{record.region or '-':<4}  {record.principal or '-'}  {record.address or '-'}"
+    line = f"{record.time}  {record.type:<17}  {origin}  {subject}".rstrip()
+    # Clients choose some of the text, which must not forge a line or control the terminal.
+    return line if line.isprintable() else line.encode("unicode_escape").decode()

@@ -1,0 +1,348 @@
+"""The `meridian retention`, `meridian pin` and `meridian purge` commands."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Iterator, Sequence
+from typing import Literal
+
+import click
+
+from node.access import ALL_REPOSITORIES
+from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiError
+from node.client.connection import pass_client
+from node.client.options import parse_duration, parse_image
+from node.client.output import json_option, row_of, show_json, show_table, warn
+from node.features.lifecycle.retention import api, pins
+from node.features.lifecycle.retention.planner import RepositoryRemovals
+from node.features.lifecycle.retention.purge import PurgeRequest, PurgeResult, purge_digest
+from node.schemas.api import ApiRequest
+from node.units import format_count, format_size
+
+RUN_TIMEOUT_SECONDS = 3600.0
+MAX_IMAGES_PER_REQUEST = 200
+
+_repository_option = click.option(
+    "--repository", "repositories", metavar="GLOB", default=ALL_REPOSITORIES, help="Include only these repositories."
+)
+_yes_option = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+
+
+@click.group("retention")
+def retention() -> None:
+    """Preview, run and undo the removal of old images.
+
+    RetentionPolicy resources decide what is removed. They also run by themselves, once a day by default.
+    """
+
+
+@retention.command("preview")
+@_repository_option
+@click.option("--removed-only", is_flag=True, help="Leave out the tags and manifests that stay.")
+@click.option("--limit", type=click.IntRange(0, api.MAX_ROWS), default=api.MAX_ROWS, help="The maximum number of rows.")
+@pass_client
+@json_option
+def preview(client: ApiClient, repositories: str, removed_only: bool, limit: int, as_json: bool) -> None:
+    """Show what a run would remove and keep, and why.
+
+    A row without a tag is a manifest: an untagged image, a child of an index, or a signature. --json has
+    the full digests.
+
+    \b
+    Examples:
+      meridian retention preview
+      meridian retention preview --repository 'team/**' --removed-only --json
+    """
+    result = _preview(client, repositories, "remove" if removed_only else "all", limit)
+    if as_json:
+        show_json(result)
+        return
+    if result.items:
+        rows = [row_of(each, digest=each.digest[:19]) for each in result.items]
+        show_table(["repository", "tag", "digest", "action", "reason"], rows)
+    if result.total_items > len(result.items):
+        click.echo(f"{format_count(result.total_items - len(result.items), 'more row')} not shown")
+    if not result.repositories:
+        click.echo("nothing to remove" + ("" if result.total_items or removed_only else ": no policy covers any image"))
+        return
+    option = "" if repositories == ALL_REPOSITORIES else f" --repository '{repositories}'"
+    click.echo(f"would remove {_describe(result.repositories)}")
+    click.echo(f"to remove no more than this: meridian retention run{option} --plan {result.plan}")
+
+
+@retention.command("run")
+@_repository_option
+@click.option("--plan", metavar="TOKEN", default="", help="Remove no more than the preview that printed this token.")
+@_yes_option
+@pass_client
+@json_option
+def run(client: ApiClient, repositories: str, plan: str, yes: bool, as_json: bool) -> None:
+    """Run all retention policies now.
+
+    If a repository would lose an unusual share of its tags and images, the command asks first. Without a terminal it
+    then removes nothing and exits with code 1, unless --yes is given.
+
+    \b
+    Examples:
+      meridian retention run
+      meridian retention run --repository team/app --yes
+    """
+    if not yes and sys.stdin.isatty():
+        shown = _preview(client, repositories, "remove", 0)
+        if any(each.unusual for each in shown.repositories):
+            _confirm(f"Remove {_describe(shown.repositories)}?")
+            plan = plan or shown.plan
+            yes = True
+    client.timeout = RUN_TIMEOUT_SECONDS
+    with _working("Removing images"):
+        result = client.call(api.run_retention, api.RetentionRequest(repositories, plan, confirm=yes))
+    _warn_of(result.unknown_regions)
+    if as_json:
+        show_json(result)
+    elif result.id is None:
+        click.echo("nothing to remove")
+    else:
+        click.echo(f"removed {_counts(result.tags, result.manifests)}")
+        if result.skipped:
+            click.echo(f"kept {result.skipped} more, because something changed during the run")
+        click.echo(f"to undo this: meridian retention undo {result.id}")
+
+
+@retention.command("history")
+@pass_client
+@json_option
+def history(client: ApiClient, as_json: bool) -> None:
+    """List the last 100 runs that removed something or needed confirmation, newest first.
+
+    HELD lists the repositories that a scheduled run left alone because of an unusual share. Confirm their removals
+    with `meridian retention run`.
+
+    \b
+    Example:
+      meridian retention history
+    """
+    items = client.call(api.list_retention_runs, ApiRequest()).items
+    if as_json:
+        show_json({"items": items})
+    else:
+        rows = [row_of(each, held=", ".join(held.repository for held in each.held)) for each in items]
+        show_table(["id", "started", "actor", "tags", "manifests", "finished", "undone", "held"], rows)
+
+
+@retention.command("undo")
+@click.argument("run_id", metavar="ID", type=click.IntRange(1))
+@_repository_option
+@pass_client
+@json_option
+def undo(client: ApiClient, run_id: int, repositories: str, as_json: bool) -> None:
+    """Restore the tags, images and signatures that a run removed.
+
+    This works within the rollback window of the HistoryPolicy, which is 14 days by default. Restored tags keep their
+    age, so correct the policy or pin the images before the next run.
+
+    \b
+    Example:
+      meridian retention undo 4711
+    """
+    client.timeout = RUN_TIMEOUT_SECONDS
+    with _working("Restoring images"):
+        result = client.call(api.undo_retention_run, api.UndoRequest(run_id, repositories))
+    if as_json:
+        show_json(result)
+    else:
+        click.echo(f"restored {_counts(result.tags, result.manifests)}")
+    if result.skipped:
+        warn(f"skipped {format_count(result.skipped, 'item')} that already exist or are beyond the rollback window")
+
+
+@click.group("pin")
+def pin() -> None:
+    """Protect images that are in use from retention policies."""
+
+
+@pin.command("add")
+@click.argument("images", metavar="REF...", nargs=-1, required=True)
+@click.option(
+    "--for",
+    "seconds",
+    metavar="DURATION",
+    default="30d",
+    show_default=True,
+    callback=parse_duration,
+    help="How long the protection lasts.",
+)
+@click.option("--reason", default="", help="A note, such as where the image runs.")
+@pass_client
+@json_option
+def add_pins(client: ApiClient, images: tuple[str, ...], seconds: float, reason: str, as_json: bool) -> None:
+    """Pin images, or renew your pins on them.
+
+    REF is REPOSITORY:TAG or REPOSITORY@DIGEST. A pin protects the image that the tag points to now, with its tags,
+    children and signatures. If some images cannot be pinned, the others still are, and the exit code is 1.
+
+    \b
+    Example:
+      meridian pin add team/app:ci-118 --for 7d --reason "runs in production"
+    """
+    parsed = [pins.PinnedImage(*map(str, parse_image(each))) for each in images]
+    client.timeout, items, problems = SLOW_TIMEOUT_SECONDS, list[pins.PinRecord](), list[str]()
+    for start in range(0, len(parsed), MAX_IMAGES_PER_REQUEST):
+        request = pins.PinRequest(tuple(parsed[start : start + MAX_IMAGES_PER_REQUEST]), round(seconds), reason)
+        try:
+            result = client.call(pins.pin_images, request)
+            items = [*items, *result.items]
+            problems = [*problems, *result.problems]
+        except ApiError as error:
+            if len(parsed) <= MAX_IMAGES_PER_REQUEST:
+                raise
+            problems.append(error.message)
+    _show_pins(items, as_json=as_json)
+    for problem in problems:
+        warn(problem)
+    if problems:
+        raise click.ClickException("some images were not pinned")
+
+
+@pin.command("list")
+@_repository_option
+@pass_client
+@json_option
+def list_pins(client: ApiClient, repositories: str, as_json: bool) -> None:
+    """List pins.
+
+    \b
+    Example:
+      meridian pin list --repository 'team/**'
+    """
+    _show_pins(client.call(pins.list_pins, pins.PinQuery(repositories)).items, as_json=as_json)
+
+
+@pin.command("remove")
+@click.argument("name")
+@pass_client
+def remove_pin(client: ApiClient, name: str) -> None:
+    """Remove a pin by the name that `meridian pin list` shows.
+
+    \b
+    Example:
+      meridian pin remove auto-3f1c9a7e5b2d48c6a0e1f7b9
+    """
+    removed = client.call(pins.remove_pin, pins.UnpinRequest(name))
+    click.echo(f"removed the pin on {removed.repository}@{removed.digest}")
+
+
+@click.command("purge")
+@click.argument("digest", metavar="[REPOSITORY@]DIGEST")
+@click.option("--force", is_flag=True, help="Delete immutable tags too.")
+@click.option("--dry-run", is_flag=True, help="Show what would be deleted.")
+@_yes_option
+@pass_client
+@json_option
+def purge(client: ApiClient, /, digest: str, dry_run: bool, yes: bool, as_json: bool, **options: bool) -> None:
+    """Permanently delete an image or a layer from all regions.
+
+    Use this after a secret has leaked. Every image that contains the digest is deleted too, in all repositories unless
+    one is given. A purge cannot be undone, so it asks for confirmation, and needs --yes without a terminal.
+
+    Exits with code 3 if a member has not confirmed that it deleted the bytes. Repeat the command to check again.
+
+    \b
+    Examples:
+      meridian purge sha256:... --dry-run
+      meridian purge team/app@sha256:... --force --yes
+    """
+    repositories, _, digest = digest.rpartition("@")
+    client.timeout, fields = RUN_TIMEOUT_SECONDS, (digest, repositories or ALL_REPOSITORIES, options["force"])
+    if not (dry_run or yes):
+        if not sys.stdin.isatty():
+            raise click.UsageError("a purge cannot be undone; check it with --dry-run, and then add --yes")
+        with contextlib.redirect_stdout(sys.stderr):
+            _show_purge(client.call(purge_digest, PurgeRequest(*fields, dry_run=True)))
+        _confirm("Delete this permanently?")
+    result = client.call(purge_digest, PurgeRequest(*fields, dry_run=dry_run))
+    if as_json:
+        show_json(result)
+    else:
+        _show_purge(result)
+    click.get_current_context().exit(NOT_READY if result.pending else 0)
+
+
+def _preview(client: ApiClient, glob: str, show: Literal["all", "remove"], limit: int) -> api.RetentionPreview:
+    client.timeout = RUN_TIMEOUT_SECONDS
+    with _working("Evaluating the policies"):
+        result = client.call(api.preview_retention, api.RetentionQuery(glob, show, limit))
+    _warn_of(result.unknown_regions)
+    if result.undated_tags:
+        warn(
+            f"keeping {format_count(result.undated_tags, 'imported tag')} without a usable time. To let a policy "
+            "remove such tags, set `undated_tags: oldest` in it"
+        )
+    for each in result.repositories:
+        if each.unusual:
+            warn(f"a run needs confirmation: in {each.repository}, {each.unusual}")
+    return result
+
+
+def _warn_of(unknown_regions: Sequence[str]) -> None:
+    for region in unknown_regions:
+        warn(f"region {region} has not reported its pulls, so last-pull rules remove nothing until it does")
+
+
+def _show_pins(items: Sequence[pins.PinRecord], *, as_json: bool) -> None:
+    if as_json:
+        show_json({"items": items})
+    else:
+        rows = [row_of(each, digest=each.digest[:19]) for each in items]
+        show_table(["name", "repository", "digest", "expires", "actor", "reason"], rows)
+
+
+def _show_purge(result: PurgeResult) -> None:
+    rows = [
+        {
+            "repository": each.repository,
+            "tags": ", ".join(tag + " (immutable)" * (tag in each.immutable_tags) for tag in each.tags),
+            "manifests": len(each.manifests),
+            "blobs": len(each.blobs),
+        }
+        for each in result.repositories
+    ]
+    show_table(["repository", "tags", "manifests", "blobs"], rows)
+    if result.dry_run:
+        click.echo("this would be deleted permanently (dry run)")
+    elif result.pending:
+        click.echo("this can no longer be pulled, but the deletion of its bytes is pending; repeat the purge to check")
+    else:
+        click.echo("this was deleted permanently from these repositories and the current members' stores; however:")
+    for pending in result.pending:
+        warn(f"{pending.member} may still have the bytes: {pending.reason}")
+    for description in result.other_copies:
+        click.echo(f"- {description}")
+    for blob in result.shared_blobs:
+        warn(f"blob {blob.digest} stays, because {blob.repository} still has it. If it is affected, purge it too")
+
+
+def _describe(repositories: Sequence[RepositoryRemovals]) -> str:
+    counts = _counts(sum(each.tags for each in repositories), sum(each.manifests for each in repositories))
+    return f"{counts}, with up to {format_size(sum(each.size_bytes for each in repositories))} of blobs"
+
+
+def _counts(tags: int, manifests: int) -> str:
+    return f"{format_count(tags, 'tag')} and {format_count(manifests, 'manifest')}"
+
+
+def _confirm(question: str) -> None:
+    if not click.confirm(question, err=True):
+        raise click.ClickException("nothing was removed")
+
+
+@contextlib.contextmanager
+def _working(text: str) -> Iterator[None]:
+    """Show a spinner if standard error is a terminal."""
+    if not sys.stderr.isatty():
+        yield
+        return
+    from rich.console import Console
+
+    with Console(stderr=True).status(text):
+        yield

@@ -1,0 +1,79 @@
+"""The `meridian quota` and `meridian tag rules` commands."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import click
+
+from consensus.model.names import RepositoryName, Tag
+from node.client.api import ApiClient
+from node.client.connection import pass_client
+from node.client.output import json_option, row_of, show_json, show_table
+from node.features.lifecycle.rules import api
+from node.units import format_size
+
+
+@click.group("quota")
+def quota() -> None:
+    """Show the usage of quotas."""
+
+
+@quota.command("list")
+@pass_client
+@json_option
+def list_quotas(client: ApiClient, as_json: bool) -> None:
+    """List the quotas with their usage and limits.
+
+    SIZE counts shared layers once, and SAVED is how much more they would need if each image had its own copy. Create
+    quotas with `meridian apply`.
+
+    \b
+    Example:
+      meridian quota list
+    """
+    items = [*client.items(api.list_quotas, api.QuotaQuery())]
+    if as_json:
+        show_json({"items": items})
+        return
+    rows = [
+        {
+            "quota": each.name,
+            "repositories": ",".join(each.repositories),
+            "size": _usage(each.size_bytes, each.max_bytes, format_size),
+            "tags": _usage(each.tags, each.max_tags, str),
+            "saved": format_size(each.saved_bytes),
+        }
+        for each in items
+    ]
+    show_table(["quota", "repositories", "size", "tags", "saved"], rows)
+
+
+@click.command("rules")
+@click.argument("image", metavar="REPOSITORY[:TAG]")
+@pass_client
+@json_option
+def show_rules(client: ApiClient, image: str, as_json: bool) -> None:
+    """Show the tag rules and quotas that apply to a repository or a tag.
+
+    Neither the repository nor the tag needs to exist.
+
+    \b
+    Examples:
+      meridian tag rules team/app
+      meridian tag rules team/app:v1.2.0
+    """
+    repository, has_tag, tag = image.partition(":")
+    query = api.RulesQuery(str(RepositoryName.parse(repository)), str(Tag.parse(tag)) if has_tag else "")
+    result = client.call(api.get_repository_rules, query)
+    if as_json:
+        show_json(result)
+        return
+    show_table(["kind", "name", "effect"], [*map(row_of, result.rules)])
+    if has_tag:
+        click.echo(f"forbidden changes to {image}: {', '.join(result.forbidden) or 'none'}")
+
+
+def _usage(used: int, limit: int | None, show: Callable[[int], str]) -> str:
+    percent = f" ({100 * used // limit}%)" if limit else ""
+    return show(used) if limit is None else f"{show(used)} of {show(limit)}{percent}"

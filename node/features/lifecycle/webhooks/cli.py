@@ -1,0 +1,106 @@
+"""The `meridian webhook` commands, which show the state of webhooks, test them, and replay events."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import click
+
+from node.client.api import ApiClient
+from node.client.connection import pass_client
+from node.client.output import json_option, row_of, show_json, show_table
+from node.features.lifecycle.webhooks import api
+from node.schemas.api import ApiRequest
+
+TEST_TIMEOUT_SECONDS = 90.0  # Longer than any webhook's `timeout_seconds`.
+
+
+@click.group("webhook")
+def webhook() -> None:
+    """Inspect and test webhooks, and replay events.
+
+    A webhook is a resource of the kind Webhook, which you create with `meridian apply`.
+    """
+
+
+@webhook.command("list")
+@pass_client
+@json_option
+def list_webhooks(client: ApiClient, as_json: bool) -> None:
+    """Show each webhook's state, pending events and last error.
+
+    \b
+    Examples:
+      meridian webhook list
+    """
+    page = client.call(api.list_webhooks, ApiRequest())
+    (show_json if as_json else _show_statuses)(page.items)
+
+
+@webhook.command("deliveries")
+@click.argument("name")
+@pass_client
+@json_option
+def deliveries(client: ApiClient, name: str, as_json: bool) -> None:
+    """Show the last 100 attempts of a webhook, newest first.
+
+    \b
+    Examples:
+      meridian webhook deliveries deploy
+    """
+    attempts = client.call(api.list_webhook_deliveries, api.WebhookRequest(name)).items
+    if as_json:
+        show_json(attempts)
+        return
+    rows = [row_of(each, result=each.error or each.status, duration=f"{each.duration_ms} ms") for each in attempts]
+    show_table(["time", "cursor", "type", "subject", "member", "duration", "result"], rows)
+
+
+@webhook.command("test")
+@click.argument("name")
+@pass_client
+@json_option
+def send_test(client: ApiClient, name: str, as_json: bool) -> None:
+    """Send a webhook.test event now.
+
+    The command fails unless the receiver returns a 2xx status.
+
+    \b
+    Examples:
+      meridian webhook test deploy
+    """
+    client.timeout = TEST_TIMEOUT_SECONDS
+    result = client.call(api.send_webhook_test, api.WebhookRequest(name))
+    if as_json:
+        show_json(result)
+    if result.error:
+        raise click.ClickException(f"{result.member} could not deliver the test event of {name}: {result.error}")
+    if not as_json:
+        click.echo(f"{result.member} sent the test event, and got {result.status} after {result.duration_ms} ms")
+
+
+@webhook.command("replay")
+@click.argument("name")
+@click.option("--after", metavar="CURSOR", required=True, help='The last event that is not sent, or "latest".')
+@pass_client
+@json_option
+def replay(client: ApiClient, name: str, after: str, as_json: bool) -> None:
+    """Send past events again, or skip pending ones.
+
+    The webhook continues with the first matching event after the cursor. `meridian events` lists the cursors.
+
+    \b
+    Examples:
+      meridian webhook replay deploy --after 4711
+      meridian webhook replay deploy --after latest
+    """
+    status = client.call(api.replay_webhook, api.ReplayRequest(name, after))
+    if as_json:
+        show_json(status)
+    else:
+        _show_statuses([status])
+
+
+def _show_statuses(statuses: Sequence[api.WebhookStatus]) -> None:
+    rows = [row_of(each, pending=f"{each.pending}{'+' * each.more_pending}") for each in statuses]
+    show_table(["name", "host", "state", "cursor", "pending", "failing since", "error"], rows)

@@ -1,0 +1,326 @@
+"""The `meridian backup` commands."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import sys
+from collections.abc import Coroutine, Iterator, Sequence
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any, TypeVar
+
+import click
+import msgspec
+
+from consensus.model.policy import RegionName
+from node.client.api import ApiClient
+from node.client.connection import load_config, pass_client
+from node.client.node import stopped_node
+from node.client.options import config_option, find_config
+from node.client.output import json_option, row_of, show_json, show_table, warn
+from node.config.loader import environment, load
+from node.features.operations.backup.archive import BackupManifest, open_archive
+from node.features.operations.backup.create import CreatedBackup, create_backup
+from node.features.operations.backup.prune import clean_destination
+from node.features.operations.backup.restore import RestoredBackup, begin_restore, choose_backup, restore_backup
+from node.features.operations.backup.schedule import list_backup_schedules
+from node.features.operations.backup.source import open_source
+from node.features.operations.backup.streams import BackupError, ShowProgress
+from node.features.operations.backup.verify import DamagedFile, verify_backups
+from node.schemas.api import ApiRequest
+from node.telemetry.logs import timestamp
+from node.units import format_size
+from replication.stores import StoreError
+
+T = TypeVar("T")
+
+
+def _read_passphrase(_: click.Context, __: click.Parameter, file: Any) -> str:
+    if file is None:
+        return environment().get("MERIDIAN_PASSPHRASE", "")
+    with closing(file):
+        if passphrase := str(file.read()).rstrip("\r\n"):
+            return passphrase
+    raise click.BadParameter("the file is empty")
+
+
+def _check_region(_: click.Context, __: click.Parameter, region: str) -> str:
+    try:
+        return region and msgspec.convert(region, RegionName)
+    except msgspec.ValidationError as error:
+        raise click.BadParameter(f"{region!r} is not the name of a region") from error
+
+
+_passphrase_option = click.option(
+    "--passphrase-file",
+    "passphrase",
+    type=click.File(encoding="utf-8"),
+    callback=_read_passphrase,
+    help="File with the passphrase that encrypts the destination. Defaults to the value of $MERIDIAN_PASSPHRASE.",
+)
+
+
+@click.group("backup")
+def backup() -> None:
+    """Back up the registry, and restore it.
+
+    A DESTINATION is a directory or s3://BUCKET/PREFIX, and holds any number of backups. The URL may end with keys of
+    the [s3] configuration section, as in s3://backups/meridian?endpoint=https://minio:9000&region=eu-west-1.
+    Credentials come from the file that the key `credentials` names, or else from the standard AWS locations.
+    """
+
+
+@backup.command("create")
+@click.argument("destination")
+@click.option(
+    "--region",
+    default="",
+    callback=_check_region,
+    help="The region of the destination, for residency rules. Defaults to the node's region.",
+)
+@_passphrase_option
+@config_option
+@json_option
+def create(destination: str, region: str, passphrase: str, path: Path | None, as_json: bool) -> None:
+    """Back up the whole cluster through a running node.
+
+    Run this on the node's machine, as the node's user. The backup has every write that was acknowledged before it
+    began. Blobs that the destination already has are not copied again. If no reachable member has some blobs, the
+    command lists their images and exits with code 1. Without a passphrase, the secrets of resources are left out.
+
+    \b
+    Examples:
+      meridian backup create /mnt/backups/meridian
+      meridian backup create s3://backups/meridian --passphrase-file /etc/meridian/passphrase
+    """
+    config = load_config(path)
+
+    async def run(show: ShowProgress) -> CreatedBackup:
+        async with open_source(config) as source, open_archive(destination, passphrase, create=True) as archive:
+            return await create_backup(source, archive, show, region=region)
+
+    with _progress("copying") as show:
+        result = _run(run(show))
+    manifest = result.manifest
+    if as_json:
+        show_json(_describe(manifest) | {name: getattr(result, name) for name in result._fields[1:]})
+    else:
+        click.echo(f"created {_summary(manifest)}, of which {format_size(result.copied_bytes)} were new")
+        _show_each("denied by a residency rule", result.denied_images)
+        _show_each("unavailable", result.unavailable_images)
+    _warn_about_secrets(manifest, "cannot be restored from this backup")
+    if result.denied_images:
+        warn(
+            f"the backup lacks {len(result.denied_images)} images, because a residency rule denies them in the node's "
+            "or the destination's region. For a complete backup, use a node and a destination in an allowed region"
+        )
+    if result.unavailable_images:
+        raise click.ClickException(
+            f"the backup lacks {len(result.unavailable_images)} images, because no reachable member has their blobs: "
+            "start the members that are down or push the images again, and back up again"
+        )
+
+
+@backup.command("list")
+@click.argument("destination", required=False)
+@_passphrase_option
+@pass_client
+@json_option
+def list_backups(client: ApiClient, destination: str | None, passphrase: str, as_json: bool) -> None:
+    """List the backups in a destination, or the schedules.
+
+    Without DESTINATION, this asks a node for the result of each BackupSchedule's last run.
+
+    \b
+    Examples:
+      meridian backup list /mnt/backups/meridian
+      meridian backup list
+    """
+    if destination is None:
+        _show_schedules(client, as_json)
+        return
+
+    async def run() -> list[dict[str, Any]]:
+        async with open_archive(destination, passphrase) as archive:
+            manifests, damaged = await archive.manifests()
+        for error in damaged.values():
+            warn(str(error))
+        return [_describe(manifest) for manifest in manifests]
+
+    backups = _run(run())
+    if as_json:
+        show_json({"backups": backups})
+    else:
+        rows = [each | {"cluster": each["cluster_id"], "size": format_size(each["size_bytes"])} for each in backups]
+        show_table(["id", "cluster", "schedule", "index", "blobs", "size", "complete"], rows)
+
+
+@backup.command("verify")
+@click.argument("destination")
+@click.option("--id", "backup_id", default="", help="Verify only this backup.")
+@_passphrase_option
+@json_option
+def verify(destination: str, backup_id: str, passphrase: str, as_json: bool) -> None:
+    """Read every backup in a destination, and name each damaged file.
+
+    The exit code is 1 if a file is damaged or missing. Damaged blobs are marked in the destination, so that the next
+    backup copies them again. This command needs no node.
+
+    \b
+    Example:
+      meridian backup verify /mnt/backups/meridian
+    """
+
+    async def run(show: ShowProgress) -> tuple[list[str], list[DamagedFile]]:
+        async with open_archive(destination, passphrase) as archive:
+            ids = await archive.select(backup_id)
+            return ids, await verify_backups(archive, ids, show)
+
+    with _progress("verifying") as show:
+        ids, damaged = _run(run(show))
+    if as_json:
+        show_json({"backups": ids, "damaged": damaged})
+    else:
+        for file in damaged:
+            click.echo(f"{file.file}: {file.reason}")
+            _show_each("  backup", file.backups)
+            _show_each("  image", file.images)
+        click.echo(f"backups verified: {len(ids)}; damaged or missing files: {len(damaged)}")
+    if damaged:
+        remedy = "the next backup replaces them" if all(file.marked for file in damaged) else "take a new backup"
+        raise click.ClickException(f"{destination} has damaged or missing files: {remedy}. See docs/how-to/back-up.md")
+
+
+@backup.command("clean")
+@click.argument("destination")
+@click.option("--yes", is_flag=True, help="Delete the files. Without this option, they are only listed.")
+@_passphrase_option
+@json_option
+def clean(destination: str, yes: bool, passphrase: str, as_json: bool) -> None:
+    """List or delete the files that no backup needs.
+
+    Such files remain from interrupted backups, and from backups that were removed by hand. Schedules keep them. Before
+    you delete them, check that `meridian backup list` shows every backup that you expect.
+
+    \b
+    Example:
+      meridian backup clean /mnt/backups/meridian --yes
+    """
+
+    async def run() -> list[str]:
+        async with open_archive(destination, passphrase) as archive:
+            return await clean_destination(archive, delete=yes)
+
+    files = _run(run())
+    if as_json:
+        show_json({"files": files, "deleted": yes})
+    else:
+        _show_each("deleted" if yes else "not needed", files)
+        advice = "; add --yes to delete them" if files and not yes else ""
+        click.echo(f"files that no backup needs: {len(files)}{advice}")
+
+
+@backup.command("restore")
+@click.argument("destination")
+@click.option("--id", "backup_id", default="", help="The backup to restore. Defaults to the last in the log.")
+@click.option("--allow-missing", is_flag=True, help="Restore even if some images would lack blobs, and list them.")
+@_passphrase_option
+@config_option
+@json_option
+def restore(
+    destination: str, backup_id: str, *, allow_missing: bool, passphrase: str, path: Path | None, as_json: bool
+) -> None:
+    """Restore a backup as a new standalone node.
+
+    The node must be stopped, and its data directory must be empty. It gets a new cluster id, and `meridian cluster
+    create` can then grow it into a cluster. If the command is interrupted, the node refuses to start. Run the command
+    again to continue.
+
+    A node with cluster.ca_key becomes the first member of its configured cluster, which needs a new cluster.id.
+
+    \b
+    Example:
+      meridian backup restore /mnt/backups/meridian --config /etc/meridian/meridian.toml
+    """
+    config = load(find_config(path), environment())
+
+    async def run(show: ShowProgress) -> RestoredBackup:
+        begin_restore(config)
+        async with open_archive(destination, passphrase) as archive:
+            manifest = await choose_backup(archive, backup_id)
+            return await restore_backup(config, archive, manifest, show, allow_missing=allow_missing)
+
+    with stopped_node(config), _progress("restoring") as show:
+        manifest, cluster_id, missing = _run(run(show))
+    if as_json:
+        show_json({"backup": _describe(manifest), "cluster_id": cluster_id, "missing_images": missing})
+    else:
+        click.echo(f"restored {_summary(manifest)}")
+        _show_each("must be pushed again", missing)
+        kind = "the first member" if config.cluster.members else "a standalone node"
+        click.echo(f"{config.data} now holds {kind} of the new cluster {cluster_id}; start it")
+    _warn_about_secrets(manifest, "must be applied again")
+
+
+def _run(work: Coroutine[Any, Any, T]) -> T:
+    try:
+        return asyncio.run(work)
+    except (BackupError, StoreError, sqlite3.Error) as error:
+        raise click.ClickException(str(error)) from error
+
+
+@contextmanager
+def _progress(description: str) -> Iterator[ShowProgress]:
+    """Show a progress bar on standard error if that is a terminal."""
+    if not sys.stderr.isatty():
+        yield lambda *_: None
+        return
+    from rich.console import Console
+    from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColumn, TransferSpeedColumn
+
+    columns = (BarColumn(), DownloadColumn(binary_units=True), TransferSpeedColumn(), TimeRemainingColumn())
+    with Progress(description, *columns, console=Console(stderr=True), transient=True) as progress:
+        task = progress.add_task(description, total=None)
+        yield lambda done, total: progress.update(task, completed=done, total=total)
+
+
+def _show_schedules(client: ApiClient, as_json: bool) -> None:
+    result = client.call(list_backup_schedules, ApiRequest())
+    if as_json:
+        show_json(result)
+        return
+    if not result.schedules:
+        click.echo("there are no backup schedules; to list backups, run `meridian backup list DESTINATION`")
+        return
+    rows = [
+        row_of(each) | {"last success": _time(each.last_success_ms), "next run": _time(each.next_run_ms)}
+        for each in result.schedules
+    ]
+    show_table(["name", "last success", "next run", "member", "backup", "denied images", "error"], rows)
+
+
+def _time(time_ms: int) -> str:
+    return timestamp(time_ms) if time_ms else ""
+
+
+def _describe(manifest: BackupManifest) -> dict[str, Any]:
+    """Return the fields of a manifest that may be shown, which excludes the secret keys."""
+    fields = {name: value for name, value in msgspec.structs.asdict(manifest).items() if name != "keys"}
+    return fields | {"complete": not (manifest.unavailable_blobs or manifest.denied_blobs)}
+
+
+def _summary(manifest: BackupManifest) -> str:
+    size = format_size(manifest.size_bytes)
+    return f"backup {manifest.id} at log index {manifest.index}: {manifest.blobs} blobs, {size}"
+
+
+def _show_each(label: str, names: Sequence[str]) -> None:
+    for name in names:
+        click.echo(f"{label}: {name}")
+
+
+def _warn_about_secrets(manifest: BackupManifest, consequence: str) -> None:
+    if manifest.lost_secrets:
+        reason = "their key is not in the backup, which holds keys only under a passphrase"
+        warn(f"these secrets {consequence}, because {reason}: {', '.join(manifest.lost_secrets)}")

@@ -1,0 +1,193 @@
+"""The commands that compare the members' states, and recover the writes that only a halted member has."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import tempfile
+import time
+from contextlib import AsyncExitStack, closing
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from consensus.system import clock
+from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
+from node.client.connection import open_client, pass_client
+from node.client.options import config_option, find_config
+from node.client.output import json_option, row_of, show_json, show_table, warn
+from node.config.addresses import reachable_address
+from node.config.loader import environment, load
+from node.config.schema import Config
+from node.runtime.data_swap import PREVIOUS_DIRECTORY
+from node.schemas.api import ApiRequest
+
+if TYPE_CHECKING:
+    import httpx
+
+    from consensus.model.members import Membership
+    from node.features.operations.divergence.salvage import Write
+
+POLL_SECONDS = 0.25
+PROBE_SECONDS = 15.0
+REPLAY_SECONDS = 600.0  # A durable push waits for copies in other regions.
+
+
+@click.command("check")
+@click.option("--timeout", type=float, default=600.0, show_default=True, help="Seconds to wait for the hashes.")
+@pass_client
+@json_option
+def check(client: ApiClient, timeout: float, as_json: bool) -> None:
+    """Check that all members have the same metadata.
+
+    Every member hashes its whole state at one log index, while it keeps serving clients. A member whose hash differs
+    from that of a majority of the voters halts. The leader also starts a check every six hours.
+
+    Exits with code 1 if hashes differ or a member has halted, and with code 3 if a member did not take part.
+
+    \b
+    Example:
+      meridian cluster check
+    """
+    from node.features.operations.divergence.check import CheckIndex, get_check, start_check
+
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    deadline = clock.monotonic() + timeout
+    report = client.call(start_check, ApiRequest())
+    previous = None
+    # A member that has only just reached the index can appear to have skipped it, so a report must be seen twice.
+    while clock.monotonic() < deadline and (
+        (statuses := [each.status for each in report.members]) != previous or "pending" in statuses
+    ):
+        time.sleep(POLL_SECONDS)
+        report = client.call(get_check, CheckIndex(index=report.index))
+        previous = statuses
+    if as_json:
+        show_json(report)
+    else:
+        rows = [row_of(each, hash=each.hash[:16]) for each in report.members]
+        show_table(["member", "region", "status", "hash", "reason"], rows)
+        advice = "; see docs/how-to/recover-a-node.md" if report.result == "mismatch" else ""
+        click.echo(f"state at log index {report.index}: {report.result}{advice}")
+    click.get_current_context().exit({"consistent": 0, "mismatch": 1, "incomplete": NOT_READY}[report.result])
+
+
+@click.command("salvage")
+@config_option
+@click.option(
+    "--from",
+    "source",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="A directory in previous/, which has the log and the state from before a rejoin.",
+)
+@click.option(
+    "--server",
+    metavar="MEMBER|URL",
+    help="The member to write to, or the URL of a tunnel to its registry address. By default, any healthy member. "
+    "A URL needs an administrator's login if the cluster has authentication.",
+)
+@click.option("--replay", is_flag=True, help="Make the missing writes on the cluster, instead of only listing them.")
+@json_option
+def salvage(path: Path | None, source: Path | None, server: str | None, replay: bool, as_json: bool) -> None:
+    """List and replay the writes that only this halted member has.
+
+    Run this on the member's machine, with the node running or stopped. It reaches the cluster with the member's
+    certificate. A replay pushes the images with their blobs, and repeats deletions and changes to resources. It never
+    overwrites what the cluster has changed since the histories parted, and is safe to repeat.
+
+    Exits with code 1 if a write conflicts or cannot be replayed.
+
+    \b
+    Examples:
+      meridian cluster salvage --config /etc/meridian/meridian.toml
+      meridian cluster salvage --config /etc/meridian/meridian.toml --replay
+    """
+    import httpx
+
+    from node.features.operations.divergence.salvage import SalvageError
+    from node.runtime.identity import IdentityError
+    from replication.stores import StoreError
+
+    config = load(find_config(path), environment())
+    if not config.cluster.members:
+        raise click.ClickException("this node is not configured as a cluster member: give its file with --config")
+    if not ((source or config.data) / "state").is_dir():
+        raise click.ClickException(f"{source or config.data} has no state: use --from with a directory in previous/")
+    try:
+        writes = asyncio.run(_salvage(config, source or config.data, server, replay=replay))
+    except (SalvageError, IdentityError, StoreError, httpx.HTTPError, httpx.InvalidURL, sqlite3.Error) as error:
+        raise click.ClickException(str(error) or repr(error)) from error
+    if as_json:
+        show_json({"writes": writes})
+    elif not writes and not source and (earlier := sorted((config.data / PREVIOUS_DIRECTORY).glob("*/state"))):
+        click.echo("the cluster has all writes in this member's current log")
+        click.echo(f"its log from before the last rejoin was not checked: add --from {earlier[-1].parent}")
+    elif not writes:
+        click.echo("the cluster has all of this member's writes")
+    else:
+        rows = [row_of(each, digest="" if "@" in each.name else each.digest) for each in writes]
+        show_table(["status", "type", "name", "digest", "time", "actor", "reason"], rows)
+        if any(each.status == "missing" for each in writes):
+            click.echo("run this command again with --replay to make the missing writes on the cluster")
+    click.get_current_context().exit(int(any(each.status in ("conflict", "failed") for each in writes)))
+
+
+async def _salvage(config: Config, source: Path, server: str | None, *, replay: bool) -> list[Write]:
+    from consensus.state.cluster import get_membership
+    from consensus.state.view import StateReader
+    from node.features.operations.divergence.salvage import Salvage
+    from node.metadata import offline
+    from node.runtime.identity import NodeIdentity
+    from node.storage.factory import open_store
+
+    identity = NodeIdentity.from_config(config)
+    async with AsyncExitStack() as stack:
+        copy = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="salvage-", dir=config.data)))
+        if problem := offline.copy_history(source, copy, identity):
+            warn(f"the newest writes may be missing, because the log cannot be applied: {problem}")
+        txn = stack.enter_context(stack.enter_context(closing(StateReader(copy / "state"))).snapshot())
+        http = await _connect(config, get_membership(txn), server, stack)
+        return await Salvage(txn, await open_store(config, identity, stack), http, replay=replay).run()
+
+
+async def _connect(
+    config: Config, membership: Membership | None, server: str | None, stack: AsyncExitStack
+) -> httpx.AsyncClient:
+    """Return a client for `server`, or for the first other member that can confirm a read."""
+    import httpx
+
+    from node.api.peer.salvage import SALVAGE_HEADER
+    from node.management.operation import PREFIX
+    from node.pki.peer_tls import client_context
+
+    headers = {"meridian-consistency": "linearizable", SALVAGE_HEADER: "1"}
+    new_client = partial(httpx.AsyncClient, headers=headers, timeout=REPLAY_SECONDS, trust_env=False)
+    addresses = dict(config.cluster.peer_api_addresses)
+    for member in membership.members if membership else ():
+        addresses[member.name] = reachable_address(member, member.peer_address, config.cluster.peer_api_addresses)
+    if server and server not in addresses:
+        with closing(open_client(server)) as api:
+            headers |= api.credentials()
+        return await stack.enter_async_context(new_client(base_url=api.server, verify=api.tls))
+    client = await stack.enter_async_context(new_client(verify=client_context(config)()))
+    problems = []
+    for name in [server] if server else sorted(addresses.keys() - {config.node.name}):
+
+        async def set_host_name(request: httpx.Request, name: str = name) -> None:
+            request.extensions["sni_hostname"] = f"{name}.{config.cluster.id}.meridian"
+
+        client.base_url = httpx.URL(f"https://{addresses[name]}")
+        client.event_hooks = {"request": [set_host_name]}
+        try:
+            response = await client.get(f"{PREFIX}/events", params={"after": "latest"}, timeout=PROBE_SECONDS)
+        except httpx.HTTPError as error:
+            problems.append(f"{name}: {error!r}")
+            continue
+        if response.is_success:
+            return client
+        problems.append(f"{name}: HTTP status {response.status_code}")
+    raise click.ClickException(
+        f"cannot reach a member that has a quorum ({'; '.join(problems)}). Retry, or use --server"
+    )

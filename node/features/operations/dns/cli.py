@@ -1,0 +1,197 @@
+"""The `meridian dns` command group."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from ipaddress import ip_address, ip_network
+from pathlib import Path, PurePath
+from typing import Any
+from urllib.parse import urlsplit
+
+import click
+
+from consensus.system.tls import verifying_context
+from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
+from node.client.connection import pass_client
+from node.client.output import json_option, row_of, show_json, show_table, warn
+from node.features.operations.dns import powerdns
+from node.features.operations.dns.powerdns import Address, Network
+from node.features.operations.regions.api import RegionStatus, list_regions
+from node.features.placement.replication.api import get_cluster_replication
+from node.schemas.api import ApiRequest
+
+_PORT = click.IntRange(1, 65535)
+
+
+def _region_option(
+    flag: str, name: str, parse: Callable[[str], object], kind: str, text: str
+) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    def convert(value: str) -> tuple[str, object]:
+        region, separator, rest = value.partition("=")
+        if not separator:
+            raise ValueError(f"expected REGION={kind}, got {value!r}")
+        return region, parse(rest)
+
+    return click.option(flag, name, type=convert, multiple=True, metavar=f"REGION={kind}", help=f"{text} Repeatable.")
+
+
+def _parse_nameserver(text: str) -> tuple[str, int]:
+    parts = urlsplit(f"//{text}")
+    return str(ip_address(parts.hostname or text)), parts.port or 53
+
+
+_subnet_option = _region_option("--subnet", "subnets", ip_network, "CIDR", "A subnet of the region's clients.")
+_url_option = click.option(
+    "--url", metavar="URL", help="The URL that clients use, if its scheme or port differs from the members'."
+)
+
+
+@click.group("dns")
+def dns() -> None:
+    """Send clients to the nearest healthy region with one DNS name."""
+
+
+@dns.command("generate")
+@click.argument("name")
+@click.option("--output", type=click.Path(path_type=Path, file_okay=False), required=True, help="Where to write.")
+@click.option("--ns", metavar="HOST", multiple=True, required=True, help="A name server of the zone. Repeatable.")
+@_subnet_option
+@_region_option("--address", "addresses", ip_address, "IP", "A public address, which replaces those of the members.")
+@_url_option
+@click.option("--ttl", type=click.IntRange(1, 3600), default=10, show_default=True, help="The TTL in seconds.")
+@click.option("--interval", type=click.IntRange(1, 60), default=2, show_default=True, help="Seconds between checks.")
+@click.option(
+    "--listen", type=ip_address, metavar="IP", multiple=True, help="Where PowerDNS listens. The default is everywhere."
+)
+@click.option("--listen-port", type=_PORT, default=53, show_default=True, help="The port of PowerDNS.")
+@click.option("--install-dir", default="/etc/powerdns", show_default=True, help="Where PowerDNS will find the files.")
+@pass_client
+def generate(client: ApiClient, /, *, name: str, output: Path, **options: Any) -> None:
+    """Write a PowerDNS configuration that resolves NAME to the nearest healthy region.
+
+    A client gets its own region, or else the nearest one that passes /healthz. If none does, it gets the nearest one
+    that passes /healthz?scope=local. The distances are the round-trip times that the cluster has measured.
+
+    \b
+    Example:
+      meridian dns generate registry.example.com --output pdns --ns ns1.example.com \\
+        --subnet eu=10.1.0.0/16 --subnet us=10.2.0.0/16
+    """
+    regions = _regions(client, [*options["subnets"], *options["addresses"]])
+    scheme, port = _scheme_and_port(regions, options["url"])
+    zone = powerdns.Zone(
+        name=name.lower().removesuffix("."),
+        nameservers=[each.lower().removesuffix(".") for each in options["ns"]],
+        scheme=scheme,
+        port=port,
+        addresses={region: _addresses(each, options["addresses"]) for region, each in regions.items()},
+        subnets={subnet: region for region, subnet in options["subnets"]},
+        round_trips=_round_trips(client),
+        ttl_seconds=options["ttl"],
+    )
+    if conflicts := [subnet for region, subnet in options["subnets"] if zone.subnets[subnet] != region]:
+        raise click.UsageError(f"the subnet {conflicts[0]} is given for two regions")
+    try:
+        files = powerdns.generate(
+            zone,
+            directory=PurePath(options["install_dir"]),
+            listen=options["listen"] or [ip_address("0.0.0.0"), ip_address("::")],  # noqa: S104
+            port=options["listen_port"],
+            interval_seconds=options["interval"],
+        )
+    except ValueError as error:
+        raise click.UsageError(str(error)) from error
+    output.mkdir(parents=True, exist_ok=True)
+    for file, text in files.items():
+        (output / file).write_text(text)
+    for region, addresses in zone.addresses.items():
+        own, *others = zone.order(region)
+        click.echo(f"{own} ({', '.join(map(str, addresses))}) fails over to: {', '.join(others) or 'no other region'}")
+        if unknown := [each for each in others if (region, each) not in zone.round_trips]:
+            warn(f"{region} has no round-trip time to {', '.join(unknown)}, so its order may be wrong")
+    click.echo(f"wrote {', '.join(files)} to {output}")
+
+
+@dns.command("check")
+@click.argument("name")
+@click.option("--nameserver", type=_parse_nameserver, metavar="IP[:PORT]", help="Ask this server, not the system's.")
+@_subnet_option
+@_url_option
+@pass_client
+@json_option
+def check(
+    client: ApiClient, /, *, name: str, subnets: Sequence[tuple[str, Network]], as_json: bool, **options: Any
+) -> None:
+    """Resolve NAME, and check that each answer leads to a healthy region of this cluster.
+
+    The name is also resolved for each subnet, which must get its own region if that is healthy. Many resolvers drop the
+    client subnet from a query, so give an authoritative --nameserver. Exits with code 1 if there is a problem.
+
+    \b
+    Example:
+      meridian dns check registry.example.com --nameserver 192.0.2.53 --subnet us=10.2.0.0/16
+    """
+    from node.features.operations.dns.check import Checker
+
+    regions = _regions(client, subnets)
+    scheme, port = _scheme_and_port(regions, options["url"])
+    tls = verifying_context()
+    if client.ca or (client.login and client.login.ca):
+        tls.load_verify_locations(client.ca, cadata=(client.login and client.login.ca) or None)
+    checker = Checker(name.removesuffix("."), scheme, port, tls, regions, options["nameserver"])
+    answers = [*checker.check(), *(each for region, subnet in subnets for each in checker.check(subnet, region))]
+    is_ok = not any(each.problem for each in answers)
+    if as_json:
+        show_json({"name": name, "ok": is_ok, "answers": answers})
+    else:
+        show_table(["subnet", "address", "ttl seconds", "region", "problem"], [row_of(each) for each in answers])
+    click.get_current_context().exit(0 if is_ok else 1)
+
+
+def _regions(client: ApiClient, named: Iterable[tuple[str, object]]) -> dict[str, RegionStatus]:
+    """Return the regions that have members, by name. The regions that the options name must be among them."""
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    listed = client.call(list_regions, ApiRequest()).regions
+    regions = {
+        each.region: each for each in sorted(listed, key=lambda each: each.region) if each.region and each.members
+    }
+    if unknown := {region for region, _ in named} - regions.keys():
+        raise click.UsageError(f"no region {min(unknown)!r}: expected one of {', '.join(regions)}")
+    return regions
+
+
+def _scheme_and_port(regions: Mapping[str, RegionStatus], url: str | None) -> tuple[str, int]:
+    urls = [url] if url else [member.url for each in regions.values() for member in each.members]
+    try:
+        found = {(each.scheme, each.port or (80 if each.scheme == "http" else 443)) for each in map(urlsplit, urls)}
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="'--url'") from error
+    if len(found) != 1:
+        raise click.UsageError("the members differ in their scheme or port; give the URL that clients use with --url")
+    if min(found)[0] not in {"http", "https"}:
+        raise click.BadParameter("expected an http or https URL", param_hint="'--url'")
+    return min(found)
+
+
+def _addresses(region: RegionStatus, public: Iterable[tuple[str, Address]]) -> list[Address]:
+    """Return the region's public addresses, or else those to which its members' hosts resolve now."""
+    addresses = {address for name, address in public if name == region.region}
+    for member in () if addresses else region.members:
+        try:
+            addresses |= {ip_address(each[4][0]) for each in socket.getaddrinfo(urlsplit(member.url).hostname, None)}
+        except OSError as error:
+            raise click.ClickException(f"cannot resolve {member.url}: {error}; give --address instead") from error
+    return sorted(addresses, key=str)
+
+
+def _round_trips(client: ApiClient) -> dict[tuple[str, str], float]:
+    """Return the shortest round-trip time that has been measured between each pair of regions, in either direction."""
+    measured = [
+        (other.network_round_trip_seconds or other.round_trip_seconds, pair)
+        for each in client.call(get_cluster_replication, ApiRequest()).members
+        for other in (each.replication.members if each.replication else ())
+        for pair in ((each.region, other.region), (other.region, each.region))
+        if other.round_trip_seconds is not None
+    ]
+    return {pair: seconds for seconds, pair in sorted(measured, reverse=True)}

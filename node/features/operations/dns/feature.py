@@ -1,0 +1,9 @@
+"""The declaration of the feature, which has only commands."""
+
+from node.features.declaration import Command, Feature
+
+FEATURE = Feature(
+    commands=(
+        Command("dns", f"{__package__}.cli:dns", "Send clients to the nearest healthy region with one DNS name."),
+    ),
+)

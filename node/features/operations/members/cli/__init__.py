@@ -1,0 +1,1 @@
+"""The commands that check, change and repair the members of a cluster."""

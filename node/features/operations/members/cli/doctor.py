@@ -1,0 +1,142 @@
+"""The `meridian doctor` command. It collects facts, from which `members.diagnosis` derives findings."""
+
+from __future__ import annotations
+
+import asyncio
+import statistics
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+
+import click
+from cryptography import x509
+
+from consensus.system import clock, disk
+from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, RequestFailed
+from node.client.connection import pass_client
+from node.client.output import json_option, show_json
+from node.cluster.membership import MemberView
+from node.config.schema import Config
+from node.features.content.resources.api import ResourcesQuery, list_resources
+from node.features.operations.members import diagnosis
+from node.features.operations.members.diagnosis import DiskFacts, Finding
+from node.features.operations.members.links import probe_members
+from node.features.operations.members.status import get_cluster_status
+from node.features.placement.copies.api import get_blob_safety
+from node.features.placement.gc.unknown import UnknownContentQuery, get_unknown_blobs
+from node.pki import credentials
+from node.pki.tls import TlsConfigError, load_tls_context
+from node.runtime.alarm import read_alarm
+from node.runtime.identity import STORE_REFUSAL_FILE
+from node.schemas.api import ApiRequest
+
+SYNC_SAMPLES = 5
+
+
+@click.command("doctor")
+@pass_client
+@json_option
+def doctor(client: ApiClient, as_json: bool) -> None:
+    """Check a node and its cluster, and show how to fix each problem.
+
+    The command checks the Raft and peer API ports between all members in both directions, their clocks, certificates
+    and alarms, and the voters. It checks the disk and the settings of the configured node only, so run it on each
+    machine, as the user that runs the node. If the node is stopped, it checks the connections from this machine.
+
+    Exits with code 1 if there is an error. Warnings and hints do not change the exit code.
+
+    \b
+    Example:
+      meridian doctor --config /etc/meridian/meridian.toml
+    """
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    findings = [*(_check_node(client.config) if client.config else ()), *_check_cluster(client)]
+    findings = sorted(dict.fromkeys(findings), key=lambda each: ("error", "warning", "hint").index(each.severity))
+    errors, warnings = (sum(each.severity == severity for each in findings) for severity in ("error", "warning"))
+    if as_json:
+        show_json({"errors": errors, "warnings": warnings, "findings": findings})
+    else:
+        for each in findings:
+            click.echo(f"{each.severity}: {each.check}: {each.problem}\n  {each.fix}")
+        click.echo(f"errors: {errors}, warnings: {warnings}")
+    click.get_current_context().exit(1 if errors else 0)
+
+
+def _check_cluster(client: ApiClient) -> Iterator[Finding]:
+    try:
+        status = client.call(get_cluster_status, ApiRequest())
+    except (RequestFailed, ApiError) as error:
+        if client.config is None:
+            raise
+        problem = f"the node does not respond, so connections to it were not checked ({error.message})"
+        yield Finding("warning", "node", problem, "Start it with `meridian serve`. If that fails, read its log.")
+        yield from _check_stopped_member(client.config)
+        return
+    yield from diagnosis.check_cluster(status, clock.wall_ms())
+    if client.config is None:
+        yield Finding("hint", "node", "no disk or settings were checked", "Run this on each node, with --config.")
+    if status.has_quorum:
+        with suppress(RequestFailed, ApiError):
+            yield from _check_data(client)
+
+
+def _check_stopped_member(config: Config) -> Iterator[Finding]:
+    has_certificate = credentials.credential_paths(config).certificate.exists()
+    if config.cluster.members and has_certificate and not credentials.check_credentials(config):
+        remaining_ms = credentials.certificate_expiry(config).timestamp() * 1000 - clock.wall_ms()
+        yield from diagnosis.check_member_expiry(config.node.name, remaining_ms)
+        with closing(MemberView(config)) as members:
+            yield from diagnosis.check_links(asyncio.run(probe_members(config, members.membership)))
+
+
+def _check_data(client: ApiClient) -> Iterator[Finding]:
+    yield from diagnosis.check_blobs(client.call(get_blob_safety, ApiRequest()))
+    if not client.call(list_resources, ResourcesQuery(kind="BackupSchedule")).items:
+        yield Finding("hint", "backup", "no backups are scheduled", "Apply a BackupSchedule: see `meridian backup`.")
+    yield from diagnosis.check_unknown_blobs(client.call(get_unknown_blobs, UnknownContentQuery()))
+
+
+def _check_node(config: Config) -> Iterator[Finding]:
+    yield from diagnosis.check_settings(config)
+    yield from _check_certificates(config)
+    try:
+        yield from diagnosis.check_disk(config, _measure_disk(config.data))
+    except OSError as error:
+        fix = "Run this as the user that runs the node. Check the directory's owner, and that the disk is not full."
+        yield Finding("error", "disk", f"cannot write to {config.data}: {error.strerror}", fix)
+    with suppress(OSError):
+        yield diagnosis.error_from_message("store", (config.data / STORE_REFUSAL_FILE).read_text("utf-8"))
+    if alarm := read_alarm(config.data):
+        yield diagnosis.alarm_finding(config.node.name, alarm.message)
+    with closing(MemberView(config)) as members:
+        if membership := members.membership:
+            yield from diagnosis.check_member_list(config, membership)
+
+
+def _check_certificates(config: Config) -> Iterator[Finding]:
+    fix = "Replace the files in listen.tls_certificate and listen.tls_key, and send SIGHUP to the node."
+    try:
+        if load_tls_context(config.listen):
+            chain = x509.load_pem_x509_certificates(Path(config.listen.tls_certificate).read_bytes())
+            seconds = min(each.not_valid_after_utc for each in chain).timestamp() - clock.wall_ms() / 1000
+            yield from diagnosis.check_expiry("the registry's certificate", seconds / 86_400, fix)
+    except (TlsConfigError, ValueError) as error:
+        yield Finding("error", "certificate", str(error), fix)
+    problems = credentials.check_credentials(config)
+    yield from (diagnosis.error_from_message("certificate", problem) for problem in problems)
+
+
+def _measure_disk(data: Path) -> DiskFacts:
+    """Measure the file system of `data`, or of the directory in which it would be created."""
+    directory = next(each for each in (data.resolve(), *data.resolve().parents) if each.exists())
+    samples = []
+    with tempfile.TemporaryFile(dir=directory) as file:
+        for number in range(SYNC_SAMPLES):
+            disk.write_all(file.fileno(), bytes(4096), 4096 * number)
+            started_at = clock.monotonic()
+            disk.sync_data(file.fileno())
+            samples.append(clock.monotonic() - started_at)
+    mounts = {Path(fields[1]): fields[2] for fields in map(str.split, Path("/proc/mounts").read_text().splitlines())}
+    file_system = next((mounts[each] for each in (directory, *directory.parents) if each in mounts), "")
+    return DiskFacts(file_system, disk.free_bytes(directory), statistics.median(samples))

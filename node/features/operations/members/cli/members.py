@@ -1,0 +1,142 @@
+"""The commands that change a member's role or address, transfer the leadership and show versions."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
+from node.client.connection import pass_client
+from node.client.output import json_option, row_of, show_json, show_table, warn
+from node.schemas.api import ApiRequest
+
+
+@click.command("promote")
+@click.argument("member")
+@pass_client
+@json_option
+def promote(client: ApiClient, member: str, as_json: bool) -> None:
+    """Make a learner a voter.
+
+    MEMBER must be running and must have caught up with the log. A cluster should have three or five voters, in
+    different regions.
+
+    \b
+    Example:
+      meridian cluster promote sa-1
+    """
+    _update(client, as_json, member=member, role="voter")
+
+
+@click.command("demote")
+@click.argument("member")
+@pass_client
+@json_option
+def demote(client: ApiClient, member: str, as_json: bool) -> None:
+    """Make a voter a learner.
+
+    MEMBER keeps its data and keeps serving clients. If it is the leader, it hands over the leadership first. The change
+    is refused if the remaining voters would not have a quorum.
+
+    \b
+    Example:
+      meridian cluster demote sa-1
+    """
+    _update(client, as_json, member=member, role="learner")
+
+
+@click.command("update")
+@click.argument("member")
+@click.option(
+    "--address",
+    metavar="HOST:PORT[/PORT]",
+    help="The new address of its Raft listener. The peer API port is the second one, or else 100 higher.",
+)
+@click.option("--lease/--no-lease", default=None, help="Allow or forbid its read lease.")
+@pass_client
+@json_option
+def update(client: ApiClient, member: str, address: str | None, lease: bool | None, as_json: bool) -> None:
+    """Change the address or the read lease of a member.
+
+    To move MEMBER, stop it, change its address with this command, and start it at the new address.
+
+    Every write waits for the members that hold a read lease. With --no-lease, writes no longer wait for a distant
+    member. Each of its reads then needs a round trip to the leader.
+
+    \b
+    Examples:
+      meridian cluster update us-1 --address 10.1.0.7:5200
+      meridian cluster update sa-1 --no-lease
+    """
+    if address is None and lease is None:
+        raise click.UsageError("nothing to change: give --address, --lease or --no-lease")
+    _update(client, as_json, member=member, address=address, lease=lease)
+
+
+def _update(client: ApiClient, as_json: bool, **fields: Any) -> None:
+    from node.features.operations.members.members import MemberUpdate, update_member
+
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    result = client.call(update_member, MemberUpdate(**fields))
+    if as_json:
+        show_json(result)
+        return
+    member = result.member
+    lease = "" if member.lease else ", without a read lease"
+    click.echo(f"{member.name} is a {member.role} at {member.raft_address}{lease}; voters: {result.voters}")
+    for warning in result.warnings:
+        warn(warning)
+
+
+@click.command("move-leader")
+@click.argument("member")
+@pass_client
+@json_option
+def move_leader(client: ApiClient, member: str, as_json: bool) -> None:
+    """Transfer leadership to another member.
+
+    MEMBER is the name of the member that should become the leader. Writes pause briefly during the transfer.
+
+    Every write needs a round trip to the leader, so the best leader is in the region that receives the most pushes. You
+    can run this command against any member. The leader does not change if MEMBER is unreachable or behind. A later
+    election may move the leadership again.
+
+    \b
+    Example:
+      meridian cluster move-leader us-1
+    """
+    from node.features.operations.members import api
+
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    result = client.call(api.move_leader, api.LeaderName(member=member))
+    if as_json:
+        show_json(result)
+    else:
+        click.echo(f"{result.member} is now the leader")
+
+
+@click.command("version")
+@pass_client
+@json_option
+def version(client: ApiClient, as_json: bool) -> None:
+    """Show the cluster version and each member's release.
+
+    The cluster version determines which features and data formats are in use. It is raised automatically once every
+    member supports a higher one, unless the UpgradePolicy holds it. Until then, an upgraded member can be rolled back.
+
+    Exits with code 3 if a member does not respond.
+
+    \b
+    Example:
+      meridian cluster version
+    """
+    from node.features.operations.members.upgrade import get_cluster_version
+
+    result = client.call(get_cluster_version, ApiRequest())
+    if as_json:
+        show_json(result)
+    else:
+        click.echo(f"cluster version {result.cluster_version}{', held by the UpgradePolicy' if result.held else ''}")
+        show_table(["member", "region", "release", "max cluster version", "reason"], [*map(row_of, result.members)])
+    click.get_current_context().exit(0 if all(each.max_cluster_version for each in result.members) else NOT_READY)

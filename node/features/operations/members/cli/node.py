@@ -1,0 +1,82 @@
+"""The read-only commands `status` and `state hash`."""
+
+from __future__ import annotations
+
+import dataclasses
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import click
+import msgspec
+
+from node.client.api import NOT_READY, ApiClient
+from node.client.connection import load_config, pass_client
+from node.client.options import config_option
+from node.client.output import json_option, show_json, show_table
+from node.schemas.api import ApiRequest
+
+
+@click.group("state")
+def state() -> None:
+    """Inspect the replicated metadata state."""
+
+
+@state.command("hash")
+@config_option
+@json_option
+def hash_state(path: Path | None, as_json: bool) -> None:
+    """Print this node's applied index and state hash.
+
+    Nodes at the same applied index have the same hash. The command reads the data directory, so it works whether or not
+    the node is running.
+
+    \b
+    Example:
+      meridian state hash --config meridian.toml
+    """
+    from consensus.state.view import StateReader
+
+    try:
+        reader = StateReader(load_config(path).data / "state")
+        try:
+            applied, digest = reader.hash()
+        finally:
+            reader.close()
+    except sqlite3.Error as error:
+        raise click.ClickException(f"cannot read the state database: {error}") from error
+    if as_json:
+        show_json({"applied": applied, "hash": digest})
+    else:
+        click.echo(f"{applied} {digest}")
+
+
+@click.command("status")
+@pass_client
+@json_option
+def status(client: ApiClient, as_json: bool) -> None:
+    """Show the status and readiness of a node.
+
+    Without a server, this connects to the admin address of the configured node, which responds even while the node is
+    starting. Exits with code 3 if the node is not ready.
+
+    \b
+    Examples:
+      meridian status --config meridian.toml
+      meridian status --server 127.0.0.1:5102
+    """
+    from node.features.operations.members.api import get_status
+
+    if client.config:
+        with closing(ApiClient(f"http://{client.config.listen.admin}")) as admin:
+            report = admin.call(dataclasses.replace(get_status, path="/status"), ApiRequest())
+    else:
+        report = client.call(get_status, ApiRequest())
+    address = client.config.listen.address if client.config else client.server
+    summary = {"ready": report.ready, "address": address, **msgspec.structs.asdict(report)}
+    if as_json:
+        show_json(summary)
+    else:
+        checks = {f"check: {name}": result for name, result in summary.pop("checks").items()}
+        show_table(["item", "value"], [{"item": key, "value": value} for key, value in (summary | checks).items()])
+    click.get_current_context().exit(0 if report.ready else NOT_READY)

@@ -1,0 +1,95 @@
+"""The `meridian cluster remove` command."""
+
+from __future__ import annotations
+
+import sys
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import click
+
+from consensus.system import clock
+from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiUnavailable
+from node.client.connection import pass_client
+from node.client.output import json_option, show_json, warn
+from node.features.placement.copies.cli import show_images
+
+if TYPE_CHECKING:
+    from node.features.operations.members.removal import Removal
+
+POLL_SECONDS = 0.25
+PATIENCE_SECONDS = 20.0  # How long a removal may be blocked, or its progress unknown, before the command gives up.
+
+
+@click.command("remove")
+@click.argument("member")
+@click.option("--force", is_flag=True, help="Declare the member lost, and do not copy its blobs first.")
+@click.option("--cancel", is_flag=True, help="Cancel a removal that is not complete.")
+@pass_client
+@json_option
+def remove(client: ApiClient, member: str, force: bool, cancel: bool, as_json: bool) -> None:
+    """Remove a member from the cluster, and revoke its certificate.
+
+    MEMBER stops taking uploads, and the blobs that only it has are copied to other members before it is removed. The
+    removal continues if you interrupt the command. It is refused if it would lose the quorum or the last copy of a
+    blob.
+
+    Use --force for a member that will not come back. The command then lists the images that must be pushed again.
+
+    \b
+    Examples:
+      meridian cluster remove sa-1
+      meridian cluster remove eu-1 --force
+    """
+    from node.features.operations.members import removal
+
+    if force and cancel:
+        raise click.UsageError("--force and --cancel cannot be combined")
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    if cancel:
+        result = client.call(removal.cancel_removal, removal.MemberRequest(member=member))
+    else:
+        result = _wait(client, client.call(removal.remove_member, removal.RemovalRequest(member=member, force=force)))
+    if as_json:
+        show_json(result)
+        return
+    click.echo(f"{member} has been removed" if result.removed else f"{member} stays in the cluster")
+    if force:
+        show_images(result.images, truncated=result.truncated)
+    for warning in result.warnings:
+        warn(warning)
+
+
+def _wait(client: ApiClient, state: Removal) -> Removal:
+    """Poll until the member has been removed, with a progress bar on a terminal."""
+    from rich.console import Console
+    from rich.progress import DownloadColumn, Progress
+
+    from node.features.operations.members.removal import MemberRequest, get_removal
+
+    name = state.member
+    total = state.remaining_bytes
+    healthy_at = clock.monotonic()
+    columns = (*Progress.get_default_columns(), DownloadColumn())
+    is_hidden = not (total and sys.stderr.isatty())
+    with Progress(*columns, console=Console(stderr=True), disable=is_hidden) as progress:
+        task = progress.add_task(f"copying the blobs of {name}", total=total)
+        while not state.removed:
+            started_at = clock.monotonic()
+            with suppress(ApiUnavailable):  # The leader changes if it is the member.
+                state = client.call(get_removal, MemberRequest(member=name))
+                healthy_at = healthy_at if state.blocked else clock.monotonic()
+            if not (state.leaving or state.removed):
+                raise click.ClickException(f"the removal of {name} has been cancelled")
+            if clock.monotonic() - healthy_at > PATIENCE_SECONDS:
+                raise click.ClickException(
+                    f"{name} has not been removed yet: {state.blocked}. "
+                    "The removal continues when it can, unless you cancel it with --cancel"
+                    if state.blocked
+                    else f"the node at {client.server} is unavailable, so the removal of {name} cannot be confirmed. "
+                    "Run `meridian cluster status` on another member"
+                )
+            progress.update(task, completed=max(0, total - state.remaining_bytes))
+            time.sleep(0 if state.removed else POLL_SECONDS + min(5.0, clock.monotonic() - started_at))
+    return state

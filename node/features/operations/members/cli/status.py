@@ -1,0 +1,123 @@
+"""The `meridian cluster status` command."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+import click
+import msgspec
+
+from node.client.api import NOT_READY, REQUEST_TIMEOUT_SECONDS, SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, RequestFailed
+from node.client.connection import pass_client
+from node.client.output import json_option, row_of, show_json, show_table
+from node.schemas.api import ApiRequest
+from node.units import format_duration, format_size
+
+if TYPE_CHECKING:
+    from node.features.operations.members.status import ClusterStatus, MemberRow
+    from node.features.placement.copies.api import BlobSafety
+
+_COLUMNS = ["member", "region", "role", "state", "release", "applied", "lag", "lease", "blobs", "certificate"]
+_GUIDE = "docs/how-to/check-a-cluster.md"
+_ETCD_GUIDE = "docs/how-to/run-on-etcd.md#troubleshoot"
+
+
+@click.command("status")
+@pass_client
+@json_option
+def status(client: ApiClient, as_json: bool) -> None:
+    """Show the members, and how many failures the cluster can tolerate.
+
+    APPLIED is a member's position in the log, and LAG its distance from the highest one. BLOBS shows whether its peer
+    API connections to and from the other members work. CERTIFICATE is the expiry date.
+
+    This works without a quorum, and on a halted or joining node. Exits with code 3 if the cluster has no quorum.
+
+    \b
+    Example:
+      meridian cluster status
+    """
+    from node.features.operations.members.status import get_cluster_status
+    from node.features.placement.copies.api import get_blob_safety
+
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    result = client.call(get_cluster_status, ApiRequest())
+    client.timeout = REQUEST_TIMEOUT_SECONDS
+    blobs = None
+    with suppress(ApiError, RequestFailed):
+        blobs = client.call(get_blob_safety, ApiRequest()) if result.has_quorum else None
+    if as_json:
+        show_json(msgspec.structs.asdict(result) | {"blobs": blobs})
+    elif result.removed:
+        click.echo(f"{result.reported_by} has been removed from the cluster: run this command on a current member")
+    else:
+        name = f"cluster {result.cluster_id}" if result.cluster_id else "standalone node"
+        name += " on etcd" if result.engine == "etcd" else ""
+        click.echo(f"{name}, cluster version {result.cluster_version}, as seen from {result.reported_by}\n")
+        show_table(_COLUMNS, [*map(_row, result.members)])
+        click.echo("\n".join(["", *_summary_lines(result), _blob_line(blobs)]))
+    click.get_current_context().exit(0 if result.has_quorum else NOT_READY)
+
+
+def _state(member: MemberRow) -> str:
+    return "halted" if member.alarm else "up" if member.up else "waiting" if member.release else "unreachable"
+
+
+def _row(member: MemberRow) -> dict[str, object]:
+    expires_ms = member.certificate_expires_ms
+    return row_of(
+        member,
+        state=_state(member),
+        blobs={True: "ok", False: "unreachable", None: None}[member.blobs_reachable],
+        certificate=expires_ms and datetime.fromtimestamp(expires_ms / 1000, UTC).date(),
+    )
+
+
+def _blob_line(blobs: BlobSafety | None) -> str:
+    if blobs is None:
+        return "blobs: not checked; see `meridian cluster blobs`"
+    single = f"{blobs.single_copy_blobs} with one copy"
+    if blobs.single_copy_blobs:
+        single += f" ({format_size(blobs.single_copy_bytes)}, oldest: {format_duration(blobs.oldest_seconds)})"
+    hint = "; see `meridian cluster blobs`" if blobs.images else ""
+    return f"blobs: {single}, {blobs.unreachable_blobs} unreachable, {blobs.lost_blobs} lost{hint}"
+
+
+def _summary_lines(result: ClusterStatus) -> Iterator[str]:
+    """Yield the lines below the table: the members' problems, then the failures that the cluster can tolerate."""
+    from node.features.operations.members.diagnosis import check_access
+
+    for member in result.members:
+        if member.alarm or member.reason:
+            yield f"{member.member}: {member.alarm or member.reason}"
+    if result.engine_problem and all(member.reason != result.engine_problem for member in result.members):
+        yield f"{result.reported_by}: {result.engine_problem}"
+    if result.engine == "migrating":
+        yield "a migration to etcd is in progress: see `meridian cluster migrate --status`"
+    for region in result.drained_regions:
+        yield f"region {region} is drained: end that with `meridian region undrain {region}`"
+    up = {member.member for member in result.members if member.up}
+    if failed := [link for link in result.links if link.problem and {link.source, link.target} <= up]:
+        yield f"warning: connections between running members fail ({len(failed)}): run `meridian doctor`"
+    yield from (f"warning: {warning}" for warning in result.warnings)
+    yield from (f"warning: {each.problem}. {each.fix}" for each in check_access(result))
+    voters = [member for member in result.members if member.voter]
+    if not result.has_quorum and result.engine == "etcd":
+        yield f"{result.reported_by} cannot use the log in etcd, so its writes fail: see {_ETCD_GUIDE}"
+        return
+    if not result.has_quorum:
+        running = sum(_state(member) in {"up", "waiting"} for member in voters)
+        yield f"voters running: {running} of {len(voters)}. There is no quorum, so writes fail: see {_GUIDE}"
+        return
+    count = f"voters up: {sum(member.up for member in voters)} of {len(voters)}"
+    failures = result.tolerated_failures
+    yield f"{count}. The cluster can tolerate {failures} more voter failure{'' if failures == 1 else 's'}"
+    critical = [region for region, survives in result.survives_region_loss.items() if not survives]
+    if critical:
+        yield f"writes stop if any of these regions is lost: {', '.join(critical)}"
+    else:
+        condition = ", provided that etcd keeps its quorum" if result.engine == "etcd" else ""
+        yield f"writes continue if any one region is lost{condition}"

@@ -1,0 +1,125 @@
+"""The `meridian region` commands, which show the health of the regions and drain them for maintenance."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+import click
+from msgspec.structs import replace
+
+from consensus.system import clock
+from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiUnavailable, RequestFailed
+from node.client.connection import pass_client
+from node.client.options import parse_duration
+from node.client.output import json_option, row_of, show_json, show_table
+from node.schemas.api import ApiRequest
+
+if TYPE_CHECKING:
+    from node.features.operations.regions.api import DrainStatus
+
+POLL_SECONDS = 0.25
+
+
+@click.group("region")
+def region() -> None:
+    """Show the health of the regions, and drain one for maintenance."""
+
+
+@region.command("list")
+@pass_client
+@json_option
+def list_regions(client: ApiClient, as_json: bool) -> None:
+    """Show which regions are drained, and which members pass /healthz.
+
+    This works without a quorum.
+
+    \b
+    Example:
+      meridian region list
+    """
+    from node.features.operations.regions import api
+
+    result = client.call(api.list_regions, ApiRequest())
+    if as_json:
+        show_json(result)
+        return
+    rows = [row_of(each) | member for each in result.regions for member in [*map(row_of, each.members)] or [{}]]
+    show_table(["region", "drained", "member", "url", "healthy", "reason"], rows)
+
+
+@region.command("drain")
+@click.argument("name", metavar="REGION")
+@click.option(
+    "--timeout", metavar="DURATION", callback=parse_duration, default="10m", show_default=True, help="How long to wait."
+)
+@click.option("--no-wait", is_flag=True, help="Start the drain, and do not wait until it is safe to stop the region.")
+@pass_client
+@json_option
+def drain(client: ApiClient, name: str, timeout: float, no_wait: bool, as_json: bool) -> None:
+    """Take a region out of DNS, and wait until it is safe to stop it.
+
+    The region fails /healthz but keeps serving the requests that still arrive. The leadership moves away, and the blobs
+    that only this region has are copied elsewhere. The last healthy region cannot be drained.
+
+    Exits with code 3 on a timeout. The region stays drained until you undrain it, even if you interrupt the command.
+
+    \b
+    Example:
+      meridian region drain eu --timeout 30m
+    """
+    from node.features.operations.regions import api
+
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    deadline = clock.monotonic() + timeout
+    status = client.call(api.drain_region, api.DrainRequest(region=name))
+    status = status if no_wait else _wait(client, status, deadline)
+    if as_json:
+        show_json(status)
+    elif status.safe_to_stop:
+        click.echo(f"region {name} is drained, and it is safe to stop its members")
+    else:
+        click.echo(f"region {name} stays drained, but do not stop it yet. It is waiting for:")
+        click.echo("\n".join(f"  {each}" for each in status.waiting_for))
+    click.get_current_context().exit(0 if status.safe_to_stop or no_wait else NOT_READY)
+
+
+def _wait(client: ApiClient, status: DrainStatus, deadline: float) -> DrainStatus:
+    """Poll until it is safe to stop the region or the deadline has passed. Print each change on standard error."""
+    from node.features.operations.regions import api
+
+    shown: tuple[str, ...] = ()
+    while status.drained and not status.safe_to_stop and (started_at := clock.monotonic()) < deadline:
+        if status.waiting_for != shown:
+            click.echo(f"waiting for {'; '.join(shown := status.waiting_for)}", err=True)
+        try:
+            status = client.call(api.get_drain, api.RegionRequest(region=status.region))
+        except (ApiUnavailable, RequestFailed) as error:
+            status = replace(status, waiting_for=(f"a response from {client.server}: {error.message}",))
+        time.sleep(0 if status.safe_to_stop else POLL_SECONDS + min(5.0, clock.monotonic() - started_at))
+    if not status.drained:
+        raise click.ClickException(f"another client has undrained region {status.region}")
+    return status
+
+
+@region.command("undrain")
+@click.argument("name", metavar="REGION")
+@pass_client
+@json_option
+def undrain(client: ApiClient, name: str, as_json: bool) -> None:
+    """End the drain of a region, so that DNS sends clients to it again.
+
+    The leadership does not move back.
+
+    \b
+    Example:
+      meridian region undrain eu
+    """
+    from node.features.operations.regions import api
+
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    status = client.call(api.undrain_region, api.RegionRequest(region=name))
+    if as_json:
+        show_json(status)
+    else:
+        click.echo(f"region {name} is not drained, and takes clients whenever it is healthy")

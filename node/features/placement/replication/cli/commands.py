@@ -1,0 +1,326 @@
+"""The `meridian replication` commands, which monitor replication, locate blobs and wait for images."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import click
+
+from consensus.errors import InvalidName
+from consensus.model.names import Digest
+from consensus.system import clock
+from node.client.api import NOT_READY, ApiClient
+from node.client.connection import connect, pass_client
+from node.client.options import parse_image
+from node.client.output import json_option, show_json, show_table
+from node.features.placement.replication.api import BlobQuery, get_blob, get_cluster_replication, get_replication
+from node.features.placement.replication.cli.policy import policy
+from node.features.placement.replication.cli.progress import (
+    member_label,
+    member_row,
+    policy_lines,
+    render_statuses,
+    show_lines,
+    store_lines,
+    transfer_row,
+)
+from node.features.placement.replication.cli.wait import ImageWaiter, print_timeout_report
+from node.features.placement.replication.schemas import MemberStatuses
+from node.schemas.api import ApiRequest
+from node.schemas.replication import MemberStatus
+from node.telemetry.logs import timestamp
+from node.units import format_size, parse_duration
+
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
+
+POLL_SECONDS = 1.0
+COMPLETION_TIMEOUT_SECONDS = 1.0
+_MEMBER_COLUMNS = [
+    "member",
+    "region",
+    "state",
+    "in flight",
+    "rate",
+    "waiting",
+    "backlog",
+    "misses",
+    "stored",
+    "failed",
+    "received",
+]
+_LAG_COLUMNS = ["lag p50", "lag p99"]
+_TRANSFER_COLUMNS = ["member", "digest", "received", "progress", "rate", "elapsed", "readers", "from", "source errors"]
+_FAILURE_COLUMNS = ["member", "last failure", "attempts", "digest", "cause", "reason"]
+
+
+class RegionNotKnownYet(click.ClickException):
+    """No known member is in the requested region, but some members have not reported their region yet."""
+
+    exit_code = NOT_READY
+
+
+def complete_regions(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
+    """Complete region and member names from the node. Return nothing if the node does not respond quickly."""
+    from click.shell_completion import CompletionItem
+
+    prefix, comma, last = incomplete.rpartition(",")
+    names: list[str] = []
+    with suppress(Exception), closing(connect(ctx)) as client:
+        client.timeout = COMPLETION_TIMEOUT_SECONDS
+        result = client.call(get_cluster_replication, ApiRequest()).members
+        names = sorted({name for each in result for name in (each.region, each.member) if name})
+    return [CompletionItem(f"{prefix}{comma}{name}") for name in names if name.startswith(last)]
+
+
+_region_option = click.option(
+    "--region", metavar="NAME", shell_complete=complete_regions, help="Show only this region or member."
+)
+
+
+@click.group("replication", commands=[policy])
+def replication() -> None:
+    """Monitor and manage replication between regions.
+
+    These commands connect to one node, which queries the other members.
+    """
+
+
+@replication.command("status")
+@pass_client
+@click.option("--all", "all_members", is_flag=True, help="Show all members instead of only the node that responds.")
+@_region_option
+@json_option
+def status(client: ApiClient, all_members: bool, region: str | None, as_json: bool) -> None:
+    """Show in-flight fetches, lag and failures.
+
+    Totals count from the start of each member's replicator.
+
+    Exits with code 3 if a listed member does not respond, or if --region matches no member while the region of some
+    member is still unknown.
+
+    \b
+    Examples:
+      meridian replication status
+      meridian replication status --all
+      meridian replication status --region us --json
+    """
+    statuses = _get_statuses(client, all_members=all_members, region=region)
+    if as_json:
+        show_json(MemberStatuses(members=tuple(statuses)))
+    else:
+        _show_statuses(statuses)
+    click.get_current_context().exit(0 if all(each.state in {"ok", "standalone"} for each in statuses) else NOT_READY)
+
+
+@replication.command("watch")
+@pass_client
+@_region_option
+def watch(client: ApiClient, region: str | None) -> None:
+    """Watch blob transfers live.
+
+    Shows all members, or those selected by --region, until you press Ctrl-C. Prints plain lines instead of progress
+    bars if the output is not a terminal.
+
+    \b
+    Examples:
+      meridian replication watch
+      meridian replication watch --region us
+    """
+    from rich.console import Console
+    from rich.live import Live
+
+    console = Console()
+    with suppress(KeyboardInterrupt):
+        first = _get_statuses(client, all_members=True, region=region)
+        if not console.is_terminal:
+            _watch_lines(client, region, first)
+        with Live(render_statuses(first), console=console, auto_refresh=False) as live:
+            while True:
+                time.sleep(POLL_SECONDS)
+                live.update(_render_next_frame(client, region), refresh=True)
+
+
+@replication.command("explain")
+@click.argument("digest")
+@pass_client
+@json_option
+def explain(client: ApiClient, digest: str, as_json: bool) -> None:
+    """Show where a blob is stored and why it is missing elsewhere.
+
+    DIGEST is the digest of the blob. Each member checks its store, and nothing is fetched. The RECORDED column shows
+    whether the log lists the member as a location of the blob, as it does for members that received the push.
+
+    \b
+    Example:
+      meridian replication explain sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855
+    """
+    blob = _parse_digest(Digest, digest)
+    result = client.call(get_blob, BlobQuery(digest=str(blob)))
+    if as_json:
+        show_json(result)
+        return
+    click.echo(f"{result.digest}: {format_size(result.size_bytes)}, pushed {timestamp(result.pushed_ms)}")
+    click.echo(f"repositories: {', '.join(result.repositories) or 'none'}")
+    for manifest in result.manifests:
+        click.echo(f"referenced by: {manifest.repository}@{manifest.digest}")
+    rows = [
+        {
+            "member": each.member,
+            "region": each.region or None,
+            "state": each.state,
+            "recorded": each.recorded,
+            "reason": each.reason,
+        }
+        for each in result.members
+    ]
+    click.echo()
+    show_table(["member", "region", "state", "recorded", "reason"], rows)
+    for store in result.lost_stores:
+        click.echo(f"the log also lists store {store}, which belongs to no reachable member")
+
+
+@replication.command("wait")
+@click.argument("image", metavar="REF")
+@pass_client
+@click.option(
+    "--regions",
+    metavar="NAMES",
+    shell_complete=complete_regions,
+    help="Comma-separated regions or members to wait for. Defaults to all members.",
+)
+@click.option(
+    "--timeout",
+    metavar="DURATION",
+    callback=parse_duration,
+    default="60s",
+    show_default=True,
+    help="Maximum time to wait, such as 90s, 5m or 1h.",
+)
+@click.option("--no-fetch", is_flag=True, help="Only wait. Do not trigger fetches of the missing blobs.")
+@json_option
+def wait(client: ApiClient, *, image: str, regions: str | None, timeout: float, no_fetch: bool, as_json: bool) -> None:
+    """Wait until an image is fully replicated.
+
+    REF is REPOSITORY:TAG or REPOSITORY@DIGEST. For an image index, all child images are included. The regions start
+    fetching their missing blobs, unless --no-fetch is given.
+
+    Exits with code 0 once the selected regions have every blob. On a timeout, lists the missing blobs of each member
+    with the reason, and exits with code 3. A region that a residency rule denies is skipped. If --regions names it,
+    the command exits with code 1.
+
+    \b
+    Examples:
+      meridian replication wait team/app:1.0
+      meridian replication wait team/app:1.0 --regions us,ap --timeout 5m
+    """
+    deadline = clock.monotonic() + timeout
+    repository, reference = parse_image(image)
+    client.linearizable = True  # A stale tag could point to an older image that is already complete.
+    waiter = ImageWaiter(client, repository, reference, _parse_names(regions))
+    done = waiter.run(deadline, fetch=not no_fetch)
+    if as_json:
+        show_json(waiter.status)
+    elif done:
+        for each in waiter.selected:
+            click.echo(
+                f"{member_label(each)}: {image} is complete: {each.present_blobs} blobs, "
+                f"{format_size(each.present_bytes)}"
+            )
+        for member in waiter.skipped:
+            click.echo(f"{member_label(member)}: skipped, because a residency rule denies {repository} there")
+    if not done:
+        print_timeout_report(waiter, image, timeout)
+        click.get_current_context().exit(NOT_READY)
+
+
+def _show_statuses(statuses: Sequence[MemberStatus]) -> None:
+    show_table([*_MEMBER_COLUMNS, *_LAG_COLUMNS], [member_row(each) for each in statuses])
+    for each in statuses:
+        if each.reason:
+            click.echo(f"{member_label(each)}: {each.reason}")
+        for line in (*policy_lines(each), *store_lines(each)):
+            click.echo(line)
+    reports = [(each.member, each.replication) for each in statuses if each.replication]
+    if transfers := [transfer_row(member, each) for member, report in reports for each in report.transfers]:
+        click.echo()
+        show_table(_TRANSFER_COLUMNS, transfers)
+    failures = [
+        {
+            "member": member,
+            "last failure": timestamp(each.at_ms),
+            "attempts": each.attempts,
+            "digest": each.digest,
+            "cause": each.cause,
+            "reason": each.reason,
+        }
+        for member, report in reports
+        for each in report.failures
+    ]
+    if failures:
+        click.echo()
+        show_table(_FAILURE_COLUMNS, failures)
+
+
+def _get_statuses(client: ApiClient, *, all_members: bool, region: str | None) -> list[MemberStatus]:
+    """Fetch the replication status of the selected members.
+
+    Raises:
+        UsageError: there is no such region or member.
+        RegionNotKnownYet: the region may belong to a member that has not been reached yet.
+    """
+    if not all_members and region is None:
+        return [client.call(get_replication, ApiRequest())]
+    result = client.call(get_cluster_replication, ApiRequest()).members
+    statuses = [each for each in result if region in (None, each.region, each.member)]
+    not_reached = [each.member for each in result if not each.region]
+    if not statuses and not_reached:
+        raise RegionNotKnownYet(
+            f"no known member is in region {region}; members not reached yet: {', '.join(not_reached)}"
+        )
+    if not statuses:
+        known = sorted({each.region or each.member for each in result})
+        raise click.BadParameter(
+            f"unknown region or member {region}; choose from {', '.join(known)}", param_hint="'--region'"
+        )
+    return statuses
+
+
+def _watch_lines(client: ApiClient, region: str | None, statuses: Sequence[MemberStatus]) -> NoReturn:
+    previous: dict[str, str] = {}
+    while True:
+        show_lines(statuses, previous)
+        time.sleep(POLL_SECONDS)
+        try:
+            statuses = _get_statuses(client, all_members=True, region=region)
+        except click.ClickException as error:  # Keep polling, because the node may be back soon.
+            click.echo(f"meridian: {error.format_message()}", err=True)
+
+
+def _render_next_frame(client: ApiClient, region: str | None) -> Any:
+    """Render the next frame, or the error if the node does not respond, so that watching continues."""
+    from rich.text import Text
+
+    try:
+        return render_statuses(_get_statuses(client, all_members=True, region=region))
+    except click.ClickException as error:
+        return Text(error.format_message(), style="bold red")
+
+
+def _parse_names(regions: str | None) -> list[str] | None:
+    if regions is None:
+        return None
+    names = [name for each in regions.split(",") if (name := each.strip())]
+    if not names:
+        raise click.BadParameter("specify at least one region or member", param_hint="'--regions'")
+    return names
+
+
+def _parse_digest(digest_type: type[Digest], text: str) -> Digest:
+    try:
+        return digest_type.parse(text)
+    except InvalidName as error:
+        raise click.BadParameter(str(error), param_hint="'DIGEST'") from error

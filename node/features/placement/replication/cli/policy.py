@@ -1,0 +1,171 @@
+"""The `meridian replication policy` commands, which show and explain the replication policy."""
+
+from __future__ import annotations
+
+import click
+
+from consensus.model.policy import BandwidthLimit, DurabilityRule, ReplicationPolicy, ReplicationRule
+from node.client.api import NOT_READY, ApiClient
+from node.client.connection import pass_client
+from node.client.options import parse_image
+from node.client.output import json_option, show_json, show_table, warn
+from node.features.placement.replication.api import ImageQuery, explain_replication_policy, get_replication_policy
+from node.features.placement.replication.placement import warning_lines
+from node.features.placement.replication.schemas import PolicyExplanation, PolicyStatus, RegionPlacement
+from node.schemas.api import ApiRequest
+from node.telemetry.logs import timestamp
+from node.units import format_duration, format_size
+from replication.reports import PullStatsReport
+
+_RULE_COLUMNS = ["rule", "repositories", "tags", "types", "regions", "copies", "priority", "deadline", "slo"]
+_PLACEMENT_COLUMNS = ["region", "role", "rules", "priority", "deadline", "state", "missing"]
+
+
+@click.group("policy")
+def policy() -> None:
+    """Show which regions must, or must not, store which images.
+
+    The replication policy is the combination of all resources of the kinds ReplicationRule, ResidencyRule,
+    BandwidthLimit, DurabilityRule, PullOnlyRule and PrefetchRule. Change it with `meridian apply` and
+    `meridian delete`.
+    """
+
+
+@policy.command("show")
+@pass_client
+@json_option
+def show(client: ApiClient, as_json: bool) -> None:
+    """Show the active replication policy.
+
+    Exits with code 3 if the node cannot confirm that its copy of the policy is the latest.
+
+    \b
+    Examples:
+      meridian replication policy show
+      meridian replication policy show --json
+    """
+    result = client.call(get_replication_policy, ApiRequest())
+    if as_json:
+        show_json(result)
+    else:
+        _show_policy(result)
+    _warn_unconfirmed(result)
+    click.get_current_context().exit(0 if result.confirmed else NOT_READY)
+
+
+@policy.command("explain")
+@click.argument("image", metavar="REF")
+@pass_client
+@json_option
+def explain(client: ApiClient, image: str, as_json: bool) -> None:
+    """Explain how the policy applies to an image.
+
+    REF is REPOSITORY:TAG or REPOSITORY@DIGEST. Shows which regions must store the image, which rules require it, and
+    whether each region has it.
+
+    Exits with code 3 if a required region is missing part of the image, or if a rule requires more copies than there
+    are regions that may store the image.
+
+    \b
+    Example:
+      meridian replication policy explain team/app:v1.0
+    """
+    repository, reference = parse_image(image)
+    result = client.call(explain_replication_policy, ImageQuery(repository=str(repository), reference=str(reference)))
+    if as_json:
+        show_json(result)
+    else:
+        click.echo(f"{result.repository}@{result.digest}: {result.blobs} blobs, {format_size(result.size_bytes)}")
+        show_table(_PLACEMENT_COLUMNS, [*map(_placement_row, result.regions)])
+        if result.durability:
+            regions = ", ".join(result.durable_regions) or "none"
+            click.echo(f"{_durability_line(result.durability)}; this image is complete in: {regions}")
+        for placement in result.regions:
+            for stats in placement.pull_stats:
+                click.echo(f"{placement.region}: {_prefetch_line(stats)}")
+        for rule in result.unsatisfiable_rules:
+            click.echo(f"rule {rule!r} requires more copies than there are regions that may store the image")
+    _warn_unconfirmed(result)
+    incomplete = any(each.role == "required" and each.state != "complete" for each in result.regions)
+    click.get_current_context().exit(NOT_READY if incomplete or result.unsatisfiable_rules else 0)
+
+
+def _show_policy(result: PolicyStatus) -> None:
+    if result.policy == ReplicationPolicy():
+        click.echo("no replication policy is set: regions fetch blobs when they are pulled")
+        return
+    click.echo(f"version {result.version}, set {timestamp(result.set_ms)}")
+    if result.policy.rules:
+        show_table(_RULE_COLUMNS, [*map(_rule_row, result.policy.rules)])
+    for rule in result.policy.residency:
+        click.echo(f"denied in {', '.join(rule.regions)}: {' '.join(rule.repositories)}")
+    for limit in result.policy.limits:
+        click.echo(_limit_line(limit))
+    for durability in result.policy.durability:
+        click.echo(_durability_line(durability))
+    if result.policy.pull_only:
+        click.echo(f"pull-only: {', '.join(result.policy.pull_only)}")
+    if result.policy.prefetch:
+        click.echo(f"prefetched where similar images are usually pulled: {' '.join(result.policy.prefetch)}")
+    for line in warning_lines(result):
+        warn(line)
+
+
+def _prefetch_line(stats: PullStatsReport) -> str:
+    """Describe whether the next image with a similar tag will be prefetched, and why."""
+    similar = f"like {stats.tags}{f' for {stats.platform}' if stats.platform else ''}"
+    if not stats.pushes:
+        return f"not prefetched: no image {similar} has been replaced since tracking began"
+    pulled = f"{stats.pulled} of the last {stats.pushes} pushes {similar} were pulled in this region"
+    usual = f", half of them within {format_duration(stats.median_delay_seconds)}" if stats.pulled else ""
+    if stats.wait_seconds is None:
+        return f"not prefetched: {pulled}{usual}"
+    wait = f" after {format_duration(stats.wait_seconds)} unless a newer image is pushed" if stats.wait_seconds else ""
+    return f"prefetched{wait}: {pulled}{usual}"
+
+
+def _limit_line(limit: BandwidthLimit) -> str:
+    sources = ", ".join(limit.sources) or "anywhere"
+    targets = ", ".join(limit.targets) or "anywhere"
+    hours = " from {:02}:00 to {:02}:00 UTC".format(*limit.hours) if limit.hours else ""
+    classes = f" for {', '.join(limit.classes)}" if limit.classes else ""
+    return f"at most {format_size(limit.bytes_per_second)}/s{classes} from {sources} to {targets}{hours}"
+
+
+def _durability_line(durability: DurabilityRule) -> str:
+    patterns = " ".join(durability.repositories)
+    seconds = format_duration(durability.deadline_seconds)
+    return f"pushes to {patterns} wait up to {seconds} for copies in {durability.copies} regions"
+
+
+def _rule_row(rule: ReplicationRule) -> dict[str, object]:
+    return {
+        "rule": rule.name,
+        "repositories": " ".join(rule.repositories),
+        "tags": " ".join(rule.tags) or None,
+        "types": " ".join(rule.types) or None,
+        "regions": " ".join(rule.regions),
+        "copies": rule.copies or len(rule.regions),
+        "priority": rule.priority,
+        "deadline": format_duration(rule.deadline_seconds),
+        "slo": f"{100 * rule.slo:g} %" if rule.slo else None,
+    }
+
+
+def _placement_row(placement: RegionPlacement) -> dict[str, object]:
+    return {
+        "region": placement.region,
+        "role": placement.role.replace("_", "-"),
+        "rules": " ".join(placement.rules) or None,
+        "priority": placement.priority if placement.role == "required" else None,
+        "deadline": format_duration(placement.deadline_seconds),
+        "state": placement.state,
+        "missing": f"{placement.missing_blobs} blobs, {format_size(placement.missing_bytes)}"
+        if placement.missing_blobs
+        else None,
+    }
+
+
+def _warn_unconfirmed(result: PolicyStatus | PolicyExplanation) -> None:
+    if not result.confirmed:
+        click.echo("cannot confirm that this node's copy of the policy is the latest version", err=True)

@@ -1,0 +1,41 @@
+"""The `meridian mirror` command, which shows the state of mirrors."""
+
+from __future__ import annotations
+
+import click
+
+from node.client.api import ApiClient
+from node.client.connection import pass_client
+from node.client.output import json_option, row_of, show_json, show_table
+from node.features.registries.mirrors import status
+from node.schemas.api import ApiRequest
+
+
+@click.group("mirror")
+def mirror() -> None:
+    """Inspect the mirrors that copy images to other registries.
+
+    A mirror is a resource of the kind Mirror, which you create with `meridian apply`.
+    """
+
+
+@mirror.command("list")
+@pass_client
+@json_option
+def list_mirrors(client: ApiClient, as_json: bool) -> None:
+    """Show each mirror's state, backlog, last error and failed images.
+
+    \b
+    Examples:
+      meridian mirror list
+    """
+    mirrors = client.call(status.list_mirrors, ApiRequest()).items
+    if as_json:
+        show_json(mirrors)
+        return
+    show_table(["name", "target", "state", "member", "backlog", "failed", "skipped", "error"], [*map(row_of, mirrors)])
+    rows = [row_of(image, mirror=each.name, result="failed") for each in mirrors for image in each.failed_images]
+    rows += [row_of(image, mirror=each.name, result="skipped") for each in mirrors for image in each.skipped_images]
+    if rows:
+        click.echo()
+        show_table(["mirror", "image", "result", "reason"], rows)

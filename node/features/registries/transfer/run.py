@@ -1,0 +1,288 @@
+"""Runs an import or export, and shows its progress and its report."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+import sys
+from collections.abc import AsyncIterator, Coroutine, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import aiohttp
+import click
+import uvloop
+
+from consensus.model import globs
+from consensus.model.names import RepositoryName
+from consensus.system.tls import verifying_context
+from node.client.api import NOT_READY, ApiClient, ApiUnavailable, RequestFailed
+from node.client.connection import open_registry_client
+from node.client.output import row_of, show_json, show_table, warn
+from node.features.registries.distribution.bulk import BulkCopy, CopyFailure, CopyReport
+from node.features.registries.distribution.client import RegistryClient
+from node.features.registries.distribution.copy import CopyError, ImageCopier, ImageTarget
+from node.features.registries.distribution.layout import (
+    UNNAMED,
+    LayoutReader,
+    LayoutWriter,
+    check_export_directory,
+    writing_layout,
+)
+from node.features.registries.distribution.push import RegistryWriter
+from node.features.registries.distribution.session import RegistrySession, RemoteError
+from node.features.registries.distribution.spec import RemoteRegistry
+from node.outbound import client_context
+from node.units import format_count, format_size
+
+ATTEMPTS = 6  # With the copier's backoff, these span 8 to 16 s unless the registry asks for more.
+TIMEOUT_SECONDS = 120  # A durable push waits for other regions.
+BAR_SECONDS = 0.2
+LINE_SECONDS = 10.0
+MAX_ROWS = 50
+MAX_NAMES = 5
+
+
+class CopyOptions(NamedTuple):
+    """The options of the commands."""
+
+    repositories: tuple[str, ...]
+    tags: tuple[str, ...]
+    concurrency: int
+    dry_run: bool
+    as_json: bool
+    prefix: str = ""
+    keep_existing_tags: bool = False
+    reset_times: bool = False
+    trust_lists: bool = False
+
+
+class _TryAgain(click.ClickException):
+    exit_code = NOT_READY
+
+
+class _MeridianSession(RegistrySession):
+    """A session with the CLI's login. A pull-through cache answers it only from stored content."""
+
+    def __init__(self, http: aiohttp.ClientSession, client: ApiClient) -> None:
+        username = "cli" if client.password or client.login else ""  # With a name, `ping` requires a valid login.
+        spec = RemoteRegistry(url=client.server, username=username, timeout_seconds=TIMEOUT_SECONDS)
+        super().__init__(http, spec, {"Cache-Control": "only-if-cached"})
+        self._client = client
+
+    async def _authorize(self, scope: str, rejected: str | None) -> str:
+        if (login := self._client.login) and rejected == f"Bearer {login.access_token}":
+            login.refresh_ms = 0
+        try:
+            return self._client.credentials().get("authorization") or await super()._authorize(scope, rejected)
+        except (RequestFailed, ApiUnavailable) as error:
+            raise RemoteError(f"did not renew the login: {error.message}", is_transient=True) from None
+
+
+def run_import(client: ApiClient, source: RemoteRegistry | Path, options: CopyOptions) -> None:
+    """Copy from a registry or a layout to Meridian. Raises ClickException if anything failed."""
+
+    async def run() -> CopyReport:
+        invalid_names: set[str] = set()
+        unconfirmed: dict[str, int] = {}
+        async with AsyncExitStack() as stack:
+            reader: LayoutReader | RegistryClient
+            with _naming(str(source) if isinstance(source, Path) else source.url):
+                if isinstance(source, Path):
+                    reader = LayoutReader(source)
+                else:
+                    tls = client_context(source.ca_certificate) if source.ca_certificate else None
+                    http = await stack.enter_async_context(_http_client(tls))
+                    session = RegistrySession(http, source)
+                    reader = RegistryClient(
+                        session,
+                        trust_lists=options.trust_lists,
+                        on_invalid_name=invalid_names.add,
+                        on_unconfirmed_list=unconfirmed.__setitem__,
+                    )
+                    await _check_login(reader)
+            report = await _copy(reader, await stack.enter_async_context(_meridian(client)), options)
+        report.unconfirmed_lists.update(sorted(unconfirmed.items()))
+        for name in sorted(invalid_names):
+            if _is_selected(name, options):
+                report.failures.append(CopyFailure(ascii(name[:400]), "listing", "the source lists an invalid name", 0))
+        return report
+
+    _finish(run(), options)
+
+
+def run_export(client: ApiClient, directory: Path, options: CopyOptions) -> None:
+    """Copy from Meridian to a layout. Raises ClickException if anything failed."""
+
+    async def run() -> CopyReport:
+        async with _meridian(client) as meridian:
+            with _naming(str(directory)):
+                check_export_directory(directory)
+                opened = nullcontext(LayoutWriter(directory)) if options.dry_run else writing_layout(directory)
+                with opened as layout:
+                    return await _copy(meridian, layout, options)
+
+    _finish(run(), options)
+
+
+def _is_selected(name: str, options: CopyOptions) -> bool:
+    """Return whether the options select a REPOSITORY, or the tag of a REPOSITORY:TAG."""
+    repository, _, tag = name.partition(":")
+    patterns = options.tags if tag else options.repositories
+    return not patterns or globs.matches(patterns, tag or repository)
+
+
+def _http_client(tls: ssl.SSLContext | None) -> aiohttp.ClientSession:
+    # Even a registry without TLS may redirect to a host with it.
+    connector = aiohttp.TCPConnector(ssl=tls or verifying_context())
+    return aiohttp.ClientSession(connector=connector, auto_decompress=False, cookie_jar=aiohttp.DummyCookieJar())
+
+
+@asynccontextmanager
+async def _meridian(management: ApiClient) -> AsyncIterator[RegistryWriter]:
+    with open_registry_client(management) as client:
+        async with _http_client(client.tls if client.server.startswith("https:") else None) as http:
+            writer = RegistryWriter(_MeridianSession(http, client), single_post=True)
+            with _naming(client.server):
+                await _check_login(writer)
+            yield writer
+
+
+async def _check_login(registry: RegistryClient) -> None:
+    """Fail early if a registry is unreachable or refuses the login. A busy one is retried by the copier."""
+    try:
+        await registry.ping()
+    except RemoteError as error:
+        if not (error.status and error.is_transient):
+            raise
+
+
+@contextmanager
+def _naming(subject: str) -> Iterator[None]:
+    try:
+        yield
+    except RemoteError as error:
+        raise _failure(f"{subject} {error}", [error.status]) from None
+
+
+def _failure(message: str, statuses: list[int]) -> click.ClickException:
+    return (_TryAgain if all(status in (429, 503) for status in statuses) else click.ClickException)(message)
+
+
+async def _copy(source: LayoutReader | RegistryClient, target: ImageTarget, options: CopyOptions) -> CopyReport:
+    keep_tags = options.keep_existing_tags
+    workers = options.concurrency
+    copier = ImageCopier(
+        source, target, concurrency=workers, attempts=ATTEMPTS, keep_tags=keep_tags, dry_run=options.dry_run
+    )
+    patterns = options.repositories
+    named = {RepositoryName.parse(each) for each in patterns if globs.literal_prefix(each) == each}
+    listed: list[RepositoryName] = []
+    if not patterns or len(named) < len({*patterns}):
+        try:
+            listed = await copier.call("source", source.repositories) or []
+        except CopyError as error:
+            advice = "If the source has no catalog, name each repository with --repository."
+            raise _failure(f"cannot list the repositories: {error}. {advice}", [error.status]) from None
+    selected = named | {each for each in listed if not patterns or globs.matches(patterns, each.value)}
+    if UNNAMED in selected and not options.prefix:
+        raise click.UsageError("the layout has images without a repository name; give them one with --prefix")
+    bulk = BulkCopy(copier, prefix=options.prefix, tags=options.tags, workers=workers, reset_times=options.reset_times)
+    async with asyncio.TaskGroup() as group:
+        display = group.create_task(_show_bars(bulk) if sys.stderr.isatty() else _show_lines(bulk))
+        report = await bulk.run(sorted(selected), named)
+        display.cancel()
+    return report
+
+
+async def _show_lines(bulk: BulkCopy) -> None:
+    while True:
+        await asyncio.sleep(LINE_SECONDS)
+        phase, (done, total) = [*bulk.progress.items()][-1]
+        click.echo(f"{phase}: {done} of {total}, {format_size(bulk.copier.totals.bytes)}", err=True)
+
+
+async def _show_bars(bulk: BulkCopy) -> None:
+    from rich.console import Console
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
+
+    columns = ("{task.description}", BarColumn(), MofNCompleteColumn(), TimeRemainingColumn(), "{task.fields[size]}")
+    with Progress(*columns, console=Console(stderr=True), transient=True) as bars:
+        while True:
+            for number, (phase, (done, total)) in enumerate(bulk.progress.items()):
+                task = bars.task_ids[number] if number < len(bars.tasks) else bars.add_task(phase, size="")
+                size = format_size(bulk.copier.totals.bytes) if phase == "copying" else ""
+                bars.update(task, completed=done, total=total, size=size)
+            await asyncio.sleep(BAR_SECONDS)
+
+
+def _finish(run: Coroutine[Any, Any, CopyReport], options: CopyOptions) -> None:
+    try:
+        report = uvloop.run(run)
+    except ExceptionGroup as errors:  # For example, the login has ended.
+        raise errors.exceptions[0] from None
+    if options.as_json:
+        show_json(report)
+    else:
+        _show_report(report)
+    if report.failures:
+        stopped = ", and the run stopped early because a registry is unavailable" if report.not_attempted else ""
+        statuses = [each.status for each in report.failures]
+        advice = "check the logins and permissions, and " if 401 in statuses or 403 in statuses else ""
+        message = f"{format_count(len(statuses), 'failure')}{stopped}; {advice}run the command again to copy the rest"
+        raise _failure(message, statuses)
+    if not report.repositories and (options.repositories or options.tags):
+        raise click.ClickException("no image matches --repository and --tag")
+
+
+def _some(names: list[str]) -> str:
+    rest = f" and {len(names) - MAX_NAMES} more, which --json lists" if len(names) > MAX_NAMES else ""
+    return ", ".join(names[:MAX_NAMES]) + rest
+
+
+def _warn_of_unconfirmed_lists(lengths: dict[str, int]) -> None:
+    """Name the longest lists first, because a limit would have cut those."""
+    paths = sorted(lengths, key=lambda path: -lengths[path])
+    described = [f"{path} ({format_count(lengths[path], 'item')})" for path in paths]
+    warn(
+        f"the source cannot confirm that these lists are complete: {_some(described)}. Compare the numbers with its "
+        "own console. If they match, pass --trust-lists"
+    )
+
+
+def _show_report(report: CopyReport) -> None:
+    differences = [row_of(each, previous=each.previous[:19], digest=each.digest[:19]) for each in report.differences]
+    for columns, rows in (
+        (["name", "action", "previous", "digest"], differences),
+        (["name", "phase", "reason"], [*map(row_of, report.failures)]),
+    ):
+        if rows:
+            show_table(columns, rows[:MAX_ROWS])
+            click.echo(f"and {len(rows) - MAX_ROWS} more, which --json lists\n" if rows[MAX_ROWS:] else "")
+    tags = format_count(report.verified_tags, "tag")
+    manifests = format_count(report.verified_manifests, "manifest")
+    if report.failures:
+        outcome = f"incomplete:   only {tags} and {manifests} are known to have the source's digests"
+    elif report.dry_run:
+        outcome = "verified:     nothing, because this dry run changed nothing"
+    elif report.unconfirmed_lists:
+        outcome = f"unconfirmed:  {tags} and {manifests} have the source's digests, but the source may have more"
+    else:
+        outcome = f"verified:     {tags} and {manifests} have the source's digests"
+    size = format_size(report.copied_bytes)
+    click.echo(
+        f"repositories: {report.repositories}\n"
+        f"tags:         {', '.join(f'{count} {action}' for action, count in report.tags.items())}\n"
+        f"blobs:        {report.copied_blobs} copied ({size}), {report.mounted_blobs} mounted\n"
+        f"{outcome}"
+    )
+    if report.unconfirmed_lists:
+        _warn_of_unconfirmed_lists(report.unconfirmed_lists)
+    if report.empty_repositories:
+        warn(f"the source lists no tags for these repositories: {_some(report.empty_repositories)}")
+    if report.undated_tags:
+        warn(
+            f"the source has no usable time for {format_count(len(report.undated_tags), 'tag')}: "
+            f"{_some(report.undated_tags)}. Retention keeps such tags until their policy sets undated_tags"
+        )

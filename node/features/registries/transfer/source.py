@@ -1,0 +1,70 @@
+"""The address and the credentials of the registry that `meridian import` reads."""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import click
+import msgspec
+
+from node.client.docker import docker_config_file
+from node.client.logins import is_local_url, server_url
+from node.client.output import warn
+from node.config.loader import environment
+from node.features.registries.distribution.spec import RemoteRegistry
+
+TIMEOUT_SECONDS = 60
+
+_ECR_REGION = re.compile(r"https://\d{12}\.dkr[.-]ecr(?:-fips)?\.([a-z0-9-]+)\.(?:amazonaws\.com(?:\.cn)?|on\.aws)")
+
+
+def source_registry(
+    text: str, username: str, ca: Path | None, token_hosts: tuple[str, ...], *, has_stdin: bool
+) -> RemoteRegistry:
+    """Return the source that the options describe. Raises UsageError if they are invalid."""
+    url = server_url(text, str(ca) if ca else None).removesuffix("/v2")
+    if not re.fullmatch(r"https?://[^/]+", url):
+        raise click.UsageError("URL must be a registry without a path, or oci:DIRECTORY; select with --repository")
+    password = sys.stdin.read(65536).rstrip("\r\n") if has_stdin else environment().get("MERIDIAN_SOURCE_PASSWORD", "")
+    if bool(username) != bool(password):
+        raise click.UsageError("give both --source-username and --source-password-stdin or $MERIDIAN_SOURCE_PASSWORD")
+    fields = {"url": url, "token_hosts": token_hosts, "ca_certificate": ca.read_text("ascii", "replace") if ca else ""}
+    try:
+        spec = msgspec.convert(fields | {"timeout_seconds": TIMEOUT_SECONDS}, RemoteRegistry)
+        if not username and (ecr := _ECR_REGION.fullmatch(url)):
+            return msgspec.structs.replace(spec, ecr_region=ecr[1])
+        username, password = (username, password) if username else _docker_login(spec.host_names)
+        spec = msgspec.structs.replace(spec, username=username, password=password)
+    except (msgspec.ValidationError, ValueError) as error:
+        raise click.UsageError(f"invalid source: {error}") from None
+    is_allowed = environment().get("MERIDIAN_ALLOW_PLAINTEXT") in ("1", "true")
+    if username and url.startswith("http:") and not is_local_url(url) and not is_allowed:
+        raise click.UsageError(
+            f"refusing to send credentials to {url} without TLS; use https, or set MERIDIAN_ALLOW_PLAINTEXT=1"
+        )
+    return spec
+
+
+def _docker_login(hosts: tuple[str, ...]) -> tuple[str, str]:
+    """Return the user name and password that Docker's configuration or a credential helper has for a registry."""
+    path = docker_config_file()
+    try:
+        settings = json.loads(path.read_bytes() or b"{}") if path.exists() else {}
+        auths, helpers = settings.get("auths") or {}, settings.get("credHelpers") or {}
+        for server in (*helpers, *auths):
+            if re.sub("^https?://", "", server).partition("/")[0] not in hosts:
+                continue
+            if helper := helpers.get(server) or settings.get("credsStore"):
+                command = [f"docker-credential-{helper}", "get"]
+                output = subprocess.check_output(command, input=server.encode(), timeout=TIMEOUT_SECONDS)
+                return str((login := json.loads(output))["Username"]), str(login["Secret"])
+            username, _, password = base64.b64decode(auths[server].get("auth", "")).decode().partition(":")
+            return username, password
+    except (OSError, ValueError, LookupError, TypeError, AttributeError, subprocess.SubprocessError) as error:
+        warn(f"cannot get the source's login from {path} ({type(error).__name__}), so the import is anonymous")
+    return "", ""

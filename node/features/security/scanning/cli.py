@@ -1,0 +1,165 @@
+"""The `meridian scan` and `meridian vulnerabilities` commands."""
+
+import sys
+import time
+
+import click
+from rich.console import Console
+
+from consensus.system import clock
+from node.client.api import NOT_READY, ApiClient, ApiError, ApiUnavailable, RequestFailed
+from node.client.connection import pass_client
+from node.client.options import parse_duration, parse_image
+from node.client.output import json_option, printable, row_of, show_json, show_table, warn
+from node.features.security.inspection.model import SEVERITIES, Severity
+from node.features.security.scanning import api
+from node.features.security.scanning.report import ScanReport
+from node.units import format_count
+
+POLL_SECONDS = 0.25
+_LEVELS = click.Choice(SEVERITIES)
+
+
+@click.command("scan")
+@click.argument("image", metavar="REF")
+@click.option("--wait", is_flag=True, help="Wait until the scan has finished.")
+@click.option("--rescan", is_flag=True, help="Scan the image again, even if it has a result.")
+@click.option(
+    "--timeout", metavar="DURATION", callback=parse_duration, default="15m", help="The limit on --wait (15m)."
+)
+@click.option("--severity", type=_LEVELS, default="unknown", help="The lowest severity to list in the tables.")
+@click.option("--fail-on", type=_LEVELS, help="Exit with code 1 if a finding has this severity or a higher one.")
+@pass_client
+@json_option
+def scan(
+    client: ApiClient,
+    *,
+    image: str,
+    wait: bool,
+    rescan: bool,
+    timeout: float,
+    severity: Severity,
+    fail_on: Severity | None,
+    as_json: bool,
+) -> None:
+    """Show the vulnerabilities of an image, and request its scan if necessary.
+
+    REF is REPOSITORY:TAG or REPOSITORY@DIGEST. Requesting a scan needs the permission push. Exits with code 1 if the
+    scan failed or --fail-on is reached, and with code 3 if it has not finished. The severity unknown ranks lowest.
+
+    \b
+    Examples:
+      meridian scan team/app:v1.2.0 --wait --fail-on high
+    """
+    selector = api.ImageSelector(*map(str, parse_image(image)))
+    with Console(stderr=True, quiet=not (wait and sys.stderr.isatty())).status("Waiting for the scan"):
+        report, is_finished = _poll(client, selector, clock.monotonic() + timeout * wait, rescan=rescan)
+    show_json(report) if as_json else _show(report, SEVERITIES[SEVERITIES.index(severity) :])
+    if report.status == "pending" or (wait and not is_finished):
+        advice = f"within {timeout:g} s. Raise --timeout" if wait else "yet. Add --wait"
+        click.echo(f"meridian: the scan of {image} has not finished {advice}, or try again later.", err=True)
+        click.get_current_context().exit(NOT_READY)
+    if report.status == "failed":
+        raise click.ClickException(f"the scan of {image} failed: {printable(report.reason)}")
+    if fail_on and any(report.counts[each] for each in SEVERITIES[SEVERITIES.index(fail_on) :]):
+        raise click.ClickException(f"{image} has findings of severity {fail_on} or higher")
+    if fail_on and (unknown := report.counts["unknown"]):
+        warn(f"--fail-on {fail_on} ignores {format_count(unknown, 'finding')} of unknown severity")
+    if fail_on and report.not_covered:
+        warn("--fail-on ignores the content that is not covered")
+
+
+def _poll(client: ApiClient, image: api.ImageSelector, deadline: float, *, rescan: bool) -> tuple[ScanReport, bool]:
+    """Return the last report, and whether the scan has finished. The tag is resolved only once, because it may move."""
+    report = None
+    is_requested = False
+    while True:
+        try:
+            report = client.call(api.get_scan, image)
+            image = api.ImageSelector(report.repository, report.digest)
+            if not is_requested and (rescan or report.needs_request):
+                report = _request(client, report, rescan=rescan)
+                is_requested = True
+            if report.status != "pending" and not report.in_progress:
+                return report, True
+        except (ApiUnavailable, RequestFailed) as error:
+            if clock.monotonic() >= deadline or (report is None and isinstance(error, RequestFailed)):
+                raise
+        if report and clock.monotonic() >= deadline:
+            return report, False
+        time.sleep(POLL_SECONDS)
+
+
+def _request(client: ApiClient, report: ScanReport, *, rescan: bool) -> ScanReport:
+    try:
+        return client.call(api.request_scan, api.ScanRequest(report.repository, report.digest, rescan))
+    except ApiError as error:
+        if error.problems[0].code != "DENIED":
+            raise
+        message = f"cannot request a scan without the permission push on {report.repository}: {error.message}"
+        if rescan:
+            raise click.ClickException(message) from error
+        warn(message)  # The scan that follows a push may still come.
+        return report
+
+
+def _show(report: ScanReport, levels: tuple[Severity, ...]) -> None:
+    counts = ", ".join(f"{count} {level}" for level, count in report.counts.items() if count)
+    counts = counts.replace("unknown", "of unknown severity")
+    is_covered = report.status == "completed" and not report.not_covered
+    header = {
+        "image": f"{report.repository}@{report.digest}",
+        "status": report.status + ", a scan is in progress" * report.in_progress,
+        "os": report.os or "-",
+        "packages": report.packages,
+        "findings": counts or ("none" if is_covered else "unknown, because the image has not been fully checked"),
+        "advisories": report.advisories or "none. Import some with `meridian advisories import FILE`.",
+    }
+    click.echo("\n".join(printable(f"{name + ':':<12}{value}") for name, value in header.items()))
+    for title, findings, columns in (
+        ("Findings", report.findings, ("fixed in", "score", "epss", "known exploited")),
+        ("Suppressed", report.suppressed, ("suppressed by",)),
+    ):
+        listed = (each for each in findings if each.severity in levels)  # Without the catalog, "no" would mislead.
+        if rows := [row_of(each) | {"known exploited": each.known_exploited or None} for each in listed]:
+            click.echo(f"\n{title}:")
+            show_table(("id", "severity", "package", "version", *columns), rows)
+    if report.not_covered:
+        click.echo("\n  ".join(("\nNot covered:", *map(printable, report.not_covered))))
+    for each in report.warnings:
+        warn(printable(each))
+
+
+@click.command("vulnerabilities")
+@click.argument("vulnerability", metavar="[ID]", default="")
+@click.option("--package", metavar="NAME[@VERSION]", default="", help="Find the images that contain this package.")
+@click.option("--severity", type=_LEVELS, help="Find the images that have a finding of exactly this severity.")
+@pass_client
+@json_option
+def vulnerabilities(
+    client: ApiClient, *, vulnerability: str, package: str, severity: Severity | None, as_json: bool
+) -> None:
+    """Find the scanned images that contain a vulnerability or a package.
+
+    Up to 10 matches are listed for each image, including suppressed findings.
+
+    \b
+    Examples:
+      meridian vulnerabilities CVE-2021-44228
+      meridian vulnerabilities --package log4j-core@2.14.1
+    """
+    if not (vulnerability or package or severity):
+        raise click.UsageError("give an ID, --package or --severity")
+    images = [*client.items(api.search_contents, api.ContentQuery(vulnerability, package, severity or ""))]
+    rows = [
+        row_of(match, repository=each.repository, tags=" ".join(each.tags), digest=each.digest[:19])
+        for each in images
+        for match in each.matches
+    ]
+    findings = ("id", "severity", "fixed in") if vulnerability or severity else ()
+    if as_json:
+        show_json(images)
+    elif rows:
+        show_table(("repository", "tags", "digest", "package", "version", *findings), rows)
+    else:
+        click.echo("No scanned image matches. The search covers only the images that you may pull.", err=True)

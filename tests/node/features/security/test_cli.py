@@ -1,0 +1,103 @@
+"""Tests for the commands `scan`, `vulnerabilities` and `admission`."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from node.client.api import ApiClient, ApiUnavailable, RequestFailed
+from node.schemas.api import ErrorDetail
+from tests.support.management import document
+from tests.support.security.images import image_of, python_image
+from tests.support.security.node import ScanningNode, speed_up
+from tests.support.security.shop import BUILDER, REVISION, SOURCE, TEAM, set_up_shop
+from tests.support.terminal import Terminal
+from tests.support.terminal import terminal as terminal
+
+pytestmark = pytest.mark.usefixtures("cheap_passwords")
+
+
+@pytest.fixture
+async def node(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> ScanningNode:
+    """The terminal's node, without controllers. The user is an administrator."""
+    speed_up(monkeypatch)
+    monkeypatch.setattr("node.features.security.scanning.cli.POLL_SECONDS", 0.01)
+    await terminal.log_in(await terminal.node.user("root", "admin"))
+    return ScanningNode(terminal.node.admin)
+
+
+async def test_findings_are_ranked_filtered_and_found(terminal: Terminal, node: ScanningNode) -> None:
+    async with node.management.controllers():
+        await set_up_shop(node)
+    text = await terminal.run("scan team/app:bad")
+    assert "findings:   1 critical, 1 low" in text
+    assert text.index("CVE-2024-2") < text.index("CVE-2024-1") < text.index("Suppressed:") < text.index("CVE-2024-3")
+    text = await terminal.run("scan team/app:bad --severity high --fail-on critical", code=1)
+    assert ("CVE-2024-2" in text, "CVE-2024-1" in text) == (True, False)
+    assert "findings:   none" in await terminal.run("scan team/app:good --fail-on unknown")
+    assert await terminal.json("scan team/app:bad") == await node.report("team/app", "bad")
+
+    assert [each["tags"] for each in await terminal.json("vulnerabilities cve-2024-2")] == [["bad"]]
+    (row,) = (await terminal.run("vulnerabilities --package click@8.0")).splitlines()[1:]
+    assert row.split()[:2] == ["team/app", "good"]
+    assert "No scanned image matches" in await terminal.run("vulnerabilities CVE-1999-1")
+    assert "give an ID" in await terminal.run("vulnerabilities", code=2)
+
+
+async def test_wait_requests_a_scan_and_outlasts_errors(
+    terminal: Terminal, node: ScanningNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await node.push("team/app", python_image(jinja="1.0"), "v1")
+    await node.push("team/app", image_of(b"\x1f\x8b is not gzip"), "broken")
+    unavailable, call = ApiUnavailable(ErrorDetail("UNAVAILABLE", "no quorum")), ApiClient.call
+    errors = [unavailable, None, unavailable, RequestFailed("refused", timed_out=False)]
+
+    def flaky(*arguments: Any) -> Any:
+        if errors and (error := errors.pop(0)):
+            raise error
+        return call(*arguments)
+
+    monkeypatch.setattr(ApiClient, "call", flaky)
+    async with node.management.controllers():
+        text = await terminal.run("scan team/app:v1 --wait --timeout 30 --fail-on low")
+        failure = await terminal.run("scan team/app:broken --wait --timeout 30 --json", code=1)
+    for expected in ("status:     completed", "findings:   unknown", "meridian advisories import", "Not covered:"):
+        assert expected in text
+    assert "--fail-on ignores the content that is not covered" in text
+    assert json.JSONDecoder().raw_decode(failure)[0]["status"] == "failed"
+
+
+async def test_unfinished_and_denied_scans_are_explained(terminal: Terminal, node: ScanningNode) -> None:
+    await node.push("team/app", python_image(jinja="1.0"), "v1")
+    name, password = await terminal.node.user("alice", "reader")
+    reader: dict[str, Any] = {"MERIDIAN_USERNAME": name, "MERIDIAN_PASSWORD": password}
+    assert "without the permission push on team/app" in await terminal.run("scan team/app:v1", code=3, **reader)
+    assert "without the permission push" in await terminal.run("scan team/app:v1 --rescan", code=1, **reader)
+    assert "findings:   unknown" in await terminal.run("scan team/app:v1", code=3)
+    assert "has not finished within 0.05 s" in await terminal.run("scan team/app:v1 --wait --timeout 0.05", code=3)
+
+
+async def test_verdicts_are_explained_and_previewed(
+    terminal: Terminal, node: ScanningNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with node.management.controllers():
+        await set_up_shop(node)
+    text = await terminal.run("admission check team/app:bad", code=1)
+    for expected in ("verdict:    blocked", "safe (enforce)", "CVE-2024-2", SOURCE, REVISION, BUILDER):
+        assert expected in text
+    assert (await terminal.json("admission check team/app:good"))["admitted"]
+    assert (await terminal.run("auth can-i pull-unverified team/app", code=1)).startswith("no: ")
+
+    text = await terminal.run("promote team/app:bad --to team/web", code=1)
+    assert ("is blocked by AdmissionPolicy safe" in text, "whoami" in text) == (True, False)
+
+    monkeypatch.setattr("node.client.api.MAX_PAGE_SIZE", 1)
+    assert (await terminal.run("admission preview")).endswith("1 tag would be blocked, after 2 checks\n")
+    assert not (await terminal.json("admission preview signed"))["items"]
+    spec = {"blocked_digests": [python_image(click="8.0").digest], **TEAM}
+    drafts = json.dumps([document("AdmissionPolicy", "draft", spec), document("Robot", "ci")])
+    assert "team/app:good  draft" in await terminal.run("admission preview -f -", drafts)
+    assert "has no AdmissionPolicy named other" in await terminal.run("admission preview other -f -", drafts, 1)
+    assert "<stdin>:1: " in await terminal.run("admission preview -f -", "[", 1)

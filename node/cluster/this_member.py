@@ -22,9 +22,10 @@ import msgspec
 from consensus.errors import LogUnavailable
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.policy import ReplicationPolicy
-from consensus.state.view import BlobMetadata, ReadTxn, StateReader
+from consensus.state.view import BlobMetadata, ReadTxn
 from consensus.system import clock, entropy
 from node.access import ReadGrant
+from node.metadata.background_reads import ReaderPool
 from node.runtime import threads
 from node.schemas.leases import LeaseReport
 from node.schemas.replication import (
@@ -52,6 +53,7 @@ PLAN_SECONDS = 15.0
 PLAN_BATCH_SIZE = 256  # The number of manifests scanned per batch.
 MAX_PLAN_BLOBS = 250_000
 STREAM_CHUNK_BYTES = 1024 * 1024
+READER_IDLE_SECONDS = 60.0  # Database readers are closed if no query has run for this long.
 FETCH_POLL_SECONDS = 0.2
 FETCH_STALL_SECONDS = 10.0
 STANDALONE_REASON = "this node is not a member of a cluster"
@@ -118,6 +120,8 @@ class ThisMember:
         others: Container[str] | None = None,
     ) -> None:
         self._others = others
+        self._readers = ReaderPool(state)
+        self._close_readers: asyncio.TimerHandle | None = None
         self.member = member
         self.region = region
         self.store_id = blobs.store_id
@@ -375,12 +379,13 @@ class ThisMember:
         Raises:
             StateRejected, sqlite3.Error: the state cannot be read.
         """
-
-        def run_query() -> T:
-            with closing(StateReader(self.state_dir)) as reader:
-                return reader.read(query)
-
-        return await asyncio.get_running_loop().run_in_executor(executor, copy_context().run, run_query)
+        loop = asyncio.get_running_loop()
+        try:
+            return await loop.run_in_executor(executor, copy_context().run, self._readers.read, query)
+        finally:
+            if self._close_readers:
+                self._close_readers.cancel()
+            self._close_readers = loop.call_later(READER_IDLE_SECONDS, self._readers.close_idle)
 
     async def _report(self) -> ReplicatorReport | None:
         report = await self._replicator.report() if self._replicator else None

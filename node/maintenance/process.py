@@ -13,6 +13,7 @@ import shutil
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -39,11 +40,10 @@ from node.features.security.inspection.sandbox import SCRATCH_DIRECTORY
 from node.maintenance.certificate_expiry import report_certificate_expiry
 from node.maintenance.clock_skew import ClockSkewCheck
 from node.maintenance.upload_purge import run_upload_purge, run_with_restarts
-from node.management.controllers import ControllerContext, run_controllers
+from node.management.controllers import create_context, run_controllers
 from node.metadata.background_reads import BackgroundReader, run_with_reader
 from node.metadata.rpc import MetadataClient
-from node.registry.artifacts import ArtifactWriter
-from node.registry.checks import ContentChecks
+from node.metadata.watch import StateWatch
 from node.replicator.rpc import ReplicatorClient
 from node.resources.keys import KeyFiles, Keyring
 from node.runtime.identity import IdentityError, NodeIdentity
@@ -151,21 +151,24 @@ def _metadata_jobs(
     clocks = ClockSkewCheck(peers, others)
     proposer = Proposer(metadata, f"{config.node.name}/maintenance")
     audit = stack.enter_context(open_auditor(config, launch.name))
+    state_watch = StateWatch(metadata, state)
+    stack.push_async_callback(state_watch.aclose)
 
     async def control(read: BackgroundReader) -> None:
-        context = ControllerContext(
-            config=config,
+        context = create_context(
+            config,
             read=read,
             metadata=metadata,
-            proposer=proposer,
+            state_watch=state_watch,
             cluster=cluster,
-            keyring=Keyring(KeyFiles(config), read, proposer, cluster),
+            blobs=blobs,
+            uploads=uploads,
             is_clock_in_sync=clocks.is_in_sync,
+            started_ms=launch.started_ms,
             inventory=inventory_file(config, launch.incarnation) if config.cluster.members else None,
-            artifacts=ArtifactWriter(uploads, blobs, proposer, ContentChecks(config.node.region, read)),
             audit=audit,
         )
-        await run_controllers(CONTROLLERS, context)
+        await run_controllers(CONTROLLERS, replace(context, store_guard=guard))
 
     async def renew(read: BackgroundReader) -> None:
         await Renewal(config, read, metadata, proposer, Keyring(KeyFiles(config), read, proposer, cluster)).run()

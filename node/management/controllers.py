@@ -9,28 +9,32 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sqlite3
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
-from consensus.errors import ConsensusError, CursorExpired, LogUnavailable
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.spec import ResourceSpec
 from consensus.proposer import Proposer, current_actor
 from consensus.state.commands import Actor, Command, CommandResult, SaveCursor
-from consensus.state.events import Event, anchor, controller_cursor, read_events
-from consensus.state.resources import list_resources
+from consensus.state.events import controller_cursor
+from consensus.state.resources import StoredResource, list_resources
+from consensus.state.view import ReadTxn
 from consensus.system import clock
+from consensus.system.tasks import task_group
 from consensus.version import INITIAL_CLUSTER_VERSION
 from node.access import ReadGrant, SystemCaller
-from node.errors import RegistryError
+from node.cluster.store_owner import StoreGuard
+from node.management.events import NewEvents, follow_events
+from node.metadata.jobs import run_with_restarts
 from node.metadata.outcomes import propose
+from node.metadata.watch import CLUSTER_VERSION, LEADERSHIP, StateWatch, Subscription, Topic
+from node.registry.artifacts import ArtifactWriter
 from node.registry.checks import ContentChecks
 from node.registry.purposes import Purpose, Requester
-from node.telemetry import metrics
+from node.resources.keys import KeyFiles, Keyring
 from node.telemetry.audit import Auditor, no_audit
 
 if TYPE_CHECKING:
@@ -40,16 +44,15 @@ if TYPE_CHECKING:
     from node.config.schema import Config
     from node.metadata.background_reads import BackgroundReader
     from node.metadata.rpc import MetadataClient
-    from node.registry.artifacts import ArtifactWriter
-    from node.resources.keys import Keyring
     from node.resources.kinds import ResourceKind
+    from node.storage.base import NodeStore
+    from replication.stores import UploadStore
 
 POLL_SECONDS = 0.25  # The interval between checks of the leadership, and between checks for new events.
-MIN_RESTART_SECONDS = 1.0
-MAX_RESTART_SECONDS = 60.0
 EVENT_BATCH_SIZE = 100
-IDLE_SAVE_SECONDS = 5.0  # The interval between saves of a cursor that has only passed events of other types.
+IDLE_SAVE_SECONDS = 5.0  # The shortest interval between saves of a cursor that has only passed other events.
 
+T = TypeVar("T")
 S = TypeVar("S", bound=ResourceSpec)
 
 log = logging.getLogger(__name__)
@@ -59,25 +62,29 @@ log = logging.getLogger(__name__)
 class Controller:
     """A job that runs on the leader once the cluster version is at least `since`.
 
-    `run` normally loops over `ControllerContext.every` or `ControllerContext.events`. If it raises, it is started again
-    after a delay. If it returns, it does not run again until the leader changes. `name` identifies its cursor.
+    `run` normally loops over the context's `watch`, `events` or `every`, or calls its `for_each`. If it raises, it is
+    started again after a delay. If it returns, it does not run again until the leader changes. `name` identifies its
+    cursor.
 
     A job about its own member may set `on_every_member`. It then runs on all members, with or without a quorum.
+    Controllers stop while the blob store belongs to another cluster, except for those that clear `needs_store`.
     """
 
     name: str
     run: Callable[[ControllerContext], Awaitable[None]]
     since: int = INITIAL_CLUSTER_VERSION
     on_every_member: bool = False
+    needs_store: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ControllerContext:
-    """A controller's access to the cluster.
+    """A controller's access to the cluster. Create it with `create_context`.
 
     `read` runs a query on this node's state. `is_clock_in_sync` returns whether a majority of the members agree with
     this node's clock; check it before deleting anything by age. `controllers` names all controllers of this build.
-    `inventory` is the file of `node.cluster.inventory_db`, which a standalone node does not have.
+    `inventory` is the file of `node.cluster.inventory_db`, which a standalone node does not have. `started_ms` is
+    the Unix time at which the node started.
     """
 
     config: Config
@@ -87,11 +94,23 @@ class ControllerContext:
     cluster: ClusterClient
     keyring: Keyring
     is_clock_in_sync: Callable[[], Awaitable[bool]]
-    inventory: Path | None = None
-    artifacts: ArtifactWriter | None = None
+    state_watch: StateWatch
+    blobs: NodeStore
+    uploads: UploadStore
+    store_guard: StoreGuard
+    artifacts: ArtifactWriter
+    inventory: Path | None
+    started_ms: int
+    audit: Auditor
     controllers: tuple[str, ...] = ()
     name: str = ""
-    audit: Auditor = no_audit
+
+    @property
+    def leading_term(self) -> int | None:
+        """The current term if this node is its leader and has caught up, otherwise None. Its topic is LEADERSHIP."""
+        leadership = self.state_watch.leadership
+        is_leader = leadership.leader == self.config.node.name or not self.config.cluster.members
+        return leadership.term if is_leader and leadership.caught_up else None
 
     @property
     def checks(self) -> ContentChecks:
@@ -131,8 +150,40 @@ class ControllerContext:
         Raises:
             SecretUnavailable: a secret cannot be decrypted.
         """
-        stored = await self.read(lambda txn: list_resources(txn, kind.name))
-        return {each.name: await self.keyring.decrypt_spec(kind, each.name, each.spec) for each in stored}
+        resources = await self.read(lambda txn: list_resources(txn, kind.name))
+        return {stored.name: await self.keyring.decrypt_spec(kind, stored.name, stored.spec) for stored in resources}
+
+    def watch(self, *topics: Topic) -> Subscription:
+        """Subscribe to changes of resource kinds, or of the other topics in `node.metadata.watch`.
+
+        `async for _ in context.watch(KIND)` runs its body at once, after changes, and at least every 30 seconds. For
+        work that is due at a time, keep the subscription and call its `wait(seconds)` after each round.
+        """
+        return self.state_watch.subscribe(*topics)
+
+    async def until(self, query: Callable[[ReadTxn], T | None], *topics: Topic) -> T:
+        """Return the first result of `query` that is true. It is repeated after changes to `topics`, or any write."""
+        return await self.state_watch.until(self.read, query, *topics)
+
+    async def for_each(self, kind: ResourceKind[Any], run: Callable[[StoredResource], Awaitable[None]]) -> None:
+        """Keep one call of `run` going for each resource of a kind, until cancelled.
+
+        A call is cancelled when its resource is changed or deleted, and ends before the call for the new version
+        starts. A call that raises is restarted like a controller, without disturbing the others.
+        """
+        tasks: dict[StoredResource, asyncio.Task[None]] = {}
+        async with task_group() as group:
+            async for _ in self.watch(kind):
+                resources = await self.read(lambda txn: list_resources(txn, kind.name))
+
+                for outdated in tasks.keys() - set(resources):
+                    task = tasks.pop(outdated)
+                    task.cancel()
+                    await asyncio.wait([task])
+
+                for stored in resources:
+                    if stored not in tasks:
+                        tasks[stored] = group.create_task(run_with_restarts(self.name, partial(run, stored)))
 
     async def every(self, seconds: float) -> AsyncIterator[None]:
         """Yield after each pause of `seconds`, once this node's state includes all acknowledged writes."""
@@ -141,81 +192,106 @@ class ControllerContext:
             await self.metadata.sync()
             yield
 
-    async def events(self, types: str = "") -> AsyncIterator[Event]:
-        """Yield the events whose type matches a glob, in order and at least once, waiting for new ones.
+    def events(
+        self, types: str = "", *, cursor: int | Literal["saved"] | None = "saved", limit: int = EVENT_BATCH_SIZE
+    ) -> AsyncIterator[NewEvents]:
+        """Yield batches of up to `limit` events whose type matches a glob, waiting for new ones. Some are empty.
 
-        The cursor is saved in the log after each batch, so the controller continues there after a failure or on another
-        member. A new controller starts at the oldest event that has not been trimmed.
+        By default, the cursor is saved in the log after each batch. The controller then gets every event at least once,
+        also after a failure or on another member, and a new controller starts at the oldest event. A controller that
+        keeps its own position passes it as `cursor`, or None to start at the oldest event.
+
+        Raises:
+            CursorUnknown: `cursor` is beyond the newest event.
         """
+        if cursor == "saved":
+            return self._events_from_saved_cursor(types, limit)
+        return follow_events(self.state_watch, self.read, cursor, types, limit)
+
+    async def _events_from_saved_cursor(self, types: str, limit: int) -> AsyncIterator[NewEvents]:
         saved = await self.read(lambda txn: controller_cursor(txn, self.name))
-        saved_at = float("-inf")
-        cursor = saved
-        while True:
-            try:
-                batch = await self.read(partial(read_events, after=cursor, limit=EVENT_BATCH_SIZE, types=types))
-            except CursorExpired:  # The history controller has raised the alarm.
-                cursor = (await self.read(anchor)).cursor
-                continue
-            for event in batch.events:
-                yield event
-            cursor = batch.cursor
-            if cursor != saved and (batch.events or clock.monotonic() - saved_at > IDLE_SAVE_SECONDS):
-                await self.propose(SaveCursor(self.name, cursor))
-                saved = cursor
+        saved_at = -math.inf
+        async for batch in self.events(types, cursor=saved, limit=limit):
+            yield batch
+
+            is_save_due = bool(batch.events) or clock.monotonic() - saved_at > IDLE_SAVE_SECONDS
+            if batch.cursor != saved and is_save_due:
+                await self.propose(SaveCursor(self.name, batch.cursor))
+                saved = batch.cursor
                 saved_at = clock.monotonic()
-            if not batch.more:
-                await asyncio.sleep(POLL_SECONDS)
+
+
+def create_context(  # noqa: PLR0913
+    config: Config,
+    *,
+    read: BackgroundReader,
+    metadata: MetadataClient,
+    state_watch: StateWatch,
+    cluster: ClusterClient,
+    blobs: NodeStore,
+    uploads: UploadStore,
+    is_clock_in_sync: Callable[[], Awaitable[bool]],
+    started_ms: int,
+    inventory: Path | None = None,
+    audit: Auditor = no_audit,
+) -> ControllerContext:
+    """Assemble the context that a node's controllers share. The caller owns the arguments, and closes them."""
+    proposer = Proposer(metadata, f"{config.node.name}/maintenance")
+    return ControllerContext(
+        config=config,
+        read=read,
+        metadata=metadata,
+        proposer=proposer,
+        cluster=cluster,
+        keyring=Keyring(KeyFiles(config), read, proposer, cluster),
+        is_clock_in_sync=is_clock_in_sync,
+        state_watch=state_watch,
+        blobs=blobs,
+        uploads=uploads,
+        store_guard=StoreGuard(config, blobs),
+        artifacts=ArtifactWriter(uploads, blobs, proposer, ContentChecks(config.node.region, read)),
+        inventory=inventory,
+        started_ms=started_ms,
+        audit=audit,
+    )
 
 
 async def run_controllers(controllers: Sequence[Controller], context: ControllerContext) -> None:
     """Run the controllers until cancelled."""
-    context = replace(context, controllers=tuple(each.name for each in controllers))
-    async with asyncio.TaskGroup() as group:
-        for each in controllers:
-            if each.on_every_member:
-                group.create_task(_supervise(each, replace(context, name=each.name)))
-        await _run_while_leading([each for each in controllers if not each.on_every_member], context)
+    context = replace(context, controllers=tuple(controller.name for controller in controllers))
+    on_leader = [controller for controller in controllers if not controller.on_every_member]
+    async with task_group() as group:
+        for controller in controllers:
+            if controller.on_every_member:
+                group.create_task(_supervise(controller, context))
+        if on_leader:
+            await _run_while_leading(on_leader, context)
 
 
 async def _run_while_leading(controllers: Sequence[Controller], context: ControllerContext) -> None:
+    changes = context.watch(LEADERSHIP)
     while True:
-        if (term := await _leading_term(context)) is not None:
-            log.info("controllers_started", extra={"term": term})
-            async with asyncio.TaskGroup() as group:
-                tasks = [group.create_task(_supervise(each, replace(context, name=each.name))) for each in controllers]
-                while await _leading_term(context) == term:  # noqa: ASYNC110
-                    await asyncio.sleep(POLL_SECONDS)
-                for task in tasks:
-                    task.cancel()
-            log.info("controllers_stopped", extra={"term": term})
-        await asyncio.sleep(POLL_SECONDS)
+        while context.leading_term is None:
+            await changes.wait()
 
-
-async def _leading_term(context: ControllerContext) -> int | None:
-    """Return the current term if this node is its leader and has caught up, otherwise None."""
-    with suppress(LogUnavailable):
-        status = await context.metadata.status()
-        if status.caught_up and (status.leader == context.config.node.name or not context.config.cluster.members):
-            return status.term
-    return None
+        term = context.leading_term
+        log.info("controllers_started", extra={"term": term})
+        async with task_group() as group:
+            tasks = [group.create_task(_supervise(controller, context)) for controller in controllers]
+            while context.leading_term == term:
+                await changes.wait()
+            for task in tasks:
+                task.cancel()
+        log.info("controllers_stopped", extra={"term": term})
 
 
 async def _supervise(controller: Controller, context: ControllerContext) -> None:
+    async def run() -> None:
+        if not controller.on_every_member:
+            await context.metadata.sync()
+        await context.state_watch.until_state_exists()
+        await context.until(lambda txn: txn.cluster_version >= controller.since, CLUSTER_VERSION)
+        await controller.run(replace(context, name=controller.name))
+
     current_actor.set(Actor(f"system:{controller.name}"))
-    delay = MIN_RESTART_SECONDS
-    while True:
-        started_at = clock.monotonic()
-        try:
-            if not controller.on_every_member:
-                await context.metadata.sync()
-            while await context.read(lambda txn: txn.cluster_version) < controller.since:  # noqa: ASYNC110
-                await asyncio.sleep(POLL_SECONDS)
-            return await controller.run(context)
-        except Exception as error:
-            is_expected = isinstance(error, ConsensusError | RegistryError | sqlite3.Error | OSError)
-            fields = {"controller": controller.name, "reason": str(error) if is_expected else repr(error)}
-            log.warning("controller_failed", extra=fields, exc_info=None if is_expected else error)
-            metrics.metrics().controller_failures.labels(controller.name).inc()
-        delay = MIN_RESTART_SECONDS if clock.monotonic() - started_at > MAX_RESTART_SECONDS else delay
-        await asyncio.sleep(delay)
-        delay = min(2 * delay, MAX_RESTART_SECONDS)
+    await run_with_restarts(controller.name, run)

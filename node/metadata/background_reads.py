@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import sqlite3
-from collections.abc import AsyncIterator, Awaitable, Callable
+import weakref
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeVar
@@ -22,6 +24,7 @@ from replication.stores import StoreError
 POLL_SECONDS = 1.0  # Poll interval while the metadata server creates the state on the node's first start.
 RETRY_SECONDS = 5.0
 LOG_REPEAT_SECONDS = 60.0  # A repeated error is logged again if the work ran for this long before it failed.
+MAX_IDLE_READERS = 2
 SLEEP_RATIO = 0.25  # A scan sleeps this many times as long as it works.
 
 T = TypeVar("T")
@@ -33,6 +36,59 @@ class BackgroundReader(Protocol):
 
     def __call__(self, function: Callable[[ReadTxn], T], /) -> Awaitable[T]:
         """Run `function` in one read transaction and return its result. Its exceptions propagate."""
+
+
+class ReaderPool:
+    """Readers of the state in `state_dir` that any thread may borrow. Opening one costs as much as 50 small queries."""
+
+    def __init__(self, state_dir: Path) -> None:
+        self._state_dir = state_dir
+        self._idle: deque[StateReader] = deque()
+        weakref.finalize(self, _close_all, self._idle)
+
+    def read(self, query: Callable[[ReadTxn], T]) -> T:
+        """Run `query` in one read transaction. This blocks, and the query's exceptions propagate.
+
+        Raises:
+            StateRejected, sqlite3.Error: the state does not exist yet, or cannot be read.
+        """
+        try:
+            reader = self._idle.popleft()
+        except IndexError:
+            reader = StateReader(self._state_dir)
+
+        try:
+            result = reader.read(query)
+        except BaseException:
+            reader.close()  # The connection may be the cause.
+            raise
+
+        if len(self._idle) < MAX_IDLE_READERS:
+            self._idle.append(reader)
+        else:
+            reader.close()
+        return result
+
+    def close_idle(self) -> None:
+        """Close the readers that are not in use. They hold memory, and keep a replaced database on the disk."""
+        _close_all(self._idle)
+
+
+def _close_all(readers: deque[StateReader]) -> None:
+    with suppress(IndexError):  # Another thread may take the last reader at any time.
+        while True:
+            readers.pop().close()
+
+
+@contextmanager
+def background_reader(state_dir: Path) -> Iterator[BackgroundReader]:
+    """Yield a reader that runs its queries on one thread of its own. They raise the errors of `ReaderPool.read`."""
+    readers = ReaderPool(state_dir)
+    with ThreadPoolExecutor(1, thread_name_prefix="state") as worker:
+        try:
+            yield lambda query: threads.run(worker, partial(readers.read, query))
+        finally:
+            worker.submit(readers.close_idle)  # Queued after any reads that are still running.
 
 
 async def throttle(started: float) -> None:

@@ -24,6 +24,7 @@ from consensus.log.port import LogStatus
 from consensus.model.members import Membership
 from consensus.state.codec import decode_command, decode_result, encode_command, encode_result
 from consensus.state.commands import SYSTEM, Actor, Command, CommandResult
+from node.metadata.progress import HEARTBEAT_SECONDS, Progress
 from node.runtime.ipc import IpcClient, serve_ipc
 from node.schemas.leases import LeaseReport
 
@@ -101,6 +102,12 @@ class MetadataBackend(Protocol):
     async def sync(self) -> int:
         """Wait until every write acknowledged before this call is applied, and return the read index."""
 
+    async def next_progress(self, seen: Progress | None) -> Progress:
+        """Return the progress as soon as it differs from `seen`, or after HEARTBEAT_SECONDS."""
+
+    async def wait_stable(self, index: int) -> None:
+        """Wait until reads on every member reflect the log up to `index`."""
+
 
 class _Dispatcher:
     def __init__(
@@ -119,6 +126,8 @@ class _Dispatcher:
             "Propose": self._propose,
             "Sync": self._sync,
             "Status": self._status,
+            "NextProgress": self._next_progress,
+            "WaitStable": self._wait_stable,
             "Leases": self._report_leases,
             "TransferLeadership": transfer_leadership or _reject_transfer,
             "ChangeMembership": self._change_members,
@@ -163,6 +172,13 @@ class _Dispatcher:
 
     async def _sync(self) -> int:
         return await self._backend.sync()
+
+    async def _next_progress(self, seen: object) -> object:
+        progress = await self._backend.next_progress(msgspec.convert(seen, Progress | None))
+        return msgspec.to_builtins(progress)
+
+    async def _wait_stable(self, index: int) -> None:
+        await self._backend.wait_stable(index)
 
     async def _change_members(self, membership: bytes) -> None:
         if self._change_membership is None:
@@ -254,6 +270,25 @@ class MetadataClient:
             LogUnavailable: there was no response within STATUS_TIMEOUT_SECONDS.
         """
         return MetadataStatus(*await self._call("Status", seconds=STATUS_TIMEOUT_SECONDS))
+
+    async def next_progress(self, seen: Progress | None) -> Progress:
+        """Return the progress as soon as it differs from `seen`, or after HEARTBEAT_SECONDS.
+
+        Raises:
+            LogUnavailable: the server is stopping, or did not respond.
+            InvalidCommand: the server is of a release without this call.
+        """
+        seconds = HEARTBEAT_SECONDS + STATUS_TIMEOUT_SECONDS
+        progress = await self._call("NextProgress", msgspec.to_builtins(seen), seconds=seconds)
+        return msgspec.convert(progress, Progress)
+
+    async def wait_stable(self, index: int) -> None:
+        """Wait until reads on every member reflect the log up to `index`.
+
+        Raises:
+            LogUnavailable: that did not happen in time.
+        """
+        await self._call("WaitStable", index)
 
     async def leases(self) -> LeaseReport | None:
         """Return the node's lease report, or None on a standalone node.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Protocol
 
 from consensus.errors import LogPartitioned, LogUnavailable
@@ -20,6 +20,7 @@ from consensus.state.codec import command_name
 from consensus.state.commands import SYSTEM, Actor, Command, CommandResult
 from consensus.system import clock
 from consensus.system.coalesce import Coalescer
+from node.metadata.progress import HEARTBEAT_SECONDS, Leadership, Progress
 from node.metadata.quorum_health import QuorumHealth
 from node.telemetry import metrics
 
@@ -142,6 +143,8 @@ class MetadataService:
         self._coalescer = Coalescer(self._sync_once, max_concurrent=_MAX_CONCURRENT_SYNCS)
         self._confirmed_at = float("-inf")
         self._health = QuorumHealth()
+        self._progress_waiters: dict[asyncio.Timeout, Leadership] = {}  # With the leadership that each has seen.
+        self._is_stopping = False
         self._last_logged: tuple[bool, str | None] | None = None  # The last logged (caught up, leader) pair.
 
     @property
@@ -204,6 +207,30 @@ class MetadataService:
         """
         return await self._coalescer.join()
 
+    async def next_progress(self, seen: Progress | None) -> Progress:
+        """Return the progress as soon as it differs from `seen`, or after HEARTBEAT_SECONDS.
+
+        Raises:
+            LogUnavailable: the replica has stopped, or the server is stopping.
+        """
+        if seen == self._progress() and not self._is_stopping:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(HEARTBEAT_SECONDS) as timeout:
+                    self._progress_waiters[timeout] = self._leadership()
+                    try:
+                        await self._replica.wait_applied(self.applied + 1)
+                    finally:
+                        del self._progress_waiters[timeout]
+
+        if self._is_stopping:
+            raise LogUnavailable("the metadata server is stopping")
+        return self._progress()
+
+    async def wait_stable(self, index: int) -> None:
+        """Wait until reads on every member reflect the log up to `index`, which this member has applied."""
+        if self._stability:
+            await self._stability.stable_at(index)
+
     @asynccontextmanager
     async def track_caught_up(self, on_ready: Callable[[], None]) -> AsyncIterator[None]:
         """Keep `caught_up` and `check_health` accurate for the duration of the block.
@@ -218,14 +245,31 @@ class MetadataService:
         try:
             yield
         finally:
+            self._is_stopping = True
+            self._report_leadership()
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
             await self._coalescer.close()
 
+    def _leadership(self) -> Leadership:
+        status = self._replica.status
+        return Leadership(status.term, status.leader, self.caught_up)
+
+    def _progress(self) -> Progress:
+        return Progress(self.applied, self._leadership())
+
+    def _report_leadership(self) -> None:
+        """End the calls of `next_progress` whose leadership is out of date. It can change without a log entry."""
+        leadership = self._leadership()
+        for timeout, seen in self._progress_waiters.items():
+            if (seen != leadership or self._is_stopping) and not timeout.expired():
+                timeout.reschedule(0.0)
+
     async def _watch_health(self) -> None:
         while True:
             self.check_health()
+            self._report_leadership()
             await asyncio.sleep(HEALTH_SECONDS)
 
     async def _check_periodically(self, on_ready: Callable[[], None]) -> None:
@@ -236,6 +280,7 @@ class MetadataService:
                 on_ready()
                 reported = True
             self._publish_status(reason)
+            self._report_leadership()
             await asyncio.sleep(RETRY_SECONDS if reason else CHECK_SECONDS)
 
     async def _check(self) -> str:

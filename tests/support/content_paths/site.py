@@ -17,7 +17,7 @@ from node.features.registries.upstreams.cache import start_cache
 from node.management.controllers import ControllerContext
 from tests.support.access import Credentials, RealServer, SecuredNode, headers_of
 from tests.support.console.client import console_node
-from tests.support.gateway.audit import controller_context
+from tests.support.controllers import controller_context
 from tests.support.gateway.node import gateway_spec, serving
 from tests.support.management import Json, ManagedNode, document, managed_node
 from tests.support.security.images import Pushable

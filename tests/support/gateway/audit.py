@@ -15,8 +15,6 @@ from consensus.db import files
 from node.cli.main import cli
 from node.config.schema import Config, LimitsConfig
 from node.http.server import HttpServer
-from node.management.controllers import ControllerContext
-from node.metadata.rpc import MetadataClient
 from node.telemetry.audit import AuditLog, AuditType
 from tests.support.management import ManagedNode
 
@@ -43,22 +41,3 @@ async def run_audit(api: ManagedNode, *arguments: object) -> Result:
         return await asyncio.to_thread(CliRunner().invoke, cast(click.Command, cli), line, catch_exceptions=False)
     finally:
         await server.drain(1)
-
-
-class _Synced:
-    async def sync(self) -> int:
-        return 0
-
-
-def controller_context(api: ManagedNode, name: str = "audit") -> ControllerContext:
-    """Return the context of a controller that runs on the node, whose clock is in sync."""
-    return ControllerContext(
-        config=api.services.config,
-        read=api.services.read,
-        metadata=cast(MetadataClient, _Synced()),
-        proposer=api.services.proposer,
-        cluster=api.services.cluster,
-        keyring=api.keyring,
-        is_clock_in_sync=lambda: asyncio.sleep(0, True),
-        name=name,
-    )

@@ -35,6 +35,7 @@ from node.config.schema import Config, NodeConfig, StorageConfig
 from node.features.security.admission.gate import AdmissionGate
 from node.http.server import HttpServer
 from node.metadata.consistency import StandaloneConsistency
+from node.metadata.watch import StateWatch
 from node.registry.service import Registry
 from node.registry.upload_ids import UploadIds
 from node.runtime.launch import ProcessSpec
@@ -42,6 +43,7 @@ from node.storage.filesystem import FilesystemStore
 from node.storage.uploads import FilesystemUploads
 from node.telemetry.records import RequestRecord
 from tests.support.content import MIB
+from tests.support.controllers import watching
 
 DOCKER = "application/vnd.docker.distribution.manifest.v2+json"
 NODE_ID = "0" * 31 + "1"
@@ -81,6 +83,8 @@ class InProcessNode:
     blobs: FilesystemStore
     uploads: FilesystemUploads
     upload_ids: UploadIds
+    replica: Replica
+    state_watch: StateWatch
 
     async def push_blob(self, repository: str, content: bytes, *, algorithm: str = "sha256") -> str:
         """Push a blob and return its digest."""
@@ -148,7 +152,7 @@ async def in_process_node(
     upload_ids = UploadIds(NODE_ID, b"s" * 32)
     recorder = RequestRecorder()
     try:
-        async with Replica.open(log, state) as replica:
+        async with Replica.open(log, state) as replica, watching(replica, directory / "state") as state_watch:
             proposer = Proposer(replica, "test", deadline_seconds=deadline_seconds)
             await Proposer(replica, "upgrade").propose(RaiseClusterVersion(cluster_version))
             this_member = ThisMember("eu-1", "eu", state=directory / "state", blobs=blobs, replicator=None)
@@ -178,6 +182,8 @@ async def in_process_node(
                     blobs,
                     uploads,
                     upload_ids,
+                    replica,
+                    state_watch,
                 )
     finally:
         state_reader.close()

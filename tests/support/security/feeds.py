@@ -18,7 +18,8 @@ from consensus.state.scans.commands import FEED_KIND, AssignJobs, FinishJob, Job
 from consensus.state.view import ReadTxn
 from node.features.security.advisories import feeds, matching
 from node.features.security.inspection.model import ConvertRequest, PackageMatches
-from node.management.controllers import Controller, ControllerContext
+from node.management.controllers import Controller
+from tests.support.controllers import controller_context
 from tests.support.management import ManagedNode
 from tests.support.security.advisories import osv_zip
 from tests.support.waiting import until
@@ -44,18 +45,7 @@ async def publish_parts(node: ManagedNode, *parts: bytes, records: dict[str, int
 @asynccontextmanager
 async def running_controller(node: ManagedNode, controller: Controller = matching.CONTROLLER) -> AsyncIterator[None]:
     """Run a controller, by default the one that matches packages. If it fails, the block ends with its error."""
-    services = node.services
-    context = ControllerContext(
-        config=services.config,
-        read=services.read,
-        metadata=services.metadata,
-        proposer=services.proposer,
-        cluster=services.cluster,
-        keyring=node.keyring,
-        is_clock_in_sync=lambda: asyncio.sleep(0, True),
-        artifacts=services.registry.artifacts,
-        name=controller.name,
-    )
+    context = controller_context(node, controller.name)
 
     async def run() -> None:
         with suppress(asyncio.CancelledError):

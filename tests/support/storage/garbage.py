@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from pathlib import Path
-from typing import cast
 
 from consensus.model.names import Digest
 from consensus.proposer import Proposer
@@ -20,11 +19,10 @@ from node.cluster.this_member import ThisMember
 from node.config.schema import Config, GcConfig, NodeConfig
 from node.features.placement.gc.collector import AsyncPredicate, GarbageCollector
 from node.features.placement.gc.controller import CONTROLLER
-from node.management.controllers import ControllerContext
+from node.management.controllers import ControllerContext, create_context
 from node.metadata.consistency import StandaloneConsistency
-from node.metadata.rpc import MetadataClient
-from node.metadata.service import MetadataService
-from node.resources.keys import KeyFiles, Keyring
+from node.metadata.watch import StateWatch
+from tests.support.controllers import WATCH_INTERVAL_SECONDS, metadata_of
 from tests.support.registries import APP, standalone_replica
 from tests.support.storage.buckets import BucketStores
 from tests.support.storage.file_stores import FileStores
@@ -44,6 +42,7 @@ class StoreWithLog:
         self.log = Proposer(replica, "test")
         self.replica = replica
         self.views = views
+        self.state_watch = StateWatch(metadata_of(replica), directory / "state", WATCH_INTERVAL_SECONDS)
         self.store = files.store()
 
     async def push(self, *contents: bytes) -> list[Digest]:
@@ -94,17 +93,18 @@ class StoreWithLog:
 
     def _controller_context(self, keep_seconds: float, is_clock_in_sync: AsyncPredicate) -> ControllerContext:
         config = Config(node=NodeConfig(data_dir=str(self._directory)), gc=GcConfig(grace_seconds=keep_seconds))
-        read, proposer = StandaloneConsistency(self.views).read, Proposer(self.replica, "controller")
         this_member = ThisMember("test", "eu", state=self._directory / "state", blobs=self.store, replicator=None)
         cluster = ClusterClient(this_member, (), None)
-        return ControllerContext(
-            config=config,
-            read=read,
-            metadata=cast(MetadataClient, MetadataService(self.replica)),  # The controller only calls `sync`.
-            proposer=proposer,
+        return create_context(
+            config,
+            read=StandaloneConsistency(self.views).read,
+            metadata=metadata_of(self.replica),
+            state_watch=self.state_watch,
             cluster=cluster,
-            keyring=Keyring(KeyFiles(config), read, proposer, cluster),
+            blobs=self.store,
+            uploads=self.stores().uploads,
             is_clock_in_sync=is_clock_in_sync,
+            started_ms=clock.wall_ms(),
         )
 
 
@@ -115,4 +115,6 @@ async def store_with_log(
     """Yield a store and its log. The blobs are in `bucket`, on `disk`, or by default in `directory`."""
     with bucket or FileStores(disk or directory) as files:
         async with standalone_replica(directory) as (replica, views):
-            yield StoreWithLog(directory, replica, views, files)
+            store = StoreWithLog(directory, replica, views, files)
+            async with aclosing(store.state_watch):
+                yield store

@@ -171,10 +171,11 @@ async def delete_users_of_deleted_providers(context: ControllerContext) -> None:
     """Delete the records of users whose provider is gone. Those users are refused from the provider's deletion on."""
     if context.config.auth.mode == "none":
         return
-    async for event in context.events("resource.deleted"):
-        if event.resource.partition("/")[0] in (OIDC_PROVIDER.name, LDAP_PROVIDER.name):
-            while writes := await context.read(lambda txn: _deletions(txn, event.resource, event.entry)):  # noqa: B023
-                await context.proposer.propose(WriteResources(writes))
+    async for batch in context.events("resource.deleted"):
+        for event in batch.events:
+            if event.resource.partition("/")[0] in (OIDC_PROVIDER.name, LDAP_PROVIDER.name):
+                while writes := await context.read(lambda txn: _deletions(txn, event.resource, event.entry)):  # noqa: B023
+                    await context.proposer.propose(WriteResources(writes))
 
 
 def _deletions(txn: ReadTxn, provider: str, deleted_at: int) -> tuple[ResourceWrite, ...]:

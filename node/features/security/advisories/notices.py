@@ -62,13 +62,14 @@ async def report_scans(context: ControllerContext) -> None:
     # Reading events saves a cursor through the log, which a cluster without scans does not need.
     while not await context.read(lambda txn: txn.query("SELECT 1 FROM job_results LIMIT 1")):  # noqa: ASYNC110
         await asyncio.sleep(POLL_SECONDS)
-    async for event in context.events("scan.cataloged"):
-        digest = Digest.parse(event.digest)
-        while (detail := await context.read(partial(_summary, digest))) is None:  # noqa: ASYNC110
-            await asyncio.sleep(POLL_SECONDS)
-        if detail:
-            notice = Notice("scan.completed", detail, RepositoryName(event.repository), digest, event.resource)
-            await context.propose(RecordNotices((notice,)))
+    async for batch in context.events("scan.cataloged"):
+        for event in batch.events:
+            digest = Digest.parse(event.digest)
+            while (detail := await context.read(partial(_summary, digest))) is None:  # noqa: ASYNC110
+                await asyncio.sleep(POLL_SECONDS)
+            if detail:
+                notice = Notice("scan.completed", detail, RepositoryName(event.repository), digest, event.resource)
+                await context.propose(RecordNotices((notice,)))
 
 
 CONTROLLER = Controller("scan-summaries", report_scans, since=SCANS_VERSION)

@@ -14,8 +14,9 @@ from node.auth import signing_keys
 from node.auth.providers.identity import ExternalIdentity
 from node.auth.state import EXTERNAL_USER
 from node.features.identity.access import accounts, first_admin, signing
-from node.management.controllers import Controller, ControllerContext
+from node.management.controllers import Controller
 from tests.support.access import SecuredNode, advance_wall_clock, secured_node
+from tests.support.controllers import controller_context
 from tests.support.management import Json, document
 from tests.support.waiting import until
 
@@ -30,17 +31,7 @@ async def rbac(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 
 @asynccontextmanager
 async def running(node: SecuredNode, controller: Controller) -> AsyncIterator[asyncio.Future[None]]:
-    services = node.services
-    context = ControllerContext(
-        config=services.config,
-        read=services.read,
-        metadata=services.metadata,
-        proposer=services.proposer,
-        cluster=services.cluster,
-        keyring=services.keyring,
-        is_clock_in_sync=lambda: asyncio.sleep(0, True),
-        name=controller.name,
-    )
+    context = controller_context(node.admin, controller.name)
     task = asyncio.ensure_future(controller.run(context))
     try:
         yield task

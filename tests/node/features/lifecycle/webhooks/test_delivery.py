@@ -17,7 +17,7 @@ from consensus.state.scans.commands import Notice, NoticeType, RecordNotices
 from node.access import Caller
 from node.features.content.history.trimming import plan_trim
 from node.features.lifecycle.webhooks import controller
-from tests.support.gateway.audit import controller_context
+from tests.support.controllers import controller_context
 from tests.support.lifecycle.receiver import WebhookReceiver, running_receiver
 from tests.support.lifecycle.webhooks import FakeLeases, delivering, put_manifest, set_tags, webhook
 from tests.support.management import Json, ManagedNode, document, managed_node, problems

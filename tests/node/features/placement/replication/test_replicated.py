@@ -20,7 +20,8 @@ from node.cluster.inventory_db import Inventory
 from node.features.operations.divergence.salvage import Salvage
 from node.features.placement.replication import replicated
 from tests.support.content import typed_digest
-from tests.support.gateway.audit import controller_context, tamper
+from tests.support.controllers import controller_context
+from tests.support.gateway.audit import tamper
 from tests.support.lifecycle.webhooks import put_blob, put_manifest, set_tags
 from tests.support.management import ManagedNode, document, managed_node
 from tests.support.waiting import until

@@ -1,0 +1,68 @@
+"""Gives controllers a real metadata service and a real watch inside the test process."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import aclosing, asynccontextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, cast
+
+from consensus.replica import Replica
+from consensus.system import clock
+from node.management.controllers import ControllerContext, create_context
+from node.metadata.rpc import MetadataClient
+from node.metadata.service import MetadataService
+from node.metadata.watch import StateWatch
+
+if TYPE_CHECKING:
+    from tests.support.management import ManagedNode
+
+WATCH_INTERVAL_SECONDS = 0.002
+
+
+class CaughtUpService(MetadataService):
+    """The metadata service of a standalone replica that has replayed its log."""
+
+    @property
+    def caught_up(self) -> bool:
+        return True
+
+
+def metadata_of(replica: Replica) -> MetadataClient:
+    """Return the replica's service in place of a client. It has the same methods for proposing, syncing and waiting."""
+    return cast(MetadataClient, CaughtUpService(replica))
+
+
+def watching(replica: Replica, state_dir: Path) -> aclosing[StateWatch]:
+    """Return a context manager for a watch on a standalone replica."""
+    return aclosing(StateWatch(metadata_of(replica), state_dir, WATCH_INTERVAL_SECONDS))
+
+
+def controller_context(api: ManagedNode, name: str = "audit") -> ControllerContext:
+    """Return the context of a controller that runs on the node, whose clock is in sync."""
+    context = create_context(
+        api.services.config,
+        read=api.services.read,
+        metadata=metadata_of(api.node.replica),
+        state_watch=api.node.state_watch,
+        cluster=api.services.cluster,
+        blobs=api.node.blobs,
+        uploads=api.node.uploads,
+        is_clock_in_sync=lambda: asyncio.sleep(0, True),
+        started_ms=clock.wall_ms(),
+    )
+    return replace(context, name=name, proposer=api.services.proposer)
+
+
+@asynccontextmanager
+async def in_background(job: Awaitable[None]) -> AsyncIterator[asyncio.Future[None]]:
+    """Run a job during the block. If the job has failed, its error is raised at the end of the block."""
+    task = asyncio.ensure_future(job)
+    try:
+        yield task
+    finally:
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await task

@@ -15,6 +15,7 @@ from typing import Protocol
 from consensus.errors import LogFull, LogPartitioned, LogUnavailable
 from consensus.state.commands import SYSTEM, Actor, Command, CommandResult, ResultReason
 from consensus.system import tracing
+from consensus.system.backoff import Backoff
 
 DEFAULT_DEADLINE_SECONDS = 10.0
 MAX_IN_FLIGHT = 1024
@@ -113,7 +114,7 @@ class Proposer:
     ) -> tuple[CommandResult, bool]:
         """Retry until a result is received. Also return whether an earlier attempt may have been applied."""
         maybe_applied = False
-        backoff = _MIN_BACKOFF_SECONDS
+        backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
         while True:
             try:
                 result = await self._channel.propose(
@@ -129,20 +130,18 @@ class Proposer:
                 maybe_applied = True
             else:
                 return result, maybe_applied
-            await asyncio.sleep(backoff)
-            backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)
+            await asyncio.sleep(backoff.next_delay())
 
     async def _get_session(self) -> _Session:
         async with self._register_lock:
-            backoff = _MIN_BACKOFF_SECONDS
+            backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
             while self._session is None:
                 try:
                     self._session = _Session(await self._channel.register(self._name))
                 except LogPartitioned:
                     raise
                 except LogUnavailable:
-                    await asyncio.sleep(backoff)
-                    backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)
+                    await asyncio.sleep(backoff.next_delay())
             return self._session
 
     def _drop_session(self, session: _Session) -> None:

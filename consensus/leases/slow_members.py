@@ -5,6 +5,8 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import deque
 
+from consensus.system.backoff import Backoff
+
 MIN_ALLOWED_LAG_SECONDS = 0.5
 
 _MAX_ROUND_TRIP_SECONDS = (
@@ -65,7 +67,7 @@ class Penalty:
 
     def __init__(self) -> None:
         self.suspended_until = 0.0
-        self._next_suspension = MIN_SUSPENSION_SECONDS
+        self._suspensions = Backoff(MIN_SUSPENSION_SECONDS, _MAX_SUSPENSION_SECONDS)
         self._penalty_times: deque[float] = deque(maxlen=_BUDGET)
 
     def is_suspended(self, now: float) -> bool:
@@ -77,8 +79,7 @@ class Penalty:
         if self.is_suspended(now):
             return
         if now - self.suspended_until >= _RESET_SECONDS:
-            self._next_suspension = MIN_SUSPENSION_SECONDS
+            self._suspensions.reset()
         self._penalty_times.append(now)
         budget_available_at = self._penalty_times[0] + _BUDGET_SECONDS if len(self._penalty_times) == _BUDGET else 0.0
-        self.suspended_until = max(now + self._next_suspension, budget_available_at)
-        self._next_suspension = min(2 * self._next_suspension, _MAX_SUSPENSION_SECONDS)
+        self.suspended_until = max(now + self._suspensions.next_delay(), budget_available_at)

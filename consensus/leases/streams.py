@@ -19,6 +19,7 @@ import grpc.aio
 
 from consensus.errors import ConsensusError, InvalidMessage
 from consensus.leases.messages import LeaseRequest, decode
+from consensus.system.backoff import Backoff
 from consensus.transport.handshake import MEMBER_ID_KEY, StreamRejected
 from consensus.transport.inbound import CallingNode, PeerAuthenticator
 from consensus.transport.log_throttle import ThrottledLogger
@@ -118,15 +119,18 @@ class LeaseClient:
 
     async def run(self) -> None:
         """Keep a stream to the leader open until cancelled, reconnecting with exponential back-off."""
-        backoff = MIN_BACKOFF_SECONDS
+        backoff = Backoff(MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
         while True:
             self._leader_changed.clear()
             leader = self._leader
+            delay = None
             if leader is not None:
                 connected = await self._run_connection(leader)
-                backoff = MIN_BACKOFF_SECONDS if connected else min(2 * backoff, MAX_BACKOFF_SECONDS)
+                if connected:
+                    backoff.reset()
+                delay = backoff.next_delay()
             with suppress(TimeoutError):
-                async with asyncio.timeout(None if leader is None else backoff):
+                async with asyncio.timeout(delay):
                     await self._leader_changed.wait()
 
     async def _run_connection(self, leader: str) -> bool:

@@ -27,6 +27,7 @@ from consensus.errors import SnapshotDamaged, SnapshotRejected, SnapshotUnavaila
 from consensus.snapshots.download import PartialSnapshot
 from consensus.snapshots.store import SnapshotReader, SnapshotStore
 from consensus.system import clock
+from consensus.system.backoff import backoff_seconds
 from consensus.transport.handshake import StreamRejected
 
 SERVICE = "meridian.Snapshots"
@@ -36,7 +37,7 @@ STREAM_SECONDS = 30.0  # Deadline per stream. It ends a stalled transfer, and a 
 
 _MAX_REQUEST_BYTES = 4096
 _SAME_SENDER_ATTEMPTS = 3  # Retry first, because another sender has a different snapshot and progress would be lost.
-_MIN_BACKOFF_SECONDS = 0.05
+_MIN_BACKOFF_SECONDS = 0.1
 _MAX_BACKOFF_SECONDS = 2.0
 
 StreamStatus = Literal["ok", "none", "busy", "refused", "invalid"]
@@ -182,7 +183,7 @@ class SnapshotFetcher:
             stalled_attempts = 0 if progressed else stalled_attempts + 1
             if stalled_attempts:
                 sender += stalled_attempts % _SAME_SENDER_ATTEMPTS == 0 or not self._partial.offset
-                backoff = min(_MIN_BACKOFF_SECONDS * 2 ** min(stalled_attempts, 10), _MAX_BACKOFF_SECONDS)
+                backoff = backoff_seconds(stalled_attempts, _MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
                 self._cancelled.wait(max(0.0, min(backoff, deadline - clock.monotonic())))
             self._raise_if_cancelled()
 

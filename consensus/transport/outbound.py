@@ -22,6 +22,7 @@ from itertools import count
 import grpc
 
 from consensus.system import clock
+from consensus.system.backoff import Backoff
 from consensus.transport.faults import CUT, POLL_SECONDS, LinkDelay, no_delay
 from consensus.transport.frames import heartbeat_frame, is_heartbeat
 from consensus.transport.handshake import MEMBER_ID_KEY, Handshake, StreamRejected
@@ -236,7 +237,7 @@ class OutboundLink:
             self._thread.join(seconds)
 
     def _run(self) -> None:
-        backoff = MIN_BACKOFF_SECONDS
+        backoff = Backoff(MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
         while not self._closed.is_set():
             if self._delay() == CUT:
                 self._closed.wait(POLL_SECONDS)
@@ -250,8 +251,9 @@ class OutboundLink:
                 self._log_rpc_error(error, attempt)
             finally:
                 self._mark_down(attempt)
-            backoff = MIN_BACKOFF_SECONDS if attempt.pong_count else min(2 * backoff, MAX_BACKOFF_SECONDS)
-            self._closed.wait(backoff)
+            if attempt.pong_count:
+                backoff.reset()
+            self._closed.wait(backoff.next_delay())
 
     def _new_attempt(self) -> _Attempt:
         with self._lock:

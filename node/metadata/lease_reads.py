@@ -29,6 +29,7 @@ from consensus.leases import read_rules
 from consensus.leases.shared_status import LeaseStatus
 from consensus.state.lookup_cache import CachedLookup
 from consensus.system import clock
+from consensus.system.backoff import Backoff
 from consensus.system.coalesce import Coalescer
 from node.errors import RegistryError, StateUnconfirmed
 
@@ -298,7 +299,7 @@ class LeaseReader(Generic[S]):
 
         The attempts are limited to READ_TIMEOUT_SECONDS, which is the longest that any read waits for the result.
         """
-        backoff = _MIN_BACKOFF_SECONDS
+        backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
         try:
             async with asyncio.timeout(READ_TIMEOUT_SECONDS):
                 while True:
@@ -306,8 +307,7 @@ class LeaseReader(Generic[S]):
                         return await self._sync()
                     except LogUnavailable as error:
                         self._no_quorum = str(error) if isinstance(error, LogPartitioned) else ""
-                        await asyncio.sleep(backoff)
-                        backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)
+                        await asyncio.sleep(backoff.next_delay())
         finally:
             self._no_quorum = ""
 

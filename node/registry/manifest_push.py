@@ -37,6 +37,7 @@ from consensus.state.commands import (
 )
 from consensus.state.view import ReadTxn, StateReader
 from consensus.system import clock
+from consensus.system.tasks import task_group
 from node.errors import (
     ManifestDigestMismatch,
     ManifestIncomplete,
@@ -277,13 +278,10 @@ class ManifestPusher:
 
         The locations are correct whether or not the manifest is accepted.
         """
-        try:
-            async with asyncio.TaskGroup() as group:
-                for command in location_commands:
-                    group.create_task(propose(self._proposer, command))
-                group.create_task(put_operation)
-        except ExceptionGroup as failures:
-            raise failures.exceptions[0] from failures
+        async with task_group() as group:
+            for command in location_commands:
+                group.create_task(propose(self._proposer, command))
+            group.create_task(put_operation)
 
     def _find(
         self, txn: ReadTxn, *, repository: RepositoryName, parsed: ParsedManifest, tag: Tag | None, sparse: bool
@@ -364,12 +362,9 @@ class ManifestPusher:
             await asyncio.sleep(_UPGRADE_WAIT_SECONDS / 50)
 
     async def _stage(self, parts: Sequence[Command]) -> None:
-        try:
-            async with asyncio.TaskGroup() as group:
-                for part in parts:
-                    group.create_task(propose(self._proposer, part))
-        except ExceptionGroup as failures:
-            raise failures.exceptions[0] from failures
+        async with task_group() as group:
+            for part in parts:
+                group.create_task(propose(self._proposer, part))
 
 
 @asynccontextmanager

@@ -18,6 +18,7 @@ from consensus.model.parts import MIN_MULTIPART_BYTES
 from consensus.proposer import Proposer
 from consensus.state.commands import BlobDescriptor, RecordBlobs
 from consensus.system import clock
+from consensus.system.backoff import Backoff
 from node.errors import (
     ContentTooLarge,
     RuleViolated,
@@ -308,7 +309,7 @@ class UploadService:
     async def _lock(self, upload_id: str, wait_seconds: float) -> Upload:
         """Lock an upload. A retry often arrives before the node has noticed that the first attempt has failed."""
         deadline = clock.monotonic() + wait_seconds
-        pause = _MIN_POLL_SECONDS
+        backoff = Backoff(_MIN_POLL_SECONDS, _MAX_POLL_SECONDS)
         while True:
             try:
                 return await self._sessions.resume(upload_id)
@@ -317,10 +318,9 @@ class UploadService:
                     raise
             self._lock_waiters += 1
             try:
-                await asyncio.sleep(pause)
+                await asyncio.sleep(backoff.next_delay())
             finally:
                 self._lock_waiters -= 1
-            pause = min(2 * pause, _MAX_POLL_SECONDS)
 
     def _body_writer(
         self, repository: RepositoryName, upload: Upload, signed_id: str, span: ChunkRange | None

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from consensus.system import clock
+from consensus.system.backoff import Backoff
 from node.runtime import threads
 from node.storage.base import NodeStore, disk_errors
 from node.storage.reader import FileReader
@@ -47,15 +48,14 @@ class UploadTailReader(FileReader):
         longer be useful, so only one more call makes bytes readable, at most MAX_ADVANCE_BYTES of them.
         """
         deadline = clock.monotonic() + wait_seconds
-        pause = POLL_SECONDS
+        backoff = Backoff(POLL_SECONDS, MAX_POLL_SECONDS, factor=1.2)
         while not self._end_observed:
             self._end_observed = self.has_ended
             is_last = self._end_observed or clock.monotonic() >= deadline
             self._size_bytes = min(os.fstat(self.fileno()).st_size, offset + MAX_ADVANCE_BYTES)
             if is_last or self._size_bytes > offset:
                 return self._size_bytes > offset
-            await asyncio.sleep(pause)
-            pause = min(1.2 * pause, MAX_POLL_SECONDS)
+            await asyncio.sleep(backoff.next_delay())
         return False
 
 

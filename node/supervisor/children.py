@@ -11,6 +11,7 @@ from collections.abc import Callable
 from signal import Signals
 
 from consensus.system import clock, linux
+from consensus.system.backoff import Backoff
 from node.config.schema import SupervisorConfig
 from node.runtime.launch import FAILED, MAX_REPORT_BYTES, READY
 from node.supervisor.forkserver import ForkServer, Program, describe_exit
@@ -65,17 +66,14 @@ class RestartBackoff:
     """
 
     def __init__(self, config: SupervisorConfig) -> None:
-        self._min_seconds = config.restart_backoff_min_seconds
         self._max_seconds = config.restart_backoff_max_seconds
-        self._next_seconds = self._min_seconds
+        self._backoff = Backoff(config.restart_backoff_min_seconds, self._max_seconds)
 
     def next_delay(self, ran_seconds: float) -> float:
         """Return the number of seconds to wait before restarting a process that ran for `ran_seconds`."""
         if ran_seconds > self._max_seconds:
-            self._next_seconds = self._min_seconds
-        next_delay = self._next_seconds
-        self._next_seconds = min(2 * self._next_seconds, self._max_seconds)
-        return next_delay
+            self._backoff.reset()
+        return self._backoff.next_delay()
 
 
 class Supervised:

@@ -18,6 +18,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from consensus.model.names import Digest
+from consensus.system.backoff import backoff_seconds
 
 UNRESPONSIVE_SECONDS = 3.0  # How long a member may be unresponsive before it is considered lost.
 MIN_BACKOFF_SECONDS = 0.25  # Doubles with each consecutive failure.
@@ -261,8 +262,8 @@ class WriteQuorum:
         ]
 
     def _back_off(self, state: _MemberState, now: float) -> None:
-        state.backoff_until = now + min(MIN_BACKOFF_SECONDS * 2**state.failures, MAX_BACKOFF_SECONDS)
         state.failures += 1
+        state.backoff_until = now + backoff_seconds(state.failures, MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
 
 
 def _confirmed_regions(states: Iterable[_MemberState], digest: Digest) -> set[str]:

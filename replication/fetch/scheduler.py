@@ -26,6 +26,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from consensus.model.names import StoreId
+from consensus.system.backoff import backoff_seconds
 from replication.pieces import Pieces
 
 MAX_REQUESTS = 16  # With fewer, a high-latency link fills more slowly and each lost packet costs more throughput.
@@ -259,13 +260,11 @@ class RangeScheduler:
             state.bad_response = True
         elif cause is FailureCause.OVERTAKEN:
             state.overtaken += 1
-        elif (
-            cause and request.started_at >= state.failed_at
-        ):  # Count one failure only, even if it ends several requests.
-            backoff = min(BACKOFF_SECONDS * 2**state.failures, MAX_BACKOFF_SECONDS)
+        elif cause and request.started_at >= state.failed_at:
+            # Count one failure only, even if it ends several requests.
             state.failures += 1
             state.failed_at = now
-            state.backoff_until = now + backoff
+            state.backoff_until = now + backoff_seconds(state.failures, BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
             state.bytes_since_failure = 0
 
     def ban_source(self, source: StoreId) -> None:

@@ -17,6 +17,7 @@ from typing import Any, Protocol
 from consensus.errors import StateRejected
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.system import clock
+from consensus.system.tasks import task_group
 from node.cluster.calls import PeerCall, peer_call
 from node.cluster.stores import is_leaving
 from node.cluster.this_member import ThisMember
@@ -134,12 +135,9 @@ class CopyHolder:
                 else:
                     batch.append(blob[0])
 
-        try:
-            async with asyncio.TaskGroup() as group:
-                for _ in range(MAX_CONCURRENT_CONFIRMS):
-                    group.create_task(worker())
-        except ExceptionGroup as failures:
-            raise failures.exceptions[0] from failures
+        async with task_group() as group:
+            for _ in range(MAX_CONCURRENT_CONFIRMS):
+                group.create_task(worker())
         return batch
 
     async def _confirm(self, digest: Digest, size_bytes: int) -> bool:
@@ -149,7 +147,7 @@ class CopyHolder:
     async def _fetch_all(self, batch: list[Digest], missing: set[Digest], reasons: list[str]) -> None:
         """Fetch the blobs, and remove each from `missing` once it is stored. Failures are appended to `reasons`."""
         unknown = {*batch}
-        async with asyncio.TaskGroup() as group:
+        async with task_group() as group:
             while unknown:  # Poll until the local state has them, in one batch because each poll opens the database.
                 try:
                     requests = await self._this_member.blob_requests([*unknown])

@@ -13,8 +13,9 @@ import aiohttp
 from chaos.harness import images
 from consensus.model.manifest import parse_manifest
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
+from consensus.system.tasks import run_all
 from node.features.registries.distribution.client import RemoteManifest
-from node.features.registries.distribution.copy import ImageCopier, run_all
+from node.features.registries.distribution.copy import ImageCopier
 from node.features.registries.distribution.push import RegistryWriter
 from node.features.registries.distribution.session import RegistrySession, RemoteError
 from node.features.registries.distribution.spec import RemoteRegistry

@@ -11,6 +11,7 @@ from typing import BinaryIO
 
 from consensus.model.names import Digest
 from consensus.system import disk
+from consensus.system.tasks import task_group
 
 CHUNK_BYTES = 1024 * 1024
 CONCURRENCY = 6
@@ -108,11 +109,8 @@ async def for_each_blob(
             except DamagedContent as error:
                 failures[digest] = str(error)
 
-    try:
-        async with asyncio.TaskGroup() as group:
-            for _ in range(CONCURRENCY):
-                group.create_task(work())
-    except ExceptionGroup as errors:
-        raise errors.exceptions[0] from None
+    async with task_group() as group:
+        for _ in range(CONCURRENCY):
+            group.create_task(work())
     show(total, total)
     return failures

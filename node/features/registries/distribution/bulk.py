@@ -13,7 +13,8 @@ from consensus.errors import InvalidName
 from consensus.model import globs
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.model.rules import attachment_subject
-from node.features.registries.distribution.copy import CopyError, ImageCopier, ImageCopy, TagCopy, run_all
+from consensus.system.tasks import run_all
+from node.features.registries.distribution.copy import CopyError, ImageCopier, ImageCopy, TagCopy
 from node.features.registries.distribution.dating import TagDating
 from node.features.registries.distribution.layout import LayoutReader
 from node.features.registries.distribution.session import RemoteError

@@ -8,17 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Literal, NamedTuple, Protocol, TypeVar
+from typing import Literal, NamedTuple, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 from consensus.model.manifest import is_opaque
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.model.rules import COSIGN_SUFFIXES
-from consensus.system import entropy
+from consensus.system.backoff import Backoff, with_jitter
+from consensus.system.tasks import run_all
 from node.features.registries.distribution.client import RemoteManifest
 from node.features.registries.distribution.push import referrers_tag
 from node.features.registries.distribution.session import RemoteError
@@ -200,7 +201,7 @@ class ImageCopier:
 
         Return None if it fails with the status `ignore`, and raise CopyError for any other failure.
         """
-        attempt = 0
+        backoff = Backoff(BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
         async with self._slots:  # The slot stays occupied during a backoff, which reduces the load.
             while True:
                 try:
@@ -209,10 +210,11 @@ class ImageCopier:
                     error = cause if isinstance(cause, CopyError) else CopyError(side, cause)
                 if error.status == ignore:
                     return None
-                if (attempt := attempt + 1) >= self._attempts or not error.is_transient:
+
+                delay = max(with_jitter(backoff.next_delay()), error.retry_seconds)
+                if backoff.failures >= self._attempts or not error.is_transient:
                     raise error
-                backoff = BACKOFF_SECONDS * 2**attempt * (1 + entropy.fraction()) / 4
-                await asyncio.sleep(min(max(backoff, error.retry_seconds), MAX_BACKOFF_SECONDS))
+                await asyncio.sleep(min(delay, MAX_BACKOFF_SECONDS))
 
     async def _copy_image(
         self, image: ImageCopy, digest: Digest, tags: Sequence[Tag], depth: int, choose_time: TimeChooser | None = None
@@ -371,13 +373,3 @@ class _Download:
             self.error = RemoteError(f"has no blob {digest}", 404) if error.status == 404 else error
             raise self.error from None
         yield held
-
-
-async def run_all(coroutines: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
-    """Run coroutines concurrently, and return their results. The first error cancels the others, and is raised."""
-    try:
-        async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(each) for each in coroutines]
-    except ExceptionGroup as errors:
-        raise errors.exceptions[0] from None
-    return [task.result() for task in tasks]

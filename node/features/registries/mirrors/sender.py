@@ -18,8 +18,9 @@ from consensus.model.names import RepositoryName, Tag
 from consensus.state import events
 from consensus.state.resources import StoredResource
 from consensus.system import clock
+from consensus.system.tasks import run_all
 from node.errors import ImageRefused, MemberUnreachable, RegionDenied, RegistryError, TooLarge
-from node.features.registries.distribution.copy import CopyError, run_all
+from node.features.registries.distribution.copy import CopyError
 from node.features.registries.distribution.session import RegistrySession, RemoteError
 from node.features.registries.distribution.spec import MIRROR_HEADER
 from node.features.registries.mirrors.kinds import MIRROR, Mirror

@@ -16,6 +16,7 @@ import uvloop
 
 from consensus.model import globs
 from consensus.model.names import RepositoryName
+from consensus.system.tasks import task_group
 from consensus.system.tls import verifying_context
 from node.client.api import NOT_READY, ApiClient, ApiUnavailable, RequestFailed
 from node.client.connection import open_registry_client
@@ -189,7 +190,7 @@ async def _copy(source: LayoutReader | RegistryClient, target: ImageTarget, opti
     if UNNAMED in selected and not options.prefix:
         raise click.UsageError("the layout has images without a repository name; give them one with --prefix")
     bulk = BulkCopy(copier, prefix=options.prefix, tags=options.tags, workers=workers, reset_times=options.reset_times)
-    async with asyncio.TaskGroup() as group:
+    async with task_group() as group:
         display = group.create_task(_show_bars(bulk) if sys.stderr.isatty() else _show_lines(bulk))
         report = await bulk.run(sorted(selected), named)
         display.cancel()
@@ -218,10 +219,7 @@ async def _show_bars(bulk: BulkCopy) -> None:
 
 
 def _finish(run: Coroutine[Any, Any, CopyReport], options: CopyOptions) -> None:
-    try:
-        report = uvloop.run(run)
-    except ExceptionGroup as errors:  # For example, the login has ended.
-        raise errors.exceptions[0] from None
+    report = uvloop.run(run)
     if options.as_json:
         show_json(report)
     else:

@@ -22,6 +22,7 @@ from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.model.rules import COSIGN_SUFFIXES, attachment_subject
 from consensus.state.view import ReadTxn
 from consensus.system import clock
+from consensus.system.tasks import task_group
 from node.access import SystemCaller
 from node.errors import RegistryError, TagConflict
 from node.features.registries.distribution.client import RegistryClient, RemoteManifest
@@ -383,9 +384,6 @@ async def _run_all(steps: Iterable[Callable[[], Awaitable[object]]]) -> None:
         for step in remaining:
             await step()
 
-    try:
-        async with asyncio.TaskGroup() as group:
-            for _ in range(MAX_PARALLEL):
-                group.create_task(work())
-    except ExceptionGroup as failures:
-        raise failures.exceptions[0] from None
+    async with task_group() as group:
+        for _ in range(MAX_PARALLEL):
+            group.create_task(work())

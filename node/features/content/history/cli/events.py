@@ -11,6 +11,7 @@ from collections.abc import Iterator
 import click
 import msgspec
 
+from consensus.system.backoff import Backoff
 from node.client.api import ApiClient, ApiUnavailable, RequestFailed
 from node.client.connection import pass_client
 from node.client.output import warn
@@ -69,13 +70,13 @@ def follow_events(client: ApiClient, query: EventQuery) -> Iterator[EventRecord 
     """
     client.timeout = 4 * HEARTBEAT_SECONDS
     has_responded = False
-    backoff = MIN_BACKOFF_SECONDS
+    backoff = Backoff(MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
     while True:
         reason = "the node ended the event stream"
         try:
             for message in client.stream(list_events, query):
                 has_responded = True
-                backoff = MIN_BACKOFF_SECONDS
+                backoff.reset()
                 yield client.decode(message[b"data"], EventRecord) if b"data" in message else None
                 if b"id" in message:
                     query = msgspec.structs.replace(query, after=message[b"id"].decode("ascii", "replace"))
@@ -84,10 +85,9 @@ def follow_events(client: ApiClient, query: EventQuery) -> Iterator[EventRecord 
                 raise
             has_responded = True
             reason = error.message
-        if backoff == MIN_BACKOFF_SECONDS:
+        if not backoff.failures:
             warn(f"{reason}; reconnecting")
-        time.sleep(backoff)
-        backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)
+        time.sleep(backoff.next_delay())
 
 
 def _format(event: EventRecord) -> str:

@@ -12,8 +12,9 @@ import pytest
 
 from chaos.harness import images
 from consensus.model.names import RepositoryName, Tag
+from consensus.system.tasks import run_all
 from node.features.registries.distribution import copy
-from node.features.registries.distribution.copy import CopyError, ImageCopier, run_all
+from node.features.registries.distribution.copy import CopyError, ImageCopier
 from node.features.registries.distribution.push import RegistryWriter, referrers_tag
 from node.features.registries.distribution.session import RemoteError
 from tests.support.content import MIB, noise, typed_digest

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 from urllib.parse import parse_qsl, urlencode
@@ -15,30 +16,16 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from consensus.errors import InvalidName
 from consensus.system import clock
 from node.config.schema import Config
-from node.console.client import ConsoleClient, Refusal, SessionTokens
-from node.console.pages import (
-    access,
-    activity,
-    advisories,
-    images,
-    login,
-    operations,
-    overview,
-    registries,
-    repositories,
-    retention,
-    rules,
-    security,
-    settings,
-    webhooks,
-)
-from node.console.rendering import STATIC_FILES, STATIC_VERSION
+from node.console.client import ConsoleClient, Refusal
+from node.console.rendering import STATIC_FILES, STATIC_VERSION, load_templates
+from node.console.routing import ConsolePage, PageGroup
 from node.console.session import BrowserSession
-from node.console.view import PREFIX, ConsolePage, View, page
-from node.features.identity.access.sessions import get_identity
+from node.console.view import PREFIX, View
 from node.http import request as http
 from node.http.errors import ClientClosedRequest
+from node.management.operation import Operation
 from node.schemas.api import ApiRequest
+from node.schemas.identity import CallerIdentity
 
 MAX_FORM_BYTES = 1024 * 1024
 MAX_PUBLIC_FORM_BYTES = 16 * 1024
@@ -59,141 +46,157 @@ _HEADERS = {
 _MEDIA_TYPES = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 
 
-@page("GET", "/static/{name}", is_public=True)
+_OWN_PAGES = PageGroup(__file__)
+
+
+@_OWN_PAGES.get("/static/{name}", is_public=True)
 async def static_file(view: View) -> Response:
     """Serve a static file. It is cached only under its own version, because regions are upgraded one at a time."""
-    if view["name"] not in STATIC_FILES:
+    name = view["name"]
+    if name not in STATIC_FILES:
         raise Refusal(404, "there is no such file")
+
     caching = "max-age=31536000, immutable" if view["v"] == STATIC_VERSION else "no-store"
-    return Response(
-        STATIC_FILES[view["name"]], 200, {"cache-control": caching}, _MEDIA_TYPES[view["name"].split(".")[1]]
-    )
+    suffix = name.rpartition(".")[2]
+    return Response(STATIC_FILES[name], headers={"cache-control": caching}, media_type=_MEDIA_TYPES[suffix])
 
 
-_MODULES = (
-    login,
-    rules,
-    retention,
-    overview,
-    repositories,
-    images,
-    activity,
-    access,
-    settings,
-    operations,
-    webhooks,
-    registries,
-    advisories,
-    security,
-)
-PAGES = (static_file, *(each for module in _MODULES for each in vars(module).values() if isinstance(each, ConsolePage)))
-_ROUTES = [(compile_path(PREFIX + each.path)[0], each) for each in PAGES]
+class Console:
+    """The frame with a set of pages. `get_identity` is the operation that identifies the user of each request."""
+
+    def __init__(self, groups: Sequence[PageGroup], get_identity: Operation[ApiRequest, CallerIdentity]) -> None:
+        groups = (_OWN_PAGES, *groups)
+        self.pages = [page for group in groups for page in group.pages]
+        self._tabs = [tab for group in groups for tab in group.tabs]
+        self._templates = load_templates({group.templates for group in groups})
+        self._patterns = {page.path: compile_path(PREFIX + page.path)[0] for page in self.pages}
+        self._get_identity = get_identity
+
+    def mount(self, app: ASGIApp, config: Config, observer: http.Observer) -> ASGIApp:
+        """Return an application that serves the console under /ui/ as a client of `app`, and `app` everywhere else."""
+
+        def dispatch(scope: Scope, receive: Receive, send: Send) -> Any:
+            path = scope.get("path", "")
+            if path.startswith(f"{PREFIX}/") and scope["type"] == "http":
+                return self._serve(app, config, observer, http.Request(scope, receive, send))
+
+            is_browser_at_root = path == "/" and b"text/html" in dict(scope["headers"]).get(b"accept", b"")
+            if path == PREFIX or is_browser_at_root:
+                return RedirectResponse(f"{PREFIX}/", 302, {"vary": "accept"})(scope, receive, send)
+            return app(scope, receive, send)
+
+        return dispatch if config.http.console else app
+
+    async def _serve(self, app: ASGIApp, config: Config, observer: http.Observer, record: http.Request) -> None:
+        started_at = clock.monotonic()
+        request = Request({**record.scope})
+        origin = _browser_origin(config, record)
+        api = ConsoleClient(app, record.scope, record.request_id)
+        view = View(request, config, origin, api, BrowserSession(request, origin), self._templates, self._tabs)
+
+        record.route = "console"
+        observer.request_started()
+        try:
+            with suppress(ClientClosedRequest):
+                response = await self._respond(view, record)
+                await _send(view, record, response)
+        finally:
+            record.status = record.status or 499
+            observer(record.record(clock.monotonic() - started_at))
+
+    async def _respond(self, view: View, record: http.Request) -> Response:
+        """Route a request, and turn a refusal into an error page or a redirect to the login."""
+        by_method: dict[str, ConsolePage] = {}
+        for page in self.pages:
+            if match := self._patterns[page.path].match(record.scope["path"]):
+                by_method[page.method] = page
+                view.request.scope["path_params"] = match.groupdict()
+
+        try:
+            return await self._run(view, record, by_method)
+        except InvalidName as error:
+            view.refusal = Refusal(400, str(error))
+        except Refusal as refusal:
+            view.refusal = refusal
+
+        if view.refusal.status != 401 or view.is_live:
+            return view.render("error")
+        if "GET" not in by_method:
+            return view.redirect("/login")
+        target = record.path + b"?" + record.query if record.query else record.path
+        return view.redirect("/login?" + urlencode({"next": target.decode("latin-1")}))
+
+    async def _run(self, view: View, record: http.Request, by_method: dict[str, ConsolePage]) -> Response:
+        page = by_method.get("GET" if record.method == "HEAD" else record.method)
+        if page is None or not page.is_public:
+            await self._identify(view)
+
+        if page is None and "POST" in by_method:
+            raise Refusal(405, "this address accepts only a form")
+        if page is None:
+            raise Refusal(404, "there is no such page")
+        if page.method == "GET":
+            return await page.handler(view)
+
+        form = await _read_form(record, MAX_PUBLIC_FORM_BYTES if page.is_public else MAX_FORM_BYTES)
+        view.session.check_form(form.pop("csrf", ""))
+        view.form = form
+
+        try:
+            return await page.handler(view)
+        except Refusal as refusal:
+            needs_login = refusal.status == 401 and not page.is_public
+            if needs_login or "GET" not in by_method:
+                raise
+            # A 401 would need a challenge, and stands for a missing login here.
+            view.refusal = Refusal(403, *refusal.problems) if refusal.status == 401 else refusal
+            return await by_method["GET"].handler(view)
+
+    async def _identify(self, view: View) -> None:
+        """Set the user's identity. Raise Refusal with 401 if there is no login."""
+        had_access_token = bool(view.session.access_token)
+        try:
+            if view.config.auth.mode != "none":
+                await _use_session(view.api, view.session)
+            view.identity = await view.api.call(self._get_identity, ApiRequest())
+        except Refusal as refusal:
+            if refusal.status != 401:
+                raise
+            if not (had_access_token and view.session.refresh_token):
+                view.session.end()
+                raise
+
+            # The cookie has outlived its token, but the session may still be valid.
+            view.api.authorization = ""
+            view.session.set("access", "")
+            await self._identify(view)
 
 
-def with_console(app: ASGIApp, config: Config, observer: http.Observer) -> ASGIApp:
-    """Return an application that serves the console under /ui/ as a client of `app`, and `app` everywhere else."""
-
-    def dispatch(scope: Scope, receive: Receive, send: Send) -> Any:
-        path = scope.get("path", "")
-        if path.startswith(f"{PREFIX}/") and scope["type"] == "http":
-            return _serve(app, config, observer, http.Request(scope, receive, send))
-        if path == PREFIX or (path == "/" and b"text/html" in dict(scope["headers"]).get(b"accept", b"")):
-            return RedirectResponse(f"{PREFIX}/", 302, {"vary": "accept"})(scope, receive, send)
-        return app(scope, receive, send)
-
-    return dispatch if config.http.console else app
+async def _use_session(api: ConsoleClient, session: BrowserSession) -> None:
+    """Make the client send the session's access token, which is renewed if it has expired."""
+    if session.access_token:
+        api.authorization = f"Bearer {session.access_token}"
+    elif session.refresh_token:
+        session.store(await api.request_tokens("refresh_token", refresh_token=session.refresh_token))
+    else:
+        raise Refusal(401, "log in to continue")
 
 
-async def _serve(app: ASGIApp, config: Config, observer: http.Observer, record: http.Request) -> None:
-    started_at = clock.monotonic()
-    request = Request({**record.scope})
+def _browser_origin(config: Config, record: http.Request) -> str:
+    """Return the browser's scheme and host. The request has another scheme if an untrusted proxy terminates TLS."""
     external_url = config.http.external_url.rstrip("/")
-    origin = record.base_url
-    if external_url and external_url.partition("://")[2] == origin.partition("://")[2]:
-        origin = external_url  # The scheme can differ if a proxy that is not trusted terminates TLS.
-    api = ConsoleClient(app, record.scope, record.request_id)
-    view = View(request, config, origin, api, BrowserSession(request, origin))
-    record.route = "console"
-    observer.request_started()
-    try:
-        with suppress(ClientClosedRequest):
-            response = await _respond(view, record)
-            response.headers.update({**_HEADERS, "content-security-policy": _POLICY.format(view.nonce)})
-            response.headers.setdefault("cache-control", "no-store")
-            view.session.write(response)
-            record.status = response.status_code
-            await record.send({"type": "http.response.start", "status": record.status, "headers": response.raw_headers})
-            await record.send_body(b"" if record.method == "HEAD" else bytes(response.body), more=False)
-    finally:
-        record.status = record.status or 499
-        observer(record.record(clock.monotonic() - started_at))
+    is_same_host = external_url.partition("://")[2] == record.base_url.partition("://")[2]
+    return external_url if external_url and is_same_host else record.base_url
 
 
-async def _respond(view: View, record: http.Request) -> Response:
-    pages: dict[str, ConsolePage] = {}
-    for pattern, each in _ROUTES:
-        if match := pattern.match(record.scope["path"]):
-            pages[each.method], view.request.scope["path_params"] = each, match.groupdict()
-    try:
-        return await _run(view, record, pages)
-    except InvalidName as error:
-        view.refusal = Refusal(400, str(error))
-    except Refusal as refusal:
-        view.refusal = refusal
-    if view.refusal.status == 401 and not view.is_live:
-        target = record.path.decode("latin-1") + (f"?{record.query.decode('latin-1')}" if record.query else "")
-        return view.redirect(f"/login?{urlencode({'next': target})}" if "GET" in pages else "/login")
-    return view.render("error")
+async def _send(view: View, record: http.Request, response: Response) -> None:
+    response.headers.update({**_HEADERS, "content-security-policy": _POLICY.format(view.nonce)})
+    response.headers.setdefault("cache-control", "no-store")
+    view.session.write(response)
 
-
-async def _run(view: View, record: http.Request, pages: dict[str, ConsolePage]) -> Response:
-    chosen = pages.get("GET" if record.method == "HEAD" else record.method)
-    if chosen is None or not chosen.is_public:
-        await _identify(view)
-    if chosen is None:
-        raise (
-            Refusal(405, "this address accepts only a form")
-            if "POST" in pages
-            else Refusal(404, "there is no such page")
-        )
-    if chosen.method == "GET":
-        return await chosen.handler(view)
-    form = await _read_form(record, MAX_PUBLIC_FORM_BYTES if chosen.is_public else MAX_FORM_BYTES)
-    view.session.check_form(form.pop("csrf", ""))
-    view.form = form
-    try:
-        return await chosen.handler(view)
-    except Refusal as refusal:
-        if "GET" not in pages or (refusal.status == 401 and not chosen.is_public):
-            raise
-        # A 401 would need a challenge, and stands for a missing login here.
-        view.refusal = Refusal(403, *refusal.problems) if refusal.status == 401 else refusal
-        return await pages["GET"].handler(view)
-
-
-async def _identify(view: View) -> None:
-    """Set the user's identity, and renew the access token if necessary. Raise Refusal with 401 if there is no login."""
-    session = view.session
-    api = view.api
-    has_access_token = bool(view.session.access_token)
-    try:
-        if view.config.auth.mode != "none":
-            if has_access_token:
-                api.authorization = f"Bearer {session.access_token}"
-            elif session.refresh_token:
-                session.store(await api.request_tokens("refresh_token", refresh_token=session.refresh_token))
-            else:
-                raise Refusal(401, "log in to continue")  # noqa: TRY301
-        view.identity = await api.call(get_identity, ApiRequest())
-    except Refusal as refusal:
-        if refusal.status == 401 and has_access_token and session.refresh_token:
-            api.authorization = ""
-            session.set("access", "")  # The cookie has outlived its token, but the session may still be valid.
-            await _identify(view)
-            return
-        if refusal.status == 401:
-            session.store(SessionTokens("", 0))
-        raise
+    record.status = response.status_code
+    await record.send({"type": "http.response.start", "status": record.status, "headers": response.raw_headers})
+    await record.send_body(b"" if record.method == "HEAD" else bytes(response.body), more=False)
 
 
 async def _read_form(record: http.Request, max_bytes: int) -> dict[str, str]:

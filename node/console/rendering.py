@@ -1,11 +1,12 @@
 """The templates, their filters and the static files. Templates escape every value, and none is marked as safe.
 
-The files are read on import, so that an upgrade of the installed package cannot change a running node's pages.
+The files are read at start-up, so that an upgrade of the installed package cannot change a running node's pages.
 """
 
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -55,34 +56,41 @@ def pull_command(image: Any, host: str, repository: str, reference: str) -> str:
     return f"{client} pull {name}{'@' if is_digest else ':'}{reference}"
 
 
-_environment = jinja2.Environment(
-    loader=jinja2.DictLoader(
-        {file.stem: file.read_text("utf-8") for file in Path(__file__).with_name("templates").iterdir()}
-    ),
-    autoescape=True,
-    undefined=jinja2.StrictUndefined,
-    trim_blocks=True,
-    lstrip_blocks=True,
-)
-_environment.filters |= {
-    "size": format_size,
-    "duration": format_duration,
-    "short": short_digest,
-    "plural": format_count,
-    "relative": relative_time,
-    "timestamp": timestamp,
-    "sentence": lambda text: text[:1].upper() + text[1:] + ("" if text.endswith(".") else "."),
-}
-_environment.tests["within"] = lambda field, key: field == key or field.startswith((f"{key}.", f"{key}["))
-_environment.tests["past"] = lambda time: 1000 * datetime.fromisoformat(time).timestamp() <= clock.cluster_ms()
-_environment.globals |= {
-    "image_path": image_path,
-    "pull_command": pull_command,
-    "release": RELEASE,
-    "static_version": STATIC_VERSION,
-}
+def load_templates(directories: Iterable[Path]) -> jinja2.Environment:
+    """Read the templates in the directories. Each is named after its file, without the suffix.
 
+    Raises:
+        ValueError: two templates have the same name.
+    """
+    sources: dict[str, str] = {}
+    for directory in directories:
+        for file in directory.glob("*.html"):
+            if file.stem in sources:
+                raise ValueError(f"the template {file} has the same name as another one")
+            sources[file.stem] = file.read_text("utf-8")
 
-def render(template: str, **values: Any) -> str:
-    """Render a template, which is named without its suffix."""
-    return _environment.get_template(template).render(values)
+    environment = jinja2.Environment(
+        loader=jinja2.DictLoader(sources),
+        autoescape=True,
+        undefined=jinja2.StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    environment.filters |= {
+        "size": format_size,
+        "duration": format_duration,
+        "short": short_digest,
+        "plural": format_count,
+        "relative": relative_time,
+        "timestamp": timestamp,
+        "sentence": lambda text: text[:1].upper() + text[1:] + ("" if text.endswith(".") else "."),
+    }
+    environment.tests["within"] = lambda field, key: field == key or field.startswith((f"{key}.", f"{key}["))
+    environment.tests["past"] = lambda time: 1000 * datetime.fromisoformat(time).timestamp() <= clock.cluster_ms()
+    environment.globals |= {
+        "image_path": image_path,
+        "pull_command": pull_command,
+        "release": RELEASE,
+        "static_version": STATIC_VERSION,
+    }
+    return environment

@@ -61,10 +61,14 @@ class BrowserSession:
         return "".join(map(self.get, _REFRESH_PARTS))
 
     def store(self, tokens: SessionTokens) -> None:
-        """Keep the tokens. Empty ones end the session in this browser."""
+        """Keep the tokens in cookies."""
         self.set("access", tokens.access_token, max(tokens.expires_in - RENEWAL_SECONDS, tokens.expires_in // 2, 1))
         for number, name in enumerate(_REFRESH_PARTS):
             self.set(name, tokens.refresh_token[number * _PART_CHARACTERS :][:_PART_CHARACTERS])
+
+    def end(self) -> None:
+        """Delete the tokens from this browser."""
+        self.store(SessionTokens("", 0))
 
     @property
     def csrf_token(self) -> str:

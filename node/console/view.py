@@ -1,24 +1,25 @@
-"""The declaration of a page, and the `View` through which its handler reads the request and responds."""
+"""The `View` through which the handler of a page reads the request and responds."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypeVar
+from typing import Any, TypeVar
 from urllib.parse import urlencode
 
+import jinja2
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from consensus.system import entropy
 from node.config.schema import Config
-from node.console import rendering
 from node.console.client import ConsoleClient, Refusal
+from node.console.navigation import Navigation, Tab
 from node.console.session import BrowserSession
-from node.features.identity.access.sessions import CallerIdentity
 from node.schemas.api import ErrorDetail
+from node.schemas.identity import CallerIdentity
 
 PREFIX = "/ui"
 FIRST_RENDER_SECONDS = 0.1
@@ -43,6 +44,8 @@ class View:
     origin: str
     api: ConsoleClient
     session: BrowserSession
+    templates: jinja2.Environment
+    tabs: Sequence[Tab]
     identity: CallerIdentity | None = None
     form: dict[str, str] = field(default_factory=dict)
     refusal: Refusal | None = None
@@ -68,9 +71,14 @@ class View:
         """The problems of `refusal`."""
         return self.refusal.problems if self.refusal else []
 
+    @property
+    def navigation(self) -> Navigation:
+        """The sections and tabs that the user sees on this page."""
+        return Navigation(self.tabs, self.request.scope["path"].removeprefix(PREFIX), self.can)
+
     def can(self, *actions: str) -> bool:
         """Return whether the user has one of the actions somewhere. This only hides controls that would be refused."""
-        return self.identity is not None and any(each in self.identity.actions for each in actions)
+        return self.identity is not None and any(action in self.identity.actions for action in actions)
 
     def number(self, name: str) -> int:
         """Return a parameter that must be a whole number, or raise Refusal."""
@@ -91,9 +99,10 @@ class View:
         return None
 
     def render(self, template: str, **values: Any) -> Response:
-        """Respond with a page."""
+        """Respond with a template, which is named without its suffix."""
         status = self.refusal.status if self.refusal else 200
-        return HTMLResponse(rendering.render(template, view=self, **values), status)
+        html = self.templates.get_template(template).render(view=self, **values)
+        return HTMLResponse(html, status)
 
     def redirect(self, path: str, message: str = "") -> Response:
         """Send the browser to a path below /ui, where it shows the message once."""
@@ -106,24 +115,3 @@ class View:
         if self.form.get("confirmed"):
             return None
         return self.render("confirm", question=question, button=button, back=back, consequences=consequences)
-
-
-Handler = Callable[[View], Awaitable[Response]]
-
-
-@dataclass(frozen=True, slots=True)
-class ConsolePage:
-    """A handler of a method on a path below /ui. A public page needs no login.
-
-    If a POST is refused and its path also has a GET handler, that page is shown again with the problems.
-    """
-
-    method: Literal["GET", "POST"]
-    path: str
-    handler: Handler
-    is_public: bool
-
-
-def page(method: Literal["GET", "POST"], path: str, *, is_public: bool = False) -> Callable[[Handler], ConsolePage]:
-    """Declare a page. `node.console.app` serves those of the modules that it lists."""
-    return lambda handler: ConsolePage(method, path, handler, is_public)

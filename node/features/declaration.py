@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from node.cluster.calls import PeerCall
     from node.cluster.this_member import ThisMember
+    from node.console.routing import PageGroup
     from node.management.controllers import Controller
     from node.management.operation import Operation
     from node.resources.kinds import ResourceKind
@@ -25,6 +26,7 @@ class ServerParts:
     kinds: tuple[ResourceKind[Any], ...] = ()
     controllers: tuple[Controller, ...] = ()
     operations: tuple[Operation[Any, Any], ...] = ()
+    pages: tuple[PageGroup, ...] = ()
     metrics: tuple[Counter | Gauge, ...] = ()
     peer_calls: tuple[PeerCall[ThisMember, Any, Any], ...] = ()
 

@@ -36,7 +36,6 @@ from node.cluster.membership import MemberView
 from node.cluster.store_owner import StoreGuard
 from node.cluster.this_member import ThisMember
 from node.config.schema import Config, LimitsConfig
-from node.console.app import with_console
 from node.features.lifecycle.retention.pulls import PullRecorder
 from node.features.loaded import KINDS, OPERATIONS
 from node.features.registries.upstreams.cache import start_cache
@@ -48,6 +47,7 @@ from node.management.services import Services
 from node.metadata.consistency import Consistency, StandaloneConsistency, wait_until_caught_up
 from node.metadata.lease_reads import LeaseReader
 from node.metadata.rpc import MetadataClient
+from node.pages.console import CONSOLE
 from node.pki.reloading import Reloading
 from node.pki.tls import TlsConfigError, load_tls_context
 from node.registry.service import Registry
@@ -160,7 +160,7 @@ async def _start_servers(
     app = with_management(
         with_cors(tracked, config.http.cors_origins), ManagementApp(opened.management, OPERATIONS, observer)
     )
-    app = with_console(app, config, observer)
+    app = CONSOLE.mount(app, config, observer)
     public = HttpServer(app, _limits(config), tls=tls, fast_path=tracked, proxies=TrustedProxies(config.http))
     await public.start(socket.socket(fileno=launch.registry_descriptor))
     trusted = ManagementApp(opened.management, OPERATIONS, observer, trusted=True)

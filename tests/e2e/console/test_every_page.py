@@ -13,8 +13,8 @@ from playwright.sync_api import Locator, Page, expect
 from starlette.routing import compile_path
 
 from chaos.harness.access import binding, call
-from node.console.app import PAGES
 from node.local.samples import sample_resources
+from node.pages.console import CONSOLE
 from tests.e2e.console.conftest import (
     NARROW,
     WIDE,
@@ -81,7 +81,7 @@ PATHS = {
 @pytest.mark.fast
 def test_list_of_paths_covers_every_page() -> None:
     paths = ["/login", *(urlsplit(each).path for each in PATHS.values())]
-    templates = {each.path for each in PAGES if each.method == "GET"}
+    templates = {each.path for each in CONSOLE.pages if each.method == "GET"}
     assert {each for each in templates if not any(map(compile_path(each)[0].match, paths))} == WITHOUT_HTML
 
 

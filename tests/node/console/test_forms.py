@@ -156,10 +156,10 @@ async def test_the_audit_page_stops_reading_when_a_member_delays_each_request(
     secured: SecuredNode, admin: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await secured.admin.node.push_image("team/app", "v1")
-    monkeypatch.setattr("node.console.pages.activity.MAX_PAGE_SIZE", 1)
+    monkeypatch.setattr("node.features.identity.audit.pages.MAX_PAGE_SIZE", 1)
     rows = []
     for seconds in (60, 0):
-        monkeypatch.setattr("node.console.pages.activity.AUDIT_SECONDS", seconds)
+        monkeypatch.setattr("node.features.identity.audit.pages.AUDIT_SECONDS", seconds)
         page = await admin.get("/ui/activity/audit", headers={"meridian-live": "1"})
         rows.append(page.text.count("<tr data-key"))
     assert rows == [4, 1]

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import ast
+import inspect
 from pathlib import Path
 
 import httpx
 import pytest
 
 from node import console
-from node.console.app import PAGES
+from node.pages.console import CONSOLE
 from tests.support.access import SecuredNode, advance_wall_clock
 from tests.support.console.client import LIVE, ORIGIN, Browser, Document, console_node, paths
 from tests.support.identity.issuer import CLIENT_ID, running_issuer
@@ -23,7 +24,7 @@ async def is_logged_in(browser: Browser) -> bool:
 
 
 async def test_only_the_login_pages_are_served_without_a_login(secured: SecuredNode) -> None:
-    public = {each.path for each in PAGES if each.is_public}
+    public = {each.path for each in CONSOLE.pages if each.is_public}
     assert public == {"/static/{name}", "/login", "/login/sso", "/login/callback", "/logout"}
     browser = Browser(secured)
     for method in ("GET", "POST"):
@@ -180,7 +181,8 @@ def test_the_console_imports_neither_the_services_nor_the_state() -> None:
     banned += ("node.registry", "node.storage", "node.metadata", "node.cluster", "node.resources.service")
     banned += ("consensus.proposer",)
     imports = set[str]()
-    for file in Path(console.__file__).parent.rglob("*.py"):
+    page_files = {Path(inspect.getfile(page.handler)) for page in CONSOLE.pages}
+    for file in page_files.union(Path(console.__file__).parent.rglob("*.py")):
         for statement in ast.walk(ast.parse(file.read_text())):
             if isinstance(statement, ast.Import | ast.ImportFrom):
                 imports |= {f"{getattr(statement, 'module', '')}.{each.name}".lstrip(".") for each in statement.names}

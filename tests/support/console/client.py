@@ -12,7 +12,7 @@ from typing import Any
 import httpx
 from starlette.types import ASGIApp
 
-from node.console.app import PAGES, with_console
+from node.pages.console import CONSOLE
 from tests.support.access import Credentials, SecuredNode, secured_node
 from tests.support.management import ManagedNode
 
@@ -73,7 +73,7 @@ class Browser(httpx.AsyncClient):
 
     def __init__(self, node: SecuredNode | ManagedNode, origin: str = ORIGIN, address: str = "127.0.0.1") -> None:
         registry = node.admin.node if isinstance(node, SecuredNode) else node.node
-        self.app: ASGIApp = with_console(node.app, registry.config, registry.recorder)
+        self.app: ASGIApp = CONSOLE.mount(node.app, registry.config, registry.recorder)
         super().__init__(transport=httpx.ASGITransport(self.app, client=(address, 50_000)), base_url=origin)
 
     async def submit(self, page: str | httpx.Response, button: str, **changes: str) -> httpx.Response:
@@ -101,7 +101,7 @@ def paths(method: str, **values: list[str]) -> list[str]:
     known.setdefault("webhook", ["deploy"])
     return [
         "/ui" + re.sub(r"\{.*?\}", "{}", each.path).format(*chosen)
-        for each in PAGES
+        for each in CONSOLE.pages
         if each.method == method
         for chosen in itertools.product(*(known[name] for name in re.findall(r"\{(\w+)", each.path)))
     ]

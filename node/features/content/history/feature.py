@@ -4,12 +4,13 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.content.history import events, rollback, trimming
+    from node.features.content.history import events, pages, rollback, trimming
 
     return ServerParts(
         kinds=(trimming.HISTORY_POLICY,),
         controllers=(trimming.CONTROLLER,),
         operations=(events.list_events, events.list_recent_events, events.list_tag_history, rollback.roll_back_tags),
+        pages=(pages.PAGES,),
     )
 
 

@@ -4,7 +4,7 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.content.resources import api
+    from node.features.content.resources import api, pages
 
     return ServerParts(
         operations=(
@@ -16,6 +16,7 @@ def _server_parts() -> ServerParts:
             api.delete_resource,
             api.apply_resources,
         ),
+        pages=(pages.PAGES,),
     )
 
 

@@ -8,7 +8,7 @@ from node.features.declaration import Command, Feature, ServerParts
 def _server_parts() -> ServerParts:
     from node.auth import kinds
     from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY
-    from node.features.identity.access import accounts, first_admin, keys, sessions, signing
+    from node.features.identity.access import accounts, first_admin, keys, login_pages, pages, sessions, signing
 
     providers = (OIDC_PROVIDER, LDAP_PROVIDER)
     provider_names = tuple(kind.name for kind in providers)
@@ -44,6 +44,7 @@ def _server_parts() -> ServerParts:
             keys.delete_personal_token,
             signing.rotate_signing_key,
         ),
+        pages=(login_pages.PAGES, pages.PAGES),
     )
 
 

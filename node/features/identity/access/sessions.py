@@ -25,28 +25,12 @@ from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Page
 from node.schemas.base import Schema
+from node.schemas.identity import CallerIdentity
 
 if TYPE_CHECKING:
     from node.auth.providers.oidc import OidcClient
 
 MAX_ENDED_SESSIONS = 200  # Beyond this number, a logout ends all of the user's sessions.
-
-
-class CallerIdentity(Schema, frozen=True):
-    """The caller of a request.
-
-    Attributes:
-        username: The name with which the principal logs in, or "" if it is not an account.
-        groups: Its groups, as subjects of role bindings.
-        authentication: Whether the caller logged in. It is false on the node's socket and with auth.mode "none".
-        actions: The actions that the caller is granted, on the cluster or on at least one repository.
-    """
-
-    principal: str
-    username: str
-    groups: tuple[str, ...]
-    authentication: bool
-    actions: tuple[str, ...] = ()
 
 
 class PermissionQuery(ApiRequest, frozen=True):

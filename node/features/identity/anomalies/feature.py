@@ -4,7 +4,7 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.identity.anomalies import api, controller, metrics, summary
+    from node.features.identity.anomalies import api, controller, metrics, pages, summary
 
     return ServerParts(
         kinds=(api.POLICY,),
@@ -12,6 +12,7 @@ def _server_parts() -> ServerParts:
         operations=(api.list_anomalies,),
         peer_calls=(summary.recent_activity, controller.save_profiles),
         metrics=metrics.METRICS,
+        pages=(pages.PAGES,),
     )
 
 

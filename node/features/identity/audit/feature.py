@@ -4,7 +4,7 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.identity.audit import chain, checkpoints, export, files, metrics, query
+    from node.features.identity.audit import chain, checkpoints, export, files, metrics, pages, query
 
     return ServerParts(
         controllers=(checkpoints.CONTROLLER, export.EVENT_CONTROLLER, export.FILE_CONTROLLER, files.CONTROLLER),
@@ -16,6 +16,7 @@ def _server_parts() -> ServerParts:
         ),
         peer_calls=(query.audit_requests, chain.audit_chain),
         metrics=metrics.METRICS,
+        pages=(pages.PAGES,),
     )
 
 

@@ -4,7 +4,7 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.lifecycle.retention import api, kinds, metrics, pins, pulls, purge, schedule
+    from node.features.lifecycle.retention import api, kinds, metrics, pages, pins, pulls, purge, schedule
 
     return ServerParts(
         kinds=(kinds.RETENTION_POLICY, kinds.PIN),
@@ -21,6 +21,7 @@ def _server_parts() -> ServerParts:
         ),
         peer_calls=(pulls.pending_pulls,),
         metrics=metrics.METRICS,
+        pages=(pages.PAGES,),
     )
 
 

@@ -4,7 +4,7 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.lifecycle.rules import metrics
+    from node.features.lifecycle.rules import metrics, pages
     from node.features.lifecycle.rules.api import get_repository_rules, list_quotas
     from node.features.lifecycle.rules.controller import CONTROLLER
     from node.features.lifecycle.rules.kinds import KINDS
@@ -14,6 +14,7 @@ def _server_parts() -> ServerParts:
         controllers=(CONTROLLER,),
         operations=(list_quotas, get_repository_rules),
         metrics=metrics.METRICS,
+        pages=(pages.PAGES,),
     )
 
 

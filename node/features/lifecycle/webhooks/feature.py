@@ -4,7 +4,7 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.lifecycle.webhooks import api, metrics
+    from node.features.lifecycle.webhooks import api, metrics, pages
     from node.features.lifecycle.webhooks.controller import CONTROLLER
     from node.features.lifecycle.webhooks.kinds import WEBHOOK
 
@@ -13,6 +13,7 @@ def _server_parts() -> ServerParts:
         controllers=(CONTROLLER,),
         operations=(api.list_webhooks, api.list_webhook_deliveries, api.send_webhook_test, api.replay_webhook),
         metrics=metrics.METRICS,
+        pages=(pages.PAGES,),
     )
 
 

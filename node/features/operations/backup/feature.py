@@ -4,13 +4,14 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.operations.backup import metrics, schedule
+    from node.features.operations.backup import metrics, pages, schedule
 
     return ServerParts(
         kinds=(schedule.BACKUP_SCHEDULE,),
         controllers=(schedule.CONTROLLER,),
         operations=(schedule.list_backup_schedules,),
         metrics=metrics.METRICS,
+        pages=(pages.PAGES,),
     )
 
 

@@ -4,10 +4,11 @@ from node.features.declaration import Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.operations.drills import api
+    from node.features.operations.drills import api, pages
 
     return ServerParts(
         operations=(api.record_drill, api.list_drill_reports),
+        pages=(pages.PAGES,),
     )
 
 

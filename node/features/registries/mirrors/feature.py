@@ -4,7 +4,7 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.registries.mirrors import metrics
+    from node.features.registries.mirrors import metrics, pages
     from node.features.registries.mirrors.controller import CONTROLLER
     from node.features.registries.mirrors.kinds import MIRROR
     from node.features.registries.mirrors.status import list_mirrors, mirror_report
@@ -15,6 +15,7 @@ def _server_parts() -> ServerParts:
         operations=(list_mirrors,),
         peer_calls=(mirror_report,),
         metrics=metrics.METRICS,
+        pages=(pages.PAGES,),
     )
 
 

@@ -4,13 +4,14 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.security.advisories import api, matching, metrics, notices, sources
+    from node.features.security.advisories import api, matching, metrics, notices, pages, sources
 
     return ServerParts(
         kinds=(sources.SOURCE,),
         controllers=(matching.CONTROLLER, notices.CONTROLLER, sources.CONTROLLER),
         operations=(api.get_advisory_status, api.upload_feed_part, api.publish_feeds, api.remove_feed),
         metrics=metrics.METRICS,
+        pages=(pages.PAGES,),
     )
 
 

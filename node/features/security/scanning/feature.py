@@ -4,7 +4,7 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.security.scanning import metrics, planner, worker
+    from node.features.security.scanning import metrics, pages, planner, worker
     from node.features.security.scanning.api import get_scan, request_scan, search_contents
     from node.features.security.scanning.kinds import EXCEPTION, EXTERNAL_SCANNER, SCAN_POLICY, VEX_SOURCE
 
@@ -13,6 +13,7 @@ def _server_parts() -> ServerParts:
         controllers=(planner.CONTROLLER, worker.CONTROLLER),
         operations=(get_scan, request_scan, search_contents),
         metrics=metrics.METRICS,
+        pages=(pages.PAGES,),
     )
 
 

@@ -1,1 +1,0 @@
-"""The console's pages, with one module for each section."""

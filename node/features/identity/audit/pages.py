@@ -1,0 +1,48 @@
+"""The console page of the audit records."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from msgspec.structs import replace
+from starlette.responses import Response
+
+from consensus.system import clock
+from node.console.navigation import Tab
+from node.console.routing import PageGroup
+from node.console.view import View
+from node.features.identity.audit.query import AuditPage, AuditQuery, list_audit_records
+from node.schemas.api import MAX_PAGE_SIZE
+from node.telemetry.audit import AuditRecord
+from node.telemetry.logs import timestamp
+
+AUDIT_RECORDS_SHOWN = 100
+MAX_AUDIT_REQUESTS = 4
+AUDIT_SECONDS = 3.0  # No request starts after this time, because each one waits for a member that does not respond.
+PERIODS = {"5 minutes": 300, "hour": 3600, "day": 86_400, "week": 7 * 86_400, "90 days": 90 * 86_400}
+
+PAGES = PageGroup(__file__, Tab("Audit", "/activity/audit", position=20, actions=("audit",)))
+
+
+@PAGES.get("/activity/audit")
+async def show_audit(view: View) -> Response:
+    """List the newest audit records of a period, from all members."""
+    period = view["period"] if view["period"] in PERIODS else "hour"
+    since = timestamp(clock.cluster_ms() - 1000 * PERIODS[period])
+    query = AuditQuery(view["actor"], view["repositories"], view["types"], since, view["until"], view["after"])
+    records = await view.soon(_read_audit(view, replace(query, limit=MAX_PAGE_SIZE)))
+    is_cut = records is not None and len(records.items) == AUDIT_RECORDS_SHOWN
+    return view.render("audit", records=records, is_cut=is_cut, period=period, periods=PERIODS)
+
+
+async def _read_audit(view: View, query: AuditQuery) -> AuditPage:
+    """Read a few pages, which start with the oldest record, and return the newest of their records in reverse."""
+    newest = deque[AuditRecord](maxlen=AUDIT_RECORDS_SHOWN)
+    deadline = clock.monotonic() + AUDIT_SECONDS
+    for _ in range(MAX_AUDIT_REQUESTS):
+        found = await view.api.call(list_audit_records, query)
+        newest += found.items
+        if found.next is None or clock.monotonic() > deadline:
+            break
+        query = replace(query, after=found.next)
+    return replace(found, items=tuple(reversed(newest)))

@@ -1,0 +1,110 @@
+"""Retention policies, their preview and runs, pins, and purges."""
+
+from __future__ import annotations
+
+from starlette.responses import Response
+
+from consensus.model.history import DAY_SECONDS
+from consensus.model.rules import RETENTION_KIND
+from node.access import ALL_REPOSITORIES
+from node.console.navigation import Tab
+from node.console.rendering import image_path
+from node.console.routing import PageGroup
+from node.console.view import View
+from node.features.content.resources.api import ResourcesQuery, list_resources
+from node.features.lifecycle.retention import api, pins
+from node.features.lifecycle.retention.purge import PurgeRequest, purge_digest
+from node.schemas.api import MAX_PAGE_SIZE, ApiRequest
+from node.units import format_count
+
+PREVIEW_ROWS = 500
+MAX_LISTED = 10
+
+PAGES = PageGroup(__file__, Tab("Retention", "/policies", position=10, actions=("inspect",)))
+
+
+@PAGES.get("/policies")
+async def show_retention(view: View) -> Response:
+    """List the retention policies, the last runs and the pins."""
+    query = ResourcesQuery(kind=RETENTION_KIND, limit=MAX_PAGE_SIZE)
+    return view.render(
+        "retention",
+        policies=(await view.api.call(list_resources, query)).items,
+        runs=(await view.api.call(api.list_retention_runs, ApiRequest())).items[:MAX_LISTED],
+        pins=(await view.api.call(pins.list_pins, pins.PinQuery())).items,
+    )
+
+
+@PAGES.get("/policies/preview")
+async def show_preview(view: View) -> Response:
+    """Show what a run would remove and keep."""
+    show = "all" if view["show"] == "all" else "remove"
+    query = api.RetentionQuery(view["repositories"] or ALL_REPOSITORIES, show, PREVIEW_ROWS)  # type: ignore[arg-type]
+    return view.render("retention_preview", query=query, preview=await view.api.call(api.preview_retention, query))
+
+
+@PAGES.post("/policies/run")
+async def run_retention(view: View) -> Response:
+    """Remove what a preview has shown."""
+    effects = [*view["effects"].splitlines(), "The run can be undone within the rollback window."]
+    if question := view.confirm("Run the retention policies?", "Remove", "/policies/preview", effects):
+        return question
+    request = api.RetentionRequest(view["repositories"], view["plan"], confirm=True)
+    run = await view.api.call(api.run_retention, request)
+    return _back(view, f"Removed {format_count(run.tags, 'tag')} and {format_count(run.manifests, 'manifest')}.")
+
+
+@PAGES.post("/policies/undo")
+async def undo_run(view: View) -> Response:
+    """Restore what a run has removed."""
+    effects = ["Its tags and images come back with their old age, so an unchanged policy removes them again."]
+    if question := view.confirm(f"Undo run {view.number('run')}?", "Undo", "/policies", effects):
+        return question
+    done = await view.api.call(api.undo_retention_run, api.UndoRequest(view.number("run")))
+    return _back(view, f"Restored {format_count(done.tags, 'tag')} and {format_count(done.manifests, 'manifest')}.")
+
+
+@PAGES.post("/policies/pin")
+async def pin_image(view: View) -> Response:
+    """Pin an image."""
+    image = pins.PinnedImage(view["repository"], view["digest"])
+    days = view.number("days")
+    await view.api.call(pins.pin_images, pins.PinRequest((image,), days * DAY_SECONDS, view["reason"]))
+    message = f"Retention policies keep this image for {format_count(days, 'day')}."
+    return view.redirect(image_path(image.repository, image.reference), message)
+
+
+@PAGES.post("/policies/unpin")
+async def remove_pin(view: View) -> Response:
+    """Remove a pin."""
+    if question := view.confirm("Remove the pin?", "Remove", "/policies", ["Policies can then remove the image."]):
+        return question
+    await view.api.call(pins.remove_pin, pins.UnpinRequest(view["name"]))
+    return _back(view, "The pin was removed.")
+
+
+@PAGES.post("/policies/purge")
+async def purge(view: View) -> Response:
+    """Purge a digest from all repositories."""
+    digest = view["digest"].strip()
+    plan = await view.api.call(purge_digest, PurgeRequest(digest, dry_run=True))
+    effects = [
+        f"From {each.repository}: {format_count(len(each.manifests), 'manifest')}, "
+        f"{format_count(len(each.blobs), 'blob')} and {format_count(len(each.tags), 'tag')}"
+        + (f" ({', '.join(each.tags[:MAX_LISTED])})" if each.tags else "")
+        for each in plan.repositories[:MAX_LISTED]
+    ]
+    effects += [f"The blob {each.digest} stays in {each.repository}" for each in plan.shared_blobs[:MAX_LISTED]]
+    question = f"Permanently delete this from {format_count(len(plan.repositories), 'repository', 'repositories')}?"
+    if confirmation := view.confirm(question, "Purge", "/policies", [*effects, "A purge cannot be undone."]):
+        return confirmation
+    result = await view.api.call(purge_digest, PurgeRequest(digest))
+    outcome = f"{digest} was purged."
+    if result.pending:
+        members = ", ".join(pending.member for pending in result.pending)
+        outcome = f"{digest} cannot be pulled, but {members} may still have the bytes. Repeat the purge to check."
+    return _back(view, f"{outcome} Note that {'; '.join(result.other_copies)}.")
+
+
+def _back(view: View, message: str) -> Response:
+    return view.redirect("/policies" if view.can("inspect") else "/policies/preview", message)

@@ -1,0 +1,35 @@
+"""The tag rules and the quotas."""
+
+from __future__ import annotations
+
+from starlette.responses import Response
+
+from consensus.model.rules import IMMUTABILITY_KIND, NAMING_KIND
+from node.console.navigation import Tab
+from node.console.routing import PageGroup
+from node.console.view import View
+from node.features.content.resources import api as resources
+from node.features.lifecycle.rules.api import QuotaQuery, list_quotas
+from node.features.lifecycle.rules.kinds import MAX_RULES
+
+PAGES = PageGroup(
+    __file__,
+    Tab("Tag rules", "/policies/tags", position=20, actions=("inspect",)),
+    Tab("Quotas", "/policies/quotas", position=30),
+)
+
+
+@PAGES.get("/policies/tags")
+async def show_tag_rules(view: View) -> Response:
+    """List the immutability rules and the tag naming rules."""
+    immutability, naming = [
+        (await view.api.call(resources.list_resources, resources.ResourcesQuery(kind=kind, limit=MAX_RULES))).items
+        for kind in (IMMUTABILITY_KIND, NAMING_KIND)
+    ]
+    return view.render("tag_rules", immutability=immutability, naming=naming)
+
+
+@PAGES.get("/policies/quotas")
+async def show_quotas(view: View) -> Response:
+    """List the quotas with their usage."""
+    return view.render("quotas", quotas=await view.api.call(list_quotas, QuotaQuery(view["after"])))

@@ -1,0 +1,26 @@
+"""The console page of the admission policies."""
+
+from __future__ import annotations
+
+from starlette.responses import Response
+
+from node.console.navigation import Tab
+from node.console.routing import PageGroup
+from node.console.view import View
+from node.features.content.resources.api import ResourcesQuery, list_resources
+from node.features.security.admission import api as admission
+
+PAGE_SIZE = 200
+
+PAGES = PageGroup(__file__, Tab("Admission", "/security/admission", position=20, actions=("inspect",)))
+
+
+@PAGES.get("/security/admission")
+async def show_admission(view: View) -> Response:
+    """List the policies and the exceptions, and on request one page of the tags that break the policies."""
+    call = view.api.call
+    request = admission.AdmissionPreviewQuery(after=view["after"])
+    policies = await call(list_resources, ResourcesQuery(kind="AdmissionPolicy", limit=PAGE_SIZE))
+    exceptions = await call(list_resources, ResourcesQuery(kind="VulnerabilityException", limit=PAGE_SIZE))
+    preview = await call(admission.preview_admission, request) if view["preview"] else None
+    return view.render("admission", policies=policies, exceptions=exceptions, preview=preview)

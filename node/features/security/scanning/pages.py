@@ -1,0 +1,25 @@
+"""The console page that searches for vulnerabilities."""
+
+from __future__ import annotations
+
+from starlette.responses import Response
+
+from node.console.navigation import Tab
+from node.console.routing import PageGroup
+from node.console.view import View
+from node.features.security.inspection.model import SEVERITIES
+from node.features.security.scanning import api as scanning
+
+PAGES = PageGroup(__file__, Tab("Vulnerabilities", "/security", position=10))
+
+
+@PAGES.get("/security")
+async def search_vulnerabilities(view: View) -> Response:
+    """List the images that have a vulnerability, a package or a severity, or else those with a critical finding."""
+    vulnerability = view["vulnerability"].strip()
+    package = view["package"].strip()
+    severity = next((each for each in SEVERITIES if each == view["severity"]), None)
+    is_search = bool(vulnerability or package or severity)
+    query = scanning.ContentQuery(vulnerability, package, severity or ("" if is_search else "critical"), view["after"])
+    images = await view.api.call(scanning.search_contents, query) if view.can("pull") else None
+    return view.render("vulnerabilities", images=images, is_search=is_search, severities=SEVERITIES)

@@ -1,0 +1,1 @@
+"""The console pages that span several features, and the console that has all pages."""

@@ -1,0 +1,51 @@
+"""The members, and the drains of their regions."""
+
+from __future__ import annotations
+
+import asyncio
+
+from starlette.responses import Response
+
+from node.console.navigation import Tab
+from node.console.routing import PageGroup
+from node.console.view import View
+from node.features.operations.members.status import ClusterStatus, get_cluster_status
+from node.features.operations.regions import api as regions
+from node.schemas.api import ApiRequest
+
+PAGES = PageGroup(__file__, Tab("Members", "/operations", position=10))
+
+
+@PAGES.get("/operations")
+async def show_members(view: View) -> Response:
+    """Show the members, and the progress of each drain."""
+
+    async def query() -> tuple[ClusterStatus, dict[str, regions.DrainStatus]]:
+        status = await view.api.call(get_cluster_status, ApiRequest())
+        calls = (view.api.call(regions.get_drain, regions.RegionRequest(each)) for each in status.drained_regions)
+        return status, {each.region: each for each in await asyncio.gather(*calls)}
+
+    status, drains = await view.soon(query()) or (None, {})
+    return view.render("members", status=status, drains=drains)
+
+
+@PAGES.post("/operations/drain")
+async def drain(view: View) -> Response:
+    """Drain a region."""
+    region = view["region"]
+    effects = [
+        "The region fails its health check, so DNS sends its clients to other regions.",
+        "It gives up the leadership, and blobs that only it has are copied to other regions.",
+        "It keeps serving the clients that still reach it, until you stop it.",
+    ]
+    if question := view.confirm(f"Drain the region {region}?", "Drain", "/operations", effects):
+        return question
+    await view.api.call(regions.drain_region, regions.DrainRequest(region))
+    return view.redirect("/operations", f"The region {region} is being drained.")
+
+
+@PAGES.post("/operations/undrain")
+async def undrain(view: View) -> Response:
+    """End the drain of a region."""
+    await view.api.call(regions.undrain_region, regions.RegionRequest(view["region"]))
+    return view.redirect("/operations", f"The region {view['region']} is no longer drained.")

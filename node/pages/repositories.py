@@ -1,0 +1,90 @@
+"""The list and search of repositories, and the tags and manifests of one repository."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from starlette.responses import Response
+
+from node.console.navigation import Tab
+from node.console.routing import PageGroup
+from node.console.view import View
+from node.features.content.catalog import images, search
+from node.features.placement.replication.api import LocationsQuery, locate_images
+from node.features.placement.replication.schemas import ImageStatus, MemberImageStatus
+
+PAGES = PageGroup(__file__, Tab("Repositories", "/repositories", position=10))
+
+
+class RegionCopy(NamedTuple):
+    """The copy of an image at the member of a region that has most of it."""
+
+    region: str
+    member: MemberImageStatus
+    percent: int
+
+    @property
+    def label(self) -> str:
+        """The state in a few words."""
+        if self.member.denied:
+            return "Forbidden by a residency rule"
+        if self.member.state != "incomplete":
+            return "Stored" if self.member.state == "complete" else "Unreachable"
+        return f"{self.percent}% stored" if self.percent or self.member.in_flight_bytes else "Not stored"
+
+    @property
+    def tone(self) -> str:
+        """The CSS class of the state."""
+        tones = {"Stored": "good", "Unreachable": "bad", "Not stored": "absent"}
+        return "absent forbidden" if self.member.denied else tones.get(self.label, "warn")
+
+    @property
+    def can_replicate(self) -> bool:
+        """Whether the region lacks blobs that it may fetch, and is not fetching them already."""
+        return self.member.state == "incomplete" and not self.member.denied and not self.member.in_flight_bytes
+
+
+def copies_by_region(image: ImageStatus) -> list[RegionCopy]:
+    """Return the state of an image in each region, sorted by region."""
+    members = sorted(image.members, key=lambda each: (each.state != "unreachable", each.present_bytes))
+    best = {each.region or each.member: each for each in members}
+    return [
+        RegionCopy(region, each, 100 * (each.present_bytes + each.in_flight_bytes) // max(image.size_bytes, 1))
+        for region, each in sorted(best.items())
+    ]
+
+
+@PAGES.get("/repositories")
+async def show_repositories(view: View) -> Response:
+    """List the repositories. A search also lists the matching tags."""
+    text = view["q"].strip()
+    found = None
+    tags = None
+    if view.can("pull") and ":" not in text:
+        query = search.SortedQuery(text, view["after"], **_order(view, "name"))
+        found = await view.api.call(search.search_repositories, query)
+    if view.can("pull") and text:
+        tags = await view.api.call(search.search_tags, search.SearchQuery(text, view["tags_after"]))
+    return view.render("repositories", repositories=found, tags=tags, order=_order(view, "name"))
+
+
+@PAGES.get("/repositories/{repository:path}")
+async def show_repository(view: View) -> Response:
+    """List the tags, the untagged manifests or all manifests of a repository, with the regions that store them."""
+    repository = view["repository"]
+    order = _order(view, "updated")
+    listed: Any = view["view"] or "tags"
+    query = images.ImagesQuery(view["q"].strip(), view["after"], repository=repository, view=listed, **order)
+    found = await view.api.call(images.list_images, query)
+    copies = None
+    if found.items:
+        locations = LocationsQuery(repository, ",".join(each.digest for each in found.items))
+        if located := await view.soon(view.api.call(locate_images, locations)):
+            copies = {each.digest: copies_by_region(each) for each in located.items}
+    return view.render("repository", repository=repository, listed=listed, images=found, copies=copies, order=order)
+
+
+def _order(view: View, default: str) -> dict[str, Any]:
+    """Return the order that the query string asks for. Names ascend by default, and times and sizes descend."""
+    sort = view["sort"] or default
+    return {"sort": sort, "descending": view["order"] == "desc" if view["order"] else sort != "name"}

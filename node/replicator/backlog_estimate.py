@@ -54,9 +54,8 @@ class BacklogEstimator:
         self._complete = complete
         if complete:
             self._count_needed.clear()
-        elif (
-            backlog.free_capacity <= MAX_BACKLOG_ENTRIES // 2
-        ):  # The backlog is too full to take the remaining old images.
+        elif backlog.free_capacity <= MAX_BACKLOG_ENTRIES // 2:
+            # The backlog is too full to take the remaining old images.
             self._count_needed.set()
         self._eta.sample(clock.monotonic(), self._fetched_bytes, is_done=complete and not backlog)
 
@@ -70,26 +69,26 @@ class BacklogEstimator:
         await self._count_needed.wait()
         await run_with_reader(self._state_dir, self._count_loop, "backlog estimate")
 
-    async def _count_loop(self, update: BackgroundReader) -> None:
+    async def _count_loop(self, read: BackgroundReader) -> None:
         while True:
             await self._count_needed.wait()
             started_at = clock.monotonic()
             self._invalidated.clear()
-            await self._count(update)
+            await self._count(read)
+
+            pause_seconds = max(COUNT_INTERVAL_SECONDS, COUNT_INTERVAL_FACTOR * (clock.monotonic() - started_at))
             with suppress(TimeoutError):
-                async with asyncio.timeout(
-                    max(COUNT_INTERVAL_SECONDS, COUNT_INTERVAL_FACTOR * (clock.monotonic() - started_at))
-                ):
+                async with asyncio.timeout(pause_seconds):
                     await self._invalidated.wait()
 
-    async def _count(self, update: BackgroundReader) -> None:
+    async def _count(self, read: BackgroundReader) -> None:
         fetched_before = self._fetched_bytes
         missing_bytes = 0
         after: int | None = 0
         await self._blobs.refresh_listing()
         while after is not None and self._count_needed.is_set() and not self._invalidated.is_set():
             started_at = clock.monotonic()
-            after, size_bytes = await update(partial(self._count_batch, after))
+            after, size_bytes = await read(partial(self._count_batch, after))
             missing_bytes += size_bytes
             await asyncio.sleep(COUNT_SLEEP_FACTOR * (clock.monotonic() - started_at))
         if after is None and not self._invalidated.is_set():

@@ -10,7 +10,6 @@ import asyncio
 import logging
 from collections.abc import Iterable
 from functools import partial
-from itertools import islice
 from pathlib import Path
 
 import msgspec
@@ -87,10 +86,8 @@ class Prefetcher:
                     platform=pattern.platform,
                     pushes=prediction.pushes,
                     pulled=prediction.pulled,
-                    median_delay_seconds=None
-                    if prediction.median_delay_ms is None
-                    else prediction.median_delay_ms / 1000,
-                    wait_seconds=None if prediction.wait_ms is None else prediction.wait_ms / 1000,
+                    median_delay_seconds=_seconds(prediction.median_delay_ms),
+                    wait_seconds=_seconds(prediction.wait_ms),
                 )
             )
         return reports
@@ -106,15 +103,21 @@ class Prefetcher:
             self._index = applied
             self._read_at_ms = started_ms
             return []
+
         self._index, events = await read(partial(read_tag_events, after=self._index, since_ms=self._read_at_ms))
         self._read_at_ms = started_ms
         for event in events:
             if allows_prefetch(policy, event.pattern.repository, self._region):
                 self._model.record_push(*event)
+
         due = self._model.due(clock.wall_ms())[-BATCH_SIZE:]
         missing = await read(partial(self._missing_blobs, due)) if due else []
         for scheduled, blobs in zip(due, missing, strict=True):
-            self._model.mark_started(scheduled) if blobs else self._model.mark_done(scheduled)
+            if blobs:
+                self._model.mark_started(scheduled)
+            else:
+                self._model.mark_done(scheduled)
+
         self._update_metrics()
         if clock.monotonic() - self._saved_at >= SAVE_INTERVAL_SECONDS:
             await self.save()
@@ -162,17 +165,25 @@ class Prefetcher:
         repository = scheduled.pattern.repository
         if not allows_prefetch(policy, repository, self._region):
             return []
-        fetches = (
-            PlannedFetch(digest, size_bytes, PREFETCH_PRIORITY, facts.pushed_ms)
-            for digest, size_bytes in txn.image_blobs(
-                RepositoryName(repository), Digest.parse(scheduled.digest), MAX_BLOBS
-            )
-            if not self._blobs.contains(digest) and (facts := txn.blob_metadata(digest))
-        )
-        return [*islice(fetches, MAX_BLOBS_PER_STEP)]
+
+        blobs = txn.image_blobs(RepositoryName(repository), Digest.parse(scheduled.digest), MAX_BLOBS)
+        fetches = []
+        for digest, size_bytes in blobs:
+            if self._blobs.contains(digest):
+                continue
+            if metadata := txn.blob_metadata(digest):
+                fetches.append(PlannedFetch(digest, size_bytes, PREFETCH_PRIORITY, metadata.pushed_ms))
+            if len(fetches) == MAX_BLOBS_PER_STEP:
+                break
+        return fetches
 
     def _update_metrics(self) -> None:
         images = metrics.metrics().policy.prefetch_images
         images.labels("pulled").inc(self._model.useful - self._useful)
         images.labels("wasted").inc(self._model.wasted - self._wasted)
-        self._useful, self._wasted = self._model.useful, self._model.wasted
+        self._useful = self._model.useful
+        self._wasted = self._model.wasted
+
+
+def _seconds(milliseconds: float | None) -> float | None:
+    return None if milliseconds is None else milliseconds / 1000

@@ -44,16 +44,16 @@ async def get_status(services: Services, _: ApiRequest) -> NodeStatus:
 @operation("GET", "/leases", Action.INSPECT)
 async def get_leases(services: Services, _: ApiRequest) -> ClusterLeases:
     """Query every member's read lease, when it was last confirmed, and which members are delaying writes and why."""
+    members = []
+    for reply in await services.cluster.call_all(calls.leases, NoArguments()):
+        if isinstance(reply, UnreachableMember):
+            members.append(MemberLeases(reply.member, reply.region, state="unreachable", reason=reply.reason))
+        else:
+            members.append(reply)
+
     membership = services.members.membership
-    return ClusterLeases(
-        members=tuple(
-            MemberLeases(member=each.member, region=each.region, state="unreachable", reason=each.reason)
-            if isinstance(each, UnreachableMember)
-            else each
-            for each in await services.cluster.call_all(calls.leases, NoArguments())
-        ),
-        ineligible=tuple(each.name for each in membership.members if not each.lease) if membership else (),
-    )
+    ineligible = [member.name for member in membership.members if not member.lease] if membership else []
+    return ClusterLeases(members=tuple(members), ineligible=tuple(ineligible))
 
 
 @operation("POST", "/cluster/leader", Action.MANAGE, Conflict)

@@ -17,7 +17,8 @@ from node.features.operations.members.status import ClusterStatus
 from node.features.placement.copies.api import BlobSafety
 from node.features.placement.gc.unknown import UnknownContentReport
 
-SKEW_WARNING_SECONDS, SKEW_ERROR_SECONDS = 5.0, 300.0  # Garbage collection stops at the latter.
+SKEW_WARNING_SECONDS = 5.0
+SKEW_ERROR_SECONDS = 300.0  # Garbage collection stops at this skew.
 SLOW_SYNC_SECONDS = 0.05
 LOW_SPACE_FACTOR = 4  # Free space is low below this multiple of `storage.min_free_bytes`.
 EXPIRY_WARNING_DAYS = 14
@@ -82,17 +83,23 @@ def check_member_list(config: Config, membership: Membership) -> Iterator[Findin
     """Compare `cluster.members` and `cluster.bootstrap` with the recorded membership."""
     listed = config.cluster.addresses
     name = config.node.name
-    entries = [
-        f'"{each.name}={each.raft_address}/{each.peer_address.rpartition(":")[2]}"' for each in membership.members
-    ]
+    entries = []
+    for member in membership.members:
+        peer_port = member.peer_address.rpartition(":")[2]
+        entries.append(f'"{member.name}={member.raft_address}/{peer_port}"')
     fix = f"Set cluster.members = [{', '.join(entries)}]."
-    if unknown := [each for each in listed if each != name and not membership.get(each)]:
+
+    unknown = [member for member in listed if member != name and not membership.get(member)]
+    if unknown:
         problem = f"cluster.members lists {', '.join(unknown)}, which the cluster does not have as members"
         yield Finding("hint", "members", problem, f"{fix} Ignore this if these nodes are about to join.")
-    if moved := [each.name for each in membership.members if listed.get(each.name) not in {None, each.raft_address}]:
+
+    moved = [member.name for member in membership.members if listed.get(member.name) not in {None, member.raft_address}]
+    if moved:
         problem = f"cluster.members and the membership have different addresses for {', '.join(moved)}"
         yield Finding("hint", "members", problem, f"Ignore this if this node needs other addresses. Otherwise: {fix}")
-    other_voters = {each.name for each in membership.voters} - {name}
+
+    other_voters = {member.name for member in membership.voters} - {name}
     if config.cluster.bootstrap == name and other_voters and not other_voters & listed.keys():
         problem = "cluster.members names no other voter, so if this node loses its disk, cluster.bootstrap lets it "
         problem += "create a second, empty cluster"
@@ -107,12 +114,14 @@ def check_links(links: Sequence[PortProbe], halted: Collection[str] = ()) -> Ite
             yield _foreign_store_finding(link.target)
         elif link.problem and not (link.port == "raft" and link.target in halted):
             failed.setdefault(msgspec.structs.replace(link, source=""), []).append(link.source)
+
     for link, sources in failed.items():
         port = f"the {PORT_NAMES[link.port]} port of {link.target} at {link.address}"
         fix = f"Check that {link.target} is running, that its listen.{link.port} serves this address, and that no "
         fix += "firewall blocks it. For a TLS or certificate problem, run `meridian doctor` on both nodes."
         yield Finding("error", "ports", f"{', '.join(sources)} cannot reach {port}: {link.problem}", fix)
-    skewed = {frozenset((each.source, each.target)): each for each in links if each.skew_seconds}
+
+    skewed = {frozenset((link.source, link.target)): link for link in links if link.skew_seconds}
     for link in skewed.values():
         if (seconds := abs(link.skew_seconds)) > SKEW_WARNING_SECONDS:
             direction = "ahead of" if link.skew_seconds > 0 else "behind"
@@ -132,6 +141,7 @@ def check_cluster(status: ClusterStatus, now_ms: int) -> Iterator[Finding]:
     elif not status.has_quorum:
         fix = "Start or reconnect the voters that are down. If they are lost for good, use `meridian cluster recover`."
         yield Finding("error", "quorum", "the cluster has no quorum, so it accepts no writes", fix)
+
     for warning in status.warnings:
         fix = "Use 3 or 5 voters in different regions: see `meridian cluster token`, `promote` and `demote`."
         yield Finding("warning", "voters", warning, fix)

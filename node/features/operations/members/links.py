@@ -35,6 +35,7 @@ _REQUESTS: dict[Port, bytes] = {
         b"GET /meridian/peer/v1/identity HTTP/1.1\r\nhost: peer\r\nmeridian-probe: 1\r\nconnection: close\r\n\r\n"
     ),
 }
+_SETTINGS_FRAME_TYPE = b"\x04"
 _DATE = re.compile(rb"\r\ndate: ([ -~]+)\r\n", re.IGNORECASE)
 _REFUSED = "the member closed the connection, so it does not accept this certificate or is not listening"
 
@@ -67,24 +68,27 @@ async def probe_members(
     config: Config, membership: Membership | None, link_delay: LinkDelay = no_delay
 ) -> tuple[PortProbe, ...]:
     """Connect to both ports of every other member, within PROBE_SECONDS."""
-    cluster = config.cluster
-    name = config.node.name
-    links: list[PortProbe] = []
-    for each in known_members(config, membership):
+    links = []
+    for member in known_members(config, membership):
+        if member.name == config.node.name:
+            continue
         addresses: dict[Port, str] = {
-            "raft": reachable_address(each, each.raft_address, cluster.addresses),
-            "peer_api": reachable_address(each, each.peer_address, cluster.peer_api_addresses),
+            "raft": reachable_address(member, member.raft_address, config.cluster.addresses),
+            "peer_api": reachable_address(member, member.peer_address, config.cluster.peer_api_addresses),
         }
-        links += [PortProbe(source=name, target=each.name, port=port, address=addresses[port]) for port in addresses]
-    probes = await asyncio.gather(*(_probe(config, link, link_delay) for link in links if link.target != name))
+        for port, address in addresses.items():
+            links.append(PortProbe(source=config.node.name, target=member.name, port=port, address=address))
+    probes = await asyncio.gather(*(_probe(config, link, link_delay) for link in links))
+
     # gRPC completes the handshake on the Raft port of an isolated member, so only the peer API reveals the fault.
-    isolated = {each.target for each in probes if each.problem == ISOLATED}
-    return tuple(replace(each, problem=ISOLATED) if each.target in isolated else each for each in probes)
+    isolated = {probe.target for probe in probes if probe.problem == ISOLATED}
+    return tuple(replace(probe, problem=ISOLATED) if probe.target in isolated else probe for probe in probes)
 
 
 async def _probe(config: Config, link: PortProbe, link_delay: LinkDelay) -> PortProbe:
     if link_delay(link.target) == CUT:
         return replace(link, problem=f"{link.source} is {ISOLATED}")
+
     problem = ""
     skew = 0.0
     started_ms = clock.wall_ms()
@@ -98,10 +102,12 @@ async def _probe(config: Config, link: PortProbe, link_delay: LinkDelay) -> Port
         elif date := _DATE.search(response):
             # The header is truncated to seconds, and was written at some point during the exchange.
             remote = parsedate_to_datetime(date[1].decode()).timestamp()
-            skew = max(remote - clock.wall_ms() / 1000, 0) + min(remote + 1 - started_ms / 1000, 0)
+            ahead_seconds = max(remote - clock.wall_ms() / 1000, 0)
+            behind_seconds = max(started_ms / 1000 - (remote + 1), 0)
+            skew = ahead_seconds - behind_seconds
         elif not response:
             problem = _REFUSED
-        elif link.port == "raft" and response[3:4] != b"\x04":
+        elif link.port == "raft" and response[3:4] != _SETTINGS_FRAME_TYPE:
             problem = "this is not a Raft port"
     except TimeoutError:
         problem = f"no response within {PROBE_SECONDS:g} s"
@@ -122,6 +128,7 @@ async def _exchange(config: Config, link: PortProbe) -> bytes:
     context.load_verify_locations(paths.ca)
     context.load_cert_chain(paths.certificate, paths.key)
     context.set_alpn_protocols(["h2" if link.port == "raft" else "http/1.1"])
+
     name = dns_name(link.target, config.cluster.id)
     reader, writer = await asyncio.open_connection(*split_address(link.address), ssl=context, server_hostname=name)
     try:

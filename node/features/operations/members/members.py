@@ -89,21 +89,22 @@ def require_member(membership: Membership, name: str) -> Member:
 
 def voter_warnings(membership: Membership) -> list[str]:
     """Return the ways in which the number or the placement of the voters is risky."""
-    regions = [each.region for each in membership.voters]
-    warnings = []
+    regions = [voter.region for voter in membership.voters]
     if membership.needed_voters(3) == 1:  # Any one voter is enough, so their number and placement hardly matter.
         return ["the cluster has only one voter, so its failure interrupts all writes"] if len(regions) == 1 else []
+
+    warnings = []
     if len(regions) < 3:  # noqa: PLR2004
         warnings.append("the cluster has fewer than 3 voters, so the failure of one voter stops all writes")
     elif len(regions) % 2 == 0:
         warnings.append(f"{len(regions)} voters tolerate no more failures than {len(regions) - 1}: use an odd number")
+
     largest = max(sorted(regions), key=regions.count)
-    if (
-        2 * regions.count(largest) >= len(regions)
-        and regions.count(largest) > 1
-        and len({each.region for each in membership.members}) > 1
-    ):
-        count = f"{regions.count(largest)} of the {len(regions)} voters"
+    voters_in_largest = regions.count(largest)
+    is_needed_for_quorum = 2 * voters_in_largest >= len(regions)
+    has_other_regions = any(member.region != largest for member in membership.members)
+    if is_needed_for_quorum and voters_in_largest > 1 and has_other_regions:
+        count = f"{voters_in_largest} of the {len(regions)} voters"
         warnings.append(f"region {largest} has {count}, so losing that region stops all writes")
     return warnings
 
@@ -146,8 +147,12 @@ async def _try_change(
         return current
     if not new.voters:
         raise Conflict("a cluster needs at least one voter: promote another member first")
-    if (await metadata.status()).leader not in {None, *(each.name for each in new.voters)}:
+
+    status = await metadata.status()
+    voter_names = {voter.name for voter in new.voters}
+    if status.leader is not None and status.leader not in voter_names:
         await _move_leader(metadata, new)
+
     actor = current_actor.get().name.encode("ascii", "replace").decode()
     await metadata.change_membership(replace(new, time_ms=clock.cluster_ms(), actor=actor))
     return new

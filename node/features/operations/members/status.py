@@ -10,7 +10,7 @@ import sqlite3
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
@@ -165,39 +165,32 @@ class Replies:
 async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus:
     """Query every member, and report how many failures the cluster can tolerate. This works without a quorum."""
     config = services.config
-    cluster = services.cluster
     membership = services.members.membership
-    versions, leases, others, own, (is_confirmed, joining, problem) = await asyncio.gather(
-        cluster.call_all(upgrade.version, NoArguments()),
-        cluster.call_all(calls.leases, NoArguments()),
-        cluster.call_others(inspect, NoArguments()),
-        inspect.handler(Inspector(config, services.this_member, services.members), NoArguments()),
-        _confirm_quorum(services),
-    )
-    lease_of = {each.member: each for each in leases}
-    inspection_of = {each.member: each for each in (own, *others)}
-    replies = {
-        each.member: Replies(each, lease_of[each.member], inspection_of[each.member])
-        for each in versions
-        if each.member in lease_of and each.member in inspection_of  # The membership may have just changed.
-    }
-    members = {each.name: each for each in known_members(config, membership)}
-    links = tuple(link for each in (own, *others) if isinstance(each, MemberInspection) for link in each.links)
+    replies, quorum = await asyncio.gather(_query_members(services), _confirm_quorum(services))
+    inspections = [reply.inspection for reply in replies.values() if isinstance(reply.inspection, MemberInspection)]
+    links = tuple(link for inspection in inspections for link in inspection.links)
+
+    own_name = config.node.name
+    members = {member.name: member for member in known_members(config, membership)}
     rows = [member_row(members.get(name), replies[name], replies.values(), links) for name in sorted(replies)]
     if not config.cluster.members:
-        rows = [replace(rows[0], role="standalone", voter=True, up=is_confirmed, lease=None, reason="")]
-    elif joining and membership is None:  # `cluster.members` says nothing about the roles.
+        rows = [replace(rows[0], role="standalone", voter=True, up=quorum.is_confirmed, lease=None, reason="")]
+    elif quorum.joining and membership is None:  # `cluster.members` says nothing about the roles.
         rows = [replace(row, role="leader" if row.role == "leader" else "unknown") for row in rows]
-    if joining:
-        rows = [replace(row, role="joining", reason=joining) if row.member == own.member else row for row in rows]
-    is_led_by_another = any(each.leader == name != own.member for name, each in replies.items())
+    if quorum.joining:
+        rows = [replace(row, role="joining", reason=quorum.joining) if row.member == own_name else row for row in rows]
+
+    is_led_by_another = any(reply.leader == name for name, reply in replies.items() if name != own_name)
     voters = sum(row.voter for row in rows)
     needed = membership.needed_voters(voters) if membership else voters // 2 + 1
-    has_quorum = is_confirmed or (is_led_by_another and spare_voters(rows, needed) >= 0)
+    has_quorum = quorum.is_confirmed or (is_led_by_another and spare_voters(rows, needed) >= 0)
+
+    alarm = read_alarm(config.data)
+    can_check_accounts = quorum.is_confirmed and config.auth.mode != "none"
     return ClusterStatus(
         cluster_id=membership.cluster_id if membership else config.cluster.id,
         cluster_version=services.state.read(lambda txn: txn.cluster_version),
-        reported_by=own.member,
+        reported_by=own_name,
         has_quorum=has_quorum,
         tolerated_failures=max(spare_voters(rows, needed), 0) if has_quorum else 0,
         survives_region_loss={
@@ -207,34 +200,59 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
         members=tuple(rows),
         warnings=tuple(voter_warnings(membership)) if membership else (),
         links=links,
-        removed=(alarm := read_alarm(config.data)) is not None and alarm.kind == "removed",
-        needs_administrator=is_confirmed and config.auth.mode != "none" and not await _has_administrator(services),
+        removed=alarm is not None and alarm.kind == "removed",
+        needs_administrator=can_check_accounts and not await _has_administrator(services),
         drained_regions=tuple(sorted(services.state.read(active_drains))),
         engine=membership.engine if membership else "raft",
-        engine_problem=problem,
+        engine_problem=quorum.problem,
     )
+
+
+async def _query_members(services: Services) -> dict[str, Replies]:
+    """Return the replies of all members by name, starting with this one."""
+    versions, leases, other_inspections, own_inspection = await asyncio.gather(
+        services.cluster.call_all(upgrade.version, NoArguments()),
+        services.cluster.call_all(calls.leases, NoArguments()),
+        services.cluster.call_others(inspect, NoArguments()),
+        inspect.handler(Inspector(services.config, services.this_member, services.members), NoArguments()),
+    )
+    lease_of = {reply.member: reply for reply in leases}
+    inspection_of = {reply.member: reply for reply in (own_inspection, *other_inspections)}
+    return {
+        version.member: Replies(version, lease_of[version.member], inspection_of[version.member])
+        for version in versions
+        if version.member in lease_of and version.member in inspection_of  # The membership may have just changed.
+    }
 
 
 async def _has_administrator(services: Services) -> bool:
     def check(txn: ReadTxn) -> bool:
         state = services.access.load(txn)
-        usable = (each for each in state.accounts.values() if each.credentials and not each.spec.get("disabled"))
-        return any(state.decide(each, Action.MANAGE, ALL_REPOSITORIES).allowed for each in usable)
+        usable = (
+            account for account in state.accounts.values() if account.credentials and not account.spec.get("disabled")
+        )
+        return any(state.decide(account, Action.MANAGE, ALL_REPOSITORIES).allowed for account in usable)
 
     return await services.this_member.read(check)
 
 
-async def _confirm_quorum(services: Services) -> tuple[bool, str, str]:
-    """Return whether a quorum has just confirmed this node's state, and `joining` and `problem` of its log."""
-    joining = problem = ""
+class _QuorumCheck(NamedTuple):
+    """Whether a quorum has just confirmed this node's state. `joining` and `problem` are from the log's status."""
+
+    is_confirmed: bool = False
+    joining: str = ""
+    problem: str = ""
+
+
+async def _confirm_quorum(services: Services) -> _QuorumCheck:
+    check = _QuorumCheck()
     with suppress(LogUnavailable, TimeoutError):
         async with asyncio.timeout(PROBE_SECONDS):
             status = await services.metadata.status()
-            joining = status.joining
-            problem = status.problem
+            check = _QuorumCheck(joining=status.joining, problem=status.problem)
             await services.metadata.sync()
-            return True, joining, problem
-    return False, joining, problem
+            return check._replace(is_confirmed=True)
+    return check
 
 
 def spare_voters(rows: Sequence[MemberRow], needed: int, *, without: str | None = None) -> int:
@@ -250,30 +268,35 @@ def member_row(
     version = replies.version
     inspection = replies.inspection
     report = replies.leases.leases if isinstance(replies.leases, MemberLeases) else None
+
     is_up = replies.leader is not None
     reason = replies.leases.reason or "it is not in contact with a leader"
-    reason = (report.log_problem if report else "") or reason
+    if report and report.log_problem:
+        reason = report.log_problem
     if isinstance(replies.leases, UnreachableMember):  # It may still be voting, if only its peer API is unreachable.
         probes = [link for link in links if link.target == name and link.port == "raft"]
         is_up = any(not link.problem for link in probes)
         reason = f"cannot reach {probes[0].address}: {probes[0].problem}" if probes else reason
-    responding = {each.version.member for each in everyone if not isinstance(each.version, UnreachableMember)}
+
+    responding = {other.version.member for other in everyone if not isinstance(other.version, UnreachableMember)}
     transfers = [
         link
         for link in links
         if link.port == "peer_api" and (link.target == name or (link.source == name and link.target in responding))
     ]
+
     applied = _applied(replies)
+    highest_applied = max(_applied(other) or 0 for other in everyone)
     details = inspection if isinstance(inspection, MemberInspection) else None
     return MemberRow(
         member=name,
         region=(member.region if member else "") or version.region,
-        role=_role(member, is_leader=is_up and any(each.leader == name for each in everyone)),
+        role=_role(member, is_leader=is_up and any(other.leader == name for other in everyone)),
         voter=bool(member and member.voter),
         up=is_up,
         release="" if isinstance(version, UnreachableMember) else version.release,
         applied=applied,
-        lag=None if applied is None else max(_applied(each) or 0 for each in everyone) - applied,
+        lag=None if applied is None else highest_applied - applied,
         lease=report.lease_seconds > 0 if report else None,
         blobs_reachable=not any(link.problem for link in transfers) if transfers else None,
         certificate_expires_ms=details.certificate_expires_ms if details else None,
@@ -292,4 +315,8 @@ def _applied(replies: Replies) -> int | None:
 def _role(member: Member | None, *, is_leader: bool) -> Role:
     if member is None:
         return "unknown"
-    return "leaving" if member.leaving else "joining" if member.promote else "leader" if is_leader else member.role
+    if member.leaving:
+        return "leaving"
+    if member.promote:
+        return "joining"
+    return "leader" if is_leader else member.role

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
@@ -56,80 +56,114 @@ async def keep_blobs(this_member: ThisMember, request: KeepRequest) -> StoreCopi
     )
 
 
+class _Pending(NamedTuple):
+    """The monotonic times at which a blob was queued, and at which it is examined next."""
+
+    added_at: float
+    due_at: float
+
+
+class _Progress(NamedTuple):
+    """The number of bytes that a member has reported as received since the monotonic time `since`."""
+
+    received_bytes: int
+    since: float
+
+
+_Batch = dict[Blob, str]  # Blobs, with the repository for which each is copied.
+
+
 class Copier:
     """The blobs that may need a copy. `has_skipped` is set when one is dropped although it still needs a copy."""
 
     def __init__(self, context: ControllerContext) -> None:
         self._context = context
-        self.pending: dict[int, tuple[float, float]] = {}  # By row id: when it was added, and when it is due.
+        self.pending: dict[int, _Pending] = {}  # By row id.
         self.has_skipped = False
-        self._progress: dict[str, tuple[int, float]] = {}  # By member: the bytes received, and since when.
+        self._progress: dict[str, _Progress] = {}  # By member.
         self._stalled_at: dict[str, float] = {}
 
     def add(self, ids: Sequence[int]) -> None:
         """Queue blobs by their row ids."""
         now = clock.monotonic()
-        self.pending |= dict.fromkeys(ids, (now, now))
+        self.pending |= dict.fromkeys(ids, _Pending(added_at=now, due_at=now))
 
     async def step(self, layout: Layout) -> None:
         """Request the next copy of each blob that is due, and record the copies that are complete."""
-        now = clock.monotonic()
-        due = sorted((at, blob_id) for blob_id, (_, at) in self.pending.items() if at <= now)[:BATCH_SIZE]
-        added_at = {blob_id: self.pending.pop(blob_id)[0] for _, blob_id in due}
-        if not self.pending and not due:
-            self._progress.clear()
+        if not self.pending:
             return
-        blobs = await self._context.read(partial(load_blobs, ids=[*added_at], is_wanted=layout.may_need_copy))
-        batches = defaultdict[Holder, list[tuple[Blob, str]]](list)
-        unreadable = list[Blob]()
+        now = clock.monotonic()
+        due = self._take_due(now)
+        blobs = await self._context.read(partial(load_blobs, ids=list(due), is_wanted=layout.may_need_copy))
+
+        batches = defaultdict[Holder, _Batch](dict)
+        unreadable: _Batch = {}
         for blob in blobs:
             targets = layout.targets(blob)
-            age = now - added_at[blob.id]
+            age_seconds = now - due[blob.id].added_at
             if not layout.is_readable(blob.stores):
-                unreadable += [blob] if targets or layout.is_lost(blob.stores) else []
-            elif targets and age > GIVE_UP_SECONDS:
+                if targets or layout.is_lost(blob.stores):
+                    unreadable[blob] = blob.repositories[0]
+            elif targets and age_seconds > GIVE_UP_SECONDS:
                 self.has_skipped = True
                 COPY_TIMEOUTS.inc()
             elif targets:
-                holder, repository = min(targets, key=lambda each: self._stalled_at.get(each[0].name, 0.0))
-                batches[holder].append((blob, repository))
-                self.pending[blob.id] = added_at[blob.id], now + min(MAX_POLL_SECONDS, age / 4)
+                target = min(targets, key=lambda target: self._stalled_at.get(target.holder.name, 0.0))
+                batches[target.holder][blob] = target.repository
+                self.pending[blob.id] = due[blob.id]._replace(due_at=now + min(MAX_POLL_SECONDS, age_seconds / 4))
+
         await asyncio.gather(*(self._request(holder, batch, fetch=True) for holder, batch in batches.items()))
-        # A cached copy may be all that is left of these blobs. Once it is recorded, it is never evicted.
+        await self._record_cached_copies(layout, unreadable)
+        if not self.pending:
+            self._progress.clear()
+
+    def _take_due(self, now: float) -> dict[int, _Pending]:
+        due_ids = [blob_id for blob_id, pending in self.pending.items() if pending.due_at <= now]
+        due_ids.sort(key=lambda blob_id: (self.pending[blob_id].due_at, blob_id))
+        return {blob_id: self.pending.pop(blob_id) for blob_id in due_ids[:BATCH_SIZE]}
+
+    async def _record_cached_copies(self, layout: Layout, unreadable: _Batch) -> None:
+        """Record a cached copy of each blob, which may be all that is left of it. It is then never evicted."""
         for holder in layout.available:
             if unreadable:
-                stored = await self._request(holder, [(each, each.repositories[0]) for each in unreadable], fetch=False)
-                unreadable = [each for each in unreadable if str(each.digest) not in stored]
-        self.has_skipped |= bool(unreadable)
+                unreadable = await self._request(holder, unreadable, fetch=False)
+        if unreadable:
+            self.has_skipped = True
 
-    async def _request(self, holder: Holder, batch: Sequence[tuple[Blob, str]], *, fetch: bool) -> set[str]:
-        """Send one request, record the blobs that the member has confirmed, and return their digests."""
-        request = KeepRequest(tuple((str(blob.digest), blob.size_bytes) for blob, _ in batch), fetch)
+    async def _request(self, holder: Holder, batch: _Batch, *, fetch: bool) -> _Batch:
+        """Send one request, record the blobs that the member has confirmed, and return the others."""
+        request = KeepRequest(tuple((str(blob.digest), blob.size_bytes) for blob in batch), fetch)
         reply = StoreCopiesResponse(holder.name, holder.region, holder.store)
         with suppress(StoreError):  # A failure of this member's own store counts as a lack of progress, like any other.
             (result,) = await self._context.cluster.call_each([holder.name], keep_blobs, request)
-            reply = result if isinstance(result, StoreCopiesResponse) and result.store_id == holder.store else reply
-        stored = {*reply.stored}
-        by_repository = defaultdict[str, list[BlobDescriptor]](list)
+            if isinstance(result, StoreCopiesResponse) and result.store_id == holder.store:
+                reply = result
         if fetch:
             self._track_progress(reply)
-        for blob, repository in batch:
+
+        stored = set(reply.stored)
+        by_repository = defaultdict[str, list[BlobDescriptor]](list)
+        unconfirmed = {}
+        for blob, repository in batch.items():
             if str(blob.digest) in stored:
                 by_repository[repository].append(BlobDescriptor(blob.digest, blob.size_bytes))
+            else:
+                unconfirmed[blob] = repository
+
         commands = (
             RecordBlobs(RepositoryName(name), StoreId(holder.store), tuple(blobs), create_links=False)
             for name, blobs in by_repository.items()
         )
         await asyncio.gather(*map(self._context.propose, commands))
-        return stored
+        return unconfirmed
 
     def _track_progress(self, reply: StoreCopiesResponse) -> None:
         now = clock.monotonic()
-        received_bytes, since = self._progress.get(reply.member, (-1, now))
-        if reply.stored or reply.received_bytes != received_bytes:
-            self._progress[reply.member] = reply.received_bytes, now
-            if reply.stored:
-                self._stalled_at.pop(reply.member, None)
-        elif now - since > STALL_SECONDS:
+        previous = self._progress.get(reply.member)
+        if reply.stored:
+            self._stalled_at.pop(reply.member, None)
+        if reply.stored or previous is None or reply.received_bytes != previous.received_bytes:
+            self._progress[reply.member] = _Progress(reply.received_bytes, since=now)
+        elif now - previous.since > STALL_SECONDS:
             self._stalled_at[reply.member] = now
             del self._progress[reply.member]

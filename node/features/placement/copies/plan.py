@@ -60,6 +60,13 @@ class Holder(NamedTuple):
     leaving: bool = False
 
 
+class CopyTarget(NamedTuple):
+    """A member that could store a copy of a blob, and a repository of the blob that allows the copy."""
+
+    holder: Holder
+    repository: str
+
+
 @dataclass(frozen=True)
 class Layout:
     """The members with their stores, and the rules.
@@ -77,74 +84,72 @@ class Layout:
     @cached_property
     def available(self) -> tuple[Holder, ...]:
         """The members that can take copies."""
-        return tuple(each for each in self.holders if each.reachable and not each.leaving)
+        return tuple(holder for holder in self.holders if holder.reachable and not holder.leaving)
 
     def holders_of(self, stores: Collection[str]) -> list[Holder]:
         """Return the members that use one of the stores."""
-        return [each for each in self.holders if each.store in stores]
+        return [holder for holder in self.holders if holder.store in stores]
 
     def is_readable(self, stores: Collection[str]) -> bool:
         """Return whether a reachable member uses one of the stores."""
-        return any(each.reachable for each in self.holders_of(stores))
+        return any(holder.reachable for holder in self.holders_of(stores))
 
     def is_lost(self, stores: Collection[str]) -> bool:
         """Return whether it is certain that no member uses any of the stores."""
-        is_known = all(each.store for each in self.holders) or all(store in self.former for store in stores)
+        is_known = all(holder.store for holder in self.holders) or all(store in self.former for store in stores)
         return is_known and not self.holders_of(stores)
 
     def depends_on(self, name: str, stores: Collection[str]) -> bool:
         """Return whether the member uses one of the stores, and no other reachable member that stays does."""
-        others = (each for each in self.available if each.name != name)
-        is_held = any(each.name == name for each in self.holders_of(stores))
-        return is_held and not any(each.store in stores for each in others)
+        others = (holder for holder in self.available if holder.name != name)
+        is_held = any(holder.name == name for holder in self.holders_of(stores))
+        return is_held and not any(holder.store in stores for holder in others)
 
     def drained_sources(self, stores: Collection[str]) -> set[str]:
         """Return the drained regions that use one of the stores, unless an available member of another region does."""
-        if not self.drained or any(each.store in stores and each.region not in self.drained for each in self.available):
+        if not self.drained:
             return set()
-        return {each.region for each in self.holders_of(stores)} & self.drained
+        if any(holder.store in stores and holder.region not in self.drained for holder in self.available):
+            return set()
+        return {holder.region for holder in self.holders_of(stores)} & self.drained
 
     def may_need_copy(self, stores: Collection[str]) -> bool:
         """Return whether a blob in these stores needs another copy in some repository."""
-        rules = [*(rule.copies for rule in self.rules), self.default_copies]
-        rules += [rule.copies for rule in self.policy.durability] if self._has_departure(stores) else []
-        return bool(self._candidates(stores, max(rules)))
+        copies = [self.default_copies, *(rule.copies for rule in self.rules)]
+        if self._has_departure(stores):
+            copies += [rule.copies for rule in self.policy.durability]
+        return bool(self._candidates(stores, max(copies)))
 
-    def targets(self, blob: Blob) -> list[tuple[Holder, str]]:
+    def targets(self, blob: Blob) -> list[CopyTarget]:
         """Return the members that could store the blob's next copy, best first, or nothing if it needs none.
 
-        Each comes with a repository that allows the copy. Drained regions come last, and regions in which the policy
-        places that repository first. Otherwise a hash of the repository decides, so that an image stays together.
+        Drained regions come last, and regions in which the policy places the repository first. Otherwise a hash of
+        the repository decides, so that an image stays together.
         """
         for repository in blob.repositories:
             excluded = non_quorum_regions(self.policy, repository)
-            likely = likely_regions(self.policy, repository)
             candidates = self._candidates(blob.stores, self._copies(repository, blob.stores))
-            ranked = sorted(
-                (each.region not in likely, hashlib.sha256(f"{repository} {each.name}".encode()).digest(), each)
-                for each in candidates
-                if each.region not in excluded
-            )
-            if ranked:
-                ranked.sort(key=lambda item: item[2].region in self.drained)
-                return [(each, repository) for _, _, each in ranked]
+            allowed = [holder for holder in candidates if holder.region not in excluded]
+            if allowed:
+                return [CopyTarget(holder, repository) for holder in self._best_first(allowed, repository)]
         return []
 
     def with_leaving(self, name: str) -> Layout:
         """Return the layout in which a member is leaving."""
-        holders = (each._replace(leaving=each.leaving or each.name == name) for each in self.holders)
+        holders = (holder._replace(leaving=holder.leaving or holder.name == name) for holder in self.holders)
         return replace(self, holders=tuple(holders))
 
     def removal_refusal(self, name: str, membership: Membership, blobs: Iterable[Blob]) -> str:
         """Return why a leaving member cannot be removed, or "" if it can. `blobs` are those that depend on it."""
-        (member,) = (each for each in self.holders if each.name == name)
-        voters = {each.name for each in membership.voters}
-        remaining = [each for each in self.holders if each.name in voters and each != member]
+        (member,) = (holder for holder in self.holders if holder.name == name)
+        voters = {voter.name for voter in membership.voters}
+        remaining = [holder for holder in self.holders if holder.name in voters and holder != member]
         if not remaining:
             return "it is the only voter. Promote another member first"
-        if sum(each.reachable for each in remaining) < membership.needed_voters(len(remaining)):
-            names = ", ".join(each.name for each in remaining if not each.reachable)
+        if sum(holder.reachable for holder in remaining) < membership.needed_voters(len(remaining)):
+            names = ", ".join(holder.name for holder in remaining if not holder.reachable)
             return f"the other voters would have no quorum without {names}, which cannot be reached"
+
         advice = "Start it, or declare it lost with --force"
         if not member.store:
             return f"it is unreachable, and its blobs are unknown. {advice}"
@@ -163,19 +168,35 @@ class Layout:
 
     def _copies(self, repository: str, stores: Collection[str]) -> int:
         matching = (rule.copies for rule in self.rules if matches(rule.repositories, repository))
+        copies = max(matching, default=self.default_copies)
         durability = durability_of(self.policy, repository) if self._has_departure(stores) else None
-        return max(max(matching, default=self.default_copies), durability.copies if durability else 1)
+        return max(copies, durability.copies) if durability else copies
+
+    def _best_first(self, holders: Iterable[Holder], repository: str) -> list[Holder]:
+        likely = likely_regions(self.policy, repository)
+
+        def rank(holder: Holder) -> tuple[bool, bool, bytes]:
+            tie_breaker = hashlib.sha256(f"{repository} {holder.name}".encode()).digest()
+            return holder.region in self.drained, holder.region not in likely, tie_breaker
+
+        return sorted(holders, key=rank)
 
     def _has_departure(self, stores: Collection[str]) -> bool:
-        return bool({*stores} - {each.store for each in self.holders if not each.leaving})
+        """Return whether one of the stores belongs only to members that are leaving or have left."""
+        staying = {holder.store for holder in self.holders if not holder.leaving}
+        return not staying.issuperset(stores)
 
     def _candidates(self, stores: Collection[str], copies: int) -> list[Holder]:
         # The copies of an unreachable member count, so that a restart does not copy its whole store.
         holders = self.holders_of(stores)
-        regions = {each.region for each in holders if not each.leaving}
-        if any(each.leaving and self.depends_on(each.name, stores) for each in holders):
+        if any(holder.leaving and self.depends_on(holder.name, stores) for holder in holders):
             return list(self.available)
-        others = (each for each in self.available if each.region not in regions and each.store not in stores)
+
+        # The copies of an unreachable member count, so that a restart does not copy its whole store.
+        regions = {holder.region for holder in holders if not holder.leaving}
+        others = [holder for holder in self.available if holder.region not in regions and holder.store not in stores]
         if len(regions) < copies:
-            return list(others)
-        return [each for each in others if each.region not in self.drained] if self.drained_sources(stores) else []
+            return others
+        if self.drained_sources(stores):
+            return [holder for holder in others if holder.region not in self.drained]
+        return []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 
 import msgspec
 
@@ -16,6 +17,7 @@ from node.cluster.drains import active_drains
 from node.cluster.stores import STORES_KIND, MemberStore, member_stores
 from node.config.schema import Config
 from node.features.placement.copies.plan import COPY_RULE, Holder, Layout, decode_rules
+from node.metadata.background_reads import BackgroundReader
 from node.schemas.replication import BlobPresence, DigestsRequest
 
 Replies = Mapping[str, BlobPresence | None]  # By member name. None stands for a member that did not respond.
@@ -24,41 +26,57 @@ Replies = Mapping[str, BlobPresence | None]  # By member name. None stands for a
 async def survey(cluster: ClusterClient) -> Replies:
     """Ask all members for their stores."""
     replies = await cluster.call_all(calls.blob_presence, DigestsRequest(digests=(), include_report=False))
-    return {each.member: each if isinstance(each, BlobPresence) else None for each in replies}
+    return {reply.member: reply if isinstance(reply, BlobPresence) else None for reply in replies}
 
 
 def read_layout(config: Config, replies: Replies, txn: ReadTxn) -> Layout:
     """Combine the replies with the state. Without a recorded membership, the members are those in `replies`."""
     membership = get_membership(txn)
+    members = membership.members if membership else [Member(name, "") for name in sorted(replies)]
     records = member_stores(txn)
-    recorded = {each.member_id: each.store for each in records}
-    holders = tuple(
-        Holder(member.name, reply.region, reply.store_id, leaving=member.leaving)
-        if (reply := replies.get(member.name))
-        else Holder(member.name, member.region, recorded.get(member.id, ""), reachable=False, leaving=member.leaving)
-        for member in (membership.members if membership else [Member(name, "") for name in sorted(replies)])
-    )
-    former = {each.store: each.member for each in records if all(each.store != other.store for other in holders)}
-    rules = txn.compiled((COPY_RULE.name,), decode_rules)
+    recorded = {record.member_id: record.store for record in records}
+
+    holders = []
+    for member in members:
+        reply = replies.get(member.name)
+        region = reply.region if reply else member.region
+        store = reply.store_id if reply else recorded.get(member.id, "")
+        holders.append(Holder(member.name, region, store, reachable=reply is not None, leaving=member.leaving))
+
+    current_stores = {holder.store for holder in holders}
     return Layout(
-        holders, former, txn.policy().policy, rules, config.cluster.default_copies, frozenset(active_drains(txn))
+        holders=tuple(holders),
+        former={record.store: record.member for record in records if record.store not in current_stores},
+        policy=txn.policy().policy,
+        rules=txn.compiled((COPY_RULE.name,), decode_rules),
+        default_copies=config.cluster.default_copies,
+        drained=frozenset(active_drains(txn)),
     )
+
+
+async def survey_layout(config: Config, cluster: ClusterClient, read: BackgroundReader) -> Layout:
+    """Ask all members for their stores, and return the resulting layout."""
+    replies = await survey(cluster)
+    return await read(partial(read_layout, config, replies))
 
 
 def record_stores(replies: Replies, txn: ReadTxn) -> WriteResources | None:
     """Return the command that adds the stores in `replies` to the record, or None if it has them all."""
     membership = get_membership(txn)
-    records = member_stores(txn)
-    recorded = {each.member_id: each.store for each in records}
-    added = [
-        MemberStore(member.id, member.name, reply.store_id)
-        for member in (membership.members if membership else ())
-        if (reply := replies.get(member.name)) and reply.store_id != recorded.get(member.id)
-    ]
-    if not (membership and added):
+    if membership is None:
         return None
-    known = {each.id for each in (*membership.members, *(each.member for each in membership.removed))}
-    spec = msgspec.json.encode([each for each in records if each.member_id in known and each not in added] + added)
-    return WriteResources(
-        (ResourceWrite(STORES_KIND, "cluster", spec),), {STORES_KIND: txn.kind_mod_index(STORES_KIND)}
-    )
+    records = member_stores(txn)
+    recorded = {record.member_id: record.store for record in records}
+
+    added = []
+    for member in membership.members:
+        reply = replies.get(member.name)
+        if reply and reply.store_id != recorded.get(member.id):
+            added.append(MemberStore(member.id, member.name, reply.store_id))
+    if not added:
+        return None
+
+    known_ids = {member.id for member in membership.members} | {removal.member.id for removal in membership.removed}
+    kept = [record for record in records if record.member_id in known_ids and record not in added]
+    write = ResourceWrite(STORES_KIND, "cluster", msgspec.json.encode(kept + added))
+    return WriteResources((write,), unchanged={STORES_KIND: txn.kind_mod_index(STORES_KIND)})

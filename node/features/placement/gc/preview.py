@@ -60,14 +60,16 @@ async def get_gc_status(services: Services, _: ApiRequest) -> GcStatus:
                 marked += blob.marked
         after = page[-1].cursor if len(page) == SCAN_BATCH_SIZE else None
         await asyncio.sleep(clock.monotonic() - started)
+
+    largest_first = sorted(sizes, key=lambda name: (-sizes[name], name))
     return GcStatus(
         grace_seconds=services.config.gc.grace_seconds,
         blobs=blobs.total(),
         marked=marked,
         size_bytes=sizes.total(),
         repositories=tuple(
-            RepositoryBlobs(repository=name, blobs=blobs[name], size_bytes=size_bytes)
-            for name, size_bytes in sorted(sizes.items(), key=lambda item: (-item[1], item[0]))[:MAX_LISTED]
+            RepositoryBlobs(repository=name, blobs=blobs[name], size_bytes=sizes[name])
+            for name in largest_first[:MAX_LISTED]
         ),
         complete=after is None,
     )

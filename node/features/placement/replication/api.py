@@ -98,7 +98,7 @@ async def locate_images(services: Services, query: LocationsQuery) -> Page[Image
 
     An image is left out if it does not exist, or once the images have more than 5,000 blobs in total.
     """
-    digests = [Digest.parse(each) for each in dict.fromkeys(query.digests.split(","))]
+    digests = [Digest.parse(text) for text in dict.fromkeys(query.digests.split(","))]
     images = await ReplicationStatus(services).images(RepositoryName.parse(query.repository), digests)
     return Page(items=tuple(images), next=None)
 

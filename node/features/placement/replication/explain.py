@@ -29,44 +29,42 @@ class BlobDetails:
 
 def member_blob_status(reply: PresenceReply, blob: BlobDetails, replies: Sequence[PresenceReply]) -> MemberBlobStatus:
     """Return the status of a blob at one member, given the replies of all members."""
-    state = "present"
-    received_bytes = 0
-    rate = 0.0
-    presence = reply.presence
     recorded = reply.store_id in blob.stores
-    failure = next((each for each in presence.failures if each.digest == blob.digest), None) if presence else None
-    if presence is None:
-        state = "unreachable"
-        reason = reply.reason
-        if recorded:
-            reason = f"the log lists this member as a location, but it is unreachable: {reason}"
-    elif blob.digest in presence.present:
-        received_bytes = blob.size_bytes
-        reason = "present"
-        failure = None
-    elif reply.region in blob.denied_regions:
-        state = "missing"
-        reason = "a residency rule denies the blob in this region"
-    elif in_flight := next((each for each in presence.in_flight if each.digest == blob.digest), None):
-        state = "in_flight"
-        received_bytes = in_flight.received_bytes
-        rate = in_flight.bytes_per_second
-        sources = ", ".join(source.member or source.store for source in in_flight.sources) or "no source yet"
-        reason = f"fetching: {received_bytes} of {blob.size_bytes} bytes, {rate:.0f} bytes/s, from {sources}"
-        if failure and not in_flight.sources:
-            reason = f"{_describe_failure(failure)}; retrying; {_describe_sources(reply, blob, replies)}"
-    else:
-        state = "missing"
-        reason = f"{_missing_reason(presence, blob, recorded=recorded)}; {_describe_sources(reply, blob, replies)}"
-    return MemberBlobStatus(
+    status = MemberBlobStatus(
         member=reply.member,
         region=reply.region,
-        state=state,  # type: ignore[arg-type]
+        state="missing",
         recorded=recorded,
-        received_bytes=received_bytes,
-        bytes_per_second=rate,
-        failure=failure,
-        reason=reason,
+        received_bytes=0,
+        bytes_per_second=0.0,
+        failure=None,
+        reason="",
+    )
+    presence = reply.presence
+    if presence is None:
+        prefix = "the log lists this member as a location, but it is unreachable: " if recorded else ""
+        return replace(status, state="unreachable", reason=prefix + reply.reason)
+    if blob.digest in presence.present:
+        return replace(status, state="present", received_bytes=blob.size_bytes, reason="present")
+
+    failure = next((failure for failure in presence.failures if failure.digest == blob.digest), None)
+    status = replace(status, failure=failure)
+    if reply.region in blob.denied_regions:
+        return replace(status, reason="a residency rule denies the blob in this region")
+
+    other_copies = _describe_sources(reply, blob, replies)
+    transfer = next((transfer for transfer in presence.in_flight if transfer.digest == blob.digest), None)
+    if transfer is None:
+        return replace(status, reason=f"{_missing_reason(presence, blob, recorded=recorded)}; {other_copies}")
+
+    rate = transfer.bytes_per_second
+    if failure and not transfer.sources:
+        reason = f"{_describe_failure(failure)}; retrying; {other_copies}"
+    else:
+        sources = ", ".join(source.member or source.store for source in transfer.sources) or "no source yet"
+        reason = f"fetching: {transfer.received_bytes} of {blob.size_bytes} bytes, {rate:.0f} bytes/s, from {sources}"
+    return replace(
+        status, state="in_flight", received_bytes=transfer.received_bytes, bytes_per_second=rate, reason=reason
     )
 
 
@@ -78,22 +76,26 @@ def member_image_status(
     present = set(presence.present) if presence else set()
     missing_blobs = [blob for blob in blobs if blob.digest not in present]
     missing_digests = {blob.digest for blob in missing_blobs}
-    in_flight = [each for each in presence.in_flight if each.digest in missing_digests] if presence else []
+    in_flight = [transfer for transfer in presence.in_flight if transfer.digest in missing_digests] if presence else []
+
     missing = []
     for blob in missing_blobs[:MAX_LISTED]:
         reason = member_blob_status(reply, blob, replies).reason
         missing.append(MissingBlob(digest=blob.digest, size_bytes=blob.size_bytes, reason=reason))
+
     status = MemberImageStatus(
         member=reply.member,
         region=reply.region,
-        state="unreachable" if presence is None else "incomplete" if missing_blobs else "complete",
+        state="incomplete" if missing_blobs else "complete",
         present_blobs=len(blobs) - len(missing_blobs),
         present_bytes=sum(blob.size_bytes for blob in blobs if blob.digest in present),
-        in_flight_bytes=sum(each.received_bytes for each in in_flight),
-        bytes_per_second=sum(each.bytes_per_second for each in in_flight),
-        missing=tuple(missing) if presence else (),
-        reason=reply.reason if presence is None else "",
+        in_flight_bytes=sum(transfer.received_bytes for transfer in in_flight),
+        bytes_per_second=sum(transfer.bytes_per_second for transfer in in_flight),
+        missing=tuple(missing),
+        reason="",
     )
+    if presence is None:
+        status = replace(status, state="unreachable", missing=(), reason=reply.reason)
     return replace(status, state="denied", denied=True) if is_denied else status
 
 
@@ -127,6 +129,7 @@ def _describe_sources(reply: PresenceReply, blob: BlobDetails, replies: Sequence
     present_on = [other.member for other in others if other.presence and blob.digest in other.presence.present]
     if present_on:
         return f"present on {', '.join(present_on)}"
+
     unreachable_locations = {
         other.member: other.reason for other in others if other.store_id in blob.stores and not other.presence
     }

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
 from itertools import accumulate
+from typing import Literal
 
 from msgspec.structs import replace
 
@@ -37,8 +38,9 @@ def explain_placement(
     `pull_stats` are the members' statistics for images with similar tags. `denying_rules` has the names of the
     residency rules by region.
     """
-    regions = sorted({*active.policy.named_regions, *(each.region for each in image.members if each.region)})
-    complete_regions = {each.region for each in image.members if each.state == "complete"}
+    member_regions = {member.region for member in image.members if member.region}
+    regions = sorted(active.policy.named_regions | member_regions)
+    complete_regions = {member.region for member in image.members if member.state == "complete"}
     return PolicyExplanation(
         repository=image.repository,
         digest=image.digest,
@@ -120,7 +122,7 @@ def _sample_repositories(policy: ReplicationPolicy, rules: Sequence[ReplicationR
     MAX_MATCH_STEPS limit how many are returned, which bounds the time that the checks take.
     """
     matched = (*rules, *policy.residency)
-    patterns = list(dict.fromkeys(pattern for each in matched for pattern in each.repositories))[:MAX_SAMPLES]
+    patterns = list(dict.fromkeys(pattern for rule in matched for pattern in rule.repositories))[:MAX_SAMPLES]
     steps = accumulate(len(pattern) * len(matched) for pattern in patterns)
     return [pattern for pattern, total in zip(patterns, steps, strict=True) if total <= MAX_MATCH_STEPS]
 
@@ -135,23 +137,36 @@ def _region_placement(
     denied_by: Sequence[str],
 ) -> RegionPlacement:
     requirement = placement.requirements.get(region)
-    role = "denied" if region in placement.denied else "pull_only" if region in policy.pull_only else "allowed"
-    member = _most_complete([each for each in image.members if each.region == region])
-    present_blobs, present_bytes = (member.present_blobs, member.present_bytes) if member else (0, 0)
+    member = _most_complete([member for member in image.members if member.region == region])
+    present_blobs = member.present_blobs if member else 0
+    present_bytes = member.present_bytes if member else 0
+    regional_replies = [reply for reply in pull_stats if reply.region == region]
     return RegionPlacement(
         region=region,
-        role="required" if requirement else role,  # type: ignore[arg-type]
+        role=_region_role(region, policy, placement),
         rules=requirement.rules if requirement else tuple(denied_by),
         priority=requirement.priority if requirement else 0,
         deadline_seconds=requirement.deadline_seconds if requirement else None,
         state=member.state if member else "absent",
         missing_blobs=image.blobs - present_blobs,
         missing_bytes=image.size_bytes - present_bytes,
-        pull_stats=tuple(stats for each in pull_stats if each.region == region for stats in each.pull_stats),
+        pull_stats=tuple(stats for reply in regional_replies for stats in reply.pull_stats),
     )
+
+
+def _region_role(
+    region: str, policy: ReplicationPolicy, placement: Placement
+) -> Literal["required", "denied", "pull_only", "allowed"]:
+    if region in placement.requirements:
+        return "required"
+    if region in placement.denied:
+        return "denied"
+    return "pull_only" if region in policy.pull_only else "allowed"
 
 
 def _most_complete(members: Sequence[MemberImageStatus]) -> MemberImageStatus | None:
     return max(
-        members, key=lambda each: (each.state != "unreachable", each.present_bytes, each.present_blobs), default=None
+        members,
+        key=lambda member: (member.state != "unreachable", member.present_bytes, member.present_blobs),
+        default=None,
     )

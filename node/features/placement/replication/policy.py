@@ -13,6 +13,7 @@ from consensus.model.policy import MAX_RULES, POLICY_KINDS, ReplicationPolicy, b
 from consensus.state import catalog
 from consensus.state.view import ReadTxn
 from node.cluster import calls
+from node.cluster.client import UnreachableMember
 from node.features.placement.replication.placement import policy_warnings, warning_lines
 from node.resources.kinds import ResourceKind, Review
 from node.schemas.replication import MemberPlan, PolicyDraft
@@ -28,24 +29,33 @@ async def review_policy(review: Review) -> None:
     Raises:
         InvalidPolicy: a rule replicates to a pull-only region, or the policy is too large.
     """
-    if (size_bytes := sum(len(kind) + len(name) + len(spec) for kind, name, spec in review.after)) > MAX_POLICY_BYTES:
+    size_bytes = sum(len(kind) + len(name) + len(spec) for kind, name, spec in review.after)
+    if size_bytes > MAX_POLICY_BYTES:
         raise InvalidPolicy(
             f"the replication policy would have {size_bytes} bytes, and the limit is {MAX_POLICY_BYTES}"
         )
-    before, after = [await asyncio.to_thread(build_policy, rows) for rows in (review.before, review.after)]
+
+    before = await asyncio.to_thread(build_policy, review.before)
+    after = await asyncio.to_thread(build_policy, review.after)
     await review.this_member.status()  # This refreshes the known regions of the other members.
     regions = frozenset(review.cluster.regions)
     review.warnings.extend(await asyncio.to_thread(_new_warnings, before, after, regions))
     if after.residency != before.residency:
         review.warnings.extend(await review.this_member.read(partial(_unpullable_images, before, after, regions)))
-    if review.dry_run and after.rules and (after.rules, after.residency) != (before.rules, before.residency):
-        for plan in await review.cluster.call_all(calls.plans, PolicyDraft(policy=after)):
-            if isinstance(plan, MemberPlan):
-                blobs = f"{plan.blobs} {'blob' if plan.blobs == 1 else 'blobs'}"
-                amount = f"{'' if plan.complete else 'at least '}{blobs} ({plan.size_bytes:,} bytes)"
-                review.notes.append(f"member {plan.member} in {plan.region} would fetch {amount}")
-            else:
-                review.notes.append(f"member {plan.member} gave no estimate: {plan.reason}")
+
+    changes_placement = after.rules != before.rules or after.residency != before.residency
+    if review.dry_run and after.rules and changes_placement:
+        plans = await review.cluster.call_all(calls.plans, PolicyDraft(policy=after))
+        review.notes.extend(_describe_plan(plan) for plan in plans)
+
+
+def _describe_plan(plan: MemberPlan | UnreachableMember) -> str:
+    if isinstance(plan, UnreachableMember):
+        return f"member {plan.member} gave no estimate: {plan.reason}"
+    qualifier = "" if plan.complete else "at least "
+    noun = "blob" if plan.blobs == 1 else "blobs"
+    amount = f"{qualifier}{plan.blobs} {noun} ({plan.size_bytes:,} bytes)"
+    return f"member {plan.member} in {plan.region} would fetch {amount}"
 
 
 def _new_warnings(before: ReplicationPolicy, after: ReplicationPolicy, regions: frozenset[str]) -> list[str]:
@@ -69,8 +79,13 @@ def _unpullable_images(
     affected: defaultdict[str, list[tuple[str, int]]] = defaultdict(list)
     for name, tags in catalog.repositories_with_prefix(txn, ""):
         denied = denied_regions(after, name) & regions
-        if newly_denied := denied and denied - denied_regions(before, name):
-            affected["every region" if denied == regions else ", ".join(sorted(newly_denied))].append((name, tags))
+        if not denied:
+            continue
+        newly_denied = denied - denied_regions(before, name)
+        if newly_denied:
+            where = "every region" if denied == regions else ", ".join(sorted(newly_denied))
+            affected[where].append((name, tags))
+
     warnings = []
     for where, repositories in affected.items():
         names = [name for name, _ in repositories[:MAX_EXAMPLES]]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Sequence
+from itertools import chain
 from typing import Any
 
 import msgspec
@@ -63,7 +64,7 @@ class ReplicationStatus:
     """
 
     def __init__(self, services: Services) -> None:
-        self.this_member = services.this_member
+        self._this_member = services.this_member
         self._cluster = services.cluster
         self._read = services.read
 
@@ -78,10 +79,11 @@ class ReplicationStatus:
         Raises:
             NotFound: the log has no record of the blob.
         """
-        recorded = (await self.this_member.lookup_blobs([digest])).get(digest)
+        recorded = (await self._this_member.lookup_blobs([digest])).get(digest)
         if recorded is None:
             raise NotFound(f"blob {digest} not found: it was never pushed, or this node has not applied the push yet")
-        repositories, manifests = await self.this_member.references(digest, MAX_LISTED)
+
+        repositories, manifests = await self._this_member.references(digest, MAX_LISTED)
         replies = await self._cluster.presence([digest])
         blob = _blob_details(digest, recorded)
         return BlobStatus(
@@ -89,7 +91,7 @@ class ReplicationStatus:
             size_bytes=blob.size_bytes,
             pushed_ms=recorded.facts.pushed_ms,
             repositories=tuple(repositories),
-            manifests=tuple(ManifestName(repository=name, digest=str(each)) for name, each in manifests),
+            manifests=tuple(ManifestName(repository=name, digest=str(manifest)) for name, manifest in manifests),
             members=tuple(member_blob_status(reply, blob, replies) for reply in replies),
             lost_stores=lost_stores(blob, replies),
         )
@@ -109,24 +111,27 @@ class ReplicationStatus:
         def read(txn: ReadTxn) -> dict[Digest, list[Digest]]:
             found = {}
             remaining = MAX_LOCATED_BLOBS
-            for digest in (each for each in digests if txn.resolve(repository, each)):
+            for digest in digests:
+                if txn.resolve(repository, digest) is None:
+                    continue
                 blobs = txn.image_blobs(repository, digest, MAX_LOCATED_BLOBS + 1)
-                if (remaining := remaining - len(blobs)) < 0:
+                remaining -= len(blobs)
+                if remaining < 0:
                     break
                 found[digest] = [blob for blob, _ in blobs]
             return found
 
-        return await self._progress(repository, await self.this_member.read(read))
+        return await self._progress(repository, await self._this_member.read(read))
 
     async def _progress(self, repository: RepositoryName, images: dict[Digest, list[Digest]]) -> list[ImageStatus]:
-        recorded = await self.this_member.lookup_blobs(
-            [*{each: None for digests in images.values() for each in digests}]
-        )
-        denied = await self.this_member.read(lambda txn: denied_regions(txn.policy().policy, repository.value))
+        distinct_blobs = list(dict.fromkeys(chain.from_iterable(images.values())))
+        recorded = await self._this_member.lookup_blobs(distinct_blobs)
+        denied = await self._this_member.read(lambda txn: denied_regions(txn.policy().policy, repository.value))
         replies = await self._cluster.presence(list(recorded))
+
         statuses = []
         for digest, digests in images.items():
-            blobs = [_blob_details(each, recorded[each]) for each in digests if each in recorded]
+            blobs = [_blob_details(blob, recorded[blob]) for blob in digests if blob in recorded]
             members = tuple(
                 member_image_status(reply, blobs, replies, is_denied=reply.region in denied) for reply in replies
             )
@@ -149,23 +154,29 @@ class ReplicationStatus:
         if members and (unknown := self._cluster.unknown(members)):
             raise MemberUnknown(unknown)
         _, digests = await self._resolve_image(repository, reference)
-        denied = denied_regions((await self._active_policy())[0].policy, repository.value)
-        replies = await self._cluster.presence([]) if denied else []  # This finds the region of each member.
-        skipped = {
-            reply.member: _skipped_fetch(reply, len(digests))
-            for reply in replies
-            if (reply.region in denied or not reply.region) and (members is None or reply.member in members)
-        }
-        selected = [
-            name for name in (self.this_member.member, *self._cluster.others) if members is None or name in members
-        ]
+        everyone = (self._this_member.member, *self._cluster.others)
+        selected = [name for name in everyone if members is None or name in members]
+
+        active, _ = await self._active_policy()
+        denied = denied_regions(active.policy, repository.value)
+        skipped = {}
+        if denied:
+            for reply in await self._cluster.presence([]):  # This finds the region of each member.
+                if reply.region in denied or not reply.region:
+                    skipped[reply.member] = _skipped_fetch(reply, len(digests))
+
         fetches = await self._cluster.request_fetch(digests, {*selected} - skipped.keys())
         results = skipped | {result.member: result for result in fetches}
         return FetchImageResponse(members=tuple(_to_fetch_result(results[name]) for name in selected))
 
     async def policy(self) -> PolicyStatus:
         """Return the active replication policy, or the local copy if the latest version cannot be confirmed."""
-        return await self._policy_status(*await self._active_policy())
+        active, confirmed = await self._active_policy()
+        await self._this_member.status()  # This refreshes the known regions of the other members.
+        warnings = await self._warning_fields(active.policy)
+        return PolicyStatus(
+            version=active.version, set_ms=active.set_ms, policy=active.policy, confirmed=confirmed, **warnings
+        )
 
     async def plan(self, policy: ReplicationPolicy) -> PolicyPlan:
         """Estimate the blobs that each member would have to fetch under `policy`."""
@@ -185,34 +196,34 @@ class ReplicationStatus:
             TooLarge: the image references more than MAX_IMAGE_BLOBS blobs.
         """
         active, confirmed = await self._active_policy()
-        if not confirmed and (view := await self.this_member.read(lambda txn: txn.resolve(repository, reference))):
+        if not confirmed and (view := await self._this_member.read(lambda txn: txn.resolve(repository, reference))):
             reference = view.digest
+
         image = await self.image(repository, reference)
         digest = Digest.parse(image.digest)
-        placement = await self.this_member.read(lambda txn: placement_of(txn, active.policy, repository, digest))
+        placement = await self._this_member.read(lambda txn: placement_of(txn, active.policy, repository, digest))
         pull_stats = await self._pull_stats(active.policy, repository, digest)
-        rules = await self.this_member.read(lambda txn: denying_rules(txn, repository))
+        rules = await self._this_member.read(lambda txn: denying_rules(txn, repository))
         return explain_placement(image, active, placement, pull_stats, denying_rules=rules, confirmed=confirmed)
 
     async def _pull_stats(
         self, policy: ReplicationPolicy, repository: RepositoryName, digest: Digest
     ) -> list[MemberPullStats]:
         """Return the pull statistics for images with similar tags, from the regions where prefetching applies."""
+        if not policy.prefetch:
+            return []
         name = str(repository)
-        selectors = (
-            await self.this_member.read(lambda txn: txn.related_manifests(repository, digest, MAX_LISTED))
-            if policy.prefetch
-            else []
-        )
-        tag_patterns = {tag_pattern_of(name, tag).tags for each in selectors for tag in each.tags}
-        request = RepositoryRequest(repository=name)
-        return [
-            msgspec.structs.replace(
-                result, pull_stats=tuple(each for each in result.pull_stats if each.tags in tag_patterns)
-            )
-            for result in (await self._cluster.call_all(calls.pull_stats, request) if tag_patterns else ())
-            if isinstance(result, MemberPullStats) and allows_prefetch(policy, name, result.region)
-        ]
+        manifests = await self._this_member.read(lambda txn: txn.related_manifests(repository, digest, MAX_LISTED))
+        tag_patterns = {tag_pattern_of(name, tag).tags for manifest in manifests for tag in manifest.tags}
+        if not tag_patterns:
+            return []
+
+        results = []
+        for reply in await self._cluster.call_all(calls.pull_stats, RepositoryRequest(repository=name)):
+            if isinstance(reply, MemberPullStats) and allows_prefetch(policy, name, reply.region):
+                similar = tuple(stats for stats in reply.pull_stats if stats.tags in tag_patterns)
+                results.append(msgspec.structs.replace(reply, pull_stats=similar))
+        return results
 
     async def _active_policy(self) -> tuple[CurrentPolicy, bool]:
         """Return the policy and whether it is confirmed to be the latest.
@@ -223,17 +234,7 @@ class ReplicationStatus:
         try:
             return await self._read(ReadTxn.policy), True
         except StateUnconfirmed:
-            return await self.this_member.read(ReadTxn.policy), False
-
-    async def _policy_status(self, active: CurrentPolicy, confirmed: bool = True) -> PolicyStatus:
-        await self.this_member.status()  # This refreshes the known regions of the other members.
-        return PolicyStatus(
-            version=active.version,
-            set_ms=active.set_ms,
-            policy=active.policy,
-            confirmed=confirmed,
-            **await self._warning_fields(active.policy),
-        )
+            return await self._this_member.read(ReadTxn.policy), False
 
     async def _warning_fields(self, policy: ReplicationPolicy) -> dict[str, Any]:
         """Return the fields of the policy's PolicyWarnings, as keyword arguments."""
@@ -249,11 +250,11 @@ class ReplicationStatus:
         """
         view = None
         if isinstance(reference, Digest):
-            view = await self.this_member.read(lambda txn: txn.resolve(repository, reference))
+            view = await self._this_member.read(lambda txn: txn.resolve(repository, reference))
         view = view or await self._read(lambda txn: txn.resolve(repository, reference))
         if view is None:
             raise NotFound(f"manifest {reference} not found in repository {repository}")
-        digests = await self.this_member.image_blobs(repository, view.digest, MAX_IMAGE_BLOBS + 1)
+        digests = await self._this_member.image_blobs(repository, view.digest, MAX_IMAGE_BLOBS + 1)
         if len(digests) > MAX_IMAGE_BLOBS:
             raise TooLarge(f"the image and its child manifests reference more than {MAX_IMAGE_BLOBS} blobs")
         return view.digest, digests

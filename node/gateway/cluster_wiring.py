@@ -35,7 +35,7 @@ from node.features.operations.members.status import Inspector, inspect
 from node.features.operations.regions.report import member_health
 from node.features.placement.gc.erasure import purge_blobs
 from node.features.placement.gc.unknown import scan_store
-from node.features.registries.upstreams.messages import upstream_job
+from node.features.registries.upstreams.jobs import upstream_job
 from node.http.request import Observer
 from node.http.server import HttpServer
 from node.management.services import Services

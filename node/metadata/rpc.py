@@ -1,23 +1,17 @@
-"""RPC between a node's gateways and its metadata server, using msgpack over `node.runtime.ipc`.
+"""The calls from a node's other processes to its metadata server (see `node.runtime.ipc_calls`).
 
-A request is `[name, arguments...]` and a response is `[status, value]`. Errors are encoded in the status; exceptions
-are not serialized. An interrupted call raises LogUnavailable and may or may not have taken effect. This module never
-retries a call. `consensus.proposer` does that, with the same request id.
+An interrupted call raises LogUnavailable and may or may not have taken effect. This module never retries a call.
+`consensus.proposer` does that, with the same request id.
 """
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from dataclasses import astuple, dataclass
-from enum import StrEnum
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
-
-import msgpack
-import msgspec
+from typing import Protocol, TypeVar
 
 from consensus.errors import InvalidCommand, LogFull, LogPartitioned, LogUnavailable, MembershipRefused
 from consensus.log.port import LogStatus
@@ -25,7 +19,8 @@ from consensus.model.members import Membership
 from consensus.state.codec import decode_command, decode_result, encode_command, encode_result
 from consensus.state.commands import SYSTEM, Actor, Command, CommandResult
 from node.metadata.progress import HEARTBEAT_SECONDS, Progress
-from node.runtime.ipc import IpcClient, serve_ipc
+from node.runtime.ipc import IpcClient
+from node.runtime.ipc_calls import CallRequest, ipc_call, serve_calls
 from node.schemas.leases import LeaseReport
 
 MAX_IN_FLIGHT = 1024
@@ -33,22 +28,11 @@ CALL_TIMEOUT_SECONDS = 5.0
 STATUS_TIMEOUT_SECONDS = 1.0
 STOP_SECONDS = 3.0
 
-RpcMethod = Callable[..., Awaitable[Any]]
+R = TypeVar("R")
 TransferLeadership = Callable[[str], Awaitable[None]]
 ChangeMembership = Callable[[Membership], Awaitable[int]]
 
-log = logging.getLogger(__name__)
-
-
-class RpcStatus(StrEnum):
-    """The status code of an RPC response."""
-
-    OK = "ok"
-    FULL = "full"
-    UNAVAILABLE = "unavailable"
-    PARTITIONED = "partitioned"
-    INVALID = "invalid"
-    REFUSED = "refused"
+_LOG_ERRORS = (InvalidCommand, LogFull, LogPartitioned, LogUnavailable, MembershipRefused)
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,87 +93,61 @@ class MetadataBackend(Protocol):
         """Wait until reads on every member reflect the log up to `index`."""
 
 
-class _Dispatcher:
+class _Service:
+    """The server side of the methods of `MetadataClient`."""
+
     def __init__(
         self,
         backend: MetadataBackend,
         leases: Callable[[], LeaseReport] | None,
         transfer_leadership: TransferLeadership | None,
-        change_membership: ChangeMembership | None = None,
+        change_membership: ChangeMembership | None,
     ) -> None:
-        self._change_membership = change_membership
         self._backend = backend
         self._leases = leases
-        self._in_flight = 0
-        self._methods: dict[str, RpcMethod] = {
-            "Register": self._register,
-            "Propose": self._propose,
-            "Sync": self._sync,
-            "Status": self._status,
-            "NextProgress": self._next_progress,
-            "WaitStable": self._wait_stable,
-            "Leases": self._report_leases,
-            "TransferLeadership": transfer_leadership or _reject_transfer,
-            "ChangeMembership": self._change_members,
-        }
+        self._transfer_leadership = transfer_leadership
+        self._change_membership = change_membership
 
-    async def handle(self, request: bytes) -> bytes:
-        if self._in_flight >= MAX_IN_FLIGHT:
-            return pack((RpcStatus.UNAVAILABLE, f"the metadata server is busy: {MAX_IN_FLIGHT} calls are in flight"))
-        self._in_flight += 1
-        try:
-            return pack((RpcStatus.OK, await self._call(*unpack(request))))
-        except LogFull as error:
-            return pack((RpcStatus.FULL, str(error)))
-        except LogPartitioned as error:
-            return pack((RpcStatus.PARTITIONED, str(error)))
-        except LogUnavailable as error:
-            return pack((RpcStatus.UNAVAILABLE, str(error)))
-        except MembershipRefused as error:
-            return pack((RpcStatus.REFUSED, str(error)))
-        except (InvalidCommand, TypeError) as error:
-            return pack((RpcStatus.INVALID, str(error)))
-        except Exception as error:
-            log.exception("rpc_failed")
-            return pack((RpcStatus.UNAVAILABLE, f"internal error in the metadata server: {error!r}"))
-        finally:
-            self._in_flight -= 1
-
-    def _call(self, name: str, *arguments: object) -> Awaitable[Any]:
-        if name not in self._methods:
-            raise InvalidCommand(f"unknown RPC method {name!r:.40}")
-        return self._methods[name](*arguments)
-
-    async def _register(self, name: str) -> int:
+    @ipc_call(raises=_LOG_ERRORS)
+    async def register(self, name: str) -> int:
         return await self._backend.register(name)
 
-    async def _propose(
-        self, proposer: int, sequence: int, acknowledged: int, command: bytes, actor_fields: dict[str, object]
-    ) -> bytes:
-        actor = msgspec.convert(actor_fields, Actor)
+    @ipc_call(raises=_LOG_ERRORS)
+    async def propose(self, proposer: int, sequence: int, acknowledged: int, command: bytes, actor: Actor) -> bytes:
         result = await self._backend.propose(proposer, sequence, acknowledged, decode_command(command), actor)
         return encode_result(result)
 
-    async def _sync(self) -> int:
+    # `meridian backup create` may come from another release than the running node, so this call must not change.
+    @ipc_call(raises=_LOG_ERRORS)
+    async def sync(self) -> int:
         return await self._backend.sync()
 
-    async def _next_progress(self, seen: object) -> object:
-        progress = await self._backend.next_progress(msgspec.convert(seen, Progress | None))
-        return msgspec.to_builtins(progress)
+    @ipc_call(raises=_LOG_ERRORS)
+    async def next_progress(self, seen: Progress | None) -> Progress:
+        return await self._backend.next_progress(seen)
 
-    async def _wait_stable(self, index: int) -> None:
+    @ipc_call(raises=_LOG_ERRORS)
+    async def wait_stable(self, index: int) -> None:
         await self._backend.wait_stable(index)
 
-    async def _change_members(self, membership: bytes) -> None:
+    @ipc_call(raises=_LOG_ERRORS)
+    async def transfer_leadership(self, member: str) -> None:
+        if self._transfer_leadership is None:
+            raise LogUnavailable("cannot transfer leadership: this node is not a member of a cluster")
+        await self._transfer_leadership(member)
+
+    @ipc_call(raises=_LOG_ERRORS)
+    async def change_membership(self, membership: bytes) -> None:
         if self._change_membership is None:
             raise MembershipRefused("this node is not a member of a cluster")
         await self._change_membership(Membership.decode(membership))
         with suppress(LogUnavailable):  # The change is committed. If it removed this node, the node never applies it.
             await self._backend.sync()
 
-    async def _status(self) -> tuple[object, ...]:
+    @ipc_call(raises=_LOG_ERRORS)
+    async def status(self) -> MetadataStatus:
         log_status = self._backend.status
-        status = MetadataStatus(
+        return MetadataStatus(
             pid=os.getpid(),
             applied=self._backend.applied,
             commit=log_status.commit,
@@ -201,14 +159,10 @@ class _Dispatcher:
             problem=log_status.problem,
             unhealthy=self._backend.check_health(),
         )
-        return astuple(status)
 
-    async def _report_leases(self) -> dict[str, Any] | None:
-        return msgspec.to_builtins(self._leases()) if self._leases else None
-
-
-async def _reject_transfer(_: str) -> None:
-    raise LogUnavailable("cannot transfer leadership: this node is not a member of a cluster")
+    @ipc_call()
+    async def leases(self) -> LeaseReport | None:
+        return self._leases() if self._leases else None
 
 
 @asynccontextmanager
@@ -227,8 +181,8 @@ async def serve_metadata(
     Raises:
         OSError: the socket could not be bound.
     """
-    dispatcher = _Dispatcher(backend, leases, transfer_leadership, change_membership)
-    async with serve_ipc(dispatcher.handle, socket, stop_seconds=STOP_SECONDS):
+    service = _Service(backend, leases, transfer_leadership, change_membership)
+    async with serve_calls(service, socket, stop_seconds=STOP_SECONDS, max_in_flight=MAX_IN_FLIGHT):
         yield
 
 
@@ -241,15 +195,14 @@ class MetadataClient:
 
     async def register(self, name: str) -> int:
         """Register a new client session and return its proposer id."""
-        return int(await self._call("Register", name))
+        return await self._send(_Service.register.request(name))
 
     async def propose(
         self, proposer: int, sequence: int, acknowledged: int, command: Command, actor: Actor = SYSTEM
     ) -> CommandResult:
         """Commit and apply `command` at most once per proposer and sequence number, and return its outcome."""
-        response = await self._call(
-            "Propose", proposer, sequence, acknowledged, encode_command(command), msgspec.to_builtins(actor)
-        )
+        request = _Service.propose.request(proposer, sequence, acknowledged, encode_command(command), actor)
+        response = await self._send(request)
         try:
             return decode_result(response)
         except InvalidCommand as error:
@@ -261,7 +214,7 @@ class MetadataClient:
         Raises:
             LogUnavailable: the read index could not be obtained.
         """
-        return int(await self._call("Sync"))
+        return await self._send(_Service.sync.request())
 
     async def status(self) -> MetadataStatus:
         """Return the status of the metadata server.
@@ -269,7 +222,7 @@ class MetadataClient:
         Raises:
             LogUnavailable: there was no response within STATUS_TIMEOUT_SECONDS.
         """
-        return MetadataStatus(*await self._call("Status", seconds=STATUS_TIMEOUT_SECONDS))
+        return await self._send(_Service.status.request(), seconds=STATUS_TIMEOUT_SECONDS)
 
     async def next_progress(self, seen: Progress | None) -> Progress:
         """Return the progress as soon as it differs from `seen`, or after HEARTBEAT_SECONDS.
@@ -279,8 +232,7 @@ class MetadataClient:
             InvalidCommand: the server is of a release without this call.
         """
         seconds = HEARTBEAT_SECONDS + STATUS_TIMEOUT_SECONDS
-        progress = await self._call("NextProgress", msgspec.to_builtins(seen), seconds=seconds)
-        return msgspec.convert(progress, Progress)
+        return await self._send(_Service.next_progress.request(seen), seconds=seconds)
 
     async def wait_stable(self, index: int) -> None:
         """Wait until reads on every member reflect the log up to `index`.
@@ -288,7 +240,7 @@ class MetadataClient:
         Raises:
             LogUnavailable: that did not happen in time.
         """
-        await self._call("WaitStable", index)
+        await self._send(_Service.wait_stable.request(index))
 
     async def leases(self) -> LeaseReport | None:
         """Return the node's lease report, or None on a standalone node.
@@ -296,8 +248,7 @@ class MetadataClient:
         Raises:
             LogUnavailable: there was no response within STATUS_TIMEOUT_SECONDS.
         """
-        report = await self._call("Leases", seconds=STATUS_TIMEOUT_SECONDS)
-        return None if report is None else msgspec.convert(report, LeaseReport)
+        return await self._send(_Service.leases.request(), seconds=STATUS_TIMEOUT_SECONDS)
 
     async def move_leader(self, member: str) -> None:
         """Transfer leadership to `member`, and return once it is the leader.
@@ -305,7 +256,7 @@ class MetadataClient:
         Raises:
             LogUnavailable: `member` did not become the leader in time.
         """
-        await self._call("TransferLeadership", member)
+        await self._send(_Service.transfer_leadership.request(member))
 
     async def change_membership(self, membership: Membership) -> None:
         """Propose the next version of the membership, and return once it is committed.
@@ -314,51 +265,17 @@ class MetadataClient:
             MembershipRefused: the change is invalid or unsafe.
             LogUnavailable: the change may or may not have been made.
         """
-        await self._call("ChangeMembership", membership.encode())
+        await self._send(_Service.change_membership.request(membership.encode()))
 
     async def close(self) -> None:
         """Close the connection. Calls that are in flight fail with LogUnavailable."""
         await self._ipc.close()
 
-    async def _call(self, name: str, *arguments: object, seconds: float | None = None) -> Any:
+    async def _send(self, request: CallRequest[R], *, seconds: float | None = None) -> R:
         timeout = seconds or self._call_seconds
         try:
-            status, value = unpack(await self._ipc.call(pack((name, *arguments)), timeout))
+            return await request.send(self._ipc, timeout)
         except TimeoutError as error:
             raise LogUnavailable(f"no response from the metadata server within {timeout:g} s") from error
-        except (OSError, InvalidCommand, ValueError) as error:
+        except OSError as error:
             raise LogUnavailable(f"no response from the metadata server: {error}") from error
-        match status:
-            case RpcStatus.OK:
-                return value
-            case RpcStatus.FULL:
-                raise LogFull(value)
-            case RpcStatus.PARTITIONED:
-                raise LogPartitioned(value)
-            case RpcStatus.REFUSED:
-                raise MembershipRefused(value)
-            case RpcStatus.INVALID:
-                raise InvalidCommand(value)
-            case _:
-                raise LogUnavailable(value)
-
-
-def pack(values: object) -> bytes:
-    """Encode `values` as a msgpack message."""
-    packed: bytes = msgpack.packb(values, use_bin_type=True)
-    return packed
-
-
-def unpack(message: bytes) -> tuple[Any, ...]:
-    """Decode a message that `pack` encoded from a tuple.
-
-    Raises:
-        InvalidCommand: the message is not valid msgpack, or is not an array.
-    """
-    try:
-        values = msgpack.unpackb(message, use_list=False, raw=False)
-    except (ValueError, msgpack.UnpackException) as error:
-        raise InvalidCommand(f"the RPC message is not valid msgpack: {error}") from error
-    if not isinstance(values, tuple):
-        raise InvalidCommand("the RPC message is not a list of arguments")
-    return values

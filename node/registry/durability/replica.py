@@ -21,6 +21,7 @@ from consensus.system.tasks import task_group
 from node.cluster.calls import PeerCall, peer_call
 from node.cluster.stores import is_leaving
 from node.cluster.this_member import ThisMember
+from node.replicator.rpc import RangeComplete, RangeProgress
 from node.runtime import threads
 from node.schemas.replication import (
     StoreCopiesRequest,
@@ -47,7 +48,7 @@ POLL_SECONDS = 0.1  # The interval between checks for blobs that are not in the 
 class CopyFetcher(Protocol):
     """The part of the replicator's interface that fetches blobs into this node's store."""
 
-    def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[tuple[Any, ...], None]:
+    def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[RangeProgress, None]:
         """Fetch a blob and yield progress messages.
 
         The last message reports that the bytes [start, stop) are verified. For an empty range, it reports that the
@@ -167,8 +168,8 @@ class CopyHolder:
             # An empty range at the end of the blob completes only when the whole blob is verified and durable.
             progress = self._replicator.subscribe(request, size_bytes, size_bytes)
             async with self._fetch_slots, aclosing(progress) as messages:
-                async for kind, *_ in messages:
-                    if kind == "complete":
+                async for message in messages:
+                    if isinstance(message, RangeComplete):
                         break
             if await self._confirm(request.digest, size_bytes):
                 missing.discard(request.digest)

@@ -5,21 +5,20 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from typing import Any
 
+from node.replicator.rpc import DownloadStarted, RangeComplete, RangeProgress, RangeReadable
 from replication.fetch.sources import BlobRequest
 
-Message = tuple[Any, ...]
-Subscribe = Callable[[BlobRequest, int, int], AsyncGenerator[Message, None]]
+Subscribe = Callable[[BlobRequest, int, int], AsyncGenerator[RangeProgress, None]]
 
 
 class _SharedCall:
     """One streaming call to the replicator, and its latest state. `on_done` is called when the call ends."""
 
-    def __init__(self, messages: AsyncGenerator[Message, None], on_done: Callable[[], None]) -> None:
+    def __init__(self, messages: AsyncGenerator[RangeProgress, None], on_done: Callable[[], None]) -> None:
         self.subscribers = 0
-        self._download: Message | None = None  # The current download, updated with its latest readable limit.
-        self._last: Message | None = None
+        self._download: DownloadStarted | None = None  # The current download, updated with its latest readable limit.
+        self._last: RangeProgress | None = None
         self._failure: Exception | None = None
         self._changed = asyncio.Event()
         self._task = asyncio.get_running_loop().create_task(self._listen(messages, on_done))
@@ -28,12 +27,12 @@ class _SharedCall:
         """Cancel the call, because it has no subscribers left."""
         self._task.cancel()
 
-    async def messages(self) -> AsyncGenerator[Message, None]:
+    async def messages(self) -> AsyncGenerator[RangeProgress, None]:
         """Yield the current state and then each update. If the call fails, raise its error."""
-        last_sent: Message | None = None
+        last_sent: DownloadStarted | None = None
         while True:
             changed = self._changed
-            if self._last and self._last[0] == "complete":
+            if isinstance(self._last, RangeComplete):
                 # The range is complete, but the blob may not be stored yet, so the reader still needs the download.
                 if self._download and not _is_same_download(last_sent, self._download):
                     yield self._download
@@ -44,23 +43,23 @@ class _SharedCall:
             if self._download:
                 is_same = _is_same_download(last_sent, self._download)
                 last_sent = self._download
-                yield ("limit", last_sent[2]) if is_same else last_sent
+                yield RangeReadable(last_sent.limit) if is_same else last_sent
             elif self._last:  # No download has started yet, but the replicator is responding.
                 yield self._last
             if changed is self._changed:
                 await changed.wait()
 
-    async def _listen(self, messages: AsyncGenerator[Message, None], on_done: Callable[[], None]) -> None:
+    async def _listen(self, messages: AsyncGenerator[RangeProgress, None], on_done: Callable[[], None]) -> None:
         try:
             async with aclosing(messages):
                 async for message in messages:
                     self._last = message
-                    if message[0] == "download":
+                    if isinstance(message, DownloadStarted):
                         self._download = message
-                    elif message[0] == "limit" and self._download:
-                        self._download = (*self._download[:2], message[1])
+                    elif isinstance(message, RangeReadable) and self._download:
+                        self._download = DownloadStarted(self._download.download_id, message.limit)
                     self._notify()
-                    if message[0] == "complete":
+                    if isinstance(message, RangeComplete):
                         return
         except Exception as error:  # noqa: BLE001  Each subscriber re-raises it.
             self._failure = error
@@ -74,8 +73,8 @@ class _SharedCall:
         changed.set()
 
 
-def _is_same_download(first: Message | None, second: Message) -> bool:
-    return first is not None and first[1] == second[1]
+def _is_same_download(first: DownloadStarted | None, second: DownloadStarted) -> bool:
+    return first is not None and first.download_id == second.download_id
 
 
 class ProgressFanout:
@@ -85,7 +84,7 @@ class ProgressFanout:
         self._subscribe = subscribe
         self._calls: dict[tuple[BlobRequest, int, int], _SharedCall] = {}
 
-    async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[Message, None]:
+    async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[RangeProgress, None]:
         """Yield progress messages and raise errors as a direct call would. Updates in quick succession are merged."""
         key = request, start, stop
         call = self._calls.get(key)

@@ -10,11 +10,10 @@ from __future__ import annotations
 import asyncio
 import os
 from contextlib import aclosing
-from typing import Any
 
 from consensus.system import clock
 from node.registry.remote.progress import ProgressFanout
-from node.replicator.rpc import CONNECT_TIMEOUT_SECONDS
+from node.replicator.rpc import CONNECT_TIMEOUT_SECONDS, DownloadStarted, RangeComplete, RangeProgress, RangeReadable
 from node.storage.base import NodeStore
 from node.storage.downloads import FilesystemDownloads
 from node.storage.reader import FileReader
@@ -122,14 +121,14 @@ class DownloadReader:
                     raise
                 await asyncio.sleep(RETRY_SECONDS)
 
-    async def _handle(self, message: tuple[Any, ...]) -> None:
+    async def _handle(self, message: RangeProgress) -> None:
         match message:
-            case ("download", download_id, limit):
+            case DownloadStarted(download_id, limit):
                 await self._open_download(download_id)
                 self._advance_limit(limit)
-            case ("limit", limit):
+            case RangeReadable(limit):
                 self._advance_limit(limit)
-            case ("complete", download_id):
+            case RangeComplete(download_id):
                 await self._open_complete(download_id)
                 self._limit = self._stop
                 self._complete = True

@@ -230,6 +230,12 @@ async def test_malformed_requests_are_reported_as_invalid(tmp_path: Path, reques
 
 
 @on_uvloop
+async def test_sync_keeps_the_encoding_that_the_backup_command_of_other_releases_uses(tmp_path: Path) -> None:
+    async with serve_metadata(FakeBackend(respond_immediately), tmp_path / "s"):
+        assert await raw_call(tmp_path / "s", msgpack.packb(["Sync"])) == msgpack.packb(["ok", 42])
+
+
+@on_uvloop
 async def test_oversized_message_fails_only_its_call(tmp_path: Path) -> None:
     async with (
         serve_metadata(FakeBackend(respond_immediately), tmp_path / "s"),

@@ -15,6 +15,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import ReplicationPolicy, ReplicationRule, ResidencyRule
 from node.registry.durability import gate, replica
 from node.registry.durability.replica import CopyHolder
+from node.replicator.rpc import RangeComplete, RangeProgress
 from replication.fetch.sources import BlobRequest
 from replication.peers.messages import RemoteUpload
 from tests.support.content import MIB
@@ -190,12 +191,12 @@ class CountingFetcher:
     def __init__(self) -> None:
         self.active = self.peak = 0
 
-    async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[tuple[Any, ...], None]:
+    async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[RangeProgress, None]:
         self.active += 1
         self.peak = max(self.peak, self.active)
         await asyncio.sleep(0.01)
         self.active -= 1
-        yield ("complete", "")
+        yield RangeComplete("")
 
     async def prefetch_upload(self, upload: RemoteUpload, blob: BlobRequest | None) -> bool:
         return False

@@ -15,7 +15,6 @@ from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.parts import MAX_PARTS, PART_DIGEST_BYTES
 from consensus.model.policy import MAX_RULES, MIN_BYTES_PER_SECOND, BandwidthLimit
 from consensus.system import clock
-from node.metadata.rpc import pack
 from node.registry.remote.blobs import MAX_READS, PullReporter, RemoteBlobs
 from node.replicator import rpc
 from node.replicator.rpc import BlobRead, ReplicatorClient, serve_replicator
@@ -163,7 +162,7 @@ def test_largest_prefetch_batch_fits_into_a_message() -> None:
     (batch,) = rpc._batches(
         [BlobRequest(Digest.parse(LONGEST_DIGEST), LARGE, sources, bytes(size), LARGE) for size in sizes]
     )
-    assert len(pack(("Prefetch", *map(rpc._encode, batch)))) <= MAX_MESSAGE_BYTES
+    assert len(rpc._Service.prefetch.request(batch).message) <= MAX_MESSAGE_BYTES
 
 
 class RecordingReadTracker:

@@ -19,9 +19,9 @@ from consensus.state.view import ManifestView, ReadTxn
 from consensus.system import clock
 from node.cluster.client import UnreachableMember
 from node.errors import BlobUnknown, ManifestUnknown, RegionDenied, UpstreamNotFound, UpstreamUnavailable
-from node.features.registries.upstreams.jobs import UpstreamJobs
+from node.features.registries.upstreams.jobs import UpstreamJobs, upstream_job
 from node.features.registries.upstreams.kinds import UpstreamRoute, route_of, upstream_routes
-from node.features.registries.upstreams.messages import TAGS_PER_REPLY, JobReply, JobRequest, JobType, upstream_job
+from node.features.registries.upstreams.messages import TAGS_PER_REPLY, JobReply, JobRequest, JobType
 from node.features.registries.upstreams.metrics import STALE_RESPONSES
 from node.features.security.admission.kinds import admission_policies
 from node.management.services import Services
@@ -31,7 +31,8 @@ from node.registry.remote.unverified import UnverifiedReader
 from node.registry.rules import Addition
 from node.registry.upstreams import UnstoredBlob, UpstreamAccess
 from node.replicator.rpc import ReplicatorClient
-from node.runtime.ipc import IpcClient, serve_ipc
+from node.runtime.ipc import IpcClient
+from node.runtime.ipc_calls import serve_calls
 from node.runtime.launch import UPSTREAM_SOCKET, ProcessSpec
 from node.storage.base import NodeStore
 from node.storage.upload_tail import UploadTailReader, UploadTails
@@ -302,7 +303,7 @@ async def start_cache(
     socket = Path(launch.runtime, UPSTREAM_SOCKET)
     if launch.number == 0:
         stack.push_async_callback((jobs := UpstreamJobs(services)).close)
-        await stack.enter_async_context(serve_ipc(jobs.handle, socket, stop_seconds=0))
+        await stack.enter_async_context(serve_calls(jobs, socket))
     cache = UpstreamCache(services, IpcClient(socket), blobs, replicator)
     stack.push_async_callback(cache.close)
     return cache

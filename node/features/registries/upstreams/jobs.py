@@ -21,7 +21,8 @@ from consensus.model.names import Digest, RepositoryName, parse_reference
 from consensus.proposer import current_actor
 from consensus.state.commands import Actor
 from consensus.system import clock, entropy
-from node.errors import ContentTooLarge, RegionDenied, RegistryError, RuleViolated
+from node.cluster.calls import peer_call
+from node.errors import ContentTooLarge, RegionDenied, RegistryError, RuleViolated, UpstreamUnavailable
 from node.features.registries.distribution.session import RemoteError
 from node.features.registries.upstreams.kinds import ACTOR, UpstreamRoute, upstream_routes
 from node.features.registries.upstreams.messages import (
@@ -36,6 +37,8 @@ from node.features.registries.upstreams.metrics import FETCHES
 from node.features.registries.upstreams.transfer import UpstreamTransfers
 from node.http.errors import RequestError
 from node.management.services import Services
+from node.runtime.ipc import IpcClient
+from node.runtime.ipc_calls import ipc_call
 from replication.stores import DigestMismatch, StoreError, StoreFull
 
 EARLY_SECONDS = 1.0  # Most small images are stored within this time, and their pulls then take the ordinary path.
@@ -73,9 +76,9 @@ class UpstreamJobs:
         self._incomplete: dict[tuple[str, str], set[JobRequest]] = {}
         self._transfers: dict[tuple[str, bytes], UpstreamTransfers] = {}
 
-    async def handle(self, message: bytes) -> bytes:
-        """Decode a JobRequest, and return the encoded JobReply within POLL_SECONDS."""
-        request = msgspec.msgpack.decode(message, type=JobRequest)
+    @ipc_call()
+    async def poll(self, request: JobRequest) -> JobReply:
+        """Start or join a job, and return its state within POLL_SECONDS."""
         this_member = self._services.this_member
         reply = partial(JobReply, member=this_member.member, region=this_member.region)
         routes = await self._services.read(upstream_routes)
@@ -84,22 +87,20 @@ class UpstreamJobs:
         if (job := route and self._find(route, request)) is None:
             reason = "is receiving too many requests" if route else "has just been deleted"
             failure = JobFailure(status=503, message=f"upstream {request.upstream} {reason}. Retry shortly.")
-            return msgspec.msgpack.encode(reply(is_done=True, failure=failure))
+            return reply(is_done=True, failure=failure)
         deadline = clock.monotonic() + POLL_SECONDS
         while not job.task.done() and (now := clock.monotonic()) < deadline:
             if request.accepts_early and job.early and now > job.started_at + EARLY_SECONDS:
                 break
             await asyncio.wait([job.task], timeout=0.05 if request.accepts_early else deadline - now)
         start = bisect_right(job.tags or (), request.after)
-        return msgspec.msgpack.encode(
-            reply(
-                job=job.id,
-                is_done=job.task.done(),
-                failure=job.failure,
-                fresh_seconds=max(0.0, job.fresh_until - clock.monotonic()),
-                early=job.early if request.accepts_early else None,
-                tags=tuple((job.tags or ())[start : start + TAGS_PER_REPLY]),
-            )
+        return reply(
+            job=job.id,
+            is_done=job.task.done(),
+            failure=job.failure,
+            fresh_seconds=max(0.0, job.fresh_until - clock.monotonic()),
+            early=job.early if request.accepts_early else None,
+            tags=tuple((job.tags or ())[start : start + TAGS_PER_REPLY]),
         )
 
     async def close(self) -> None:
@@ -209,6 +210,19 @@ class UpstreamJobs:
         used = {(each.name, each.stored) for each in (*routes, *(job.route for job in self._running.values()))}
         for transfers in [self._transfers.pop(key) for key in self._transfers.keys() - used]:
             await transfers.close()
+
+
+@peer_call("upstream-jobs", processing_seconds=lambda _: POLL_SECONDS)
+async def upstream_job(jobs: IpcClient, request: JobRequest) -> JobReply:
+    """Pass a request to the gateway that runs this member's jobs.
+
+    Raises:
+        UpstreamUnavailable: that gateway does not respond.
+    """
+    try:
+        return await UpstreamJobs.poll.request(request).send(jobs, 2 * POLL_SECONDS)
+    except OSError as error:
+        raise UpstreamUnavailable("the process that fetches from upstreams is restarting. Retry shortly.") from error
 
 
 class _BlobFailed(RemoteError):

@@ -1,14 +1,10 @@
-"""The one call through which gateways reach the jobs of the member that fetches from an upstream."""
+"""The messages through which gateways reach the jobs of the member that fetches from an upstream."""
 
 from __future__ import annotations
 
 from typing import Literal
 
-import msgspec
-
-from node.cluster.calls import peer_call
 from node.errors import UpstreamNotFound, UpstreamRateLimited, UpstreamRefused, UpstreamUnavailable
-from node.runtime.ipc import IpcClient
 from node.schemas.base import Schema
 
 POLL_SECONDS = 2.0  # A call returns after this time at the latest, so that callers notice a failed member.
@@ -74,16 +70,3 @@ class JobReply(Schema, frozen=True):
     fresh_seconds: float = 0
     early: EarlyContent | None = None
     tags: tuple[str, ...] = ()
-
-
-@peer_call("upstream-jobs", processing_seconds=lambda _: POLL_SECONDS)
-async def upstream_job(jobs: IpcClient, request: JobRequest) -> JobReply:
-    """Pass a request to the gateway that runs this member's jobs.
-
-    Raises:
-        UpstreamUnavailable: that gateway does not respond.
-    """
-    try:
-        return msgspec.msgpack.decode(await jobs.call(msgspec.msgpack.encode(request), 2 * POLL_SECONDS), type=JobReply)
-    except OSError as error:
-        raise UpstreamUnavailable("the process that fetches from upstreams is restarting. Retry shortly.") from error

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from consensus.model.names import Digest
-from node.registry.remote.progress import Message, ProgressFanout
+from node.registry.remote.progress import ProgressFanout
+from node.replicator.rpc import DownloadStarted, RangeComplete, RangeProgress, RangeReadable
 from replication.fetch.sources import BlobRequest, SourcesUnreachable
 
 BLOB_REQUEST = BlobRequest(Digest("sha256", "1" * 64), 1000, ())
@@ -20,11 +21,11 @@ class FakeSubscriptions:
     """A fake replicator. Each subscription yields the messages that the test puts into its queue."""
 
     def __init__(self) -> None:
-        self.queues: list[asyncio.Queue[Message | Exception]] = []
+        self.queues: list[asyncio.Queue[RangeProgress | Exception]] = []
         self.closed = 0
 
-    async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[Message, None]:
-        queue = asyncio.Queue[Message | Exception]()
+    async def subscribe(self, request: BlobRequest, start: int, stop: int) -> AsyncGenerator[RangeProgress, None]:
+        queue = asyncio.Queue[RangeProgress | Exception]()
         self.queues.append(queue)
         try:
             while True:
@@ -51,8 +52,8 @@ async def settle() -> None:
         await asyncio.sleep(0)
 
 
-def start_reader(fanout: ProgressFanout, start: int = 0) -> tuple[list[Message], asyncio.Task[None]]:
-    received: list[Message] = []
+def start_reader(fanout: ProgressFanout, start: int = 0) -> tuple[list[RangeProgress], asyncio.Task[None]]:
+    received: list[RangeProgress] = []
 
     async def listen() -> None:
         async with aclosing(fanout.subscribe(BLOB_REQUEST, start, 1000)) as messages:
@@ -65,28 +66,28 @@ def start_reader(fanout: ProgressFanout, start: int = 0) -> tuple[list[Message],
 async def test_readers_share_one_subscription(calls: FakeSubscriptions, fanout: ProgressFanout) -> None:
     first, early = start_reader(fanout)
     await settle()
-    calls.queues[0].put_nowait(("download", "a", 10))
+    calls.queues[0].put_nowait(DownloadStarted("a", 10))
     await settle()
     second, late = start_reader(fanout)
     await settle()
-    calls.queues[0].put_nowait(("limit", 20))
+    calls.queues[0].put_nowait(RangeReadable(20))
     await settle()
-    calls.queues[0].put_nowait(("complete", "a"))
+    calls.queues[0].put_nowait(RangeComplete("a"))
     await asyncio.gather(early, late)
     assert len(calls.queues) == 1
-    assert first == [("download", "a", 10), ("limit", 20), ("complete", "a")]
+    assert first == [DownloadStarted("a", 10), RangeReadable(20), RangeComplete("a")]
     assert second == first
 
 
 async def test_late_reader_receives_current_progress(calls: FakeSubscriptions, fanout: ProgressFanout) -> None:
     _, early = start_reader(fanout)
     await settle()
-    for message in (("download", "a", 10), ("limit", 20), ("download", "b", 0), ("limit", 30)):
+    for message in (DownloadStarted("a", 10), RangeReadable(20), DownloadStarted("b", 0), RangeReadable(30)):
         calls.queues[0].put_nowait(message)
     await settle()
     received, late = start_reader(fanout)
     await settle()
-    assert received == [("download", "b", 30)]
+    assert received == [DownloadStarted("b", 30)]
     for task in (early, late):
         task.cancel()
 
@@ -96,10 +97,10 @@ async def test_download_is_reported_even_if_completion_arrives_with_it(
 ) -> None:
     received, reader = start_reader(fanout)
     await settle()
-    for message in (("download", "a", 10), ("limit", 1000), ("complete", "a")):
+    for message in (DownloadStarted("a", 10), RangeReadable(1000), RangeComplete("a")):
         calls.queues[0].put_nowait(message)
     await reader
-    assert received == [("download", "a", 1000), ("complete", "a")]
+    assert received == [DownloadStarted("a", 1000), RangeComplete("a")]
 
 
 async def test_different_range_gets_its_own_subscription(calls: FakeSubscriptions, fanout: ProgressFanout) -> None:

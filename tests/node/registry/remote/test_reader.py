@@ -16,11 +16,17 @@ import pytest
 from chaos.harness.images import digest_of
 from consensus.model.names import Digest
 from consensus.system import clock, entropy
-from node.metadata.rpc import pack
 from node.registry.remote.progress import ProgressFanout
 from node.registry.remote.reader import DownloadReader
-from node.replicator.rpc import CONNECT_TIMEOUT_SECONDS, ReplicatorClient
-from node.runtime.ipc import serve_ipc
+from node.replicator.rpc import (
+    CONNECT_TIMEOUT_SECONDS,
+    DownloadStarted,
+    RangeComplete,
+    RangeProgress,
+    RangeReadable,
+    ReplicatorClient,
+)
+from node.runtime.ipc_calls import ipc_stream, serve_calls
 from node.storage.downloads import FilesystemDownloads
 from node.storage.filesystem import FilesystemStore
 from replication.fetch.sources import BlobRequest, TransferAborted
@@ -29,7 +35,6 @@ from tests.support.gateway.node import STORE_ID
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
 SIZE = 3000
-Message = tuple[object, ...]
 
 
 class ScriptedReplicator:
@@ -39,7 +44,7 @@ class ScriptedReplicator:
     """
 
     def __init__(self, blobs: FilesystemStore, downloads: Path, content: bytes) -> None:
-        self.messages = asyncio.Queue[Message | None]()
+        self.messages = asyncio.Queue[RangeProgress | None]()
         self.subscribed = asyncio.Event()
         self.content = content
         self._blobs = blobs
@@ -59,18 +64,18 @@ class ScriptedReplicator:
     def remove_download(self, download_id: str) -> None:
         shutil.rmtree(self._downloads / download_id)
 
-    def send(self, *messages: Message | None) -> None:
+    def send(self, *messages: RangeProgress | None) -> None:
         for message in messages:
             self.messages.put_nowait(message)
 
-    async def call(self, request: bytes) -> bytes:
-        raise AssertionError("a reader only subscribes")
-
-    async def subscribe(self, request: bytes) -> AsyncGenerator[bytes, None]:
+    @ipc_stream()
+    async def subscribe(
+        self, request: BlobRequest, start: int, stop: int
+    ) -> AsyncGenerator[RangeProgress | None, None]:
         self.subscribed.set()
-        yield pack(("wait",))
+        yield None
         while message := await self.messages.get():
-            yield pack(message)
+            yield message
 
 
 @asynccontextmanager
@@ -84,7 +89,7 @@ async def open_reader(
     with closing(FilesystemStore.at(blobs, store_id=STORE_ID, min_free_bytes=0)) as store:
         replicator = ScriptedReplicator(store, directory / "downloads", content)
         downloads = FilesystemDownloads.open(directory / "downloads", store, incarnation="test")
-        server = serve_ipc(replicator.call, directory / "socket", stop_seconds=0, stream_handler=replicator.subscribe)
+        server = serve_calls(replicator, directory / "socket")
         async with asyncio.timeout(TIMEOUT_SECONDS), server:
             client = ReplicatorClient(directory / "socket")
             with closing(
@@ -106,10 +111,10 @@ async def test_partly_read_download_is_never_continued_from_another_copy(
     async with open_reader(shared_blobs_dir, tmp_path, f"otherwise {restart}") as (replicator, reader):
         wrong = noise(SIZE, "wrong")
         first, other = replicator.create_download(wrong), replicator.create_download(replicator.content)
-        replicator.send(("download", first, 1000))
+        replicator.send(DownloadStarted(first, 1000))
         assert await reader.read(0, 2000) == wrong[:1000]
         replicator.commit_download(other)
-        replicator.send(*([None] if restart else []), ("complete", "" if restart else other))
+        replicator.send(*([None] if restart else []), RangeComplete("" if restart else other))
         with pytest.raises(TransferAborted, match="replaced by another copy while it was being sent"):
             await reader.read(1000, 2000)
 
@@ -120,9 +125,9 @@ async def test_partly_read_download_is_never_continued_from_another_download(
     async with open_reader(shared_blobs_dir, tmp_path, "two") as (replicator, reader):
         wrong = noise(SIZE, "wrong")
         first, other = replicator.create_download(wrong), replicator.create_download(replicator.content)
-        replicator.send(("download", first, 1000))
+        replicator.send(DownloadStarted(first, 1000))
         assert await reader.read(0, 2000) == wrong[:1000]
-        replicator.send(None, ("download", other, 2000))
+        replicator.send(None, DownloadStarted(other, 2000))
         with pytest.raises(TransferAborted, match="download restarted after part of the blob had been sent"):
             await reader.read(1000, 2000)
 
@@ -130,24 +135,24 @@ async def test_partly_read_download_is_never_continued_from_another_download(
 async def test_reading_continues_after_download_is_committed(shared_blobs_dir: Path, tmp_path: Path) -> None:
     async with open_reader(shared_blobs_dir, tmp_path, "becomes") as (replicator, reader):
         download = replicator.create_download(replicator.content)
-        replicator.send(("download", download, 1000))
+        replicator.send(DownloadStarted(download, 1000))
         received = await reader.read(0, 2000)
         replicator.commit_download(download)
-        replicator.send(None, ("complete", ""))
+        replicator.send(None, RangeComplete(""))
         assert received + await reader.read(len(received), SIZE) == replicator.content
 
 
 async def test_unread_download_is_replaced_from_its_start(shared_blobs_dir: Path, tmp_path: Path) -> None:
     async with open_reader(shared_blobs_dir, tmp_path, "place") as (replicator, reader):
         first, other = replicator.create_download(noise(SIZE, "wrong")), replicator.create_download(replicator.content)
-        replicator.send(("download", first, 1000))
+        replicator.send(DownloadStarted(first, 1000))
         await reader.wait_ready()
-        replicator.send(None, ("download", other, 0))
+        replicator.send(None, DownloadStarted(other, 0))
         await wait_for_download(reader, other)
         reading = asyncio.create_task(reader.read(0, SIZE))
         await asyncio.sleep(0)
         assert not reading.done()
-        replicator.send(("limit", 500))
+        replicator.send(RangeReadable(500))
         assert await reading == replicator.content[:500]
 
 
@@ -155,17 +160,17 @@ async def test_unread_download_is_replaced_from_its_start(shared_blobs_dir: Path
 async def test_removed_download_is_not_read(shared_blobs_dir: Path, tmp_path: Path, *, known: bool) -> None:
     async with open_reader(shared_blobs_dir, tmp_path, f"ended {known}") as (replicator, reader):
         if known:
-            replicator.send(("download", replicator.create_download(noise(SIZE, "wrong")), 1000))
+            replicator.send(DownloadStarted(replicator.create_download(noise(SIZE, "wrong")), 1000))
             await reader.wait_ready()
         ended, whole = replicator.create_download(replicator.content), replicator.create_download(replicator.content)
         replicator.remove_download(ended)
-        replicator.send(("download", ended, 700), ("limit", 800))
+        replicator.send(DownloadStarted(ended, 700), RangeReadable(800))
         await wait_for_download(reader, ended)
         reading = asyncio.create_task(reader.read(0, SIZE))
         await asyncio.wait([reading], timeout=0.2)
         assert not reading.done()
         replicator.commit_download(whole)
-        replicator.send(("complete", whole))
+        replicator.send(RangeComplete(whole))
         assert await reading == replicator.content
 
 
@@ -173,19 +178,19 @@ async def test_download_committed_before_opening_is_read_from_store(shared_blobs
     async with open_reader(shared_blobs_dir, tmp_path, "soon") as (replicator, reader):
         download = replicator.create_download(replicator.content)
         replicator.commit_download(download)
-        replicator.send(("download", download, 0))
+        replicator.send(DownloadStarted(download, 0))
         await wait_for_download(reader, download)
-        replicator.send(("complete", download))
+        replicator.send(RangeComplete(download))
         assert await reader.read(0, SIZE) == replicator.content
 
 
 async def test_reader_that_has_read_nothing_accepts_any_complete_copy(shared_blobs_dir: Path, tmp_path: Path) -> None:
     async with open_reader(shared_blobs_dir, tmp_path, "however") as (replicator, reader):
         wrong, other = replicator.create_download(noise(SIZE, "wrong")), replicator.create_download(replicator.content)
-        replicator.send(("download", wrong, 0))
+        replicator.send(DownloadStarted(wrong, 0))
         await wait_for_download(reader, wrong)
         replicator.commit_download(other)
-        replicator.send(("complete", ""))
+        replicator.send(RangeComplete(""))
         assert await reader.read(0, SIZE) == replicator.content
 
 
@@ -193,7 +198,7 @@ async def test_process_pause_does_not_time_out_subscription(
     shared_blobs_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with open_reader(shared_blobs_dir, tmp_path, "still") as (replicator, reader):
-        replicator.send(("download", replicator.create_download(replicator.content), SIZE))
+        replicator.send(DownloadStarted(replicator.create_download(replicator.content), SIZE))
         reading = asyncio.create_task(reader.read(0, SIZE))
         await replicator.subscribed.wait()
         replicator.subscribed.clear()
@@ -213,7 +218,7 @@ async def test_long_waiting_reader_survives_replicator_restart(
     monkeypatch.setattr("node.registry.remote.reader.CONNECT_TIMEOUT_SECONDS", 0.0)
     async with open_reader(shared_blobs_dir, tmp_path, "queue") as (replicator, reader):
         first = replicator.create_download(b"")
-        replicator.send(("download", first, 0))
+        replicator.send(DownloadStarted(first, 0))
         await wait_for_download(reader, first)
-        replicator.send(None, ("download", replicator.create_download(replicator.content), SIZE))
+        replicator.send(None, DownloadStarted(replicator.create_download(replicator.content), SIZE))
         assert await reader.read(0, SIZE) == replicator.content

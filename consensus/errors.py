@@ -8,6 +8,7 @@
     ├── InvalidMessage       a lease message does not decode
     ├── StateRejected        a state database belongs to another cluster or is damaged
     │   └── VersionUnsupported   the state or a log entry needs another release of Meridian
+    │       └── VersionTooOld        it is from before the initial cluster version
     ├── CursorExpired        the events that follow a cursor or a time have been trimmed
     ├── CursorUnknown        a cursor is beyond the newest event
     ├── SnapshotError
@@ -75,6 +76,10 @@ class StateRejected(ConsensusError):
 
 class VersionUnsupported(StateRejected):
     """The state or a log entry needs another release of Meridian. The message says which, if that is known."""
+
+
+class VersionTooOld(VersionUnsupported):
+    """A state, a snapshot or the start of a log is from before the initial cluster version."""
 
 
 class CursorExpired(ConsensusError):

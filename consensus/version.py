@@ -5,5 +5,5 @@ which schema the state has. Cluster version N was introduced by release 0.N. See
 """
 
 RELEASE = "0.11.0"
-INITIAL_CLUSTER_VERSION = 2  # Every log starts at this version, so that replaying it gives the same state on any build.
-MAX_CLUSTER_VERSION = 11  # Each version above the initial one needs an entry in `consensus.db.migrations.MIGRATIONS`.
+INITIAL_CLUSTER_VERSION = 10  # The version of an empty state, and the lowest one that this build supports.
+MAX_CLUSTER_VERSION = 11  # Each version above the initial one needs an entry in `consensus.db.upgrades.UPGRADES`.

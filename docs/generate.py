@@ -15,6 +15,7 @@ from typing import Any
 
 import click
 
+from consensus.version import INITIAL_CLUSTER_VERSION
 from node.access import Action
 from node.cli.config import key_description
 from node.cli.main import cli
@@ -89,7 +90,8 @@ def kinds_reference() -> Iterator[str]:
     for kind in sorted(KINDS, key=lambda kind: kind.name):
         count = "at most one, named `default`" if kind.singleton else f"at most {kind.max_count:,}"
         yield f"### {kind.name}\n\n{inspect.getdoc(kind.spec_type)}\n"
-        yield f"This kind needs cluster version {kind.since}. A cluster can have {count}.\n"
+        requirement = f"This kind needs cluster version {kind.since}. " if kind.since > INITIAL_CLUSTER_VERSION else ""
+        yield f"{requirement}A cluster can have {count}.\n"
         yield "| Field | Default | Description |\n| --- | --- | --- |"
         for name, schema in kind.schema["properties"].items():
             default = "required" if name in kind.schema["required"] else f"`{json.dumps(schema.get('default'))}`"

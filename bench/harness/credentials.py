@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,10 +15,9 @@ from joserfc.jwk import RSAKey
 
 from chaos.harness.access import binding
 from chaos.harness.client import NO_TLS
-from consensus.db.files import read_meta
 from consensus.db.reader import open_reader
+from consensus.errors import VersionTooOld
 from consensus.system import clock
-from node.auth.kinds import SINCE
 from node.config.schema import Config, NodeConfig
 from node.runtime.launch import API_SOCKET
 from node.supervisor.handles import runtime_directory
@@ -65,11 +64,12 @@ def log_in_to_meridian(data_dir: Path, address: str) -> str:
 
 
 def _wait_for_cluster_version(data_dir: Path) -> None:
-    """Wait until a new node's cluster version allows access control. The node may run an earlier release."""
+    """Wait until a new node allows access control. Release 0.10 starts at a cluster version that does not."""
     deadline = clock.monotonic() + 60
-    with closing(open_reader(data_dir / "state")) as connection:
-        while read_meta(connection).cluster_version < SINCE and clock.monotonic() < deadline:
-            time.sleep(0.05)
+    while clock.monotonic() < deadline:
+        with suppress(VersionTooOld), closing(open_reader(data_dir / "state")):
+            return
+        time.sleep(0.05)
 
 
 def _json(response: httpx.Response) -> Any:

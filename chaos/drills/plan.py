@@ -11,7 +11,6 @@ from chaos.drills.spec import ClusterNotReady, Drill, Fault, InvalidDrill
 from chaos.drills.targets import Target, TargetKind
 from node.features.identity.access.sessions import PermissionQuery, check_permission
 from node.features.operations.faults.api import list_faults
-from node.features.operations.faults.member import SINCE
 from node.features.operations.members.status import ClusterStatus, get_cluster_status
 from node.features.operations.regions.api import RegionList, list_regions
 from node.features.placement.copies.api import BlobSafety, get_blob_safety
@@ -128,8 +127,6 @@ def _require_healthy(status: ClusterStatus, regions: RegionList) -> None:
     problems = problems or [f"{each.member} fails /healthz ({each.reason})" for each in members if not each.healthy]
     if problems or not status.has_quorum:
         raise ClusterNotReady(f"a drill needs a healthy cluster, but {'; '.join(problems) or 'it has no quorum'}")
-    if status.cluster_version < SINCE:
-        raise ClusterNotReady(f"drills need cluster version {SINCE}: see `meridian cluster version`")
 
 
 def select_regions(selector: str, status: ClusterStatus, probed: Collection[str] = ()) -> list[tuple[str, ...]]:

@@ -26,6 +26,7 @@ from chaos.harness.policy import replace_policy_request
 from chaos.harness.ports import free_addresses
 from consensus.db.files import read_meta
 from consensus.db.reader import open_reader
+from consensus.errors import VersionTooOld
 from consensus.model.policy import ReplicationPolicy
 from consensus.system import linux
 from consensus.system.clock import monotonic
@@ -167,7 +168,11 @@ class NodeProcess:
         happened, this method no longer reads the node's disk, which may be faulty.
         """
         if not self._is_upgraded:
-            with contextlib.closing(open_reader(self.data_dir / "state")) as connection:
+            # A node of release 0.10 starts below the initial cluster version of this build.
+            with (
+                contextlib.suppress(VersionTooOld),
+                contextlib.closing(open_reader(self.data_dir / "state")) as connection,
+            ):
                 self._is_upgraded = read_meta(connection).cluster_version >= MAX_CLUSTER_VERSION
         return self._is_upgraded
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote
 
-from consensus.errors import StateRejected, VersionUnsupported
+from consensus.errors import StateRejected, VersionTooOld, VersionUnsupported
 from consensus.system import disk
 from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION, RELEASE
 
@@ -172,6 +172,12 @@ def read_meta(connection: sqlite3.Connection) -> StateMeta:
         raise VersionUnsupported(
             f"the state has schema {version}, which Meridian {RELEASE} cannot read or upgrade: run the release that "
             "wrote the state, and copy its images to a new cluster"
+        )
+    if meta.cluster_version < INITIAL_CLUSTER_VERSION:
+        raise VersionTooOld(
+            f"the data has cluster version {meta.cluster_version}, but Meridian {RELEASE} needs version "
+            f"{INITIAL_CLUSTER_VERSION} or later: start or restore it with Meridian 0.{INITIAL_CLUSTER_VERSION} first, "
+            f"and wait until `meridian cluster version` shows {INITIAL_CLUSTER_VERSION}. The data is unchanged"
         )
     if meta.cluster_version > MAX_CLUSTER_VERSION:
         raise unsupported_cluster_version(meta.cluster_version)

@@ -1,7 +1,7 @@
 """The hashes with which members check that they agree: one of the whole state, and a running one of the applied log.
 
 Both depend only on the data and on the cluster version, never on the build, so their definitions must not change. The
-state hash covers every table that the database has, so a migration needs no change here.
+state hash covers every table that the database has, so a schema upgrade needs no change here.
 
 The running hash is in `meta`. The table `log_hashes` keeps its recent values at regular indexes, so that members can
 compare it while they are at different indexes.
@@ -15,7 +15,6 @@ import struct
 
 import msgpack
 
-LOG_HASH_VERSION = 4  # The cluster version that introduces the running hash.
 LOG_HASH_STRIDE = 64  # The distance between the indexes in `log_hashes`.
 LOG_HASHES_KEPT = 4096
 
@@ -32,13 +31,11 @@ def state_hash(connection: sqlite3.Connection) -> str:
     """Return the hex SHA-256 of all replicated rows. If a writer is active, the caller must hold a transaction."""
     hasher = hashlib.sha256()
     pack = msgpack.Packer().pack
-    (version,) = connection.execute("SELECT cluster_version FROM meta").fetchone()
-    omitted = _OMITTED_COLUMNS if version >= LOG_HASH_VERSION else {*_OMITTED_COLUMNS, ("contents", "bytes")}
     for (table,) in connection.execute(_TABLES).fetchall():
         if table in _OMITTED_TABLES:
             continue
         described = connection.execute("SELECT name, pk FROM pragma_table_info(?) ORDER BY cid", (table,)).fetchall()
-        columns = ", ".join(name for name, _ in described if (table, name) not in omitted)
+        columns = ", ".join(name for name, _ in described if (table, name) not in _OMITTED_COLUMNS)
         key = ", ".join(name for name, position in sorted(described, key=lambda column: column[1]) if position)
         hasher.update(pack(table))
         for row in connection.execute(f"SELECT {columns} FROM {table} ORDER BY {key or columns}"):  # noqa: S608
@@ -54,7 +51,7 @@ class LogHash:
         self._value = b""
 
     def add(self, index: int, payload: bytes, *, is_membership: bool) -> None:
-        """Extend the hash by an entry. The state must be at LOG_HASH_VERSION or later."""
+        """Extend the hash by an entry."""
         execute = self._connection.execute
         previous = self._value or execute("SELECT log_hash FROM meta").fetchone()[0]
         self._value = hashlib.sha256(previous + _ENTRY_HEADER.pack(index, is_membership) + payload).digest()

@@ -1,4 +1,4 @@
--- The schema of the initial cluster version. Do not edit it: add a migration to consensus.db.migrations instead.
+-- The schema of cluster version 10. Do not edit it: add an upgrade to consensus.db.upgrades instead.
 --
 -- Every row is determined by the log, except for `tombstones` and `meta.compacted_index`, which
 -- are local to each node (see consensus.state.tombstones). Digests are stored packed (see Digest.packed). Ids are
@@ -7,14 +7,16 @@
 
 CREATE TABLE meta (
   one INTEGER PRIMARY KEY CHECK (one = 1),
-  schema_version INTEGER NOT NULL, -- always 7, which makes release 0.1 refuse the file
+  schema_version INTEGER NOT NULL, -- always 7; the cluster version determines the schema
   cluster_version INTEGER NOT NULL,
   cluster_id TEXT NOT NULL,
   applied INTEGER NOT NULL,
   log_time_ms INTEGER NOT NULL,
   catalog_mod_index INTEGER NOT NULL,
   lease_holders_mod_index INTEGER NOT NULL,
-  compacted_index INTEGER NOT NULL -- tombstones up to this index may have been compacted on this node
+  compacted_index INTEGER NOT NULL, -- tombstones up to this index may have been compacted on this node
+  log_hash BLOB NOT NULL DEFAULT x'', -- see consensus.db.hash
+  tracked_since_ms INTEGER NOT NULL DEFAULT 0 -- pulls and untaggings before this time are unknown
 ) STRICT;
 
 -- A repository is created by its first blob, mount or manifest (at `mod_index`) and is never deleted.
@@ -29,8 +31,11 @@ CREATE TABLE repositories (
   updated_ms INTEGER NOT NULL,
   tags INTEGER NOT NULL DEFAULT 0,
   manifests INTEGER NOT NULL DEFAULT 0,
-  size_bytes INTEGER NOT NULL DEFAULT 0
+  size_bytes INTEGER NOT NULL DEFAULT 0,
+  changed_index INTEGER NOT NULL DEFAULT 0 -- the last change to its manifests, their results or its tags
 ) STRICT;
+
+CREATE INDEX repositories_with_manifests ON repositories (name) WHERE manifests > 0;
 
 CREATE TABLE stores (
   id INTEGER PRIMARY KEY,
@@ -48,6 +53,9 @@ CREATE TABLE blobs (
   parts BLOB NOT NULL,
   mod_index INTEGER NOT NULL
 ) STRICT;
+
+-- Finds the blobs that may need another copy.
+CREATE INDEX blobs_by_mod_index ON blobs (mod_index);
 
 CREATE TABLE blob_locations (
   blob INTEGER NOT NULL,
@@ -104,6 +112,10 @@ CREATE TABLE manifests (
   image_bytes INTEGER NOT NULL,
   time_ms INTEGER NOT NULL,
   actor TEXT NOT NULL,
+  pulled_ms INTEGER NOT NULL DEFAULT 0,
+  untagged_ms INTEGER NOT NULL DEFAULT 0, -- when a client last took a tag from it
+  repushed_ms INTEGER NOT NULL DEFAULT 0, -- when it was pushed again by digest
+  used_index INTEGER NOT NULL DEFAULT 0, -- the last untagging or repeated push
   PRIMARY KEY (content, repository)
 ) STRICT, WITHOUT ROWID;
 
@@ -144,10 +156,11 @@ CREATE TABLE deleted_manifests (
   subject BLOB,
   annotations BLOB,
   children BLOB NOT NULL,
+  pulled_ms INTEGER NOT NULL DEFAULT 0,
   PRIMARY KEY (content, repository)
-) STRICT, WITHOUT ROWID;
+) STRICT;
 
-CREATE INDEX deleted_manifests_by_time ON deleted_manifests (time_ms);
+CREATE INDEX deleted_manifests_by_time ON deleted_manifests (time_ms, content, repository);
 
 CREATE TABLE deleted_manifest_blobs (
   repository INTEGER NOT NULL,
@@ -166,13 +179,15 @@ CREATE TABLE tags (
   mod_index INTEGER NOT NULL,
   time_ms INTEGER NOT NULL,
   actor TEXT NOT NULL,
+  replicated TEXT NOT NULL DEFAULT '',
   PRIMARY KEY (repository, name)
 ) STRICT, WITHOUT ROWID;
 
 CREATE INDEX tags_by_content ON tags (repository, content);
 CREATE INDEX tags_by_mod_index ON tags (mod_index);
 
--- `annotations` is a msgpack array of [key, value] pairs.
+-- `annotations` is a msgpack array of [key, value] pairs, and can take megabytes. This is therefore a rowid table: a
+-- search in a table WITHOUT ROWID loads every row that it compares.
 CREATE TABLE referrers (
   repository INTEGER NOT NULL,
   subject BLOB NOT NULL,
@@ -181,9 +196,9 @@ CREATE TABLE referrers (
   artifact_type TEXT,
   annotations BLOB NOT NULL,
   PRIMARY KEY (repository, subject, digest)
-) STRICT, WITHOUT ROWID;
+) STRICT;
 
-CREATE INDEX referrers_by_type ON referrers (repository, subject, artifact_type);
+CREATE INDEX referrers_by_type ON referrers (repository, subject, artifact_type, digest);
 
 -- The mod index of each subject's referrers list. The row is kept when the list becomes empty.
 CREATE TABLE subjects (
@@ -283,3 +298,194 @@ CREATE TABLE tombstones (
 ) STRICT, WITHOUT ROWID;
 
 CREATE INDEX tombstones_by_mod_index ON tombstones (mod_index);
+
+-- Recent values of the running hash of the log (see consensus.db.hash).
+CREATE TABLE log_hashes (
+  entry INTEGER PRIMARY KEY,
+  hash BLOB NOT NULL
+) STRICT;
+
+-- The usage of each quota (see consensus.state.rules.quotas).
+CREATE TABLE quotas (
+  id INTEGER PRIMARY KEY,
+  name TEXT NOT NULL UNIQUE,
+  size_bytes INTEGER NOT NULL DEFAULT 0,
+  logical_bytes INTEGER NOT NULL DEFAULT 0,
+  tags INTEGER NOT NULL DEFAULT 0
+) STRICT;
+
+CREATE TABLE quota_repositories (
+  repository INTEGER NOT NULL,
+  quota INTEGER NOT NULL,
+  PRIMARY KEY (repository, quota)
+) STRICT, WITHOUT ROWID;
+
+CREATE INDEX quota_repositories_by_quota ON quota_repositories (quota);
+
+-- An item is a blob's id, or the negated id of a manifest's content. `uses` is the number of references to it in the
+-- quota's repositories.
+CREATE TABLE quota_items (
+  quota INTEGER NOT NULL,
+  item INTEGER NOT NULL,
+  uses INTEGER NOT NULL,
+  size_bytes INTEGER NOT NULL,
+  PRIMARY KEY (quota, item)
+) STRICT, WITHOUT ROWID;
+
+-- The upper limits only prevent an integer overflow.
+CREATE TRIGGER quota_item_added AFTER INSERT ON quota_items BEGIN
+  UPDATE quotas SET size_bytes = min(size_bytes + new.size_bytes, 1 << 62),
+  logical_bytes = min(logical_bytes + new.size_bytes, 1 << 62)
+  WHERE id = new.quota;
+END;
+
+CREATE TRIGGER quota_item_changed AFTER UPDATE OF uses ON quota_items BEGIN
+  UPDATE quotas SET size_bytes = max(size_bytes - iif(new.uses, 0, new.size_bytes), 0),
+  logical_bytes = max(min(logical_bytes + (new.uses - old.uses) * new.size_bytes, 1 << 62), 0)
+  WHERE id = new.quota;
+  DELETE FROM quota_items WHERE quota = new.quota AND item = new.item AND uses = 0;
+END;
+
+CREATE TRIGGER quota_blob_added AFTER INSERT ON manifest_blobs BEGIN
+  INSERT INTO quota_items SELECT quota, new.blob, 1, (SELECT size_bytes FROM blobs WHERE id = new.blob)
+  FROM quota_repositories WHERE repository = new.repository ON CONFLICT DO UPDATE SET uses = uses + 1;
+END;
+
+CREATE TRIGGER quota_blob_removed AFTER DELETE ON manifest_blobs BEGIN
+  UPDATE quota_items SET uses = uses - 1
+  WHERE item = old.blob AND quota IN (SELECT quota FROM quota_repositories WHERE repository = old.repository);
+END;
+
+CREATE TRIGGER quota_manifest_added AFTER INSERT ON manifests BEGIN
+  INSERT INTO quota_items SELECT quota, -new.content, 1, (SELECT size_bytes FROM contents WHERE id = new.content)
+  FROM quota_repositories WHERE repository = new.repository ON CONFLICT DO UPDATE SET uses = uses + 1;
+END;
+
+CREATE TRIGGER quota_manifest_removed AFTER DELETE ON manifests BEGIN
+  UPDATE quota_items SET uses = uses - 1
+  WHERE item = -old.content AND quota IN (SELECT quota FROM quota_repositories WHERE repository = old.repository);
+END;
+
+CREATE TRIGGER quota_tags_changed AFTER UPDATE OF tags ON repositories WHEN new.tags <> old.tags BEGIN
+  UPDATE quotas SET tags = tags + new.tags - old.tags
+  WHERE id IN (SELECT quota FROM quota_repositories WHERE repository = new.id);
+END;
+
+-- The tags that were removed within the rollback window, with the times at which they had been set.
+CREATE TABLE removed_tags (
+  repository INTEGER NOT NULL,
+  name TEXT NOT NULL,
+  digest BLOB NOT NULL,
+  time_ms INTEGER NOT NULL,
+  removed_ms INTEGER NOT NULL,
+  PRIMARY KEY (repository, name)
+) STRICT, WITHOUT ROWID;
+
+CREATE INDEX removed_tags_by_time ON removed_tags (removed_ms);
+
+-- The attachments that were removed because of the deleted manifest `content`, and are restored with it. `tag` is empty
+-- for a referrer.
+CREATE TABLE deleted_attachments (
+  content INTEGER NOT NULL,
+  repository INTEGER NOT NULL,
+  tag TEXT NOT NULL,
+  digest BLOB NOT NULL,
+  PRIMARY KEY (content, repository, tag, digest)
+) STRICT, WITHOUT ROWID;
+
+-- See consensus.state.notifications.
+CREATE TABLE webhooks (
+  name TEXT PRIMARY KEY,
+  cursor INTEGER NOT NULL,
+  generation INTEGER NOT NULL,
+  failing_since_ms INTEGER NOT NULL,
+  error TEXT NOT NULL
+) STRICT, WITHOUT ROWID;
+
+CREATE TABLE webhook_attempts (
+  webhook TEXT NOT NULL,
+  number INTEGER NOT NULL,
+  time_ms INTEGER NOT NULL,
+  cursor INTEGER NOT NULL,
+  type TEXT NOT NULL,
+  subject TEXT NOT NULL,
+  status INTEGER NOT NULL,
+  error TEXT NOT NULL,
+  duration_ms INTEGER NOT NULL,
+  member TEXT NOT NULL,
+  PRIMARY KEY (webhook, number)
+) STRICT, WITHOUT ROWID;
+
+-- See consensus.state.scans.
+CREATE TABLE jobs (
+  digest BLOB NOT NULL,
+  kind TEXT NOT NULL,
+  scanner TEXT NOT NULL,
+  repository TEXT NOT NULL,
+  member TEXT NOT NULL,
+  priority INTEGER NOT NULL,
+  time_ms INTEGER NOT NULL,
+  PRIMARY KEY (digest, kind, scanner, repository)
+) STRICT, WITHOUT ROWID;
+
+CREATE INDEX jobs_by_member ON jobs (member, kind, priority, time_ms);
+
+CREATE TABLE job_results (
+  content INTEGER NOT NULL,
+  kind TEXT NOT NULL,
+  scanner TEXT NOT NULL,
+  body BLOB NOT NULL,
+  time_ms INTEGER NOT NULL,
+  PRIMARY KEY (content, kind, scanner)
+) STRICT;
+
+CREATE TABLE layer_results (
+  blob INTEGER PRIMARY KEY,
+  body BLOB NOT NULL
+) STRICT;
+
+-- All images share one row per package version. `matches` is null until it has been matched against advisories.
+CREATE TABLE packages (
+  id INTEGER PRIMARY KEY,
+  url TEXT NOT NULL UNIQUE,
+  matches BLOB
+) STRICT;
+
+CREATE INDEX unmatched_packages ON packages (url) WHERE matches IS NULL;
+
+CREATE TABLE image_packages (
+  content INTEGER NOT NULL,
+  package INTEGER NOT NULL,
+  PRIMARY KEY (content, package)
+) STRICT, WITHOUT ROWID;
+
+CREATE INDEX image_packages_by_package ON image_packages (package);
+
+-- The last change to any `packages.matches`, and the feeds against which all packages have been matched.
+CREATE TABLE matching (
+  one INTEGER PRIMARY KEY CHECK (one = 1),
+  mod_index INTEGER NOT NULL,
+  feeds_version INTEGER NOT NULL,
+  feeds_digest TEXT NOT NULL
+) STRICT;
+
+INSERT INTO matching VALUES (1, 0, 0, '');
+
+CREATE TRIGGER repository_changed AFTER INSERT ON events
+WHEN new.type GLOB 'manifest.*' OR new.type GLOB 'tag.*' BEGIN
+  UPDATE repositories SET changed_index = new.entry WHERE name = new.repository;
+END;
+
+CREATE TRIGGER content_removed AFTER DELETE ON contents BEGIN
+  DELETE FROM job_results WHERE content = old.id;
+  DELETE FROM image_packages WHERE content = old.id;
+END;
+
+CREATE TRIGGER image_package_removed AFTER DELETE ON image_packages BEGIN
+  DELETE FROM packages
+  WHERE id = old.package AND NOT EXISTS (SELECT 1 FROM image_packages WHERE package = old.package);
+END;
+
+CREATE TRIGGER layer_removed AFTER DELETE ON links BEGIN
+  DELETE FROM layer_results WHERE blob = old.blob AND NOT EXISTS (SELECT 1 FROM links WHERE blob = old.blob);
+END;

@@ -18,7 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from consensus.etcd.view import EtcdView
-from consensus.model.members import ETCD_VERSION, MAX_MEMBERS, Member, Membership, change_refusal
+from consensus.model.members import MAX_MEMBERS, Member, Membership, change_refusal
 from consensus.raft.admission import NAME_REUSE_SECONDS, REPLACE_AFTER_SECONDS, new_member
 from consensus.raft.discovery import JOINING_HELLO_SECONDS, Hello
 from consensus.raft.engine import MembersCallback
@@ -136,7 +136,7 @@ class MemberLinks:
     def _wanted_changes(self, membership: Membership) -> Iterator[tuple[str, Membership | str]]:
         """Yield the name of each node that needs a change, with that change or the reason why it must wait."""
         now = clock.monotonic()
-        version = max(self.cluster_version(), ETCD_VERSION)
+        version = self.cluster_version()
         for member in membership.members:
             if member.promote and (member.id in self._heard_at or member.id == self._local_id):
                 yield member.name, membership.with_member(replace(member, voter=True, promote=False))

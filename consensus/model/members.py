@@ -22,7 +22,6 @@ DEFAULT_VOTERS = 3  # A node that joins with the role "auto" becomes a voter whi
 MAX_REMOVED = 200
 MAX_TERMS = 64
 MEMBERSHIP_VERSION = 4  # The first cluster version in which all members understand membership entries.
-ETCD_VERSION = 9  # The first cluster version in which all members understand `Membership.etcd`.
 MAX_ETCD_ENDPOINTS = 16
 
 EngineName = Literal["raft", "migrating", "etcd"]

@@ -19,7 +19,6 @@ from consensus.model.manifest import MAX_INTEGER
 from consensus.model.names import Digest
 from consensus.model.spec import ResourceSpec
 
-RULES_VERSION = 7  # The cluster version that introduces these kinds.
 DIGEST_TAG_VERSION = 11  # Before this cluster version, all tags of the form sha256-<hex> are exempt from rules.
 COSIGN_SUFFIXES = (".sig", ".att", ".sbom")
 IMMUTABILITY_KIND = "ImmutabilityRule"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from consensus.db.migrations import SET_INDEX_FROM_EVENTS
+from consensus.db.upgrades import SET_INDEX_FROM_EVENTS
 from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state.view import ReadTxn
 

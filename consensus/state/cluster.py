@@ -1,6 +1,6 @@
 """The handlers for the membership, the lease roster and the cluster version.
 
-The membership is stored as an internal resource, because that table exists in every cluster version.
+The membership is stored as an internal resource.
 """
 
 from __future__ import annotations
@@ -8,10 +8,9 @@ from __future__ import annotations
 import sqlite3
 from functools import lru_cache
 
-from consensus.db.migrations import migrate
+from consensus.db.upgrades import upgrade_schema
 from consensus.model.members import Member, Membership
-from consensus.model.rules import ENFORCED_SPECS, RULES_VERSION
-from consensus.state import events, resources
+from consensus.state import events
 from consensus.state.commands import (
     MAX_TIME_MS,
     Actor,
@@ -38,7 +37,7 @@ def stored_membership(connection: sqlite3.Connection) -> Membership | None:
 
 
 def get_membership(txn: ReadTxn) -> Membership | None:
-    """Return the membership, or None on a standalone node and in a cluster that has not recorded it yet."""
+    """Return the membership, or None on a standalone node and on a node that has not joined yet."""
     txn.kind_mod_index(MEMBERSHIP_KIND)
     rows = txn.rows(_SELECT, MEMBERSHIP_KIND)
     return _decode(rows[0][0]) if rows else None
@@ -92,14 +91,10 @@ def check_state(ctx: ApplyContext, _: CheckState) -> CommandResult:
 
 
 def raise_cluster_version(ctx: ApplyContext, command: RaiseClusterVersion) -> CommandResult:
-    """Migrate the state to a higher cluster version. The caller has checked that this build supports it."""
+    """Upgrade the state to a higher cluster version. The caller has checked that this build supports it."""
     if command.version > ctx.cluster_version:
-        migrate(ctx.connection, ctx.cluster_version, command.version)
-        if ctx.cluster_version < RULES_VERSION <= command.version:
-            ctx.write("UPDATE meta SET tracked_since_ms = ?", ctx.proposed_ms)
-            for kind in ENFORCED_SPECS:  # Earlier versions store any spec, and count no usage for a quota.
-                resources.delete_kind(ctx, kind)
+        upgrade_schema(ctx.connection, ctx.cluster_version, command.version)
         events.record(ctx, EventType.CLUSTER_UPGRADED, detail=f"from {ctx.cluster_version} to {command.version}")
         ctx.cluster_version = command.version
-        ctx.catalog_mod_index = ctx.index  # Version 2 did not record when a repository became empty.
+        ctx.catalog_mod_index = ctx.index
     return ctx.done(ctx.index)

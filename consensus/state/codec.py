@@ -126,8 +126,8 @@ def split_manifest(command: PutManifest) -> tuple[Command, ...]:
     """Return the commands that write a manifest and its content to the log, in the order to propose them.
 
     A command that fits in one entry is returned alone. Otherwise the content is split into `StageContent` commands,
-    followed by the `PutManifest` without content. If that is still too large, it is staged as well, which needs cluster
-    version 3. The result of the last command is the result of the push.
+    followed by the `PutManifest` without content. If that is still too large, it is staged as well. The result of the
+    last command is the result of the push.
     """
     content = command.content or b""
     without_content = replace(command, content=None)

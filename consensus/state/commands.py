@@ -21,7 +21,7 @@ from consensus.errors import InvalidCommand
 from consensus.model.manifest import MAX_INTEGER, MAX_MANIFEST_BYTES, ManifestFacts
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
 from consensus.model.parts import valid_part_digests
-from consensus.model.rules import RULES_VERSION, Violation
+from consensus.model.rules import Violation
 from consensus.version import INITIAL_CLUSTER_VERSION
 
 MAX_COMMAND_BYTES = 128 * 1024  # For the commands of pushes, which must not delay each other on a slow link.
@@ -122,8 +122,6 @@ class MountBlobIfUnchanged(Command, frozen=True):
     `residency_version` is the mod index of the kind ResidencyRule.
     """
 
-    since: ClassVar[int] = 3
-
     repository: RepositoryName
     digest: Digest
     source: RepositoryName | None
@@ -174,8 +172,6 @@ class PutManifest(Command, frozen=True):
 class PutStagedManifest(Command, frozen=True):
     """A command that applies a `PutManifest` whose encoding was staged under `command_digest`, its SHA-256 digest."""
 
-    since: ClassVar[int] = 3
-
     repository: RepositoryName
     command_digest: Digest
 
@@ -194,7 +190,7 @@ class DeleteTag(Command, frozen=True):
 class DeleteManifest(Command, frozen=True):
     """A command that deletes a manifest and every tag that points at it.
 
-    From cluster version 3 on, it is rejected with MANIFEST_IN_USE while a tagged index contains the manifest at any
+    It is rejected with MANIFEST_IN_USE while a tagged index contains the manifest at any
     depth. `MoveTags` can restore the manifest until `ExpireManifests` removes it.
     """
 
@@ -249,8 +245,6 @@ class RemoveImages(Command, frozen=True):
     of the kind RetentionPolicy.
     """
 
-    since: ClassVar[int] = RULES_VERSION
-
     repository: RepositoryName
     steps: tuple[RemovalStep, ...]
     planned_index: Index
@@ -261,8 +255,6 @@ class RemoveImages(Command, frozen=True):
 
 class RestoreImages(Command, frozen=True):
     """A command that undoes removals. It skips tags that exist again, and manifests that have expired."""
-
-    since: ClassVar[int] = RULES_VERSION
 
     repository: RepositoryName
     steps: tuple[RemovalStep, ...]
@@ -275,8 +267,6 @@ class PurgeImages(Command, frozen=True):
 
     It skips immutable tags unless `force` is true. With `delete_only`, the manifests stay restorable for now.
     """
-
-    since: ClassVar[int] = RULES_VERSION
 
     repository: RepositoryName
     steps: tuple[RemovalStep, ...]
@@ -295,8 +285,6 @@ class LastPull(_Item, frozen=True):
 
 class RecordPulls(Command, frozen=True):
     """A command that advances the last-pull times of manifests. It creates no events."""
-
-    since: ClassVar[int] = RULES_VERSION
 
     pulls: tuple[LastPull, ...]
 
@@ -320,7 +308,6 @@ class PromoteImages(Command, frozen=True):
     `unchanged` is the same as in `WriteResources`. All five need the cluster version `withheld_since`.
     """
 
-    since: ClassVar[int] = RULES_VERSION
     withheld_since: ClassVar[int] = 11
 
     images: tuple[Promotion, ...]
@@ -452,8 +439,6 @@ class DeliveryAttempt(_Item, frozen=True):
 class RecordDeliveries(Command, frozen=True):
     """A command that logs a webhook's attempts and advances its cursor. It is a no-op in any other `generation`."""
 
-    since: ClassVar[int] = RULES_VERSION
-
     webhook: Label
     generation: Index
     cursor: Index
@@ -462,8 +447,6 @@ class RecordDeliveries(Command, frozen=True):
 
 class MoveWebhookCursor(Command, frozen=True):
     """A command that makes a webhook continue after `cursor`, or after the newest event if that is lower."""
-
-    since: ClassVar[int] = RULES_VERSION
 
     webhook: Label
     cursor: Index
@@ -480,8 +463,6 @@ class TaggedImage(_Item, frozen=True):
 class RecordReplicated(Command, frozen=True):
     """A command that records that the proposer's region has every blob of the images. It skips tags that have moved."""
 
-    since: ClassVar[int] = RULES_VERSION
-
     images: tuple[TaggedImage, ...]
 
 
@@ -493,8 +474,6 @@ class RaiseClusterVersion(Command, frozen=True):
 
 class CheckState(Command, frozen=True):
     """A command that makes every member hash its state at this entry's index (see `consensus.db.check`)."""
-
-    since: ClassVar[int] = 4
 
 
 class SourceTime(_Item, frozen=True):
@@ -510,7 +489,7 @@ class SourceTime(_Item, frozen=True):
 class Actor(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The user or component on whose behalf a command is proposed, with the client's IP address if there is one.
 
-    `is_mirror` means that the client is the mirror of another registry. It needs cluster version 10.
+    `is_mirror` means that the client is the mirror of another registry.
     `source_time` is set if the client copies tags from another registry. It needs cluster version 11.
     """
 

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from consensus.db.files import StateMeta
 from consensus.model.names import Digest, RepositoryName
-from consensus.model.rules import RULE_KINDS, RULES_VERSION, Rules
+from consensus.model.rules import RULE_KINDS, Rules
 from consensus.state.commands import SYSTEM, CommandResult, ResultReason, ResultStatus
 
 MAX_RESULT_DIGESTS = 100
@@ -18,8 +18,6 @@ IN_CHUNK_SIZE = 100  # Values per IN (...) clause. This bounds the length and th
 T = TypeVar("T")
 ResourceRows = list[tuple[str, str, bytes]]  # The kind, name and JSON spec of each resource.
 CompiledCache = dict[object, tuple[int, Any]]  # Maps kinds and a function to a mod index and the function's result.
-
-_NO_RULES = Rules(())
 
 
 class ApplyContext:
@@ -60,7 +58,7 @@ class ApplyContext:
 
     def rules(self) -> Rules:
         """Return the immutability rules, the tag naming rules and the quotas."""
-        return self.compiled(RULE_KINDS, Rules) if self.cluster_version >= RULES_VERSION else _NO_RULES
+        return self.compiled(RULE_KINDS, Rules)
 
     def row(self, query: str, *values: object) -> Any:
         """Run a query and return its only row, or None."""

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName, StoreId
-from consensus.model.rules import RULES_VERSION
 from consensus.state import queries
 from consensus.state.commands import MAX_TIME_MS
 from consensus.state.context import in_chunks
@@ -101,7 +100,7 @@ def marked_blobs(
 def has_expired_manifests(txn: ReadTxn, before_ms: int) -> bool:
     """Return whether any manifest or tag that was removed at or before `before_ms` is still kept."""
     query = "SELECT 1 FROM removed_tags WHERE removed_ms <= ? LIMIT 1"
-    if txn.cluster_version >= RULES_VERSION and txn.query(query, before_ms):
+    if txn.query(query, before_ms):
         return True
     return bool(txn.query("SELECT 1 FROM deleted_manifests WHERE time_ms <= ? LIMIT 1", before_ms))
 

@@ -14,7 +14,7 @@ import msgpack
 from consensus.model.history import HISTORY_POLICY_KIND
 from consensus.model.manifest import ManifestFacts
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.model.rules import RULES_VERSION, attachment_subject
+from consensus.model.rules import attachment_subject
 from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state import events, manifests, reachability, resources, tags
 from consensus.state.commands import (
@@ -32,9 +32,8 @@ from consensus.state.events import EventType
 from consensus.state.images import removal
 
 EXPIRE_BATCH_SIZE = 100
-MAX_EXPIRED_ROWS = 50_000  # From cluster version 3 on, a batch ends once it has deleted this many rows.
+MAX_EXPIRED_ROWS = 50_000  # A batch ends once it has deleted this many rows.
 MAX_TREE_MANIFESTS = 100_000  # A manifest with more descendants than this cannot be the target of a rollback.
-MAX_TREE_MANIFESTS_V2 = 10_000  # The same limit before cluster version 3.
 EXPIRE_TAGS_BATCH_SIZE = 2000
 
 _TAKE_REMOVED_TAG = "DELETE FROM removed_tags WHERE repository = ? AND name = ? AND digest = ? RETURNING time_ms"
@@ -77,7 +76,6 @@ def plan_restore(
     visited: set[tuple[int, Digest]],
     *,
     sparse: bool,
-    cluster_version: int,
 ) -> RestorePlan:
     """Find out what is needed to make a manifest and all of its descendants pullable. This changes nothing.
 
@@ -95,7 +93,7 @@ def plan_restore(
             restores.append(item)
         elif (repository, item) not in visited and (repository, item) not in seen:
             seen.add((repository, item))
-            if len(seen) > (MAX_TREE_MANIFESTS if cluster_version >= 3 else MAX_TREE_MANIFESTS_V2):
+            if len(seen) > MAX_TREE_MANIFESTS:
                 return RestorePlan([], item, examined + len(stack))
             if live := connection.execute(_LIVE, (repository, item.packed)).fetchone():
                 stack += reachability.children_of(connection, repository, live[0])
@@ -124,14 +122,7 @@ def move_tags(ctx: ApplyContext, command: MoveTags) -> CommandResult:
         if tag.digest != move.current:
             return ctx.conflict(ctx.index, (tag.digest,) if tag.digest else ())
         if move.target:
-            plan = plan_restore(
-                ctx.connection,
-                repository,
-                move.target,
-                visited,
-                sparse=command.sparse,
-                cluster_version=ctx.cluster_version,
-            )
+            plan = plan_restore(ctx.connection, repository, move.target, visited, sparse=command.sparse)
             if plan.missing:
                 return ctx.not_found(ResultReason.MANIFEST_UNKNOWN, [plan.missing], mod_index=ctx.index)
             restores += plan.restores
@@ -170,9 +161,7 @@ def _restore_steps(ctx: ApplyContext, steps: list[tuple[int, RemovalStep]], reas
         if remaining <= 0 or (repository, step.digest) in failed:
             continue
         existing = tags.find_tags(ctx, repository, [step.tag] if step.tag else [])
-        plan = plan_restore(
-            ctx.connection, repository, step.digest, visited, sparse=sparse, cluster_version=ctx.cluster_version
-        )
+        plan = plan_restore(ctx.connection, repository, step.digest, visited, sparse=sparse)
         if plan.missing:
             failed.add((repository, step.digest))
             remaining -= plan.examined
@@ -196,7 +185,7 @@ def _restore_tag(
 ) -> None:
     """Write a tag. If it was deleted, it gets its age and order back, or it would displace newer tags."""
     tags.write_tag(ctx, repository, tag, target, reason, is_exempt=is_exempt)
-    if target and not tag.digest and ctx.cluster_version >= RULES_VERSION:
+    if target and not tag.digest:
         if ctx.cluster_version >= TAG_ORDER_VERSION:
             ctx.write(_RESTORE_TAG_ORDER, repository[0], tag.name, target.packed)
         for (time_ms,) in ctx.rows(_TAKE_REMOVED_TAG, repository[0], tag.name, target.packed):
@@ -211,11 +200,10 @@ def _restore_manifests(
     """Restore deleted manifests, and return the attachments that were removed with them, by repository id."""
     attachments = []
     for rows in restores:
-        if ctx.cluster_version >= RULES_VERSION:
-            attachments += [
-                (rows.repository, RemovalStep(Tag(tag) if tag else None, Digest.from_bytes(packed)))
-                for tag, packed in ctx.rows(_ATTACHMENTS, rows.content, rows.repository)
-            ]
+        attachments += [
+            (rows.repository, RemovalStep(Tag(tag) if tag else None, Digest.from_bytes(packed)))
+            for tag, packed in ctx.rows(_ATTACHMENTS, rows.content, rows.repository)
+        ]
         manifests.write_manifest(ctx, rows)
         events.record(ctx, EventType.MANIFEST_RESTORED, _name(ctx, rows.repository), digest=rows.digest, detail=reason)
     return attachments
@@ -233,15 +221,13 @@ def expire_manifests(ctx: ApplyContext, command: ExpireManifests) -> CommandResu
         "SELECT content, repository FROM deleted_manifests WHERE time_ms <= ? ORDER BY time_ms, content, repository"
         " LIMIT ?"
     )
-    if ctx.cluster_version >= RULES_VERSION:
-        ctx.write(_EXPIRE_REMOVED_TAGS, command.before_ms, EXPIRE_TAGS_BATCH_SIZE)
+    ctx.write(_EXPIRE_REMOVED_TAGS, command.before_ms, EXPIRE_TAGS_BATCH_SIZE)
     changes_before = ctx.connection.total_changes
     attachments = 0
     for content, repository in ctx.rows(query, command.before_ms, EXPIRE_BATCH_SIZE):
-        if ctx.cluster_version >= 3 and ctx.connection.total_changes - changes_before >= MAX_EXPIRED_ROWS:
+        if ctx.connection.total_changes - changes_before >= MAX_EXPIRED_ROWS:
             break
-        if ctx.cluster_version >= RULES_VERSION:
-            attachments += removal.remove_attachments(ctx, repository, content)
+        attachments += removal.remove_attachments(ctx, repository, content)
         manifests.expire_deleted(ctx, repository, content)
         if attachments >= removal.MAX_EXPIRED_ATTACHMENTS:
             break

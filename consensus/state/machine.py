@@ -30,7 +30,7 @@ from consensus.db.check import StateChecker
 from consensus.db.checkpointer import Checkpointer
 from consensus.db.commit_counter import CommitCounter
 from consensus.db.files import StateMeta
-from consensus.db.hash import LOG_HASH_VERSION, LogHash, state_hash
+from consensus.db.hash import LogHash, state_hash
 from consensus.db.snapshot import VerifiedSnapshot
 from consensus.errors import InvalidCommand, SnapshotRejected, VersionUnsupported
 from consensus.log.port import Entry
@@ -325,8 +325,7 @@ class StateMachine:
                 results.append(cluster.apply_membership(ctx, entry.payload))
             else:
                 results.append(_apply_envelope(ctx, envelope) if envelope else CommandResult(ResultStatus.DONE, index))
-            if ctx.cluster_version >= LOG_HASH_VERSION:
-                log_hash.add(index, entry.payload, is_membership=entry.is_membership)
+            log_hash.add(index, entry.payload, is_membership=entry.is_membership)
             if ctx.checks_state:
                 break
         log_hash.store()

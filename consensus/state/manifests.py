@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from consensus.errors import InvalidCommand
 from consensus.model.manifest import ManifestFacts, is_opaque
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.model.rules import RULES_VERSION
 from consensus.state import events, gc, reachability, tags, tombstones
 from consensus.state.codec import decode_staged_put
 from consensus.state.commands import (
@@ -161,7 +160,7 @@ def put_manifest(ctx: ApplyContext, command: PutManifest) -> CommandResult:
     references = _find_references(ctx, repository, command)
     if references.missing:
         return ctx.not_found(ResultReason.BLOB_UNKNOWN, references.missing, mod_index=ctx.index if repository else 0)
-    if repository and ctx.cluster_version >= 3 and (refusal := _check_pullable(ctx, repository, command, stored)):
+    if repository and (refusal := _check_pullable(ctx, repository, command, stored)):
         return refusal
     tag_rows = tags.find_tags(ctx, repository, command.tags)
     for tag in tag_rows:
@@ -175,7 +174,7 @@ def put_manifest(ctx: ApplyContext, command: PutManifest) -> CommandResult:
     mod_index, created = write_manifest(ctx, rows)
     if mod_index == ctx.index:
         events.record(ctx, EventType.MANIFEST_PUSHED, command.repository, digest=command.digest)
-    if not created and ctx.cluster_version >= RULES_VERSION:
+    if not created:
         record_repeated_push(ctx, repository, content_id, by_digest=not command.tags)
     tag_indexes = [tags.write_tag(ctx, (repository, command.repository), tag, command.digest) for tag in tag_rows]
     return ctx.done(max(mod_index, references.mod_index, *tag_indexes), created=created)
@@ -205,7 +204,7 @@ def delete_manifest(ctx: ApplyContext, command: DeleteManifest) -> CommandResult
     row = ctx.row(query, repository, command.digest.packed)
     if row is None:
         return ctx.not_found(ResultReason.MANIFEST_UNKNOWN, [command.digest], mod_index=ctx.index)
-    if ctx.cluster_version >= 3 and (refusal := _check_not_in_use(ctx, repository, command.digest)):
+    if refusal := _check_not_in_use(ctx, repository, command.digest):
         return refusal
     remove_manifest(ctx, (repository, command.repository), row[0], command.digest)
     return ctx.done(ctx.index)
@@ -226,9 +225,9 @@ def remove_manifest(
     ((subject,),) = ctx.rows("DELETE FROM manifests WHERE content = ? AND repository = ? RETURNING subject", *key)
     _remove_references(ctx, repository_id, content, digest, subject)
     tombstones.add(ctx, repository_id, tombstones.MANIFEST, digest.packed)
-    if ctx.cluster_version >= RULES_VERSION:  # The referrers of a deleted manifest are not listed.
-        ctx.write(_TOUCH_OWN_REFERRERS, ctx.index, repository_id, content)
-        ctx.write(_FORGET_REFERRER, subject, repository_id, digest.packed)  # The record of an earlier removal.
+    # The referrers of a deleted manifest are not listed.
+    ctx.write(_TOUCH_OWN_REFERRERS, ctx.index, repository_id, content)
+    ctx.write(_FORGET_REFERRER, subject, repository_id, digest.packed)  # The record of an earlier removal.
     _count_manifest(ctx, repository_id, -1, events.event_time(ctx))
     events.record(ctx, EventType.MANIFEST_DELETED, name, digest=digest, detail=detail)
 
@@ -254,9 +253,8 @@ def _forget_deleted(ctx: ApplyContext, repository: int, content: int) -> bool:
     if not ctx.write("DELETE FROM deleted_manifests WHERE content = ? AND repository = ?", content, repository):
         return False
     ctx.write("DELETE FROM deleted_manifest_blobs WHERE content = ? AND repository = ?", content, repository)
-    if ctx.cluster_version >= RULES_VERSION:
-        ctx.write("DELETE FROM deleted_attachments WHERE content = ? AND repository = ?", content, repository)
-        ctx.write(_TOUCH_OWN_REFERRERS, ctx.index, repository, content)
+    ctx.write("DELETE FROM deleted_attachments WHERE content = ? AND repository = ?", content, repository)
+    ctx.write(_TOUCH_OWN_REFERRERS, ctx.index, repository, content)
     return True
 
 
@@ -303,7 +301,7 @@ def _in_use(ctx: ApplyContext, needed_by: list[Tag]) -> CommandResult:
 def _count_manifest(ctx: ApplyContext, repository: int, change: int, time_ms: int) -> None:
     """Count an added or deleted manifest. A repository's first and last manifests change the catalog."""
     ctx.write(_COUNT, change, time_ms, repository)
-    if ctx.cluster_version >= 3 and ctx.row(_REPOSITORY_MANIFESTS, repository)[0] == max(change, 0):
+    if ctx.row(_REPOSITORY_MANIFESTS, repository)[0] == max(change, 0):
         ctx.catalog_mod_index = ctx.index
 
 
@@ -314,8 +312,7 @@ def _keep_deleted(ctx: ApplyContext, repository: int, content: int, digest: Dige
     children = msgpack.packb([child for (child,) in rows])
     time_ms = max(ctx.proposed_ms, events.last_event(ctx)[1])  # A slow clock must not shorten the rollback window.
     ctx.write(_KEEP_DELETED, *key, time_ms, digest.packed, children)
-    if ctx.cluster_version >= RULES_VERSION:
-        ctx.write(_SAVE_PULL, *key)
+    ctx.write(_SAVE_PULL, *key)
     query = "INSERT INTO deleted_manifest_blobs SELECT * FROM manifest_blobs WHERE content = ? AND repository = ?"
     ctx.write(query, *key)
 
@@ -349,8 +346,7 @@ def _find_references(ctx: ApplyContext, repository: int | None, command: PutMani
         missing += [
             digest for digest, packed in zip(facts.manifests, packed_digests, strict=True) if packed not in children
         ]
-        # From version 3 on, the result also depends on the descendants of the children.
-        mod_indexes += [ctx.index] if ctx.cluster_version >= 3 else children.values()
+        mod_indexes.append(ctx.index)  # The result also depends on the descendants of the children.
     return _References([blob for blob, _ in blobs.values()], missing, max(mod_indexes, default=0))
 
 
@@ -388,8 +384,7 @@ def write_manifest(ctx: ApplyContext, rows: ManifestRows) -> tuple[int, bool]:
     ctx.write(_PUT, content, repository, facts.media_type, subject, ctx.index, *details)
     if row is None:
         _count_manifest(ctx, repository, 1, time_ms)
-        if ctx.cluster_version >= RULES_VERSION:
-            ctx.write(_RESTORE_PULL, content, repository)
+        ctx.write(_RESTORE_PULL, content, repository)
         _forget_deleted(ctx, repository, content)
     if subject:
         annotations = msgpack.packb(facts.annotations)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import msgspec
 
 from consensus.errors import DECODE_ERRORS
-from consensus.model.rules import ENFORCED_SPECS, QUOTA_KIND, RULES_VERSION
+from consensus.model.rules import ENFORCED_SPECS, QUOTA_KIND
 from consensus.state import events
 from consensus.state.commands import CommandResult, ResourceWrite, ResultReason, ResultStatus, WriteResources
 from consensus.state.context import ApplyContext
@@ -42,7 +42,7 @@ def write_resources(ctx: ApplyContext, command: WriteResources) -> CommandResult
     """Make all of the writes or none of them. A write that changes nothing keeps the version and creates no event."""
     if len({(write.kind, write.name) for write in command.writes}) < len(command.writes):
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
-    if ctx.cluster_version >= RULES_VERSION and not all(map(_can_be_enforced, command.writes)):
+    if not all(map(_can_be_enforced, command.writes)):
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
     if not are_unchanged(ctx, command.unchanged):
         return conflict(ctx)
@@ -56,15 +56,9 @@ def write_resources(ctx: ApplyContext, command: WriteResources) -> CommandResult
             changed.append((write, spec))
     for write, old_spec in changed:
         _write(ctx, write)
-        if ctx.cluster_version >= RULES_VERSION and write.kind in _ON_WRITE:
+        if write.kind in _ON_WRITE:
             _ON_WRITE[write.kind](ctx, write.name, old_spec, write.spec)
     return ctx.done(ctx.index, created=bool(changed))
-
-
-def delete_kind(ctx: ApplyContext, kind: str) -> None:
-    """Delete all resources of a kind that has no state besides its specs."""
-    for (name,) in ctx.rows("SELECT name FROM resources WHERE kind = ? ORDER BY name", kind):
-        _write(ctx, ResourceWrite(kind, name, None))
 
 
 def kind_mod_index(ctx: ApplyContext, kind: str) -> int:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.model.rules import RULES_VERSION, TagChange, Violation, attachment_subject
+from consensus.model.rules import TagChange, Violation, attachment_subject
 from consensus.model.tag_order import TAG_ORDER_VERSION, UNDATED
 from consensus.state import events, tombstones
 from consensus.state.commands import CommandResult, DeleteTag, ResultReason
@@ -115,9 +115,9 @@ def write_tag(
     is_checked = ctx.enforces_tag_rules and not is_exempt
     if is_checked and (violation := check_tag(ctx, name.value, tag.name, change, target)):
         raise TagRuleBroken(violation)
-    if tag.digest and not is_expiry and ctx.cluster_version >= RULES_VERSION:
+    if tag.digest and not is_expiry:
         ctx.write(_UNTAG, time_ms, ctx.index, repository_id, tag.digest.packed)
-    if ctx.cluster_version >= RULES_VERSION and (subject := attachment_subject(tag.name)):
+    if subject := attachment_subject(tag.name):
         ctx.write(_FORGET_ATTACHMENT, subject.packed, repository_id, tag.name)  # A rollback must not undo this change.
     if target:
         actor = ctx.actor.name + (MIRRORED_SUFFIX if ctx.actor.is_mirror else "")

@@ -41,7 +41,6 @@ from consensus.model.names import Digest, Reference, RepositoryName, StoreId, Ta
 from consensus.model.policy import NO_POLICY, POLICY_KINDS, CurrentPolicy, ManifestSelectors, build_policy
 from consensus.model.rules import (
     RULE_KINDS,
-    RULES_VERSION,
     Rules,
     TagChange,
     Violation,
@@ -346,7 +345,7 @@ class ReadTxn:
 
     def repositories(self, after: str | None, limit: int) -> list[str]:
         """Return up to `limit` repositories that follow `after` in ASCII order. Only those with manifests count."""
-        self.observe(self._read_meta().catalog_mod_index if self.cluster_version >= 3 else self.applied)
+        self.observe(self._read_meta().catalog_mod_index)
         return self._names(queries.REPOSITORIES, _text(after), limit)
 
     def referrers(
@@ -357,7 +356,7 @@ class ReadTxn:
         The result is filtered by `artifact_type` unless that is None. The subject need not exist. The result ends
         early once its annotations exceed MAX_REFERRERS_BYTES, so only an empty result marks the end of the list.
 
-        From cluster version 7 on, the list is empty while the subject is deleted. Its referrers expire with it.
+        The list is empty while the subject is deleted. Its referrers expire with it.
         """
         values = [repository.value, subject.packed, after.packed if after else b"", limit]
         query = queries.ALL_REFERRERS
@@ -365,8 +364,7 @@ class ReadTxn:
             query = queries.REFERRERS_OF_TYPE
             values.append(_text(artifact_type))
         self.observe(*(self._row(queries.SUBJECT, repository.value, subject.packed) or ()))
-        if self.cluster_version >= RULES_VERSION and self._row(queries.IS_DELETED, repository.value, subject.packed):
-            self.observe(self._read_meta().catalog_mod_index)  # It is at least the index of the upgrade to version 7.
+        if self._row(queries.IS_DELETED, repository.value, subject.packed):
             return []
         referrers = list[Referrer]()
         size_bytes = 0

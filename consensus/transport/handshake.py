@@ -4,7 +4,7 @@ A member's certificate contains one DNS name of the form `<member>.<cluster id>.
 identity. Other certificate fields and anything that the peer sends are not used for it.
 
 The handshake is sent as gRPC metadata when a stream is opened. It contains the protocol version, the cluster id, the
-incarnation of the peer's process, and the generation of the stream within that process. From release 0.4 on, Raft and
+incarnation of the peer's process, and the generation of the stream within that process. Raft and
 lease streams also carry the member id, which distinguishes a member from an earlier one with the same name.
 """
 
@@ -17,7 +17,7 @@ from enum import StrEnum
 
 from consensus.errors import ConsensusError
 
-PROTOCOL = 2  # Release 0.1 used protocol 1. Members of all later releases must be able to connect to each other.
+PROTOCOL = 2  # Members of different releases must be able to connect to each other.
 SUFFIX = ".meridian"
 MEMBER_ID_KEY = "meridian-member-id"
 

@@ -21,7 +21,7 @@ from consensus.proposer import Proposer
 from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
 from consensus.state.resources import get_resource
 from consensus.system import clock, entropy
-from node.auth.kinds import SINCE, ActionName
+from node.auth.kinds import ActionName
 from node.errors import Conflict
 from node.metadata.background_reads import BackgroundReader
 from node.resources.kinds import HIDDEN_FIELD
@@ -120,9 +120,7 @@ async def update_resource(
         Conflict: the cluster version is too low, or the resource keeps changing.
     """
     for _ in range(WRITE_ATTEMPTS):
-        version, stored = await read(lambda txn: (txn.cluster_version, get_resource(txn, kind, name)))
-        if version < SINCE:
-            raise Conflict(f"access control needs cluster version {SINCE}; see `meridian cluster version`")
+        stored = await read(lambda txn: get_resource(txn, kind, name))
         spec = change(msgspec.json.decode(stored.spec) if stored else None)
         encoded = None if spec is None else msgspec.json.encode(spec)
         write = ResourceWrite(kind, name, encoded, stored.version if stored else 0, stored.owner if stored else "")

@@ -12,11 +12,8 @@ from msgspec import Meta
 from consensus.model.globs import END, RepositoryGlob, ends_in_single_star, is_simple
 from consensus.model.spec import ResourceName, ResourceSpec
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
-from node.resources.kinds import ResourceKind, Review, items_since
+from node.resources.kinds import ResourceKind, Review
 
-SINCE = 5
-# The cluster version from which every member can decode the name of a later action.
-ACTIONS_SINCE = {"drill": 6, "pull-unverified": 8}
 AUTHENTICATED = "authenticated"
 MAX_DELEGATED_COUNT = 8000  # Of the 10,000 resources that a kind can have.
 MAX_NAMESPACE_POINTS = 5000
@@ -87,11 +84,7 @@ class Group(ResourceSpec, frozen=True):
 class Role(ResourceSpec, frozen=True):
     """A custom set of actions. The built-in roles are reader, writer, maintainer, auditor and admin."""
 
-    actions: Annotated[
-        tuple[ActionName, ...],
-        Meta(min_length=1, max_length=32, description="The actions."),
-        items_since(ACTIONS_SINCE),
-    ]
+    actions: Annotated[tuple[ActionName, ...], Meta(min_length=1, max_length=32, description="The actions.")]
     description: Description = ""
 
 
@@ -186,11 +179,11 @@ def _warnings(binding: RoleBinding, actions: frozenset[Action]) -> list[str]:
     return warnings
 
 
-_BINDINGS: dict[str, Any] = {"since": SINCE, "review": review_bindings, "related": ("Role", "RoleBinding")}
+_BINDINGS: dict[str, Any] = {"review": review_bindings, "related": ("Role", "RoleBinding")}
 
-USER = ResourceKind("User", User, since=SINCE)
-ROBOT = ResourceKind("Robot", Robot, since=SINCE, review=review_robots, related=("Robot",))
-GROUP = ResourceKind("Group", Group, since=SINCE)
+USER = ResourceKind("User", User)
+ROBOT = ResourceKind("Robot", Robot, review=review_robots, related=("Robot",))
+GROUP = ResourceKind("Group", Group)
 ROLE = ResourceKind("Role", Role, max_count=1000, **_BINDINGS)
 ROLE_BINDING = ResourceKind("RoleBinding", RoleBinding, **_BINDINGS)
-RATE_LIMIT = ResourceKind("RateLimit", RateLimit, since=SINCE, max_count=1000)
+RATE_LIMIT = ResourceKind("RateLimit", RateLimit, max_count=1000)

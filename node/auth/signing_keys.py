@@ -16,7 +16,6 @@ from consensus.state.resources import list_resources
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.auth.credentials import WRITE_ATTEMPTS, new_id
-from node.auth.kinds import SINCE
 from node.config.schema import MAX_SESSION_SECONDS
 from node.errors import SecretUnavailable
 from node.metadata.background_reads import BackgroundReader
@@ -51,8 +50,6 @@ async def rotate(
     Raises:
         SecretUnavailable: the key cannot be stored now.
     """
-    if await read(lambda txn: txn.cluster_version) < SINCE:
-        raise SecretUnavailable(f"tokens need cluster version {SINCE}; see `meridian cluster version`")
     key = ec.generate_private_key(ec.SECP256R1())
     key_id = new_id()
     now_ms = clock.cluster_ms()

@@ -9,7 +9,6 @@ from consensus.state.view import ReadTxn, ResourceRows
 from consensus.system import clock
 
 DRAIN_KIND = "RegionDrain"
-DRAIN_VERSION = 6
 
 
 class Drain(msgspec.Struct, frozen=True):

@@ -16,7 +16,7 @@ import httpx
 
 from consensus.state.resources import get_resource
 from consensus.system import clock, entropy
-from node.auth.kinds import SINCE
+from consensus.version import MAX_CLUSTER_VERSION
 from node.client.local_cluster import ADMIN, POLL_SECONDS, LocalClusterError
 from node.config.loader import load
 from node.local.cluster import LocalCluster, LocalRegion
@@ -74,37 +74,31 @@ def set_up(
         new_client(base_url="http://localhost/api/v1", transport=transport(uds=str(socket))) as api,
         new_client(transport=transport()) as registry,
     ):
-        if is_supported := _wait_for_version(partial(_send, api, pause), pause):
-            with cluster_lock(cluster.data):
-                _create_resources(cluster, partial(_send, api, pause), login_required=login_required)
-        path = "token" if is_supported else "v2/"
+        _wait_for_version(partial(_send, api, pause), pause)
+        with cluster_lock(cluster.data):
+            _create_resources(cluster, partial(_send, api, pause), login_required=login_required)
         statuses = [
-            _send(registry, pause, "GET", f"http://{each.address}/{path}", any_status=True).status_code
+            _send(registry, pause, "GET", f"http://{each.address}/token", any_status=True).status_code
             for each in regions
         ]
-    if (404 if is_supported else 200) in statuses:
+    if 404 in statuses:
         problem = 'a region runs with auth.mode "none"; run `meridian local down`, and unset MERIDIAN_AUTH_MODE'
         if login_required:
             raise LocalClusterError(f"AUTH=required is not possible, because {problem}")
         return f"warning: {problem}"
-    if not is_supported:
-        return (
-            f"warning: clients are refused, because access control needs cluster version {SINCE}. See `meridian "
-            "cluster version`, and run `meridian local up` again once the version has risen"
-        )
     anonymous = "a login is required" if login_required else "anonymous clients may pull, push and delete"
     return f"access: {anonymous}; the password of the user {ADMIN} is in {cluster.password_file}"
 
 
-def _wait_for_version(send: Callable[..., httpx.Response], pause: Callable[[], None]) -> bool:
-    """Return whether the cluster version allows access control. A new or upgraded cluster is about to raise it."""
+def _wait_for_version(send: Callable[..., httpx.Response], pause: Callable[[], None]) -> None:
+    """Wait while the cluster is about to raise its version, so that all features work once it is reported as ready."""
     deadline = clock.monotonic() + UPGRADE_SECONDS
-    while (version := send("GET", "/cluster/version").json())["cluster_version"] < SINCE:
-        has_old_member = any((each["max_cluster_version"] or SINCE) < SINCE for each in version["members"])
-        if version["held"] or has_old_member or clock.monotonic() > deadline:
-            return False
+    while clock.monotonic() < deadline:
+        version = send("GET", "/cluster/version").json()
+        supported = min(member["max_cluster_version"] or MAX_CLUSTER_VERSION for member in version["members"])
+        if version["held"] or version["cluster_version"] >= supported:
+            return
         pause()
-    return True
 
 
 def _create_resources(cluster: LocalCluster, send: Callable[..., httpx.Response], *, login_required: bool) -> None:

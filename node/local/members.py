@@ -114,13 +114,7 @@ class LocalMembership:
         return section
 
     def _cluster_section(self, region: LocalRegion, membership: Membership | None) -> str:
-        listed = self.cluster.regions
-        if _has_log(region) and region.read_state(get_membership) is None:
-            # The log is from release 0.3, where the list defines the voters. It must not grow.
-            with contextlib.suppress(OSError, ConfigError):
-                if voters := load(region.directory.config_file, {}).cluster.addresses:
-                    listed = tuple(each for each in listed if each.member in voters)
-        addresses = [f'"{other.member}={other.raft_address}"' for other in listed]
+        addresses = [f'"{other.member}={other.raft_address}"' for other in self.cluster.regions]
         etcd = f"\n[etcd]\nendpoints = {json.dumps(self.cluster.etcd)}\n" if self.cluster.etcd else ""
         return f"""{etcd}
 [cluster]

@@ -24,13 +24,11 @@ from consensus.model.manifest import ManifestFacts, ParsedManifest, complexity, 
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.policy import ReplicationPolicy
 from consensus.proposer import Proposer
-from consensus.state import reachability
 from consensus.state.codec import split_manifest
 from consensus.state.commands import (
     ABSENT,
     Command,
     PutManifest,
-    PutStagedManifest,
     RecordBlobs,
     ResultReason,
     ResultStatus,
@@ -44,7 +42,6 @@ from node.errors import (
     OutcomeUnknown,
     RuleViolated,
     TagConflict,
-    UpgradeUnfinished,
     WriteQuorumNotMet,
 )
 from node.http.errors import ClientLimitExceeded
@@ -66,7 +63,6 @@ _MAX_SIMPLE_VALUES = 100_000  # A manifest with more values than this can take u
 _MAX_CONCURRENT_COMPLEX = 1
 _SLOT_TIMEOUT_SECONDS = 30.0
 _LOOKUP_BATCH = 1000  # References per read transaction, which blocks the event loop.
-_UPGRADE_WAIT_SECONDS = 5.0  # A new cluster raises its version about a second after it has started.
 _LATE_SECONDS = 10.0  # After waiting longer than this for copies, a push no longer overwrites a tag that has moved.
 
 
@@ -291,9 +287,6 @@ class ManifestPusher:
         if sparse:
             children = set(facts.manifests)
             missing = [digest for digest in missing if digest not in children]
-        elif facts.manifests and not missing and txn.cluster_version < 3:  # Later, the state machine checks this.
-            repository_id = txn.repository_id(repository)
-            missing = txn.inspect(lambda db: reachability.missing_descendants(db, repository_id, facts.manifests) or [])
         size_mismatches = {digest: size for digest, size in sizes.items() if parsed.sizes.get(digest, size) != size}
         view = txn.resolve(repository, tag) if tag else None
         return _Lookup(
@@ -342,8 +335,6 @@ class ManifestPusher:
         if not parts:
             await propose(self._proposer, last)
             return
-        if isinstance(last, PutStagedManifest):
-            await self._require_cluster_version(last.since)
         async with _slot(self._staging):
             for _ in range(_MAX_ATTEMPTS):
                 await self._stage(parts)
@@ -353,13 +344,6 @@ class ManifestPusher:
                 if outcome.reason is not ResultReason.STAGE_INCOMPLETE:
                     raise error_for_result(command, outcome)
         raise OutcomeUnknown("the manifest's staged parts repeatedly expired before it could be committed")
-
-    async def _require_cluster_version(self, version: int) -> None:
-        deadline = clock.monotonic() + _UPGRADE_WAIT_SECONDS
-        while self._views.read(lambda txn: txn.cluster_version) < version:
-            if clock.monotonic() > deadline:
-                raise UpgradeUnfinished("a manifest with so many descriptors or annotations", version)
-            await asyncio.sleep(_UPGRADE_WAIT_SECONDS / 50)
 
     async def _stage(self, parts: Sequence[Command]) -> None:
         async with task_group() as group:

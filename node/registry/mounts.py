@@ -97,6 +97,4 @@ def _plan_mount(
         return None
 
     rules_index = txn.kind_mod_index(RESIDENCY_KIND)
-    if txn.cluster_version < MountBlobIfUnchanged.since:
-        return _Plan(source, blob.size_bytes, MountBlob(repository, digest, source))
     return _Plan(source, blob.size_bytes, MountBlobIfUnchanged(repository, digest, source, rules_index))

@@ -231,7 +231,6 @@ class Registry:
             ManifestDigestMismatch: the content does not match the given digest.
             ManifestIncomplete: a referenced blob or manifest is not in the repository, at any depth.
             MediaTypeConflict, TooManyReferences: another tag would break, or that cannot be checked.
-            UpgradeUnfinished: the manifest is too complex for the cluster version.
             WriteQuorumNotMet: the blobs are not in as many regions as the policy requires.
             TagConflict: a tag does not satisfy the push's condition.
             OutcomeUnknown: the push could not be completed and should be retried.

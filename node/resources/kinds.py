@@ -40,11 +40,6 @@ def since(version: int) -> Meta:
     return Meta(extra_json_schema={"x-since": version})
 
 
-def items_since(versions: dict[str, int]) -> Meta:
-    """Annotate a released list field that accepts new values. Each is rejected below its cluster version."""
-    return Meta(extra_json_schema={"x-items-since": versions})
-
-
 @dataclass(frozen=True, slots=True)
 class Review:
     """A proposed change, to which a kind's `review` function adds warnings and notes.

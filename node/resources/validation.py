@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import msgspec
@@ -45,19 +45,11 @@ def validate(
         schema = kind.schema["properties"][name]
         if (version := schema.get("x-since", 0)) > cluster_version:
             raise InvalidRequest(Problem(_needs_upgrade(name, version, cluster_version), f"spec.{name}"))
-        check_items(spec[name], schema.get("x-items-since", {}), cluster_version, f"spec.{name}")
     encoded = msgspec.json.encode(spec)
     if len(encoded) > MAX_SPEC_BYTES:
         raise InvalidRequest(Problem(f"the spec has {len(encoded)} bytes, and the limit is {MAX_SPEC_BYTES}", "spec"))
     canonical: dict[str, Any] = msgspec.json.decode(encoded)  # This turns tuples into lists, as in a stored spec.
     return canonical
-
-
-def check_items(items: Container[str], versions: Mapping[str, int], cluster_version: int, field: str) -> None:
-    """Raise InvalidRequest if a list has a value that needs a higher cluster version, according to `versions`."""
-    for value, version in versions.items():
-        if version > cluster_version and value in items:
-            raise InvalidRequest(Problem(_needs_upgrade(value, version, cluster_version), field))
 
 
 def unknown_kind_message(name: str, kinds: Mapping[str, object]) -> str:

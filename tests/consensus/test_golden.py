@@ -16,7 +16,7 @@ import msgpack
 import pytest
 
 from consensus.db import files
-from consensus.db.migrations import MIGRATIONS, migrate
+from consensus.db.upgrades import UPGRADES, upgrade_schema
 from consensus.log.port import Entry
 from consensus.model.names import RepositoryName, Tag
 from consensus.state import catalog, events
@@ -26,7 +26,7 @@ from consensus.state.machine import StateMachine
 from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION, RELEASE
 from tests.support.consensus.state_node import open_state
 from tests.support.content import typed_digest
-from tests.support.upgrade.golden import MEMBERSHIP, ROOT, GoldenData, describe_result
+from tests.support.upgrade.golden import MEMBERSHIP, ROOT, GoldenData, describe_result, start_snapshot
 
 VERSIONS = range(INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION + 1)
 
@@ -39,7 +39,8 @@ def golden(request: pytest.FixtureRequest) -> GoldenData:
 @pytest.mark.parametrize("batch_size", [1, 1000])
 def test_log_replays_to_the_recorded_results_and_hash(golden: GoldenData, tmp_path: Path, batch_size: int) -> None:
     log = golden.log()
-    with open_state(tmp_path) as (state, _):
+    with open_state(tmp_path / "state") as (state, _):
+        state.install(start_snapshot(tmp_path / "start"))
         for start in range(0, len(log), batch_size):
             batch = log[start : start + batch_size]
             results = state.apply([each.entry for each in batch])
@@ -75,25 +76,26 @@ def raise_to_the_highest_version(state: StateMachine) -> str:
     return state.hash()
 
 
-def test_snapshot_and_log_migrate_to_the_same_state(golden: GoldenData, tmp_path: Path) -> None:
+def test_snapshot_and_log_upgrade_to_the_same_state(golden: GoldenData, tmp_path: Path) -> None:
     with open_state(tmp_path / "a") as (installed, _), open_state(tmp_path / "b") as (replayed, _):
         installed.install(golden.snapshot(tmp_path / "snapshot"))
+        replayed.install(start_snapshot(tmp_path / "start"))
         replayed.apply([each.entry for each in golden.log()])
         assert raise_to_the_highest_version(installed) == raise_to_the_highest_version(replayed)
 
 
 def schema(connection: sqlite3.Connection) -> dict[str, list[str]]:
-    """Return the words that define each table, index and trigger, without the comments."""
+    """Return the tokens that define each table, index and trigger, without the comments."""
     rows = connection.execute("SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL")
-    return {name: re.sub(r"--.*", "", sql).split() for name, sql in rows}
+    return {name: re.findall(r"\w+|\S", re.sub(r"--.*", "", sql)) for name, sql in rows}
 
 
-def test_schema_file_and_migrations_create_the_released_schema(golden: GoldenData, tmp_path: Path) -> None:
+def test_schema_file_and_upgrades_create_the_released_schema(golden: GoldenData, tmp_path: Path) -> None:
     with (
         closing(files.open_immutable(golden.snapshot(tmp_path / "snapshot").path)) as released,
         closing(sqlite3.connect(files.create(tmp_path / "state", "cluster"))) as created,
     ):
-        migrate(created, INITIAL_CLUSTER_VERSION, golden.version)
+        upgrade_schema(created, INITIAL_CLUSTER_VERSION, golden.version)
         assert schema(created) == schema(released)
 
 
@@ -108,9 +110,9 @@ def test_every_command_and_field_appears_in_a_golden_log() -> None:
     assert encoded == {each.__struct_config__.tag: set(each.__struct_fields__) for each in Command.__subclasses__()}
 
 
-def test_every_version_has_golden_data_and_a_migration() -> None:
+def test_every_version_has_golden_data_and_an_upgrade() -> None:
     assert {path.name for path in ROOT.glob("v*")} == {f"v{version}" for version in VERSIONS}
-    assert sorted(MIGRATIONS) == list(VERSIONS[1:])
+    assert sorted(UPGRADES) == list(VERSIONS[1:])
 
 
 def test_release_matches_the_package_and_the_cluster_version() -> None:

@@ -8,7 +8,8 @@ import pytest
 from msgspec import Meta
 
 from consensus import replica
-from consensus.db import files, migrations
+from consensus.db import files
+from consensus.db import upgrades as migrations
 from consensus.model.spec import ResourceSpec
 from consensus.proposer import Proposer
 from consensus.state import machine
@@ -41,7 +42,7 @@ HOOK = ResourceKind("Hook", Hook)
 
 async def raise_to_next_version(proposer: Proposer, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make this build support NEXT_VERSION, with an empty migration, and raise the cluster version to it."""
-    monkeypatch.setitem(migrations.MIGRATIONS, NEXT_VERSION, ())
+    monkeypatch.setitem(migrations.UPGRADES, NEXT_VERSION, ())
     for module in (files, machine, replica):
         monkeypatch.setattr(module, "MAX_CLUSTER_VERSION", NEXT_VERSION)
     await proposer.propose(RaiseClusterVersion(NEXT_VERSION))

@@ -16,7 +16,6 @@ from consensus.state.context import ApplyContext
 from consensus.state.view import ReadTxn
 
 WEBHOOK_KIND = "Webhook"
-WEBHOOKS_VERSION = RecordDeliveries.since
 LOG_SIZE = 100
 
 
@@ -71,8 +70,6 @@ def move_cursor(ctx: ApplyContext, command: MoveWebhookCursor) -> CommandResult:
 
 def webhook_progress(txn: ReadTxn) -> dict[str, WebhookProgress]:
     """Return the progress of all webhooks, keyed and sorted by name."""
-    if txn.cluster_version < WEBHOOKS_VERSION:
-        return {}
     rows = txn.query("SELECT name, cursor, generation, failing_since_ms, error FROM webhooks ORDER BY name")
     return {name: WebhookProgress(*fields) for name, *fields in rows}
 

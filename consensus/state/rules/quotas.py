@@ -1,7 +1,7 @@
 """The usage of each quota: the distinct manifests in its repositories, the blobs that they reference, and the tags.
 
 `quota_items` counts the references to each manifest and blob. Triggers keep it and the totals in `quotas` up to date
-(see `consensus.db.migrations`). Uploaded blobs that no manifest references, and deleted manifests, are not counted.
+(see `consensus.db.upgrades`). Uploaded blobs that no manifest references, and deleted manifests, are not counted.
 Gateways limit those blobs separately, with `pending_blobs`.
 """
 

@@ -11,7 +11,6 @@ from msgspec import Meta
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.commands import MAX_BULK_COMMAND_BYTES, Command, Index, OptionalLabel
 
-SCANS_VERSION = 8  # The cluster version that introduces these commands.
 FEED_KIND = "AdvisoryFeed"  # An internal kind. Each resource points to one set of advisories.
 MAX_PACKAGES = 10_000  # Per image.
 MAX_BODY_BYTES = 900_000
@@ -74,8 +73,6 @@ class AssignJobs(Command, frozen=True):
     It also keeps its member, unless that member is `replaces`.
     """
 
-    since: ClassVar[int] = SCANS_VERSION
-
     jobs: tuple[tuple[Job, OptionalLabel], ...]
     priority: JobPriority
     replaces: OptionalLabel | None = None
@@ -88,7 +85,6 @@ class FinishJob(Command, frozen=True):
     an earlier one.
     """
 
-    since: ClassVar[int] = SCANS_VERSION
     max_bytes: ClassVar[int] = MAX_BULK_COMMAND_BYTES
 
     job: Job
@@ -100,7 +96,6 @@ class FinishJob(Command, frozen=True):
 class RecordLayer(Command, frozen=True):
     """A command that stores what a scan found in a layer. It is kept while any repository has the blob."""
 
-    since: ClassVar[int] = SCANS_VERSION
     max_bytes: ClassVar[int] = MAX_BULK_COMMAND_BYTES
 
     digest: Digest
@@ -114,7 +109,6 @@ class RecordMatches(Command, frozen=True):
     packages have now been matched against those feeds.
     """
 
-    since: ClassVar[int] = SCANS_VERSION
     max_bytes: ClassVar[int] = MAX_BULK_COMMAND_BYTES
 
     matches: tuple[tuple[PackageUrl, bytes], ...]
@@ -125,7 +119,5 @@ class RecordMatches(Command, frozen=True):
 
 class RecordNotices(Command, frozen=True):
     """A command that only creates events."""
-
-    since: ClassVar[int] = SCANS_VERSION
 
     notices: tuple[Notice, ...]

@@ -8,7 +8,7 @@ from consensus.model import globs
 from consensus.state.view import ResourceRows
 from node.access import Forbidden
 from node.api.oci.context import Context
-from node.features.registries.distribution.spec import MIRROR_HEADER, MIRROR_KIND, REMOTE_VERSION
+from node.features.registries.distribution.spec import MIRROR_HEADER, MIRROR_KIND
 from node.http.request import Request
 
 _HEADER = MIRROR_HEADER.lower().encode()
@@ -26,8 +26,8 @@ async def authorize_mirror(context: Context, request: Request) -> bool:
         Forbidden: the caller may not set the mark, and the repository is mirrored. Without the mark, the change could
             return to its origin and overwrite a newer one.
     """
-    if not has_mirror_header(request) or context.registry.cluster_version() < REMOTE_VERSION:
-        return False  # Members of earlier releases cannot decode the mark.
+    if not has_mirror_header(request):
+        return False
     if request.caller.may_act_as_mirror(request.repository):
         return True
 

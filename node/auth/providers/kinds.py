@@ -181,11 +181,11 @@ def _check_public_keys(jwks: str) -> None:
 
 
 OIDC_PROVIDER = ResourceKind(
-    "OidcProvider", OidcProvider, since=5, max_count=16, secret_scope=("issuer", "client_id", "ca_certificate")
+    "OidcProvider", OidcProvider, max_count=16, secret_scope=("issuer", "client_id", "ca_certificate")
 )
 LDAP_PROVIDER = ResourceKind(
-    "LdapProvider", LdapProvider, since=5, max_count=16, secret_scope=("url", "bind_dn", "ca_certificate")
+    "LdapProvider", LdapProvider, max_count=16, secret_scope=("url", "bind_dn", "ca_certificate")
 )
 WORKLOAD_IDENTITY = ResourceKind(
-    "WorkloadIdentity", WorkloadIdentity, since=5, max_count=1000, secret_scope=("jwks_url", "ca_certificate")
+    "WorkloadIdentity", WorkloadIdentity, max_count=1000, secret_scope=("jwks_url", "ca_certificate")
 )

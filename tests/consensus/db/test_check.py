@@ -30,7 +30,7 @@ def entry(index: int, command: Command) -> Entry:
 LOG = [
     Entry(1, encode(Envelope(0, 0, 0, 1, RegisterProposer("test")))),
     entry(2, put(b"before the upgrade", "v1")),
-    entry(3, RaiseClusterVersion(4)),
+    entry(3, RaiseClusterVersion(11)),
     *(entry(index, put(b"%d" % index, "v1")) for index in range(4, CHECK_INDEX)),
     entry(CHECK_INDEX, CheckState()),
     *(entry(index, put(b"%d" % index, "v1")) for index in range(CHECK_INDEX + 1, LAST_INDEX)),

@@ -4,7 +4,7 @@ Run it once per release, after adding the release's new commands and fields to `
 data of MAX_CLUSTER_VERSION. Never regenerate data that has been released: if a test of that data fails, the code has
 become incompatible with existing clusters.
 
-Each log starts with the log of the previous version, so its hash also covers the migration of a populated state.
+Each log starts with the log of the previous version, so its hash also covers the upgrade of a populated state.
 """
 
 from __future__ import annotations
@@ -31,11 +31,18 @@ from consensus.state.machine import StateMachine
 from consensus.state.scans import commands as scans
 from consensus.state.scans.commands import Job, JobKind
 from consensus.state.view import StateReader
-from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
+from consensus.version import MAX_CLUSTER_VERSION
 from tests.support.consensus.commands import staged_put
 from tests.support.consensus.state_node import snapshot_of
 from tests.support.content import MIB, typed_digest
-from tests.support.upgrade.golden import CLUSTER_ID, MEMBERSHIP, GoldenData, GoldenEntry, describe_result
+from tests.support.upgrade.golden import (
+    CLUSTER_ID,
+    MEMBERSHIP,
+    GoldenData,
+    GoldenEntry,
+    describe_result,
+    start_snapshot,
+)
 
 START_MS = 1_800_000_000_000
 APP, BASE, NESTED = (RepositoryName(f"v{MAX_CLUSTER_VERSION}/{name}") for name in ("app", "base", "nested"))
@@ -53,12 +60,16 @@ class LogWriter:
         self._reader = reader
         self._sequence = 0
         state.apply([each.entry for each in log])
-        self._append(Entry(len(log) + 1, b"", is_noop=True), "")
+        self._append(Entry(self.last_index + 1, b"", is_noop=True), "")
         self._proposer = self.append(c.Envelope(0, 0, 0, self.now_ms, c.RegisterProposer("golden"))).index
 
     @property
+    def last_index(self) -> int:
+        return self._state.applied
+
+    @property
     def now_ms(self) -> int:
-        return START_MS + 1000 * len(self.log)
+        return START_MS + 1000 * self.last_index
 
     def propose(
         self, command: c.Command, status: c.ResultStatus = c.ResultStatus.DONE, source_time: c.SourceTime | None = None
@@ -81,14 +92,14 @@ class LogWriter:
         return self._reader.read(lambda txn: txn.kind_mod_index(*kinds))
 
     def append(self, envelope: c.Envelope[c.Command]) -> c.CommandResult:
-        return self._append(Entry(len(self.log) + 1, encode(envelope)), command_name(envelope.command))
+        return self._append(Entry(self.last_index + 1, encode(envelope)), command_name(envelope.command))
 
     def change_members(self, membership: Membership) -> None:
         payload = replace(membership, time_ms=self.now_ms, actor="golden").encode()
-        self._append(Entry(len(self.log) + 1, payload, is_membership=True), MEMBERSHIP)
+        self._append(Entry(self.last_index + 1, payload, is_membership=True), MEMBERSHIP)
 
     def repeat_last_entry(self) -> None:
-        self._append(Entry(len(self.log) + 1, self.log[-1].payload), self.log[-1].command)
+        self._append(Entry(self.last_index + 1, self.log[-1].payload), self.log[-1].command)
 
     def _append(self, entry: Entry, name: str) -> c.CommandResult:
         (result,) = self._state.apply([entry])
@@ -147,7 +158,7 @@ def _write_webhooks(log: LogWriter) -> None:
     log.propose(c.MoveWebhookCursor("deploy", 3))
     delivered = c.DeliveryAttempt(log.now_ms, 4, "tag.set", "team/app:stable", 204, "", 12, "eu-1")
     failed = replace(delivered, cursor=5, status=503, error="the receiver returned 503")
-    log.propose(c.RecordDeliveries("deploy", len(log.log), 4, (delivered, failed)))
+    log.propose(c.RecordDeliveries("deploy", log.last_index, 4, (delivered, failed)))
     manifest = replace(put(build_index([]), Tag("replicated"), media_type=OCI_INDEX), repository=CI)
     log.propose(manifest)
     log.propose(c.RecordReplicated((c.TaggedImage(CI, Tag("replicated"), manifest.digest),)))
@@ -173,13 +184,13 @@ def _write_scans(log: LogWriter) -> None:
 def _write_members(log: LogWriter) -> None:
     voter = Member("eu-1", "1" * 16, "eu", "192.0.2.1:5200", "192.0.2.1:5300", voter=True)
     learner = Member("us-1", "2" * 16, "us", "192.0.2.2:5200", "192.0.2.2:5300", promote=True)
-    first = Membership("c" * 32, 1, (voter, learner), terms=(TermStart(len(log.log) + 1, 1, 7),))
+    first = Membership("c" * 32, 1, (voter, learner), terms=(TermStart(log.last_index + 1, 1, 7),))
     second = first.with_member(replace(learner, lease=False, leaving=True, moved=True))
     for membership in (first, second, second.without("us-1", replaced=True, revoke_ms=log.now_ms)):
         log.change_members(membership)
     target = EtcdTarget("e" * 16, ("https://192.0.2.9:2379",), "/meridian", hold=True, is_initial=True)
     log.change_members(replace(second, etcd=target))
-    log.change_members(replace(second, etcd=replace(target, index=len(log.log) + 1, term=1)))
+    log.change_members(replace(second, etcd=replace(target, index=log.last_index + 1, term=1)))
 
 
 def _write_images(log: LogWriter) -> None:
@@ -319,9 +330,9 @@ def _write_removals(log: LogWriter) -> None:
     pinned = str(steps["pinned"][0].digest)
     log.propose(_rule("Pin", repository=CI.value, digest=pinned, expires="2100-01-01T00:00:00Z", reason="in use"))
     every_step = tuple(step for each in steps.values() for step in each)
-    removal = c.RemoveImages(CI, every_step, len(log.log), log.now_ms, log.version_of("RetentionPolicy"), "retention")
+    removal = c.RemoveImages(CI, every_step, log.last_index, log.now_ms, log.version_of("RetentionPolicy"), "retention")
     log.propose(c.RecordPulls((c.LastPull(CI, steps["pulled"][0].digest, log.now_ms + 1),)))
-    log.propose(replace(removal, policy_version=len(log.log)), c.ResultStatus.CONFLICT)
+    log.propose(replace(removal, policy_version=log.last_index), c.ResultStatus.CONFLICT)
     log.propose(removal)
     log.propose(c.RestoreImages(CI, (steps["expired"][0], steps["restored"][0]), "undo", sparse=True))
     log.propose(c.PurgeImages(CI, steps["expired"], (layer.digest, blob("leaked").digest)))
@@ -329,7 +340,7 @@ def _write_removals(log: LogWriter) -> None:
 
 def _write_resources(log: LogWriter) -> None:
     spec = b'{"repositories":["**"],"regions":["eu"]}'
-    kept, removed = (c.ResourceWrite("ReplicationRule", f"{name}-{len(log.log)}", spec, 0, "ci") for name in "ab")
+    kept, removed = (c.ResourceWrite("ReplicationRule", f"{name}-{log.last_index}", spec, 0, "ci") for name in "ab")
     index = log.propose(c.WriteResources((kept, removed)))
     log.propose(c.WriteResources((kept,)), c.ResultStatus.CONFLICT)
     log.propose(c.WriteResources((replace(removed, spec=None, expected=index),), {"ReplicationRule": index}))
@@ -338,12 +349,13 @@ def _write_resources(log: LogWriter) -> None:
 def main() -> None:
     """Write the golden data, and print the name of its directory."""
     golden = GoldenData(MAX_CLUSTER_VERSION)
-    previous = GoldenData(MAX_CLUSTER_VERSION - 1).log() if MAX_CLUSTER_VERSION > INITIAL_CLUSTER_VERSION else []
+    previous = GoldenData(MAX_CLUSTER_VERSION - 1).log()
     with (
         tempfile.TemporaryDirectory() as directory,
         closing(StateMachine.open(Path(directory, "state"), CLUSTER_ID)) as state,
         closing(StateReader(Path(directory, "state"))) as reader,
     ):
+        state.install(start_snapshot(Path(directory, "start")))
         writer = LogWriter(state, reader, previous)
         write_commands(writer)
         golden.write(writer.log, state.hash(), snapshot_of(state, Path(directory, "snapshot")))

@@ -22,7 +22,7 @@ from consensus.log.port import Entry
 from consensus.model.history import HISTORY_POLICY_KIND
 from consensus.model.names import Digest, Tag
 from consensus.model.parts import MIN_MULTIPART_BYTES, part_count
-from consensus.model.rules import RULES_VERSION, Rules
+from consensus.model.rules import Rules
 from consensus.state import catalog, events, gc_queries, queries, resources, tombstones
 from consensus.state.commands import (
     AddLeaseHolder,
@@ -32,7 +32,6 @@ from consensus.state.commands import (
     DeleteTag,
     ExpireManifests,
     MoveTags,
-    RaiseClusterVersion,
     RecordBlobs,
     RemoveLeaseHolder,
     ResourceWrite,
@@ -119,7 +118,7 @@ QUERIES: list[Query] = [
     *(("kind_mod_index", (kind,)) for kind in KINDS),
     ("compiled", (KINDS, sorted)),
     *(
-        ("inspect", (lambda db, digest=digest: plan_restore(db, 1, digest, set(), sparse=False, cluster_version=3),))
+        ("inspect", (lambda db, digest=digest: plan_restore(db, 1, digest, set(), sparse=False),))
         for digest in DIGESTS[:3]
     ),
     *((resources.list_resources, (kind,)) for kind in KINDS),
@@ -277,13 +276,12 @@ def test_referrers_list_has_the_index_at_which_its_subject_was_deleted_restored_
     def referrers(txn: ReadTxn) -> int:
         return len(txn.referrers(REPOSITORY, DIGESTS[2], None, None, 9))
 
-    with closing(StateNode(tmp_path / "old", cluster_version=RULES_VERSION - 1)) as node:
+    with closing(StateNode(tmp_path / "own")) as node:
         node.apply(put(b"index"))
         node.apply(put(b"signature of index", "tagged"))
-        node.apply(DeleteManifest(REPOSITORY, DIGESTS[2]))
         assert node.views.read(referrers) == 1
         for command, count in (
-            (RaiseClusterVersion(RULES_VERSION), 0),
+            (DeleteManifest(REPOSITORY, DIGESTS[2]), 0),
             (put(b"index"), 1),
             (DeleteManifest(REPOSITORY, DIGESTS[2]), 0),
             (ExpireManifests(99, 0), 1),
@@ -311,16 +309,6 @@ def test_catalog_has_the_index_at_which_a_repository_became_empty_or_nonempty(no
     assert catalog_and_mod_index() == ([], emptied)
     restored = node.apply(MoveTags((TagMove(REPOSITORY, Tag("v1"), None, DIGESTS[0]),), "rollback"))
     assert catalog_and_mod_index() == (["r"], restored)
-
-
-def test_catalog_mod_index_covers_a_repository_that_was_emptied_at_version_2(tmp_path: Path) -> None:
-    with closing(StateNode(tmp_path / "old", cluster_version=2)) as node:
-        node.apply(put(b"plain"))
-        for command in (DeleteManifest(REPOSITORY, DIGESTS[0]), RaiseClusterVersion(3)):
-            index = node.apply(command)
-            assert (node.views.read(list_catalog), node.mod_index(list_catalog)) == ([], index)
-        node.apply(record())
-        assert node.mod_index(list_catalog) == index
 
 
 def test_blob_has_the_index_of_its_newest_location(node: StateNode) -> None:

@@ -427,7 +427,6 @@ def test_largest_legal_manifest_fits(field: str, items: Callable[[], Iterator[st
 
 
 def test_command_is_staged_only_once_it_exceeds_the_limit() -> None:
-    """Everything that fits in one entry must also work at cluster version 2."""
 
     def annotated(size: int) -> PutManifest:
         command = put_manifest(b"x" * 100, 0)

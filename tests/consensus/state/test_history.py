@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import closing
-from pathlib import Path
 
 import pytest
 
@@ -35,12 +33,6 @@ OLD, NEW = image("old"), image("new")
 def state(node: StateNode) -> Iterator[Timeline]:
     yield Timeline(node)
     node.views.read(lambda txn: txn.inspect(invariants.check))
-
-
-@pytest.fixture
-def old_state(tmp_path: Path) -> Iterator[Timeline]:
-    with closing(StateNode(tmp_path / "old", cluster_version=2)) as node:
-        yield Timeline(node)
 
 
 def restore(manifest: PutManifest, *, sparse: bool = False) -> MoveTags:
@@ -296,24 +288,8 @@ def test_same_content_expires_separately_in_each_repository(state: Timeline, is_
     assert visible(state, OTHER) == before
 
 
-@pytest.mark.parametrize(("version", "reason"), [(2, ResultReason.MANIFEST_UNKNOWN), (3, ResultReason.NONE)])
-def test_cluster_version_3_restores_larger_indexes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int, reason: ResultReason
-) -> None:
-    monkeypatch.setattr(history, "MAX_TREE_MANIFESTS_V2", 2)
-    with closing(StateNode(tmp_path / "old_state", cluster_version=version)) as node:
-        old_state, parent = Timeline(node), index([OLD, NEW])
-        push_and_delete(old_state, OLD, NEW, parent)
-        assert old_state.attempt(restore(parent)).reason is reason
-
-
-@pytest.mark.parametrize(("version", "remaining"), [(2, 0), (3, 1)])
-def test_cluster_version_3_expires_large_manifests_in_several_entries(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int, remaining: int
-) -> None:
+def test_large_manifests_expire_in_several_entries(state: Timeline, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "MAX_EXPIRED_ROWS", 1)
-    with closing(StateNode(tmp_path / "old_state", cluster_version=version)) as node:
-        old_state = Timeline(node)
-        push_and_delete(old_state, OLD, NEW)
-        old_state.apply(ExpireManifests(old_state.now_ms, 0))
-        assert stored_contents(old_state) == remaining
+    push_and_delete(state, OLD, NEW)
+    state.apply(ExpireManifests(state.now_ms, 0))
+    assert stored_contents(state) == 1

@@ -98,7 +98,7 @@ def test_everything_that_a_tag_reaches_exists(entries: list[Entry]) -> None:
             before = invariants.incomplete_tags(connection)
             state.apply([entry])
             is_sparse = not entry.is_noop and getattr(decode(entry.payload).command, "sparse", False)
-            if state.cluster_version >= 3 and not is_sparse:
+            if not is_sparse:
                 assert invariants.incomplete_tags(connection) <= before
 
 

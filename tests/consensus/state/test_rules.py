@@ -23,7 +23,6 @@ from consensus.model.rules import (
     PIN_KIND,
     QUOTA_KIND,
     RULE_KINDS,
-    RULES_VERSION,
     Violation,
 )
 from consensus.state import commands as c
@@ -135,12 +134,6 @@ def test_spec_that_would_stop_every_member_is_refused(images: ImageNode, kind: s
     assert images.refuse(c.WriteResources((c.ResourceWrite(kind, "bad", spec),))).reason is c.ResultReason.MALFORMED
 
 
-def test_rules_from_before_their_cluster_version_have_no_effect(tmp_path: Path) -> None:
-    with closing(ImageNode(tmp_path, RULES_VERSION - 1)) as images:
-        images.run(resource(QUOTA_KIND, repositories=["r"], max_tags=0), resource(NAMING_KIND, invalid=True))
-        images.run(manifest("a", "v1"), c.RaiseClusterVersion(RULES_VERSION), manifest("b", "v2"))
-
-
 def specs(connection: sqlite3.Connection, kind: str) -> dict[str, Any]:
     rows = connection.execute("SELECT name, spec FROM resources WHERE kind = ?", (kind,))
     return {name: json.loads(spec) for name, spec in rows}
@@ -159,7 +152,7 @@ def check_tag_change(connection: sqlite3.Connection, repository: str, tag: str, 
 
 
 def apply_and_check(state: StateMachine, connection: sqlite3.Connection, entry: Entry) -> c.CommandResult:
-    """Apply an entry to a state that has reached RULES_VERSION, and assert that it has broken no rule."""
+    """Apply an entry, and assert that it has broken no rule."""
     rows, tags = invariants.visible_rows(connection), invariants.tags(connection)
     usages, incomplete = invariants.recount_quotas(connection), invariants.incomplete_tags(connection)
     (result,) = state.apply([entry])
@@ -188,12 +181,7 @@ def test_no_sequence_of_commands_breaks_a_rule(entries: list[Entry], data: st.Da
     with tempfile.TemporaryDirectory() as name:
         single, batched = Path(name, "single"), Path(name, "batched")
         with closing(StateMachine.open(single, "cluster")) as state, closing(open_reader(single)) as connection:
-            results = [
-                apply_and_check(state, connection, entry)
-                if state.cluster_version >= RULES_VERSION
-                else state.apply([entry])[0]
-                for entry in entries
-            ]
+            results = [apply_and_check(state, connection, entry) for entry in entries]
             expected = state.hash()
         boundaries = sorted(data.draw(st.sets(st.integers(0, len(entries)), max_size=3)) | {0, len(entries)})
         for start, end in pairwise(boundaries):

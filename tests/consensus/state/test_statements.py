@@ -15,8 +15,7 @@ import pytest
 
 from consensus import state
 from consensus.db import files
-from consensus.db.migrations import MIGRATIONS
-from consensus.model.rules import RULES_VERSION
+from consensus.db.upgrades import UPGRADES
 from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state.catalog import with_tag_order
 from consensus.version import INITIAL_CLUSTER_VERSION
@@ -25,10 +24,8 @@ from tests.support.consensus.state_node import create_state
 # These tables may be scanned, because they have one row or a small size limit.
 BOUNDED_TABLES = {"meta", "staged", "proposers", "lease_holders", "resource_kinds", "webhooks"}
 _STATEMENT = re.compile(r"(?:SELECT|WITH RECURSIVE|DELETE FROM|UPDATE|INSERT) .*", re.DOTALL)
-# The tables and columns that cluster versions 7, 8 and 11 add.
-_LATER_NAMES = re.findall(
-    r"(?:CREATE TABLE|ADD COLUMN) (\w+)", " ".join(MIGRATIONS[RULES_VERSION] + MIGRATIONS[8] + MIGRATIONS[11])
-)
+# The tables and columns that cluster version 11 adds.
+_LATER_NAMES = re.findall(r"(?:CREATE TABLE|ADD COLUMN) (\w+)", " ".join(UPGRADES[11]))
 _FIRST_OR_LAST_EVENT = re.compile(r"FROM events ORDER BY cursor( DESC)? LIMIT 1$")
 
 
@@ -62,8 +59,9 @@ def statements() -> list[str]:
 
 
 def trigger_statements() -> list[str]:
-    """Return the statements inside the triggers that the migrations create, with parameters for the changed row."""
-    triggers = [each for migration in MIGRATIONS.values() for each in migration if each.startswith("CREATE TRIGGER")]
+    """Return the statements inside the triggers of all cluster versions, with parameters for the changed row."""
+    triggers = [each for migration in UPGRADES.values() for each in migration if each.startswith("CREATE TRIGGER")]
+    triggers += re.findall(r"CREATE TRIGGER .*?; END", " ".join(files.SCHEMA.split()))
     bodies = [each.partition(" BEGIN ")[2].removesuffix("; END") for each in triggers]
     return [re.sub(r"\b(?:new|old)\.\w+", "?", statement) for body in bodies for statement in body.split("; ")]
 

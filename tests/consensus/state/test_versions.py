@@ -1,4 +1,4 @@
-"""Tests for cluster versions: migrations, and the entries and states that a build must refuse."""
+"""Tests for cluster versions: upgrades, and the entries and states that a build must refuse."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from consensus.db import files
-from consensus.db.migrations import MIGRATIONS
+from consensus.db.upgrades import UPGRADES
 from consensus.errors import InvalidCommand, VersionUnsupported
 from consensus.log.port import Entry
 from consensus.log.standalone import StandaloneLog
@@ -25,14 +25,7 @@ from consensus.state.commands import (
     AddLeaseHolder,
     Command,
     Envelope,
-    MountBlobIfUnchanged,
-    PromoteImages,
-    PurgeImages,
-    PutStagedManifest,
     RaiseClusterVersion,
-    RecordPulls,
-    RemoveImages,
-    RestoreImages,
     SaveCursor,
 )
 from consensus.state.lookup_cache import LookupCache
@@ -40,14 +33,13 @@ from consensus.state.machine import StateMachine
 from consensus.state.view import ReadTxn, StateReader
 from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
 from tests.support.consensus.state_node import REPOSITORY, V1, StateNode, put, record
-from tests.support.consensus.strategies import DIGESTS
 
 NEXT = MAX_CLUSTER_VERSION + 1
-MIGRATION = (
+UPGRADE = (
     "CREATE TABLE test_notes (text TEXT PRIMARY KEY) STRICT",
     "INSERT INTO test_notes SELECT name FROM tags",
     "ALTER TABLE tags ADD COLUMN test_column INTEGER NOT NULL DEFAULT 0",
-    "UPDATE tags SET actor = 'migrated:' || actor",
+    "UPDATE tags SET actor = 'upgraded:' || actor",
 )
 NEW_COMMAND = SaveCursor("test", 1)
 
@@ -67,7 +59,7 @@ def new_command(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def next_release(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make this build support the next cluster version."""
-    monkeypatch.setitem(MIGRATIONS, NEXT, MIGRATION)
+    monkeypatch.setitem(UPGRADES, NEXT, UPGRADE)
     for module in ("db.files", "state.machine", "replica"):
         monkeypatch.setattr(f"consensus.{module}.MAX_CLUSTER_VERSION", NEXT)
 
@@ -100,13 +92,6 @@ UNSUPPORTED = {
     "empty": (b"", "cannot decode log entry 3"),
     "version too high": (entry(3, RaiseClusterVersion(NEXT)).payload, rf"install Meridian 0\.{NEXT} or later"),
     "command too new": (entry(3, NEW_COMMAND).payload, "entry 3 is a save_cursor command, which cluster version"),
-    "staged put": (entry(3, PutStagedManifest(REPOSITORY, DIGESTS[0])).payload, "version 2 does not allow"),
-    "checked mount": (entry(3, MountBlobIfUnchanged(REPOSITORY, DIGESTS[0], None, 0)).payload, "2 does not allow"),
-    "removal": (entry(3, RemoveImages(REPOSITORY, (), 0, 0, 0, "retention")).payload, "2 does not allow"),
-    "restore": (entry(3, RestoreImages(REPOSITORY, (), "undo")).payload, "2 does not allow"),
-    "purge": (entry(3, PurgeImages(REPOSITORY, (), ())).payload, "2 does not allow"),
-    "pulls": (entry(3, RecordPulls(())).payload, "2 does not allow"),
-    "promotion": (entry(3, PromoteImages((), 0)).payload, "2 does not allow"),
 }
 
 
@@ -131,33 +116,33 @@ def test_new_command_applies_in_the_batch_that_raises_the_version(node: StateNod
 
 
 @pytest.mark.usefixtures("next_release")
-def test_migration_runs_once_and_the_version_never_falls(node: StateNode) -> None:
+def test_upgrade_runs_once_and_the_version_never_falls(node: StateNode) -> None:
     node.apply(put(b"{}", "v1"))
     for version in (NEXT, NEXT, INITIAL_CLUSTER_VERSION):
         node.apply(RaiseClusterVersion(version))
         assert node.state.cluster_version == NEXT
     with node.views.snapshot() as txn:
-        assert txn.rows("SELECT actor FROM tags") == [("migrated:system",)]
+        assert txn.rows("SELECT actor FROM tags") == [("upgraded:system",)]
         upgrades = events.read_events(txn, None, 10, types="cluster.upgraded").events
     assert [event.detail for event in upgrades] == [f"from {INITIAL_CLUSTER_VERSION} to {NEXT}"]
 
 
 @pytest.mark.usefixtures("next_release")
-def test_failing_migration_changes_nothing(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failing_upgrade_changes_nothing(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
     index = node.apply(put(b"{}", "v1"))
     before, batch = node.views.hash(), [entry(index + 1, record()), entry(index + 2, RaiseClusterVersion(NEXT))]
-    monkeypatch.setitem(MIGRATIONS, NEXT, (*MIGRATION, "INSERT INTO test_notes VALUES ('v1')"))
+    monkeypatch.setitem(UPGRADES, NEXT, (*UPGRADE, "INSERT INTO test_notes VALUES ('v1')"))
     with pytest.raises(sqlite3.IntegrityError):
         node.state.apply(batch)
     assert node.views.hash() == (node.state.applied, node.state.hash()) == before
     assert node.state.cluster_version == INITIAL_CLUSTER_VERSION
-    monkeypatch.setitem(MIGRATIONS, NEXT, MIGRATION)
+    monkeypatch.setitem(UPGRADES, NEXT, UPGRADE)
     node.state.apply(batch)
     assert node.state.cluster_version == NEXT
 
 
 @pytest.mark.usefixtures("next_release")
-def test_open_readers_keep_working_across_a_migration(node: StateNode) -> None:
+def test_open_readers_keep_working_across_a_upgrade(node: StateNode) -> None:
     node.apply(put(b"{}", "v1"))
     cache = LookupCache(node.views, ReadTxn.resolve)
     manifest = cache.find(REPOSITORY, V1).value
@@ -212,8 +197,9 @@ async def test_propose_never_appends_an_entry_that_would_stop_it(
             "the state has schema 6, which Meridian .* cannot read or upgrade: run the release that wrote the state",
         ),
         (f"UPDATE meta SET cluster_version = {NEXT}", rf"install Meridian 0\.{NEXT} or later"),  # noqa: S608
+        ("UPDATE meta SET cluster_version = 9", r"start or restore it with Meridian 0\.10 first"),
     ],
-    ids=["release 0.1", "next release"],
+    ids=["release 0.1", "next release", "release 0.9"],
 )
 def test_state_of_an_unsupported_release_is_refused_and_unchanged(tmp_path: Path, script: str, message: str) -> None:
     path = files.create(tmp_path, "cluster")

@@ -16,7 +16,6 @@ from node.auth import signing_keys
 from node.auth.credentials import new_password
 from node.errors import StateUnconfirmed
 from tests.support.access import SecuredNode, headers_of, secured_node
-from tests.support.management import document
 
 
 async def test_an_unconfirmed_state_admits_only_pulls_of_public_blobs(
@@ -42,18 +41,6 @@ async def test_an_unconfirmed_state_admits_only_pulls_of_public_blobs(
             for path in (f"/v2/private/blobs/{layer}", "/v2/private/manifests/v1", "/api/v1/resources"):
                 assert (await server.send(path, sender)).status_code == 503, path
         assert (await server.send("/token", robot)).status_code == 503
-
-
-async def test_everything_is_refused_at_cluster_version_4(data_dir: Path) -> None:
-    async with secured_node(data_dir, cluster_version=4) as node:
-        await node.admin.node.push_image("a", "v1")
-        assert await node.pull("a", None) == await node.pull("a", ("admin", "admin")) == 401
-        for response, status in (
-            (await node.client.get("/token"), 503),
-            (await node.admin.try_apply(document("User", "alice")), 400),
-            (await node.admin.client.post("/auth/signing-keys", json={}), 503),
-        ):
-            assert (response.status_code, "cluster version 5" in response.text) == (status, True)
 
 
 async def use_secrets(node: SecuredNode) -> tuple[list[str], list[httpx.Response]]:

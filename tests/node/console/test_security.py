@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import html
 import re
+from unittest.mock import Mock
 
 import pytest
 
+from node.errors import Conflict
+from node.features.security.scanning.api import ImageSelector
 from tests.support.access import SecuredNode
 from tests.support.console.client import Browser, Document
 from tests.support.security.images import python_image
@@ -68,7 +71,7 @@ async def test_the_image_page_does_not_depend_on_scans(
     secured: SecuredNode, admin: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await secured.admin.node.push_image("team/app", "v1")
-    monkeypatch.setattr("node.features.security.scanning.api.SCANS_VERSION", 99)
+    monkeypatch.setattr(ImageSelector, "resolve", Mock(side_effect=Conflict("scans are unavailable")))
     elements = Document(await admin.get("/ui/images/team/app:v1")).elements
     (url,) = [each["data-url"] for _, each in elements if each.get("id") == "security"]
-    assert "cluster version 99" in await text_of(admin, url)
+    assert "scans are unavailable" in await text_of(admin, url)

@@ -10,7 +10,7 @@ import pytest
 
 from chaos.harness.images import IMAGE_INDEX, digest_of
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.commands import BlobDescriptor, RaiseClusterVersion, RecordBlobs
+from consensus.state.commands import BlobDescriptor, RecordBlobs
 from node.registry import manifest_push
 from tests.support.consensus.large_manifests import (
     CONFIG,
@@ -99,17 +99,3 @@ async def test_referrer_with_most_annotations_is_listed_with_all_of_them(node: I
     assert (await node.push_manifest("a", "v1", content)).status_code == 201
     (listed,) = (await node.client.get(f"/v2/a/referrers/{SUBJECT}")).json()["manifests"]
     assert len(listed["annotations"]) == count
-
-
-async def test_manifest_that_needs_cluster_version_3_gets_clear_error(
-    data_dir: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(manifest_push, "_UPGRADE_WAIT_SECONDS", 0.05)
-    async with in_process_node(data_dir, cluster_version=2) as node:
-        await record_blobs(node, (CONFIG, *numbered_digests(range(4000))))
-        assert (await node.push_manifest("a", "v1", image_of(3000))).status_code == 201
-        refused = await node.push_manifest("a", "v2", image_of(4000))
-        assert (refused.status_code, error_code(refused)) == (400, "UNSUPPORTED")
-        assert "needs cluster version 3. Finish upgrading all members" in refused.text
-        await node.proposer.propose(RaiseClusterVersion(3))
-        assert (await node.push_manifest("a", "v2", image_of(4000))).status_code == 201

@@ -10,7 +10,6 @@ from itertools import pairwise
 
 from consensus.model import globs
 from consensus.model.names import Digest
-from consensus.model.rules import RULES_VERSION
 from consensus.state.codec import decode_result
 
 _VIOLATION_QUERIES = {
@@ -162,10 +161,9 @@ def check(connection: sqlite3.Connection) -> None:
         assert decode_result(result).index <= index
     _check_event_chain(connection)
     _check_tag_events(connection)
-    if connection.execute("SELECT cluster_version FROM meta").fetchone()[0] >= RULES_VERSION:
-        assert not connection.execute(_ORPHANS).fetchall(), "a quota or a deleted manifest has left rows behind"
-        rows = connection.execute("SELECT name, size_bytes, logical_bytes, tags FROM quotas").fetchall()
-        assert {name: tuple(usage) for name, *usage in rows} == recount_quotas(connection)
+    assert not connection.execute(_ORPHANS).fetchall(), "a quota or a deleted manifest has left rows behind"
+    rows = connection.execute("SELECT name, size_bytes, logical_bytes, tags FROM quotas").fetchall()
+    assert {name: tuple(usage) for name, *usage in rows} == recount_quotas(connection)
 
 
 def recount_quotas(connection: sqlite3.Connection) -> dict[str, tuple[int, int, int]]:
@@ -202,7 +200,7 @@ def mod_indexes(connection: sqlite3.Connection) -> ModIndexes:
 def incomplete_tags(connection: sqlite3.Connection) -> set[tuple[int, str, bytes]]:
     """Return the repository, name and target of each tag that reaches a missing manifest at any depth.
 
-    From cluster version 3 on, only a sparse command may add such a tag. `check` covers the blobs of the manifests.
+    Only a sparse command may add such a tag. `check` covers the blobs of the manifests.
     """
     return set(connection.execute(_INCOMPLETE_TAGS))
 

@@ -25,8 +25,6 @@ The commands are:
     policy VERSION [REGION,REGION]                 put a rule that replicates everything to the regions, or delete it
                                                    if there are none; VERSION is the rule's expected version
     residency [REGION,REGION]                      put a rule that denies the regions to `hr/*`, or delete it
-    upgrade VERSION                                raise the cluster version; a script that has this command starts at
-                                                   the initial version, and all others start at the highest one
     compact INDEX                                  compact the tombstones up to that index
     retry                                          repeat the last proposal with the same proposer and sequence
     raw HEX                                        apply a raw entry, which need not be a valid command
@@ -71,7 +69,6 @@ from consensus.state.commands import (
     MountBlob,
     MountBlobIfUnchanged,
     PutManifest,
-    RaiseClusterVersion,
     RecordBlobs,
     RegisterProposer,
     RemoveLeaseHolder,
@@ -82,7 +79,6 @@ from consensus.state.commands import (
     WriteResources,
 )
 from consensus.state.machine import StateMachine
-from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
 from tests.support.consensus import invariants
 from tests.support.consensus.state_node import create_state
 from tests.support.content import typed_digest
@@ -101,8 +97,8 @@ _WORDS = {media_type: word for word, media_type in TYPES.items()}
 class Scenario:
     """The state machine of one script, and the names that the script has used."""
 
-    def __init__(self, directory: Path, cluster_version: int = MAX_CLUSTER_VERSION) -> None:
-        create_state(directory, CLUSTER, cluster_version)
+    def __init__(self, directory: Path) -> None:
+        create_state(directory, CLUSTER)
         self._directory = directory
         self._state = StateMachine.open(directory, CLUSTER)
         self._index = self._state.applied
@@ -281,9 +277,6 @@ class Scenario:
         spec = msgspec.json.encode({"repositories": ["hr/*"], "regions": words[0].split(",")}) if words else None
         return WriteResources((ResourceWrite("ResidencyRule", "hr", spec),))
 
-    def upgrade(self, words: list[str], _options: dict[str, str]) -> Command:
-        return RaiseClusterVersion(int(words[0]))
-
     def expire(self, _words: list[str], options: dict[str, str]) -> Command:
         return ExpireManifests(1000 * int(options.get("before", self._seconds)), 0)
 
@@ -328,7 +321,6 @@ _COMMANDS: dict[str, Callable[[Scenario, list[str], dict[str, str]], Command]] =
     "remove-lease-holder": Scenario.remove_lease_holder,
     "policy": Scenario.policy,
     "residency": Scenario.residency,
-    "upgrade": Scenario.upgrade,
     "expire": Scenario.expire,
     "mark": Scenario.mark,
     "sweep": Scenario.sweep,
@@ -384,7 +376,7 @@ def _split(line: str) -> tuple[list[str], dict[str, str]]:
 
 def replay(script: str, directory: Path) -> str:
     """Run a script and return its text with the current output."""
-    scenario = Scenario(directory, INITIAL_CLUSTER_VERSION if "\nupgrade " in script else MAX_CLUSTER_VERSION)
+    scenario = Scenario(directory)
     try:
         return "\n\n".join(_replay_block(block, scenario) for block in script.strip().split("\n\n")) + "\n"
     finally:

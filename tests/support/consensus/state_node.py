@@ -11,8 +11,8 @@ from typing import Any
 
 from consensus.db import files, snapshot
 from consensus.db.commit_counter import CommitCounter
-from consensus.db.migrations import migrate
 from consensus.db.snapshot import VerifiedSnapshot
+from consensus.db.upgrades import upgrade_schema
 from consensus.log.port import Entry
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
 from consensus.state.codec import encode
@@ -20,6 +20,7 @@ from consensus.state.commands import Command, Envelope, PutManifest, RecordBlobs
 from consensus.state.lookup_cache import CachedLookup, LookupCache
 from consensus.state.machine import StateMachine
 from consensus.state.view import ReadTxn, StateReader
+from consensus.system import clock
 from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
 from tests.support.consensus.strategies import BLOBS, DIGESTS, FACTS, OPAQUE
 from tests.support.content import typed_digest
@@ -35,8 +36,14 @@ def create_state(directory: Path, cluster_id: str, cluster_version: int = MAX_CL
     """Create an empty state at a cluster version, without the log entry and the event that would have raised it."""
     path = files.create(directory, cluster_id)
     with closing(sqlite3.connect(path)) as connection, connection:
-        migrate(connection, INITIAL_CLUSTER_VERSION, cluster_version)
+        upgrade_schema(connection, INITIAL_CLUSTER_VERSION, cluster_version)
     return path
+
+
+def mark_as_restored(directory: Path) -> None:
+    """Record that earlier pulls and replications are unknown, as the restore of a backup does."""
+    with closing(sqlite3.connect(files.current(directory) or "")) as connection, connection:
+        connection.execute("UPDATE meta SET tracked_since_ms = ?", (clock.cluster_ms(),))
 
 
 class StateNode:

@@ -5,6 +5,8 @@
 - `log.jsonl`: one entry per line, with its payload in Base64 and the result of applying it.
 - `snapshot.sqlite.xz` and `snapshot.meta`: the state after the last entry, and the encoded metadata of that snapshot.
 - `state.sha256`: the hash of that state.
+
+Every log continues `start.sqlite.xz`, a populated state that release 0.10 has just raised to cluster version 10.
 """
 
 from __future__ import annotations
@@ -62,6 +64,12 @@ class GoldenData:
         (self.directory / "state.sha256").write_text(f"{state_hash}\n")
         (self.directory / "snapshot.sqlite.xz").write_bytes(lzma.compress(verified.path.read_bytes()))
         (self.directory / "snapshot.meta").write_bytes(verified.metadata.encode())
+
+
+def start_snapshot(target: Path) -> VerifiedSnapshot:
+    """Decompress the state that precedes the golden logs into the file `target`."""
+    target.write_bytes(lzma.decompress((ROOT / "start.sqlite.xz").read_bytes()))
+    return snapshot.verify(target, snapshot.describe(target, 1), CLUSTER_ID)
 
 
 def describe_result(result: CommandResult) -> dict[str, Any]:

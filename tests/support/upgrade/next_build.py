@@ -23,7 +23,7 @@ PAUSE_FILE, PAUSED_FILE = "pause-migration", "migration-paused"
 _ROOT = Path(__file__).resolve().parents[3]
 
 _MIGRATION = f"""
-MIGRATIONS[{NEXT_VERSION}] = (
+UPGRADES[{NEXT_VERSION}] = (
     "CREATE TABLE test_notes (id INTEGER PRIMARY KEY, text TEXT NOT NULL) STRICT",
     "UPDATE tags SET actor = '{MIGRATED_PREFIX}' || actor",
     "INSERT INTO test_notes (text) WITH RECURSIVE n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n WHERE i < 9000)"
@@ -31,7 +31,7 @@ MIGRATIONS[{NEXT_VERSION}] = (
     "SELECT pause_if_requested(file) FROM pragma_database_list WHERE name = 'main'",
     "DELETE FROM test_notes",
 )
-_migrate = migrate
+_upgrade_schema = upgrade_schema
 
 
 def _pause_if_requested(database):
@@ -42,10 +42,10 @@ def _pause_if_requested(database):
         time.sleep(0.02)
 
 
-def migrate(connection, current, target):
+def upgrade_schema(connection, current, target):
     connection.create_function("pause_if_requested", 1, _pause_if_requested)
     connection.execute("PRAGMA cache_size = 10")  # The changes exceed the cache, as they would in a large state.
-    _migrate(connection, current, target)
+    _upgrade_schema(connection, current, target)
 """
 
 _COMMAND = f"""
@@ -107,7 +107,7 @@ def create_next_build(root: Path) -> Path:
     version = root / "consensus/version.py"
     _replace(version, f'RELEASE = "{RELEASE}"', f'RELEASE = "{NEXT_RELEASE}"')
     _replace(version, f"MAX_CLUSTER_VERSION = {MAX_CLUSTER_VERSION}", f"MAX_CLUSTER_VERSION = {NEXT_VERSION}")
-    _append(root / "consensus/db/migrations.py", _MIGRATION)
+    _append(root / "consensus/db/upgrades.py", _MIGRATION)
     _append(root / "consensus/state/commands.py", _COMMAND)
     _append(root / "consensus/state/machine.py", _HANDLER)
     (root / "node/features/content/notes").mkdir()

@@ -10,15 +10,7 @@ import pytest
 
 from consensus.system import linux
 
-COMMITS = {
-    "0.3.0": "f2acceb",
-    "0.4.0": "9ef01b3",
-    "0.6.1": "25cdbc1",
-    "0.7.0": "8693988",
-    "0.8.0": "edad4b9",
-    "0.9.0": "6340e37",
-    "0.10.0": "7b246d3",
-}
+COMMITS = {"0.9.0": "6340e37", "0.10.0": "7b246d3"}
 # Releases up to 0.10 need calls that some builds of Python lack.
 MISSING_CALLS = """
 import os

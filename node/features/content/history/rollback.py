@@ -197,7 +197,6 @@ def _describe(txn: ReadTxn, move: TagMove, config: RegistryConfig, visited: set[
                 digest=move.target,
                 visited=visited,
                 sparse=config.sparse_indexes or route_of(txn, move.repository) is not None,
-                cluster_version=txn.cluster_version,
             )
         )
         restored = len(plan.restores)

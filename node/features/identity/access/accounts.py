@@ -14,7 +14,6 @@ from consensus.state.resources import list_resources
 from consensus.state.view import ReadTxn
 from node.access import Action, Forbidden
 from node.auth.credentials import Credential, Spec, credentials_of, new_password, update_resource, with_credentials
-from node.auth.kinds import SINCE
 from node.auth.principal import Principal
 from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER
 from node.auth.state import EXTERNAL_USER, Account
@@ -185,4 +184,4 @@ def _deletions(txn: ReadTxn, provider: str, deleted_at: int) -> tuple[ResourceWr
     return tuple(ResourceWrite(each.kind, each.name, None, each.version) for each in outdated[:CLEANUP_BATCH_SIZE])
 
 
-CONTROLLER = Controller("external-users", delete_users_of_deleted_providers, since=SINCE)
+CONTROLLER = Controller("external-users", delete_users_of_deleted_providers)

@@ -11,7 +11,7 @@ from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
 from consensus.state.resources import get_resource
 from consensus.state.view import ReadTxn
 from node.auth.credentials import new_password, with_credentials
-from node.auth.kinds import ROLE_BINDING, SINCE, USER, RoleBinding, User
+from node.auth.kinds import ROLE_BINDING, USER, RoleBinding, User
 from node.config.loader import read_initial_password
 from node.management.controllers import Controller, ControllerContext
 
@@ -42,4 +42,4 @@ def _has_never_had_users(txn: ReadTxn) -> bool:
     return txn.kind_mod_index(USER.name) == 0 and get_resource(txn, ROLE_BINDING.name, BINDING) is None
 
 
-CONTROLLER = Controller("first-admin", create_first_admin, since=SINCE)
+CONTROLLER = Controller("first-admin", create_first_admin)

@@ -14,14 +14,13 @@ from consensus.state.commands import MAX_TIME_MS
 from consensus.system import clock
 from node.access import Action, Forbidden
 from node.auth.credentials import Credential, new_key
-from node.auth.kinds import ACTIONS_SINCE, ROBOT, ActionName
+from node.auth.kinds import ROBOT, ActionName
 from node.auth.principal import Principal
 from node.auth.state import Account
 from node.errors import Conflict, NotFound
 from node.features.identity.access.accounts import AccountChanged, UserName, change_credentials, find_account
 from node.management.operation import operation
 from node.management.services import Services
-from node.resources.validation import check_items
 from node.schemas.api import ApiRequest, Page, Time
 from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
@@ -129,7 +128,6 @@ async def delete_robot_key(services: Services, deletion: RobotKeyDeletion) -> Ac
 async def create_personal_token(services: Services, request: PersonalTokenRequest) -> NewKey:
     """Create a personal access token for the caller, who must have logged in with a password or single sign-on."""
     account = _own_account(services)
-    check_items(request.actions, ACTIONS_SINCE, await services.read(lambda txn: txn.cluster_version), "actions")
     expires_ms = clock.cluster_ms() + 1000 * request.ttl_seconds
     key, secret = new_key(
         name=request.name, expires_ms=expires_ms, actions=request.actions, repositories=request.repositories

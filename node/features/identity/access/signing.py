@@ -7,7 +7,6 @@ import asyncio
 from consensus.system import clock
 from node.access import Action
 from node.auth import signing_keys
-from node.auth.kinds import SINCE
 from node.errors import SecretUnavailable
 from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
@@ -55,4 +54,4 @@ async def _is_usable(context: ControllerContext, key: signing_keys.SigningKey) -
     return clock.age_ms(key.created_ms) < KEY_LIFETIME_MS
 
 
-CONTROLLER = Controller("signing-key", rotate_periodically, since=SINCE)
+CONTROLLER = Controller("signing-key", rotate_periodically)

@@ -5,9 +5,8 @@ from typing import Annotated
 from msgspec import Meta
 
 from consensus.model.spec import ResourceSpec
-from consensus.state.scans.commands import SCANS_VERSION
 from node.access import Action
-from node.errors import Conflict, UpgradeUnfinished
+from node.errors import Conflict
 from node.features.content.history.events import EventRecord, RecentEventQuery, list_recent_events
 from node.management.operation import operation
 from node.management.services import Services
@@ -34,12 +33,10 @@ class AnomalyQuery(ApiRequest, frozen=True):
     limit: Limit = 100
 
 
-POLICY = ResourceKind("AnomalyPolicy", AnomalyPolicy, since=SCANS_VERSION, singleton=True)
+POLICY = ResourceKind("AnomalyPolicy", AnomalyPolicy, singleton=True)
 
 
 @operation("GET", "/anomalies", Action.INSPECT, Conflict)
 async def list_anomalies(services: Services, query: AnomalyQuery) -> Page[EventRecord]:
     """List the `activity.unusual` events, newest first. A page can be empty although `next` is set."""
-    if await services.read(lambda txn: txn.cluster_version) < POLICY.since:
-        raise Conflict(str(UpgradeUnfinished("the detection of unusual activity", POLICY.since)))
     return await list_recent_events.handler(services, RecentEventQuery("", "activity.*", "", query.after, query.limit))

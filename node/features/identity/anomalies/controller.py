@@ -97,4 +97,4 @@ def _pack(profiles: list[tuple[str, PrincipalProfile]]) -> SavedProfiles:
     return SavedProfiles(content) if len(content) < 0.7 * MAX_BODY_BYTES else _pack(profiles[len(profiles) // 4 + 1 :])
 
 
-CONTROLLER = Controller("anomalies", detect, since=POLICY.since)
+CONTROLLER = Controller("anomalies", detect)

@@ -29,7 +29,6 @@ from node.access import Action
 from node.errors import ChainBroken, Conflict, SecretUnavailable
 from node.features.content.history import trimming
 from node.features.identity.audit.chain import cursor_range, read_changes, to_milliseconds, verify_chain
-from node.features.identity.audit.files import SINCE
 from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
@@ -115,8 +114,6 @@ async def list_checkpoints(services: Services, _: ApiRequest) -> AuditCheckpoint
 @operation("POST", "/audit/checkpoints", Action.MANAGE, Conflict)
 async def create_checkpoint(services: Services, _: ApiRequest) -> AuditCheckpoint:
     """Sign a checkpoint of the events, or return the newest one if nothing has changed since."""
-    if await services.read(lambda txn: txn.cluster_version) < SINCE:
-        raise Conflict(f"checkpoints need cluster version {SINCE}; upgrade every member first")
     return await sign_checkpoint(services.this_member.read, services.proposer, services.keyring)
 
 
@@ -263,4 +260,4 @@ async def sign_periodically(context: ControllerContext) -> None:
             await sign_checkpoint(context.read, context.proposer, context.keyring)
 
 
-CONTROLLER = Controller("audit-checkpoints", sign_periodically, since=SINCE)
+CONTROLLER = Controller("audit-checkpoints", sign_periodically)

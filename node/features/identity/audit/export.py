@@ -22,7 +22,7 @@ from consensus.system import atomic_file
 from node.config.schema import Config
 from node.features.identity.audit.chain import cursor_range, read_changes, to_milliseconds
 from node.features.identity.audit.checkpoints import CHECKPOINT_KIND, AuditCheckpoint, stored_checkpoints
-from node.features.identity.audit.files import SINCE, START, Position, scan_files
+from node.features.identity.audit.files import START, Position, scan_files
 from node.features.identity.audit.metrics import AUDIT_EXPORTED
 from node.management.controllers import Controller, ControllerContext
 from node.telemetry.audit import AUDIT_DIRECTORY, CATEGORIES, AuditRecord
@@ -121,5 +121,5 @@ def _encode(config: Config, logs: _Logs) -> bytes:
     return bytes(request.SerializeToString())
 
 
-FILE_CONTROLLER = Controller("audit-file-export", export_files, since=SINCE, on_every_member=True)
-EVENT_CONTROLLER = Controller("audit-event-export", export_events, since=SINCE)
+FILE_CONTROLLER = Controller("audit-file-export", export_files, on_every_member=True)
+EVENT_CONTROLLER = Controller("audit-event-export", export_events)

@@ -19,7 +19,6 @@ from node.schemas.base import Schema
 from node.telemetry.audit import AUDIT_DIRECTORY, CATEGORIES, AuditRecord, audit_files
 from node.telemetry.logs import timestamp
 
-SINCE = 5  # The cluster version that introduced this feature.
 MAX_LINE_BYTES = 16_384
 MAX_SCANNED_BYTES = 2 * 1024**2
 MAX_DELAY_MS = 60_000  # How far the times within one file are assumed to be out of order at most.
@@ -131,4 +130,4 @@ async def expire_files(context: ControllerContext) -> None:
                 await asyncio.to_thread(file.unlink, missing_ok=True)
 
 
-CONTROLLER = Controller("audit-expiry", expire_files, since=SINCE, on_every_member=True)
+CONTROLLER = Controller("audit-expiry", expire_files, on_every_member=True)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.state.commands import PromoteImages, Promotion, RecordBlobs, ResultReason, ResultStatus
+from consensus.state.commands import Promotion, RecordBlobs, ResultReason, ResultStatus
 from consensus.state.view import ReadTxn
 from node import errors
 from node.access import Action
@@ -188,8 +188,6 @@ def _check_distinct(request: PromotionRequest, pairs: list[_Pair]) -> None:
 
 def _resolve(pairs: list[_Pair], txn: ReadTxn) -> tuple[Promotion, ...]:
     txn.observe(txn.applied)  # The preview that follows relies on the whole local state being up to date.
-    if txn.cluster_version < PromoteImages.since:
-        raise Conflict(str(errors.UpgradeUnfinished("promotion", PromoteImages.since)))
     tags = defaultdict[tuple[RepositoryName, Digest, RepositoryName], list[Tag]](list)
     for pair in pairs:
         if (view := txn.resolve(pair.source, pair.reference)) is None:

@@ -17,7 +17,6 @@ from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action
 from node.errors import Conflict, NotFound
 from node.features.lifecycle.retention import runs
-from node.features.lifecycle.retention.kinds import require_version
 from node.features.lifecycle.retention.planner import (
     BATCH_STEPS,
     PlanInputs,
@@ -146,7 +145,6 @@ async def undo_retention_run(services: Services, request: UndoRequest) -> UndoRe
     Manifests can be restored within the rollback window. A tag that exists again is left alone. Quotas and tag rules
     apply: if one refuses a batch, the earlier batches stay restored, and the request can be repeated.
     """
-    await services.read(require_version)
     first_cursor = await services.read(events.latest_cursor) + 1
     is_wanted = partial(_is_wanted, services, request.repositories, ROLLBACK_ACTIONS)
     requester = services.requester(Purpose.ROLLBACK)
@@ -183,7 +181,6 @@ async def _plan(
     services: Services, glob: str, *, position: list[int] | None = None, **rows: Any
 ) -> tuple[PlanInputs, RetentionPlan]:
     """Make a plan for the present, or for `position`, which is an earlier log index and time."""
-    await services.read(require_version)
     is_wanted = partial(_is_wanted, services, glob, (Action.PULL, Action.DELETE))
     selection = await read_in_background(services, partial(runs.select, is_wanted))
     reported = (

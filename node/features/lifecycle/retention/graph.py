@@ -60,7 +60,7 @@ class StoredTag(NamedTuple):
 
 
 class StoredManifest(NamedTuple):
-    """A manifest. `consensus.db.migrations` describes the last five fields."""
+    """A manifest. `consensus.db.upgrades` describes the last five fields."""
 
     digest: bytes
     content: int

@@ -8,10 +8,9 @@ from msgspec import Meta
 
 from consensus.model import globs
 from consensus.model.history import DAY_SECONDS, MAX_SECONDS
-from consensus.model.rules import PIN_KIND, RETENTION_KIND, RULES_VERSION, Pin, RuleIndex, ScopedSpec, TagGlobs
+from consensus.model.rules import PIN_KIND, RETENTION_KIND, Pin, RuleIndex, ScopedSpec, TagGlobs
 from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state.view import ReadTxn, ResourceRows
-from node.errors import Conflict
 from node.resources.kinds import ResourceKind, since
 
 _Count = Annotated[int, Meta(ge=1, le=1_000_000)] | None
@@ -92,8 +91,8 @@ class RetentionPolicy(ScopedSpec, frozen=True):
         return bool(self.tags) and (self.has_version_rule or self.has_recency_rule)
 
 
-RETENTION_POLICY = ResourceKind(RETENTION_KIND, RetentionPolicy, since=RULES_VERSION, max_count=1000)
-PIN = ResourceKind(PIN_KIND, Pin, since=RULES_VERSION)
+RETENTION_POLICY = ResourceKind(RETENTION_KIND, RetentionPolicy, max_count=1000)
+PIN = ResourceKind(PIN_KIND, Pin)
 
 
 def index_policies(rows: ResourceRows) -> RuleIndex[RetentionPolicy]:
@@ -104,9 +103,3 @@ def index_policies(rows: ResourceRows) -> RuleIndex[RetentionPolicy]:
 def retention_policies(txn: ReadTxn) -> RuleIndex[RetentionPolicy]:
     """Return all retention policies."""
     return txn.compiled((RETENTION_KIND,), index_policies)
-
-
-def require_version(txn: ReadTxn) -> None:
-    """Raise Conflict unless the cluster version allows retention."""
-    if txn.cluster_version < RULES_VERSION:
-        raise Conflict(f"this needs cluster version {RULES_VERSION}; finish upgrading all members, and retry")

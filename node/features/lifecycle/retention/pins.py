@@ -22,7 +22,7 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action, Caller
 from node.errors import Conflict, NotFound
-from node.features.lifecycle.retention.kinds import PIN, require_version
+from node.features.lifecycle.retention.kinds import PIN
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
@@ -151,7 +151,6 @@ def expired_pins(now_ms: int, txn: ReadTxn) -> WriteResources | None:
 
 
 def _resolve(caller: Caller, images: Sequence[PinnedImage], txn: ReadTxn) -> list[Digest | Exception]:
-    require_version(txn)
     results: list[Digest | Exception] = []
     for image in images:
         repository = RepositoryName.parse(image.repository)

@@ -21,7 +21,6 @@ from typing import NamedTuple, TypeVar
 
 from consensus.errors import StateRejected
 from consensus.model.names import Digest, RepositoryName
-from consensus.model.rules import RULES_VERSION
 from consensus.state.commands import MAX_TIME_MS, LastPull, RecordPulls
 from consensus.state.view import StateReader
 from consensus.system import clock
@@ -234,4 +233,4 @@ def _open(path: Path) -> sqlite3.Connection:
     return connection
 
 
-CONTROLLER = Controller("pulls", log_pulls, since=RULES_VERSION, on_every_member=True)
+CONTROLLER = Controller("pulls", log_pulls, on_every_member=True)

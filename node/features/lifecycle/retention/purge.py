@@ -25,7 +25,6 @@ from node.access import ALL_REPOSITORIES, Action
 from node.cluster.client import UnreachableMember
 from node.errors import Conflict, NotFound
 from node.features.lifecycle.retention.graph import ImageGraph, Item
-from node.features.lifecycle.retention.kinds import require_version
 from node.features.lifecycle.retention.metrics import PURGED_MANIFESTS
 from node.features.lifecycle.retention.planner import BATCH_STEPS
 from node.features.placement.gc.erasure import MemberPurge, call_member, purge_blobs
@@ -132,7 +131,6 @@ async def purge_digest(services: Services, request: PurgeRequest) -> PurgeResult
     The images that contain the digest are deleted too, with their tags, attachments and the children and blobs that
     nothing else uses. That includes deleted manifests which could still be restored. Pins do not prevent a purge.
     """
-    await services.read(require_version)
     purges, shared = await read_in_background(services, partial(_plan, request))
     contents = tuple(purge.content for purge in purges)
     digest = Digest.parse(request.digest)

@@ -8,7 +8,7 @@ from datetime import datetime
 from functools import partial
 from typing import NamedTuple
 
-from consensus.model.rules import RETENTION_KIND, RULES_VERSION
+from consensus.model.rules import RETENTION_KIND
 from consensus.state.resources import list_resources
 from consensus.state.view import ReadTxn
 from consensus.system import clock
@@ -114,4 +114,4 @@ def _time_ms(text: str) -> int:
     return round(1000 * datetime.fromisoformat(text).timestamp())
 
 
-CONTROLLER = Controller("retention", run_policies, since=RULES_VERSION)
+CONTROLLER = Controller("retention", run_policies)

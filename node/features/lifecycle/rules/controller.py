@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from consensus.model.rules import RULES_VERSION
 from node.features.lifecycle.rules.api import QuotaStatus, quota_statuses
 from node.features.lifecycle.rules.metrics import QUOTA_LIMIT_BYTES, QUOTA_LIMIT_TAGS, QUOTA_USED_BYTES, QUOTA_USED_TAGS
 from node.management.controllers import Controller, ControllerContext
@@ -28,4 +27,4 @@ def _report(statuses: Sequence[QuotaStatus]) -> None:
     QUOTA_LIMIT_TAGS.replace_series({s.name: s.max_tags for s in statuses if s.max_tags is not None})
 
 
-CONTROLLER = Controller("quotas", report_quotas, since=RULES_VERSION)
+CONTROLLER = Controller("quotas", report_quotas)

@@ -9,7 +9,6 @@ from consensus.model.rules import (
     IMMUTABILITY_KIND,
     NAMING_KIND,
     QUOTA_KIND,
-    RULES_VERSION,
     ImmutabilityRule,
     Quota,
     ScopedSpec,
@@ -35,6 +34,6 @@ _TYPES: dict[str, type[ScopedSpec]] = {
     QUOTA_KIND: Quota,
 }
 KINDS = tuple(
-    ResourceKind(name, spec_type, since=RULES_VERSION, max_count=MAX_RULES, review=review_globs, related=(*_TYPES,))
+    ResourceKind(name, spec_type, max_count=MAX_RULES, review=review_globs, related=(*_TYPES,))
     for name, spec_type in _TYPES.items()
 )

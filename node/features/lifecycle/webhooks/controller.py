@@ -192,4 +192,4 @@ def _publish_metrics(senders: dict[str, _Sender], progress: dict[str, WebhookPro
         gauge.replace_series({name: since and clock.age_ms(since) / 1000 for name, since in times.items()})
 
 
-CONTROLLER = Controller("webhooks", deliver_webhooks, since=WEBHOOK.since)
+CONTROLLER = Controller("webhooks", deliver_webhooks)

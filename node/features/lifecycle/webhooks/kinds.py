@@ -15,7 +15,7 @@ from consensus.model import globs
 from consensus.model.globs import END, Glob, RepositoryGlob
 from consensus.model.spec import ResourceSpec
 from consensus.state.events import EventType
-from consensus.state.notifications.webhooks import WEBHOOK_KIND, WEBHOOKS_VERSION
+from consensus.state.notifications.webhooks import WEBHOOK_KIND
 from node.outbound import client_context, is_valid_url
 from node.resources.kinds import ResourceKind, Review, Secret
 
@@ -104,7 +104,6 @@ async def review_webhooks(review: Review) -> None:
 WEBHOOK = ResourceKind(
     WEBHOOK_KIND,
     Webhook,
-    since=WEBHOOKS_VERSION,
     max_count=100,
     secret_scope=("url", "ca_certificate"),
     review=review_webhooks,

@@ -66,7 +66,7 @@ class BackupSchedule(ResourceSpec, frozen=True):
     passphrase: Annotated[Secret, Meta(description="The passphrase that encrypts the destination.")] = ""
 
 
-BACKUP_SCHEDULE = ResourceKind("BackupSchedule", BackupSchedule, since=4, max_count=16, secret_scope=("destination",))
+BACKUP_SCHEDULE = ResourceKind("BackupSchedule", BackupSchedule, max_count=16, secret_scope=("destination",))
 
 
 class ScheduleStatus(Schema, frozen=True):
@@ -203,4 +203,4 @@ def _obsolete_statuses(txn: ReadTxn) -> list[str]:
     return [name for name in names if get_resource(txn, BACKUP_SCHEDULE.name, name) is None]
 
 
-CONTROLLER = Controller("backup", run_schedules, since=BACKUP_SCHEDULE.since)
+CONTROLLER = Controller("backup", run_schedules)

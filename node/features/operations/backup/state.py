@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import re
 import sqlite3
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
@@ -20,11 +21,10 @@ from typing import TypeVar
 import msgspec
 
 from consensus.db import files
-from consensus.db.migrations import migrate
 from consensus.db.reader import open_reader
+from consensus.db.upgrades import upgrade_schema
 from consensus.errors import InvalidName, StateRejected, VersionUnsupported
 from consensus.model.names import Digest, RepositoryName
-from consensus.model.rules import RULES_VERSION
 from consensus.state.cluster import stored_membership
 from consensus.state.resources import list_resources
 from consensus.state.scans.commands import FEED_KIND
@@ -77,14 +77,14 @@ def validate(path: Path, index: int | None) -> None:
 
     Raises:
         DamagedContent: it is not.
-        VersionUnsupported: it needs a newer release.
+        VersionUnsupported: it needs another release.
     """
     try:
         with _open(path) as connection, closing(sqlite3.connect(":memory:")) as empty:
             meta = files.read_meta(connection)
             empty.executescript(files.SCHEMA)
-            migrate(empty, INITIAL_CLUSTER_VERSION, meta.cluster_version)
-            if {*connection.execute(_SCHEMA)} != {*empty.execute(_SCHEMA)} or index not in (None, meta.applied):
+            upgrade_schema(empty, INITIAL_CLUSTER_VERSION, meta.cluster_version)
+            if _schema(connection) != _schema(empty) or index not in (None, meta.applied):
                 raise DamagedContent("the database has an unexpected schema or log index")
             if connection.execute("PRAGMA quick_check(1)").fetchone() != ("ok",):
                 raise DamagedContent("the database is corrupt")
@@ -96,6 +96,11 @@ def validate(path: Path, index: int | None) -> None:
         raise
     except (sqlite3.DatabaseError, StateRejected, InvalidName, KeyError, TypeError) as error:
         raise DamagedContent("the file is not a state database") from error
+
+
+def _schema(connection: sqlite3.Connection) -> set[str]:
+    """Describe each table, index and trigger. Release 0.10 created the same triggers with other line breaks."""
+    return {re.sub(r"\n *", " ", " ".join(row)) for row in connection.execute(_SCHEMA)}
 
 
 def blob_sizes(path: Path, table: str) -> dict[Digest, int]:
@@ -178,10 +183,8 @@ def detach(path: Path, blobs: Iterable[Digest], store_id: str = "", cluster_id: 
         for table in ("lease_holders", "proposers", "results", "staged", "stores", "blob_locations"):
             connection.execute(f"DELETE FROM {table}")  # noqa: S608
         connection.execute("UPDATE meta SET cluster_id = ?", (cluster_id,))
-        if cluster_id and files.read_meta(connection).cluster_version >= RULES_VERSION:
-            connection.execute(
-                "UPDATE meta SET tracked_since_ms = ?", (clock.cluster_ms(),)
-            )  # Later pulls are unknown.
+        if cluster_id:  # The pulls between the backup and this restore are unknown.
+            connection.execute("UPDATE meta SET tracked_since_ms = ?", (clock.cluster_ms(),))
         connection.execute("INSERT INTO stores SELECT 1, ?, applied FROM meta", (store_id,))
         insert = "INSERT INTO blob_locations SELECT id, 1 FROM blobs WHERE digest = ?"
         connection.executemany(insert, ((digest.packed,) for digest in blobs))

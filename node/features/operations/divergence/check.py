@@ -124,4 +124,4 @@ async def check_periodically(context: ControllerContext) -> None:
                 await context.propose(CheckState())
 
 
-CONTROLLER = Controller("state-check", check_periodically, since=CheckState.since)
+CONTROLLER = Controller("state-check", check_periodically)

@@ -16,7 +16,7 @@ from typing import Annotated, NamedTuple
 from msgspec import Meta
 
 from consensus.db.check import StateCheck, read_check
-from consensus.db.hash import LOG_HASH_STRIDE, LOG_HASH_VERSION, LOG_HASHES_KEPT, log_hash_at
+from consensus.db.hash import LOG_HASH_STRIDE, LOG_HASHES_KEPT, log_hash_at
 from consensus.errors import HaltKind
 from consensus.state.cluster import get_membership
 from consensus.state.commands import Index
@@ -66,13 +66,13 @@ async def hashes(this_member: ThisMember, request: HashesRequest) -> MemberHashe
     def query(txn: ReadTxn) -> MemberHashes:
         membership = get_membership(txn)
         alarm = read_alarm(this_member.state_dir.parent)
-        indexes = request.indexes if txn.cluster_version >= LOG_HASH_VERSION else ()
+        log_hashes = {index: txn.inspect(partial(log_hash_at, index=index)) for index in request.indexes}
         return MemberHashes(
             member=this_member.member,
             region=this_member.region,
             cluster_id=membership.cluster_id if membership else "",
             applied=txn.applied,
-            log={index: value for index in indexes if (value := txn.inspect(partial(log_hash_at, index=index)))},
+            log={index: value for index, value in log_hashes.items() if value},
             state=read_check(this_member.state_dir),
             alarm=alarm.kind if alarm else "",
         )

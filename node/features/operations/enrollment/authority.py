@@ -20,7 +20,7 @@ from cryptography import x509
 from msgspec import Meta
 from msgspec.structs import replace
 
-from consensus.model.members import MEMBERSHIP_VERSION, Membership
+from consensus.model.members import Membership
 from consensus.proposer import Proposer
 from consensus.state.cluster import get_membership
 from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
@@ -148,8 +148,6 @@ async def _find_authority(services: Services) -> Authority | None:
                 await asyncio.sleep(POLL_SECONDS / 10)
     except TimeoutError as error:
         raise SecretUnavailable("the new cluster has not stored its CA yet; try again") from error
-    if await services.read(lambda txn: txn.cluster_version) < MEMBERSHIP_VERSION:
-        raise Conflict(f"this needs cluster version {MEMBERSHIP_VERSION}: see `meridian cluster version`")
     return await services.read(lambda txn: get_authority(txn, config.cluster.id))
 
 
@@ -281,4 +279,4 @@ def is_replacing_a_member(membership: Membership | None, now_ms: int) -> bool:
     )
 
 
-CONTROLLER = Controller("ca-rotation", advance_rotation, since=MEMBERSHIP_VERSION)
+CONTROLLER = Controller("ca-rotation", advance_rotation)

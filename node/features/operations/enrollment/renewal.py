@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from cryptography import x509
 
 from consensus.errors import ConsensusError
-from consensus.model.members import MEMBERSHIP_VERSION
 from consensus.proposer import Proposer
 from consensus.state.cluster import get_membership
 from consensus.state.view import ReadTxn
@@ -95,7 +94,7 @@ class Renewal:
                 await asyncio.to_thread(shared_key.update_certificate, self.config)
             elif not new_ca_file(self.config).exists():
                 await self._follow_authority()
-            elif await self.read(lambda txn: txn.cluster_version) >= MEMBERSHIP_VERSION:
+            else:
                 await self._store_new_ca()
         finally:
             CERTIFICATE_EXPIRY.set(credentials.certificate_expiry(self.config).timestamp())
@@ -148,4 +147,4 @@ def _trust_differs(own: MemberCertificate, authority: Authority) -> bool:
 
 
 def _versions(txn: ReadTxn) -> tuple[int, ...]:
-    return txn.cluster_version, txn.kind_mod_index(KIND), txn.kind_mod_index(KEY_KIND)
+    return txn.kind_mod_index(KIND), txn.kind_mod_index(KEY_KIND)

@@ -205,7 +205,7 @@ class JoinRequest(Schema, frozen=True):
 class JoinReply(Schema, frozen=True):
     """A new member's PEM certificate, the CAs to trust, the voters as `cluster.members` entries, and its role.
 
-    `auth_mode` is that of the member that replies. Releases before 0.5 send none, and have no authentication.
+    `auth_mode` is that of the member that replies.
     """
 
     certificate: bytes

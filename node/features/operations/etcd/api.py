@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 from msgspec.structs import replace
 
-from consensus.model.members import ETCD_VERSION, MAX_ETCD_ENDPOINTS, EtcdEndpoint, EtcdPrefix, EtcdTarget, Membership
+from consensus.model.members import MAX_ETCD_ENDPOINTS, EtcdEndpoint, EtcdPrefix, EtcdTarget, Membership
 from consensus.state.cluster import get_membership
 from consensus.system import entropy
 from node.access import Action
@@ -98,11 +98,6 @@ async def start_migration(services: Services, request: MigrationRequest) -> Migr
     """Start or continue a migration to etcd. The cut-over follows by itself once every member has reached etcd."""
     configured = services.config.etcd
     log_id = entropy.token_bytes(8).hex()
-    if (version := await services.read(lambda txn: txn.cluster_version)) < ETCD_VERSION:
-        raise Conflict(
-            f"etcd needs cluster version {ETCD_VERSION}, but the cluster is at version {version}: finish upgrading all "
-            "members first"
-        )
     if not all(0 < int(each.rpartition(":")[2]) < 2**16 for each in request.endpoints):
         raise InvalidRequest("endpoints: expected ports from 1 to 65535")
 

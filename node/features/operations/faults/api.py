@@ -13,7 +13,7 @@ from node.cluster.calls import PeerCall, Q
 from node.cluster.client import UnreachableMember
 from node.cluster.drains import active_drains
 from node.errors import Conflict, InvalidRequest, MemberUnreachable, NotFound, Problem
-from node.features.operations.faults.member import SINCE, FaultChange, MemberFault, change_fault, describe, fault_state
+from node.features.operations.faults.member import FaultChange, MemberFault, change_fault, describe, fault_state
 from node.management.operation import operation
 from node.management.services import Services
 from node.runtime.faults import Fault
@@ -83,8 +83,6 @@ async def inject_fault(services: Services, request: FaultRequest) -> FaultList:
     members = _members_of(region, regions)
     if "delay" in request.faults and not request.delay_ms:
         raise InvalidRequest(Problem(f"the fault delay needs a value from 1 to {MAX_DELAY_MS}", "delay_ms"))
-    if (version := services.state.read(lambda txn: txn.cluster_version)) < SINCE:
-        raise Conflict(f"faults need cluster version {SINCE}, but the cluster is at {version}. Finish the upgrade.")
     if not services.config.cluster.members:
         raise Conflict("cannot inject a fault into a standalone node, because no other region can take over")
     before = await _call(services, regions, fault_state, NoArguments())

@@ -19,7 +19,6 @@ from node.schemas.base import NoArguments, Schema
 from node.supervisor.handles import runtime_directory
 from node.telemetry.audit import AuditLog, AuditType
 
-SINCE = 6  # The first cluster version in which every member supports faults.
 WATCH_SECONDS = 1.0
 
 log = logging.getLogger(__name__)
@@ -113,5 +112,5 @@ async def watch_fault(context: ControllerContext) -> None:
         await asyncio.sleep(WATCH_SECONDS)
 
 
-CONTROLLER = Controller("fault-expiry", watch_fault, since=SINCE, on_every_member=True)
+CONTROLLER = Controller("fault-expiry", watch_fault, on_every_member=True)
 CALLS = (fault_state, change_fault)

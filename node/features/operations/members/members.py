@@ -139,10 +139,7 @@ async def _try_change(
     if await read(get_membership):  # A standalone node has no membership to bring up to date.
         await metadata.sync()
     if (current := await read(get_membership)) is None:
-        raise Conflict(
-            "this node is standalone, or its cluster has not finished upgrading to cluster version 4. "
-            "See `meridian cluster create` and `meridian cluster version`"
-        )
+        raise Conflict("this node is standalone, or has not joined its cluster yet. See `meridian cluster create`")
     if (new := change(current)) is current:
         return current
     if not new.voters:

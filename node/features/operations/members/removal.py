@@ -104,7 +104,7 @@ async def get_removal(services: Services, request: MemberRequest) -> Removal:
     # A removed member can no longer confirm its reads, and may never apply its removal.
     membership = await (services.this_member.read if name == config.node.name else services.read)(get_membership)
     if membership is None:
-        raise Conflict("this node is standalone, or its cluster has not finished upgrading to cluster version 4")
+        raise Conflict("this node is standalone, or has not joined its cluster yet")
     if name == config.node.name and alarm and alarm.kind == "removed":  # It has halted, so it serves no more reads.
         return Removal(name, removed=True, warnings=tuple(voter_warnings(membership.without(name))))
     if membership.get(name) is None and membership.last_removed(name):

@@ -50,7 +50,7 @@ class MemberInspection(Schema, frozen=True):
     alarm: str = ""
     certificate_expires_ms: int | None = None
     links: tuple[PortProbe, ...] = ()
-    auth_mode: str = "none"  # Releases before 0.5 send none, and have no authentication.
+    auth_mode: str = "none"
 
 
 class MemberRow(Schema, frozen=True):
@@ -148,7 +148,7 @@ async def inspect(inspector: Inspector, request: NoArguments) -> MemberInspectio
 
 @dataclass(frozen=True, slots=True)
 class Replies:
-    """The replies of one member. Releases before 0.4 send no inspection."""
+    """The replies of one member."""
 
     version: upgrade.MemberVersion | UnreachableMember
     leases: MemberLeases | UnreachableMember

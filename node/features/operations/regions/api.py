@@ -19,7 +19,7 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.cluster.client import UnreachableMember
-from node.cluster.drains import DRAIN_KIND, DRAIN_VERSION, Drain, active_drains, stored_drains
+from node.cluster.drains import DRAIN_KIND, Drain, active_drains, stored_drains
 from node.config.addresses import parse_ip, split_address
 from node.errors import Conflict, NotFound
 from node.features.operations.regions.plan import DrainProgress, next_drain
@@ -197,8 +197,8 @@ def _drain_command(request: DrainRequest, reports: list[MemberHealth], txn: Read
     """Return the command that drains the region, unless another drain begins or ends first."""
     membership = get_membership(txn)
     now_ms = clock.cluster_ms()
-    if membership is None or txn.cluster_version < DRAIN_VERSION:
-        raise Conflict(f"draining a region needs cluster version {DRAIN_VERSION}: see `meridian cluster version`")
+    if membership is None:
+        raise Conflict("cannot drain a region: this node is standalone, or has not joined its cluster yet")
     _require_region(request.region, {each.region for each in reports})
     wanted = Drain(membership.cluster_id, now_ms, now_ms + int(request.seconds * 1000) if request.seconds else None)
     spec = msgspec.json.encode(next_drain(request.region, wanted, active_drains(txn), reports))

@@ -11,7 +11,7 @@ from consensus.state.cluster import get_membership
 from consensus.state.commands import ResourceWrite, WriteResources
 from consensus.state.view import ReadTxn
 from node.cluster.client import ClusterClient
-from node.cluster.drains import DRAIN_KIND, DRAIN_VERSION, active_drains, stored_drains
+from node.cluster.drains import DRAIN_KIND, active_drains, stored_drains
 from node.features.operations.regions.metrics import REGION_DRAINED
 from node.features.operations.regions.report import HealthRequest, MemberHealth, member_health
 from node.management.controllers import Controller, ControllerContext
@@ -66,5 +66,5 @@ def _delete_ended(txn: ReadTxn) -> WriteResources | None:
     return WriteResources(writes, {DRAIN_KIND: txn.kind_mod_index(DRAIN_KIND)}) if writes else None
 
 
-CONTROLLER = Controller("drain", maintain_drains, since=DRAIN_VERSION)
-REPORTER = Controller("drain-report", report_drain, since=DRAIN_VERSION, on_every_member=True)
+CONTROLLER = Controller("drain", maintain_drains)
+REPORTER = Controller("drain-report", report_drain, on_every_member=True)

@@ -11,7 +11,6 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
-from consensus.model.members import MEMBERSHIP_VERSION
 from consensus.state.cluster import get_membership
 from consensus.system import clock
 from node.features.placement.copies.api import assess
@@ -129,5 +128,5 @@ async def _pause(seconds: float, watched: Callable[[], object]) -> None:
         await asyncio.sleep(POLL_SECONDS)
 
 
-CONTROLLER = Controller("blob-safety", keep_blobs_safe, since=MEMBERSHIP_VERSION)
-REPORTER = Controller("blob-report", report_blobs, since=MEMBERSHIP_VERSION, on_every_member=True)
+CONTROLLER = Controller("blob-safety", keep_blobs_safe)
+REPORTER = Controller("blob-report", report_blobs, on_every_member=True)

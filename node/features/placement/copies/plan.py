@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from consensus.model.globs import matches
-from consensus.model.members import MEMBERSHIP_VERSION, Membership
+from consensus.model.members import Membership
 from consensus.model.names import Digest
 from consensus.model.policy import MAX_REGIONS, MAX_RULES, ReplicationPolicy, Repositories
 from consensus.model.spec import ResourceSpec
@@ -32,7 +32,7 @@ class CopyRule(ResourceSpec, frozen=True, kw_only=True):
     copies: Annotated[int, Meta(ge=1, le=MAX_REGIONS)]
 
 
-COPY_RULE = ResourceKind("CopyRule", CopyRule, since=MEMBERSHIP_VERSION, max_count=MAX_RULES)
+COPY_RULE = ResourceKind("CopyRule", CopyRule, max_count=MAX_RULES)
 
 
 def decode_rules(rows: ResourceRows) -> tuple[CopyRule, ...]:

@@ -170,6 +170,4 @@ async def report_replicated_images(context: ControllerContext) -> None:
                     log.info("replication_report_delayed", extra={"reason": (last_reason := str(error))})
 
 
-CONTROLLER = Controller(
-    "image-replicated", report_replicated_images, since=RecordReplicated.since, on_every_member=True
-)
+CONTROLLER = Controller("image-replicated", report_replicated_images, on_every_member=True)

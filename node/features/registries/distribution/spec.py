@@ -14,7 +14,6 @@ from consensus.model.spec import ResourceSpec
 from node.outbound import client_context, is_valid_url
 from node.resources.kinds import Secret
 
-REMOTE_VERSION = 10  # The cluster version that introduces the kinds that name other registries.
 # A change to one of these fields could send the secrets elsewhere, so it must supply them again.
 SECRET_SCOPE = ("url", "token_hosts", "ca_certificate", "ecr_region")
 UPSTREAM_ACTOR = "system:upstream"  # The actor of the tags that a pull-through cache stores.

@@ -14,7 +14,7 @@ from consensus.errors import LogUnavailable
 from consensus.state.cluster import get_membership
 from consensus.state.resources import StoredResource
 from consensus.system import clock
-from node.features.registries.mirrors.kinds import MIRROR, Mirror
+from node.features.registries.mirrors.kinds import Mirror
 from node.features.registries.mirrors.metrics import MIRROR_BACKLOG, MIRROR_FAILED, MIRROR_FAILING, MIRROR_SKIPPED
 from node.features.registries.mirrors.sender import MirrorSender
 from node.features.registries.mirrors.status import (
@@ -87,4 +87,4 @@ def _publish_metrics(statuses: list[MirrorStatus]) -> None:
     MIRROR_SKIPPED.replace_series({each.name: each.skipped for each in statuses})
 
 
-CONTROLLER = Controller("mirrors", run_mirrors, since=MIRROR.since, on_every_member=True)
+CONTROLLER = Controller("mirrors", run_mirrors, on_every_member=True)

@@ -11,7 +11,6 @@ from consensus.model.globs import Glob, RepositoryGlob
 from consensus.model.names import RepositoryName
 from node.features.registries.distribution.spec import (
     MIRROR_KIND,
-    REMOTE_VERSION,
     SECRET_SCOPE,
     NamePrefix,
     RemoteRegistry,
@@ -69,7 +68,6 @@ async def _review(review: Review) -> None:
 MIRROR: ResourceKind[Mirror] = ResourceKind(
     MIRROR_KIND,
     Mirror,
-    since=REMOTE_VERSION,
     max_count=32,
     secret_scope=SECRET_SCOPE,
     review=_review,

@@ -16,7 +16,6 @@ from consensus.model.names import RepositoryName, Tag
 from consensus.state.cluster import get_membership
 from consensus.state.view import ReadTxn, ResourceRows
 from node.features.registries.distribution.spec import (
-    REMOTE_VERSION,
     SECRET_SCOPE,
     UPSTREAM_ACTOR,
     Host,
@@ -148,7 +147,6 @@ async def _review(review: Review) -> None:
 UPSTREAM: ResourceKind[Upstream] = ResourceKind(
     UPSTREAM_KIND,
     Upstream,
-    since=REMOTE_VERSION,
     max_count=100,
     secret_scope=SECRET_SCOPE,
     review=_review,

@@ -16,7 +16,7 @@ from node.access import Action
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, TooLarge
 from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.verdict import Criteria, PolicyViolation, decide
-from node.features.security.scanning.api import ImageSelector, require_version
+from node.features.security.scanning.api import ImageSelector
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import read_claims, signer_ids
 from node.management.operation import operation
@@ -142,7 +142,6 @@ async def preview_admission_draft(services: Services, request: AdmissionDraft) -
 def _preview(
     services: Services, request: AdmissionPreviewQuery, draft: AdmissionPolicy | None, txn: ReadTxn
 ) -> AdmissionPreview:
-    require_version(txn)
     stored = admission_policies(txn).all
     settings = ScanSettings(txn)
     deadline = clock.monotonic() + PAGE_SECONDS

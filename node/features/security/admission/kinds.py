@@ -9,7 +9,6 @@ from msgspec import Meta
 from consensus.model.globs import ends_in_single_star
 from consensus.model.rules import RuleIndex, ScopedSpec
 from consensus.model.spec import ResourceSpec
-from consensus.state.scans.commands import SCANS_VERSION
 from consensus.state.view import ReadTxn, ResourceRows
 from node.features.security.admission.expression import compile_expression, unknown_fields
 from node.features.security.scanning.kinds import DigestText, Signers, Text
@@ -94,5 +93,5 @@ async def _review(review: Review) -> None:
 
 
 ADMISSION_POLICY = ResourceKind(
-    ADMISSION_KIND, AdmissionPolicy, since=SCANS_VERSION, max_count=500, review=_review, related=(ADMISSION_KIND,)
+    ADMISSION_KIND, AdmissionPolicy, max_count=500, review=_review, related=(ADMISSION_KIND,)
 )

@@ -6,10 +6,10 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from consensus.state.resources import list_resources
-from consensus.state.scans.commands import FEED_KIND, SCANS_VERSION
+from consensus.state.scans.commands import FEED_KIND
 from consensus.state.view import ReadTxn
 from node.access import Action
-from node.errors import Conflict, NotFound, RegionDenied, UpgradeUnfinished
+from node.errors import Conflict, NotFound, RegionDenied
 from node.features.security.advisories import feeds
 from node.features.security.advisories.feeds import FeedContent
 from node.features.security.advisories.sources import SOURCE
@@ -108,14 +108,8 @@ async def remove_feed(services: Services, request: FeedRequest) -> FeedStatus:
     return feed
 
 
-def _require_version(txn: ReadTxn) -> None:
-    txn.observe(txn.applied)
-    if txn.cluster_version < SCANS_VERSION:
-        raise Conflict(str(UpgradeUnfinished("using advisories", SCANS_VERSION)))
-
-
 async def _prepare_write(services: Services) -> None:
-    await services.read(_require_version)
+    await services.read(lambda txn: txn.observe(txn.applied))
     try:
         await services.registry.checks.authorize_add(CONTINUATION, Addition(feeds.REPOSITORY))
     except RegionDenied as error:
@@ -123,7 +117,7 @@ async def _prepare_write(services: Services) -> None:
 
 
 def _status(txn: ReadTxn) -> AdvisoryStatus:
-    _require_version(txn)
+    txn.observe(txn.applied)
     stored = feeds.read_feeds(txn)
     sources = {each.name for each in list_resources(txn, SOURCE.name)}
     rows = []

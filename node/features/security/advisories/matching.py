@@ -221,4 +221,4 @@ async def match_packages(context: ControllerContext) -> None:
             pass
 
 
-CONTROLLER = Controller("advisory-matching", match_packages, since=RecordMatches.since)
+CONTROLLER = Controller("advisory-matching", match_packages)

@@ -8,7 +8,7 @@ from functools import partial
 import msgspec
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.scans.commands import SCANS_VERSION, Notice, RecordNotices
+from consensus.state.scans.commands import Notice, RecordNotices
 from consensus.state.view import ReadTxn
 from node.features.security.inspection.model import SEVERITIES, Advisory, PackageMatches
 from node.management.controllers import Controller, ControllerContext
@@ -72,4 +72,4 @@ async def report_scans(context: ControllerContext) -> None:
                 await context.propose(RecordNotices((notice,)))
 
 
-CONTROLLER = Controller("scan-summaries", report_scans, since=SCANS_VERSION)
+CONTROLLER = Controller("scan-summaries", report_scans)

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from consensus.model.globs import END
 from consensus.model.spec import ResourceSpec
 from consensus.state.resources import list_resources
-from consensus.state.scans.commands import SCANS_VERSION
 from consensus.system import clock
 from node.errors import RegistryError
 from node.features.security.advisories import feeds
@@ -49,7 +48,7 @@ class AdvisorySource(ResourceSpec, frozen=True):
     interval_seconds: Annotated[int, Meta(ge=1, le=10**8, description="The time between two downloads.")] = 6 * 3600
 
 
-SOURCE = ResourceKind("AdvisorySource", AdvisorySource, since=SCANS_VERSION, max_count=64)
+SOURCE = ResourceKind("AdvisorySource", AdvisorySource, max_count=64)
 
 
 async def sync_sources(context: ControllerContext) -> None:
@@ -116,4 +115,4 @@ async def _sync(context: ControllerContext, name: str, url: str, conditions: dic
     return new
 
 
-CONTROLLER = Controller("advisory-sources", sync_sources, since=SCANS_VERSION)
+CONTROLLER = Controller("advisory-sources", sync_sources)

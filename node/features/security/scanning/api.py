@@ -13,11 +13,11 @@ import msgspec
 from msgspec import Meta
 
 from consensus.model.names import Digest, RepositoryName, parse_reference
-from consensus.state.scans.commands import SCANS_VERSION, JobPriority
+from consensus.state.scans.commands import JobPriority
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action, Caller
-from node.errors import Conflict, InvalidRequest, ManifestUnknown, NotFound, TooLarge, UpgradeUnfinished
+from node.errors import Conflict, InvalidRequest, ManifestUnknown, NotFound, TooLarge
 from node.features.security.inspection.model import Severity
 from node.features.security.scanning.assignment import Assignments, assign, plan_jobs
 from node.features.security.scanning.report import ReportBuilder, ScanReport, decode_matches
@@ -52,7 +52,6 @@ class ImageSelector(ApiRequest, frozen=True):
 
     def resolve(self, txn: ReadTxn) -> tuple[RepositoryName, Digest]:
         """Return the repository and the digest, or raise NotFound."""
-        require_version(txn)
         repository = RepositoryName.parse(self.repository)
         reference = parse_reference(self.reference)
         if (view := txn.resolve(repository, reference)) is None:
@@ -95,12 +94,6 @@ class MatchingImage(Schema, frozen=True):
     matches: tuple[ContentMatch, ...]
 
 
-def require_version(txn: ReadTxn) -> None:
-    """Raise Conflict unless the cluster version allows scans."""
-    if txn.cluster_version < SCANS_VERSION:
-        raise Conflict(str(UpgradeUnfinished("scanning", SCANS_VERSION)))
-
-
 @operation("GET", "/scans/{repository}", Action.PULL, NotFound, Conflict, TooLarge)
 async def get_scan(services: Services, query: ImageSelector) -> ScanReport:
     """Get the vulnerability report of an image, or of all platforms of an index."""
@@ -135,7 +128,6 @@ def _builder(query: ImageSelector, txn: ReadTxn) -> ReportBuilder:
 
 
 def _search(caller: Caller, query: ContentQuery, txn: ReadTxn) -> Page[MatchingImage]:
-    require_version(txn)
     by_content = defaultdict[int, list[ContentMatch]](list)
     images = dict[tuple[str, bytes], list[ContentMatch]]()
     for content, matches in _matches(query, txn):

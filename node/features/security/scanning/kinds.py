@@ -12,7 +12,6 @@ from consensus.errors import DECODE_ERRORS
 from consensus.model.globs import END, RepositoryGlob
 from consensus.model.rules import ScopedSpec
 from consensus.model.spec import ResourceSpec
-from consensus.state.scans.commands import SCANS_VERSION
 from consensus.system import clock
 from node.features.security.inspection.model import KeylessSigner, NotationSigner, Pem, VexStatement
 from node.features.security.inspection.signatures.trust import (
@@ -151,11 +150,7 @@ async def _review_exceptions(review: Review) -> None:
             review.warnings.append(f"{kind} {name} has already expired, so it has no effect")
 
 
-SCAN_POLICY = ResourceKind("ScanPolicy", ScanPolicy, since=SCANS_VERSION, singleton=True)
-EXTERNAL_SCANNER = ResourceKind(
-    "ExternalScanner", ExternalScanner, since=SCANS_VERSION, max_count=8, secret_scope=("url", "registry_url")
-)
-EXCEPTION = ResourceKind(
-    _EXCEPTION_KIND, VulnerabilityException, since=SCANS_VERSION, review=_review_exceptions, related=(_EXCEPTION_KIND,)
-)
-VEX_SOURCE = ResourceKind("VexSource", VexSource, since=SCANS_VERSION, max_count=200)
+SCAN_POLICY = ResourceKind("ScanPolicy", ScanPolicy, singleton=True)
+EXTERNAL_SCANNER = ResourceKind("ExternalScanner", ExternalScanner, max_count=8, secret_scope=("url", "registry_url"))
+EXCEPTION = ResourceKind(_EXCEPTION_KIND, VulnerabilityException, review=_review_exceptions, related=(_EXCEPTION_KIND,))
+VEX_SOURCE = ResourceKind("VexSource", VexSource, max_count=200)

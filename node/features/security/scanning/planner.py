@@ -17,7 +17,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.state import events
 from consensus.state.cluster import get_membership
 from consensus.state.commands import DeleteManifest
-from consensus.state.scans.commands import FEED_KIND, SCANS_VERSION, Job, JobKind, JobPriority
+from consensus.state.scans.commands import FEED_KIND, Job, JobKind, JobPriority
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.cluster import calls
@@ -222,4 +222,4 @@ async def run_together(*jobs: Coroutine[None, None, None]) -> None:
         raise errors.exceptions[0] from None
 
 
-CONTROLLER = Controller("scan-planner", plan_scans, since=SCANS_VERSION)
+CONTROLLER = Controller("scan-planner", plan_scans)

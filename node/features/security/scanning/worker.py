@@ -11,7 +11,7 @@ from functools import partial
 
 from consensus.errors import ConsensusError
 from consensus.state.cluster import get_membership
-from consensus.state.scans.commands import SCANS_VERSION, Job, JobKind
+from consensus.state.scans.commands import Job, JobKind
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.errors import RegistryError
@@ -76,4 +76,4 @@ async def run_jobs(context: ControllerContext) -> None:
     await _Worker(context).run()
 
 
-CONTROLLER = Controller("scanner", run_jobs, since=SCANS_VERSION, on_every_member=True)
+CONTROLLER = Controller("scanner", run_jobs, on_every_member=True)

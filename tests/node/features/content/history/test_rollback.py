@@ -10,6 +10,7 @@ import httpx
 import pytest
 
 from chaos.harness.images import IMAGE_INDEX, digest_of
+from consensus.model.manifest import parse_manifest
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state.commands import (
     Command,
@@ -17,7 +18,7 @@ from consensus.state.commands import (
     DeleteManifest,
     ExpireManifests,
     MoveTags,
-    RaiseClusterVersion,
+    PutManifest,
     TagMove,
     TrimEvents,
 )
@@ -95,12 +96,16 @@ async def test_deleted_untagged_manifest_is_restored_under_a_new_tag(api: Manage
 
 
 async def test_rollback_restores_the_deleted_child_of_a_tag_that_has_not_moved(tmp_path: Path) -> None:
-    """Release 0.2 allowed that deletion, so an upgraded cluster can have such tags."""
-    async with managed_node(tmp_path, cluster_version=2) as api:
+    """A sparse index can be tagged after one of its children was deleted."""
+    async with managed_node(tmp_path) as api:
         child = await api.node.push_image("team/app", "*")
-        await api.node.push_manifest("team/app", "v1", index(child), media_type=IMAGE_INDEX)
-        for command in (DeleteManifest(RepositoryName("team/app"), Digest.parse(child)), RaiseClusterVersion(3)):
-            await propose(api.node.proposer, command)
+        repository = RepositoryName("team/app")
+        await propose(api.node.proposer, DeleteManifest(repository, Digest.parse(child)))
+        content = index(child)
+        facts = parse_manifest(content, IMAGE_INDEX).facts
+        digest = Digest.parse(digest_of(content))
+        sparse = PutManifest(repository, digest, len(content), content, facts, (Tag("v1"),), sparse=True)
+        await propose(api.node.proposer, sparse)
         (change,) = (await api.post("/rollbacks", **V1, to=digest_of(index(child))))["changes"]
         assert (change["current"], change["restored_manifests"]) == (change["target"], 1)
         assert (await api.node.client.get(f"/v2/team/app/manifests/{child}")).status_code == 200

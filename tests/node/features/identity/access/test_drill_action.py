@@ -1,43 +1,17 @@
-"""The action drill, whose name a member of release 0.5 cannot decode."""
+"""The grants that allow the action drill."""
 
 from __future__ import annotations
 
-from pathlib import Path
-
-import pytest
-
 from chaos.harness.access import binding
-from consensus.state.commands import RaiseClusterVersion
-from tests.support.access import SecuredNode, Sender, secured_node
-from tests.support.management import document, problems
+from tests.support.access import SecuredNode, Sender
+from tests.support.management import document
 
 ROLE = document("Role", "driller", {"actions": ["pull", "drill"]})
-REFUSAL = "drill needs cluster version 6, but the cluster is at version 5; see `meridian cluster version`"
 
 
 async def may_drill(node: SecuredNode, sender: Sender, **query: str) -> bool:
     response = await node.call(sender, "GET", "/auth/permission", action="drill", **query)
     return bool(response.raise_for_status().json()["allowed"])
-
-
-@pytest.mark.usefixtures("cheap_passwords")
-async def test_name_is_not_stored_before_cluster_version_6(data_dir: Path) -> None:
-    async with secured_node(data_dir, cluster_version=5) as node:
-        alice = await node.user("alice", "admin")
-        assert await may_drill(node, alice)
-        await node.admin.apply(document("Role", "driller", {"actions": ["manage"], "description": "drill"}))
-        (await node.call(alice, "POST", "/tokens", name="other", actions=["manage"])).raise_for_status()
-        requests = (
-            ("POST", "/apply", {"resources": [ROLE]}),
-            ("PUT", "/resources/Role/driller", {"spec": ROLE["spec"]}),
-            ("POST", "/tokens", {"name": "drills", "actions": ["pull", "drill"]}),
-        )
-        for method, path, body in requests:
-            (message,) = problems(await node.call(alice, method, path, **body)).values()
-            assert message.endswith(REFUSAL)
-        await node.services.proposer.propose(RaiseClusterVersion(6))
-        for method, path, body in requests:
-            (await node.call(alice, method, path, **body)).raise_for_status()
 
 
 async def test_only_a_grant_on_all_repositories_allows_drills(secured: SecuredNode) -> None:

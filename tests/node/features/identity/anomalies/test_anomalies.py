@@ -24,7 +24,7 @@ from tests.support.console.client import Browser, Document
 from tests.support.controllers import controller_context
 from tests.support.gateway.audit import record
 from tests.support.lifecycle.webhooks import put_manifest
-from tests.support.management import ManagedNode, document, managed_node, problems
+from tests.support.management import ManagedNode, document, managed_node
 from tests.support.waiting import until
 
 START = 3000 * WEEK_MS
@@ -253,8 +253,3 @@ async def test_console_lists_the_reports(api: ManagedNode) -> None:
     assert "No recent activity was unusual" in Document(await browser.get("/ui/security/activity")).text
     await controller_context(api).propose(RecordNotices((notice,)))
     assert "<b> pulled" in Document(await browser.get("/ui/security/activity")).text
-
-
-async def test_list_needs_the_cluster_version(data_dir: Path) -> None:
-    async with managed_node(data_dir, cluster_version=7) as api:
-        assert "cluster version 8" in problems(await api.client.get("/anomalies"), 409)[""]

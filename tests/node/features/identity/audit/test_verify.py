@@ -348,12 +348,6 @@ async def test_controller_signs_only_after_changes(data_dir: Path, monkeypatch: 
         assert api.services.state.read(events.latest_cursor) == 5
 
 
-async def test_checkpoint_needs_the_cluster_version(data_dir: Path) -> None:
-    async with managed_node(data_dir, cluster_version=4) as api:
-        assert "cluster version 5" in problems(await api.client.post("/audit/checkpoints", json={}), 409)[""]
-        assert "0 events are intact" in await success(api, "verify")
-
-
 async def test_list_accepts_login_names_and_rejects_unknown_types(api: ManagedNode) -> None:
     names = {"robot+ci": "robot:ci", "corp/a+b": "user:corp/a+b", "unknown": "unknown", "system:x": "system:x"}
     record(api.services.config, *((AuditType.MANIFEST_PULLED, each, "team/a") for each in names.values()))

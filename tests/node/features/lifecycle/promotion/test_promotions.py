@@ -134,11 +134,6 @@ async def test_rule_that_is_added_after_the_preview_applies(
     assert await digest_at(api, "prod/app", "v1") == (digest if status == 200 else None)
 
 
-async def test_old_cluster_version_is_a_clear_error(tmp_path: Path) -> None:
-    async with managed_node(tmp_path, cluster_version=6) as api:
-        assert "needs cluster version 7" in problems(await promote(api, "a:v1 b"), 409)[""]
-
-
 async def test_permissions_are_checked_without_revealing_repositories(tmp_path: Path) -> None:
     async with secured_node(tmp_path) as node:
         for repository in ("team/app", "secret/app"):

@@ -14,7 +14,7 @@ from consensus.system import clock
 from node.features.lifecycle.retention import planner, runs
 from tests.support.access import advance_wall_clock, secured_node
 from tests.support.lifecycle.retention import Repo, policy, signature_tag
-from tests.support.management import document, managed_node, problems
+from tests.support.management import document, problems
 
 
 def builds(count: int) -> list[str]:
@@ -285,18 +285,6 @@ async def test_maintainers_reach_only_their_repositories(tmp_path: Path) -> None
 )
 async def test_policy_without_a_sensible_rule_is_refused(repo: Repo, spec: dict[str, Any]) -> None:
     assert problems(await repo.api.try_apply(policy(**spec)))
-
-
-async def test_operations_wait_for_the_upgrade(tmp_path: Path) -> None:
-    image, digest = {"repository": "team/app", "reference": "v1"}, f"sha256:{'0' * 64}"
-    bodies = {"/retention/runs": {}, "/retention/undo": {"run": 1}, "/pins": {"images": [image]}}
-    async with managed_node(tmp_path, cluster_version=6) as api:
-        responses = [await api.client.post(path, json=body) for path, body in bodies.items()]
-        responses += [
-            await api.client.get("/retention/preview"),
-            await api.client.post("/purges", json={"digest": digest}),
-        ]
-        assert all("needs cluster version 7" in problems(each, 409)[""] for each in responses)
 
 
 async def test_rollback_of_a_deletion_does_not_displace_newer_tags(repo: Repo) -> None:

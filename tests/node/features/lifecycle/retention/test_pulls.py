@@ -12,13 +12,14 @@ from unittest.mock import Mock
 import pytest
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.commands import LastPull, RaiseClusterVersion, RecordPulls
+from consensus.state.commands import LastPull, RecordPulls
 from consensus.system import clock
 from node.features.lifecycle.retention import pulls
 from node.features.lifecycle.retention.decisions import CANARY_TYPE
 from node.features.lifecycle.retention.pulls import PULLS_FILE, PullRecorder
 from node.telemetry.audit import AuditType, no_audit
 from tests.support.access import advance_wall_clock
+from tests.support.consensus.state_node import mark_as_restored
 from tests.support.lifecycle.retention import Repo, policy, signature_tag
 from tests.support.management import managed_node
 from tests.support.waiting import until
@@ -59,12 +60,12 @@ async def test_untagged_images_can_expire_by_pulls_alone(repo: Repo, monkeypatch
     assert await repo.manifests() == {tagged, pulled}
 
 
-async def test_rules_wait_for_a_full_period_after_the_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with managed_node(tmp_path, cluster_version=6) as api:
+async def test_rules_wait_for_a_full_period_after_a_restore(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with managed_node(tmp_path) as api:
         repo = Repo(api)
         await repo.image("old")
         advance_wall_clock(monkeypatch, 5000)
-        await api.node.proposer.propose(RaiseClusterVersion(7))
+        mark_as_restored(api.services.this_member.state_dir)
         new = await repo.image()
         await api.apply(policy(keep_pulled_within_seconds=1000, remove_untagged_after_seconds=1))
         advance_wall_clock(monkeypatch, 10)

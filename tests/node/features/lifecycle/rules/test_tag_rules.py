@@ -34,14 +34,6 @@ async def test_glob_with_a_single_star_gets_a_warning(api: ManagedNode) -> None:
     assert not (await api.apply(NAMING))["warnings"]
 
 
-async def test_old_cluster_version_has_no_rules(tmp_path: Path) -> None:
-    async with managed_node(tmp_path, cluster_version=6) as api:
-        response = await api.try_apply(immutable())
-        assert response.is_client_error
-        assert "version 7" in response.text
-        assert await api.items("/quotas") == (await api.get("/repositories/team/app/rules"))["rules"] == []
-
-
 @pytest.mark.parametrize("padding", [0, 300_000], ids=["small", "staged"])
 async def test_push_to_an_immutable_tag_is_denied_unless_it_changes_nothing(api: ManagedNode, padding: int) -> None:
     await api.apply(immutable())

@@ -256,15 +256,6 @@ async def test_delivery_log_hides_repositories_that_the_caller_cannot_see(
     assert [each["subject"] for each in await api.items("/webhooks/deploy/deliveries")] == ["team/app:a", ""]
 
 
-async def test_operations_fail_clearly_before_the_upgrade(data_dir: Path) -> None:
-    async with managed_node(data_dir, cluster_version=6) as api:
-        assert await api.items("/webhooks") == []
-        assert "cluster version" in (await api.try_apply(webhook("https://example.com"))).text
-        problems(await api.client.get("/webhooks/deploy/deliveries"), 404)
-        problems(await api.client.post("/webhooks/deploy/test", json={}), 404)
-        problems(await api.client.post("/webhooks/deploy/replay", json={"after": "0"}), 404)
-
-
 async def test_events_of_the_security_features_are_sent(api: ManagedNode, receiver: WebhookReceiver) -> None:
     types, digest = get_args(NoticeType), Digest.parse(await put_manifest(api, b"image"))
     assert not (await api.apply(webhook(receiver.url, events=types)))["warnings"]

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
-import pytest
-
-from tests.support.access import SecuredNode, secured_node
+from tests.support.access import SecuredNode
 from tests.support.management import document
 
 PATH = "/regions/eu/fault"
@@ -21,10 +17,3 @@ async def test_faults_need_the_permission_drill_and_a_cluster(secured: SecuredNo
     assert "standalone" in injected.text
     for seconds in (0.5, 3601):
         assert (await secured.call(robot, "POST", PATH, faults=["isolate"], seconds=seconds)).status_code == 400
-
-
-@pytest.mark.usefixtures("cheap_passwords")
-async def test_faults_need_cluster_version_6(data_dir: Path) -> None:
-    async with secured_node(data_dir, cluster_version=5) as node:
-        response = await node.call(await node.user("alice", "admin"), "POST", PATH, faults=["isolate"], seconds=1)
-    assert (response.status_code, "need cluster version 6" in response.text) == (409, True)

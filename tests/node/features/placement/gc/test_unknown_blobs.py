@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from consensus.model.names import Digest
-from consensus.state.commands import DeleteBlob, PurgeImages, RaiseClusterVersion
+from consensus.state.commands import DeleteBlob, PurgeImages
 from consensus.system import clock
 from node.features.placement.gc.collector import PURGE_CURSOR_FILE
 from node.storage.protection import update_checkpoint
@@ -83,7 +83,6 @@ async def test_old_purge_is_not_repeated_after_a_rejoin(
 ) -> None:
     async with store_with_log(tmp_path) as node:
         (digest,) = await node.push(b"pushed again in the halted member's history")
-        await node.log.propose(RaiseClusterVersion(PurgeImages.since))
         purged_ms = clock.wall_ms() + purge_error_ms
         with pytest.MonkeyPatch.context() as wrong_clock:
             wrong_clock.setattr(clock, "wall_ms", lambda: purged_ms)

@@ -14,11 +14,12 @@ import pytest
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, build_manifest, descriptor_of
 from consensus.errors import LogUnavailable
 from consensus.model.names import RepositoryName, Tag
-from consensus.state.commands import RaiseClusterVersion, RecordReplicated, TaggedImage
+from consensus.state.commands import RecordReplicated, TaggedImage
 from consensus.system import clock
 from node.cluster.inventory_db import Inventory
 from node.features.operations.divergence.salvage import Salvage
 from node.features.placement.replication import replicated
+from tests.support.consensus.state_node import mark_as_restored
 from tests.support.content import typed_digest
 from tests.support.controllers import controller_context
 from tests.support.gateway.audit import tamper
@@ -149,11 +150,11 @@ async def test_history_and_rollbacks_ignore_the_events(member: Member) -> None:
 
 
 async def test_old_tags_and_standalone_nodes_report_nothing(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with managed_node(data_dir, cluster_version=6) as api:
+    async with managed_node(data_dir) as api:
         await set_tags(api, "old")
         pushed_ms = clock.wall_ms()
         await until(lambda: clock.wall_ms() > pushed_ms)
-        await api.services.proposer.propose(RaiseClusterVersion(7))
+        mark_as_restored(api.services.this_member.state_dir)
         await set_tags(api, "new")
         await replicated.report_replicated_images(controller_context(api))
         with closing((member := Member(api, monkeypatch)).inventory):

@@ -430,14 +430,6 @@ async def test_changes_by_another_mirror_are_not_passed_on(site: Site) -> None:
     assert await site.copy_of(ONE.digest) is None
 
 
-async def test_mark_of_a_mirror_stays_out_of_the_log_until_every_member_can_read_it(data_dir: Path) -> None:
-    async with managed_node(data_dir, cluster_version=9) as api:
-        await ScanningNode(api).push("app", ONE)
-        headers = {"meridian-mirror": "1", "content-type": ONE.media_type}
-        (await api.node.client.put("/v2/app/manifests/v1", content=ONE.manifest, headers=headers)).raise_for_status()
-        assert [each["detail"] for each in await api.items("/events", types="tag.set")] == [""]
-
-
 @pytest.mark.parametrize(
     ("scheme", "warnings"), [("https", []), ("http", ["Mirror/a sends its credentials without TLS"])]
 )

@@ -15,7 +15,7 @@ from consensus.state.scans.commands import FEED_KIND
 from node.features.lifecycle.retention import runs
 from node.features.operations.backup.state import detach
 from node.features.security.advisories import api, feeds
-from tests.support.management import ManagedNode, document, managed_node, problems
+from tests.support.management import ManagedNode, document, problems
 from tests.support.security.advisories import osv_record
 from tests.support.security.feeds import import_records, match_all, record_scan, stored_matches
 
@@ -87,17 +87,6 @@ async def test_a_denied_region_stores_no_part(node: ManagedNode) -> None:
     await node.apply(document("ResidencyRule", "not-here", {"repositories": ["meridian/**"], "regions": ["eu"]}))
     response = await node.client.post("/advisories/parts", json={"content": "YQ=="})
     assert "meridian/advisories" in problems(response, 409)[""]
-
-
-async def test_every_operation_needs_the_cluster_version(data_dir: Path) -> None:
-    async with managed_node(data_dir, cluster_version=7) as old:
-        for response in (
-            await old.client.get("/advisories"),
-            await old.client.post("/advisories/parts", json={"content": "YQ=="}),
-            await old.client.post("/advisories/feeds", json={"feeds": [{"origin": "", "parts": [], "records": {}}]}),
-            await old.client.delete("/advisories/feeds/a"),
-        ):
-            assert "needs cluster version 8" in problems(response, 409)[""]
 
 
 async def test_a_restored_state_keeps_the_feeds(node: ManagedNode, data_dir: Path) -> None:

@@ -14,7 +14,7 @@ from node.features.security.inspection.model import Evidence
 from node.features.security.inspection.sandbox import InspectionFailed, IsolatedCall
 from node.features.security.scanning import jobs, worker
 from node.features.security.scanning.results import ExternalFinding, ExternalReport
-from tests.support.management import document, managed_node, problems
+from tests.support.management import document, problems
 from tests.support.security.advisories import osv_record
 from tests.support.security.images import (
     INDEX,
@@ -290,11 +290,3 @@ async def test_promotion_asks_the_scanners_of_its_target(node: ScanningNode, mon
     await node.push("dev/app", IMAGE, "v1")
     request = {"images": [{"source": "dev/app:v1", "target": "prod/app"}]}
     assert "X-1 in zlib" in problems(await node.api.client.post("/promotions", json=request), 403)[""]
-
-
-async def test_operations_wait_for_the_upgrade(tmp_path: Path) -> None:
-    async with managed_node(tmp_path, cluster_version=7) as api:
-        await ScanningNode(api).push("team/app", IMAGE, "v1")
-        assert not await ScanningNode(api).refusal("team/app", "v1")
-        for path in ("/scans/team/app?reference=v1", "/admissions/team/app?reference=v1", "/search/contents?package=a"):
-            assert "version 8" in problems(await api.client.get(path), 409)[""]

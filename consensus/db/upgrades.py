@@ -1,0 +1,66 @@
+"""Scheman upgrades, which turn the state of one cluster version into that of the next.
+
+`schema.sql` is the schema of the initial cluster version, and is never edited. An upgrade runs inside the transaction
+that applies `RaiseClusterVersion`. All members therefore upgrade at the same log index, and a crash leaves either the
+old state or the new one.
+
+An upgrade must be deterministic and must never change after its release. A new build runs on the old schema until the
+version is raised, so code that needs an upgrade must check the cluster version first.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+
+# The log index at which the tag `t` was set, in a state before version 11, or 0 if that event has been trimmed. It is
+# not the mod index if retention was undone, which gave the tag its former time less a millisecond.
+SET_INDEX_FROM_EVENTS = (
+    "(SELECT coalesce(max(e.entry), 0) FROM events e"
+    " WHERE e.repository = (SELECT name FROM repositories WHERE id = t.repository) AND e.tag = t.name AND e.tag <> ''"
+    " AND e.type = 'tag.set' AND e.detail NOT GLOB 'undo of *' AND e.time_ms - t.time_ms BETWEEN 0 AND 10)"
+)
+# See `consensus.model.tag_order`. `set_index` is null if it equals the mod index.
+_TAG_ORDER = (
+    "ALTER TABLE tags ADD COLUMN set_index INTEGER",
+    "ALTER TABLE tags ADD COLUMN source_ms INTEGER",
+    "ALTER TABLE removed_tags ADD COLUMN set_index INTEGER",
+    "ALTER TABLE removed_tags ADD COLUMN source_ms INTEGER",
+    f"UPDATE tags AS t SET set_index = {SET_INDEX_FROM_EVENTS} WHERE mod_index <> {SET_INDEX_FROM_EVENTS}",  # noqa: S608
+    f"UPDATE removed_tags AS t SET set_index = {SET_INDEX_FROM_EVENTS}",  # noqa: S608
+    "ALTER TABLE manifests ADD COLUMN pulled_index INTEGER NOT NULL DEFAULT 0",  # The last entry that recorded a pull.
+    "UPDATE manifests SET pulled_index = (SELECT max(entry) + 1 FROM events) WHERE pulled_ms > 0",
+)
+
+# The links that wait for a manifest: new ones, and unreferenced ones whose mark a client has removed again.
+_PENDING_LINKS = (
+    "CREATE TABLE pending_links (repository INTEGER NOT NULL, blob INTEGER NOT NULL, PRIMARY KEY (repository, blob))"
+    " STRICT, WITHOUT ROWID",
+    "CREATE TRIGGER pending_link_added AFTER INSERT ON links BEGIN"
+    " INSERT OR IGNORE INTO pending_links VALUES (new.repository, new.blob); END",
+    "CREATE TRIGGER pending_link_renewed AFTER DELETE ON gc_marks BEGIN INSERT OR IGNORE INTO pending_links"
+    " SELECT repository, blob FROM links WHERE repository = old.repository AND blob = old.blob"
+    " AND NOT EXISTS (SELECT 1 FROM manifest_blobs WHERE repository = old.repository AND blob = old.blob); END",
+    "CREATE TRIGGER pending_link_referenced AFTER INSERT ON manifest_blobs BEGIN"
+    " DELETE FROM pending_links WHERE repository = new.repository AND blob = new.blob; END",
+    "CREATE TRIGGER pending_link_removed AFTER DELETE ON links BEGIN"
+    " DELETE FROM pending_links WHERE repository = old.repository AND blob = old.blob; END",
+)
+
+# A repeated purge finds the blobs of the first one through its events.
+_PURGE_EVENTS = (
+    "CREATE INDEX purge_events_by_digest ON events (digest) WHERE type IN ('blob.purged', 'manifest.purged')",
+    "CREATE INDEX blob_purge_events ON events (type) WHERE type = 'blob.purged'",
+)
+
+# The SQL statements that lead to each cluster version from the one before it.
+UPGRADES: dict[int, tuple[str, ...]] = {
+    11: (*_PENDING_LINKS, *_TAG_ORDER, *_PURGE_EVENTS),
+}
+
+
+def upgrade_schema(connection: sqlite3.Connection, current: int, target: int) -> None:
+    """Run the upgrades from version `current` to version `target` in the caller's transaction."""
+    for version in range(current + 1, target + 1):
+        for statement in UPGRADES[version]:
+            connection.execute(statement)
+    connection.execute("UPDATE meta SET cluster_version = ?", (target,))

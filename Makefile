@@ -26,8 +26,8 @@ SERVER_PYTHON ?= 3.11
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help up down demo test test-all test-e2e test-slow test-chaos test-chaos-smoke coverage conformance soak fuzz check \
-	test-etcd test-on-etcd test-drills test-identity test-deploy test-security dist format docs docs-serve lock clean bench bench-compare bench-wan bench-cold bench-layers bench-durable bench-s3 bench-pulls \
-	bench-leases bench-learners bench-scale etcd-stubs
+	test-etcd test-on-etcd test-drills test-identity test-deploy test-security dist format docs docs-serve lock clean bench bench-compare \
+	etcd-stubs
 
 help: ## List the targets.
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 18
@@ -192,42 +192,14 @@ lock: ## Update the lock files after a change to pyproject.toml (needs uv).
 	$(LOCK) --group docs --constraint requirements.lock --constraint requirements-dev.lock -o requirements-docs.lock
 	$(LOCK) --group fuzz -o requirements-fuzz.lock
 
+# `python -m bench` lists all benchmarks. Only a complete run replaces the results in bench/results.
 bench: $(RUNTIME) ## Compare speed and memory with other registries (ONLY=TLS for the headline cases, or QUICK=1).
 	@.ci/install-clients bench
-	$(BIN)/python -m bench $(if $(QUICK),--quick) $(if $(ONLY),--only "$(ONLY)")
+	$(BIN)/python -m bench registries $(if $(QUICK),--quick) $(if $(ONLY),--only "$(ONLY)") \
+		$(if $(QUICK)$(subst TLS,,$(ONLY)),,--publish)
 
 bench-compare: $(RUNTIME) ## Compare the speed of the working tree with the revision BASE (ONLY=word).
-	$(BIN)/python -m bench.compare $(or $(BASE),$(error set BASE to a git revision)) $(if $(ONLY),--only "$(ONLY)")
-
-bench-wan: $(RUNTIME) ## Measure write latency, throughput and leader stability over an emulated WAN (MINUTES).
-	$(BIN)/python -m bench.wan --minutes $(or $(MINUTES),10)
-
-bench-cold: $(RUNTIME) ## Measure cold pulls of small images (needs root and crane).
-	$(BIN)/python -m bench.cold
-	$(BIN)/python -m bench.cold --congestion-control bbr
-
-bench-layers: $(RUNTIME) ## Measure on-demand layer fetches between regions (needs root).
-	$(BIN)/python -m bench.fetch
-
-bench-durable: $(RUNTIME) ## Measure pushes that wait for a copy in a second region (needs root).
-	$(BIN)/python -m bench.durable
-
-bench-s3: $(DEV) ## Compare a node that stores blobs in S3 with `aws s3 cp`.
-	$(PIP) --require-hashes -r requirements-bench.lock
-	$(BIN)/python -m bench.s3
-
-bench-pulls: $(RUNTIME) ## Replay a trace of pulls to compare placement strategies.
-	$(BIN)/python -m bench.pulls
-
-bench-leases: $(RUNTIME) ## Check the latency and failover goals of read leases (about two hours).
-	$(BIN)/python -m bench.leases
-
-bench-learners: $(RUNTIME) ## Compare the latency of writes with nine learners and with none.
-	$(BIN)/python -m bench.learners
-
-bench-scale: $(RUNTIME) ## Measure both log engines with up to 12 nodes and a million manifests (needs wrk; ARGS).
-	@.ci/install-clients etcd
-	$(BIN)/python -m bench.scale $(ARGS)
+	$(BIN)/python -m bench compare $(or $(BASE),$(error set BASE to a git revision)) $(if $(ONLY),--only "$(ONLY)")
 
 clean: ## Remove .venv, build output and caches. Cluster data is kept.
 	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .coverage*

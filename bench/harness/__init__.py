@@ -1,5 +1,1 @@
-"""Shared code for the benchmarks.
-
-This package starts the servers under test, generates test data and load, defines the cases and goals of the registry
-comparison, and formats results as Markdown, JSON and SVG.
-"""
+"""Shared code of the benchmarks, which starts servers, generates data and load, and writes the results pages."""

@@ -7,7 +7,7 @@ import statistics
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
-from bench.harness.report import table
+from bench.harness.pages import table
 from chaos.harness import procfs
 from chaos.harness.node import NodeProcess
 from consensus.system import clock
@@ -15,15 +15,14 @@ from consensus.system import clock
 Cores = Mapping[str, float]
 """CPU seconds per second (the number of busy cores), by category."""
 
-TESTED_GATEWAYS, WRK, METADATA_SERVERS, OTHER_GATEWAYS, PUSH_CLIENT, OTHER, IDLE = CATEGORIES = (
-    "gateways under test",
-    "wrk",
-    "metadata servers",
-    "other gateways",
-    "pushing client",
-    "other processes",
-    "idle",
-)
+TESTED_GATEWAYS = "gateways under test"
+WRK = "wrk"
+METADATA_SERVERS = "metadata servers"
+OTHER_GATEWAYS = "other gateways"
+PUSH_CLIENT = "pushing client"
+OTHER = "other processes"
+IDLE = "idle"
+CATEGORIES = (TESTED_GATEWAYS, WRK, METADATA_SERVERS, OTHER_GATEWAYS, PUSH_CLIENT, OTHER, IDLE)
 
 
 class CpuUsageMeter:

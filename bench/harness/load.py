@@ -7,17 +7,20 @@ import hashlib
 import json
 import os
 import socket
+import statistics
 import subprocess
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
-from http.client import HTTPConnection, HTTPResponse, HTTPSConnection
+from http.client import HTTPConnection, HTTPSConnection
+from itertools import chain
 from pathlib import Path
-from urllib.parse import urlsplit
 
 from bench.harness.servers import RunningServer, program, unverified_tls
+from chaos.harness import oci
 from consensus.system import clock
 
 KB = 1000
@@ -230,65 +233,16 @@ def connect_to(server: RunningServer) -> HTTPConnection:
     return connection
 
 
-def expect(response: HTTPResponse, status: int) -> HTTPResponse:
-    """Read the response's body and return the response.
-
-    Raises:
-        LoadFailed: the response has a different status.
-    """
-    body = response.read()
-    if response.status != status:
-        raise LoadFailed(f"expected status {status}, got {response.status}: {body[:500]!r}")
-    return response
-
-
 def has_blob(connection: HTTPConnection, repository: str, content: SyntheticBlob) -> bool:
     """Return whether the repository contains the blob."""
-    connection.request("HEAD", f"/v2/{repository}/blobs/{content.digest}")
-    response = connection.getresponse()
+    response = oci.open_response(connection, oci.get_blob(repository, content.digest).as_head())
     response.read()
     return response.status == 200
 
 
 def upload(connection: HTTPConnection, repository: str, content: SyntheticBlob, *, streamed: bool = True) -> None:
-    """Push one blob.
-
-    After the initial POST, a streamed upload sends the content in one PATCH followed by an empty PUT, as docker does.
-    Otherwise, the content is sent in the PUT.
-    """
-    connection.request("POST", f"/v2/{repository}/blobs/uploads/", headers={"Content-Length": "0"})
-    location = expect(connection.getresponse(), 202).headers["Location"]
-    if streamed:
-        location = send(connection, "PATCH", location, content, 202).headers["Location"]
-    target = f"{location}{'&' if urlsplit(location).query else '?'}digest={content.digest}"
-    if streamed:
-        connection.request("PUT", request_target(target), headers={"Content-Length": "0"})
-        expect(connection.getresponse(), 201)
-    else:
-        send(connection, "PUT", target, content, 201)
-
-
-def send(connection: HTTPConnection, method: str, location: str, content: SyntheticBlob, status: int) -> HTTPResponse:
-    """Send one request with the blob as its body, and check the status of the response."""
-    connection.putrequest(method, request_target(location))
-    connection.putheader("Content-Type", "application/octet-stream")
-    connection.putheader("Content-Length", str(content.size_bytes))
-    connection.endheaders()
-    for block in content.blocks():
-        connection.send(block)
-    return expect(connection.getresponse(), status)
-
-
-def request_target(location: str) -> str:
-    """Return the path and query of a Location header, which may be relative or absolute."""
-    parts = urlsplit(location)
-    return f"{parts.path}?{parts.query}" if parts.query else parts.path
-
-
-def put_manifest(connection: HTTPConnection, repository: str, tag: str, manifest: bytes, media_type: str) -> None:
-    """Push one manifest under a tag."""
-    connection.request("PUT", f"/v2/{repository}/manifests/{tag}", body=manifest, headers={"Content-Type": media_type})
-    expect(connection.getresponse(), 201)
+    """Push a synthetic blob with `oci.upload_blob`."""
+    oci.upload_blob(connection, repository, content.digest, content.blocks(), content.size_bytes, streamed=streamed)
 
 
 def list_tag_pages(connection: HTTPConnection, path: str) -> tuple[list[str], int]:
@@ -296,34 +250,18 @@ def list_tag_pages(connection: HTTPConnection, path: str) -> tuple[list[str], in
     paths = [path]
     tags = 0
     while True:
-        connection.request("GET", paths[-1])
-        response = connection.getresponse()
-        body = response.read()
-        if response.status != 200:
-            raise LoadFailed(f"listing tags failed with status {response.status}: {body[:500]!r}")
+        response = oci.open_response(connection, oci.next_page(paths[-1]))
+        body = oci.read_body(response, 200)
         tags += len(json.loads(body)["tags"])
         link = response.headers["Link"]
         if not link:
             return paths, tags
-        paths.append(request_target(link[1 : link.index(">")]))
+        paths.append(oci.target_of(link[1 : link.index(">")]))
 
 
 def download(connection: HTTPConnection, repository: str, content: SyntheticBlob) -> None:
-    """Pull one blob and discard its content.
-
-    Raises:
-        LoadFailed: the status is not 200, or the response has the wrong length.
-    """
-    connection.request("GET", f"/v2/{repository}/blobs/{content.digest}")
-    response = connection.getresponse()
-    buffer = bytearray(min(BLOCK_BYTES, content.size_bytes + 1))
-    received = 0
-    while count := response.readinto(buffer):
-        received += count
-    if response.status != 200 or received != content.size_bytes:
-        raise LoadFailed(
-            f"blob download failed: status {response.status}, received {received} of {content.size_bytes} bytes"
-        )
+    """Pull a synthetic blob with `oci.download_blob`."""
+    oci.download_blob(connection, repository, content.digest, content.size_bytes)
 
 
 def run_concurrently(
@@ -346,15 +284,45 @@ def run_concurrently(
 
     started = clock.monotonic()
     with ThreadPoolExecutor(clients) as pool:
-        durations = sorted(
-            item for batch in pool.map(client, [contents[n::clients] for n in range(clients)]) for item in batch
-        )
+        batches = [contents[first::clients] for first in range(clients)]
+        durations = list(chain.from_iterable(pool.map(client, batches)))
     seconds = clock.monotonic() - started
-    p99 = durations[min(len(durations) - 1, int(len(durations) * 0.99))]
     return LoadResult(
         len(contents),
-        sum(item.size_bytes for item in contents),
+        sum(content.size_bytes for content in contents),
         seconds,
-        p50_ms=durations[len(durations) // 2] * 1e3,
-        p99_ms=p99 * 1e3,
+        p50_ms=percentile(durations, 0.5) * 1e3,
+        p99_ms=percentile(durations, 0.99) * 1e3,
     )
+
+
+def get_during(
+    work: Callable[[threading.Event], None], url: str, *, seconds: float, headers: Sequence[str] = ()
+) -> LoadResult:
+    """Repeat a GET on eight connections while `work` runs in a thread. It must return once its event is set."""
+    done = threading.Event()
+    with ThreadPoolExecutor() as pool:
+        working = pool.submit(work, done)
+        try:
+            result = get(url, connections=8, seconds=seconds, headers=headers, extra_script=with_uncorrected_p99(8))
+        finally:
+            done.set()
+    working.result()
+    return result
+
+
+def median_rate(results: Iterable[LoadResult]) -> float:
+    """Return the median number of requests per second."""
+    return statistics.median(result.requests / result.seconds for result in results)
+
+
+def format_rate_and_p99(results: Sequence[LoadResult]) -> list[str]:
+    """Return two table cells: the medians of the requests per second, and of the uncorrected p99 in milliseconds."""
+    p99_ms = statistics.median(result.uncorrected_p99_ms for result in results)
+    return [f"{median_rate(results):,.0f}", f"{p99_ms:.1f}"]
+
+
+def percentile(values: Iterable[float], fraction: float) -> float:
+    """Return the value that `fraction` of the values do not exceed, or 0 if there are no values."""
+    ordered = sorted(values)
+    return ordered[min(len(ordered) - 1, int(len(ordered) * fraction))] if ordered else 0.0

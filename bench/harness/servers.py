@@ -71,7 +71,7 @@ MERIDIAN = ServerSpec(
     serve_args="serve --config $directory/config",
     version_arg="version",
     ready_url="http://127.0.0.1:$admin/readyz",
-    # The data directory defaults to ./data. Fewer keys let `bench.compare` start older revisions.
+    # The data directory defaults to ./data. Fewer keys let `bench.comparison.revisions` start older revisions.
     config="""
 [listen]
 address = "127.0.0.1:$port"

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import Protocol
 
 from chaos.lab.topology import Topology
@@ -13,23 +11,6 @@ from consensus.raft.core import RaftTiming
 MARGIN_SECONDS = drift_margin(LEASE_SECONDS)
 # Long enough for a new leader to wait out the old leases and grant new ones.
 SETTLE_SECONDS = LEASE_SECONDS + 2 * MARGIN_SECONDS + 1.0
-
-
-@dataclass(frozen=True, slots=True)
-class BenchmarkScale:
-    """The size of a benchmark run. Each field has a command-line option of the same name.
-
-    `seconds` is the duration of one interval of reads. `count` is the number of writes for each median. `rounds` is the
-    number of leader crashes and of follower crashes. `minutes` is the duration of each slow-member fault.
-    """
-
-    tags: int = 1000
-    seconds: float = 10.0
-    intervals: int = 6
-    count: int = 40
-    rounds: int = 25
-    minutes: float = 10.0
-    partitions: int = 6
 
 
 class LeaseBenchmarkResult(Protocol):
@@ -65,12 +46,6 @@ def election_limit_seconds(topology: Topology) -> float:
 def failover_limit_seconds(topology: Topology) -> float:
     """Return the longest delay that a crash may add to a write: an election, a lease and two margins."""
     return election_limit_seconds(topology) + LEASE_SECONDS + 2 * MARGIN_SECONDS
-
-
-def percentile(values: Iterable[float], fraction: float) -> float:
-    """Return the value that `fraction` of the values do not exceed, or 0 if there are no values."""
-    ordered = sorted(values)
-    return ordered[min(len(ordered) - 1, int(len(ordered) * fraction))] if ordered else 0.0
 
 
 def format_ms(seconds: float) -> str:

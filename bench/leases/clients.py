@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Literal, Self
@@ -14,7 +14,7 @@ import aiohttp
 from yarl import URL
 
 from bench.leases.bounds import SETTLE_SECONDS
-from chaos.harness import images
+from chaos.harness import images, oci
 from chaos.harness.cluster import ProcessCluster
 from chaos.harness.history import Write
 from chaos.harness.images import Descriptor
@@ -28,7 +28,7 @@ _MAX_IN_FLIGHT = 200
 _SEED_CONCURRENCY = 40
 _BLOB_BYTES = 20_000
 
-RequestKind = Literal["tag", "strict", "digest", "blob", "push", "open", "upload"]
+RequestKind = Literal["tag", "digest", "blob", "push", "open", "upload"]
 Action = Callable[[], Awaitable[object]]
 
 
@@ -49,8 +49,8 @@ class RecordedResponse:
     digest: str | None = None
     age: float | None = None
     index: int | None = None
-    retry_after: str = ""
     explained: str = ""
+    location: str = ""
 
     def __str__(self) -> str:
         """Return a one-line summary."""
@@ -98,12 +98,6 @@ class RequestHistory:
         self.writes.clear()
         self.writes.update(saved.copy().writes)
 
-    def between(self, since: float, until: float, *, regions: Collection[str]) -> list[RecordedResponse]:
-        """Return the responses to requests that began in these regions from `since` up to `until`."""
-        return [
-            response for response in self.responses if since <= response.started < until and response.region in regions
-        ]
-
 
 class RecordingClient:
     """A client for one region. A failed request does not raise; it is recorded like any other response."""
@@ -113,7 +107,7 @@ class RecordingClient:
         self.history = history
         self._rng = Random()
         self._config: Descriptor | None = None
-        self._base = f"http://{address}/v2/{REPOSITORY}"
+        self._base = f"http://{address}"
         self._http = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))
 
     async def __aenter__(self) -> Self:
@@ -122,29 +116,26 @@ class RecordingClient:
     async def __aexit__(self, *_: object) -> None:
         await self._http.close()
 
-    async def get_tag(self, name: str, *, strict: bool = False) -> RecordedResponse:
-        """GET a manifest by tag. With `strict`, require a linearizable read instead of a stale one."""
-        headers = {"meridian-consistency": "linearizable"} if strict else {}
-        return await self._read("strict" if strict else "tag", name, f"/manifests/{name}", headers)
+    async def get_tag(self, name: str) -> RecordedResponse:
+        """GET a manifest by tag."""
+        return await self._read("tag", name, oci.get_manifest(REPOSITORY, name))
 
     async def get_manifest(self, digest: str) -> RecordedResponse:
         """GET a manifest by digest."""
-        return await self._read("digest", digest, f"/manifests/{digest}", {})
+        return await self._read("digest", digest, oci.get_manifest(REPOSITORY, digest))
 
     async def get_blob(self, digest: str) -> RecordedResponse:
         """GET a blob."""
-        return await self._read("blob", digest, f"/blobs/{digest}", {})
+        return await self._read("blob", digest, oci.get_blob(REPOSITORY, digest))
 
-    async def push(self, tag: str, *, padding: int = 0) -> RecordedResponse:
-        """PUT a new, unique manifest that references an existing blob, padded with `padding` spaces."""
+    async def push(self, tag: str) -> RecordedResponse:
+        """PUT a new, unique manifest that references an existing blob."""
         if self._config is None:
-            self._config = (await self.push_blob())[1]
+            _, self._config = await self.push_blob()
         image = images.image_manifest([self._config], self._rng)
-        image = replace(image, content=image.content + b" " * padding)
         write = Write(image.digest, monotonic(), address=self.region)
         self.history.writes[tag].append(write)
-        request = ("PUT", f"/manifests/{tag}", {"content-type": image.media_type})
-        result = await self._send("push", tag, request, image.content)
+        result = await self._send("push", tag, oci.put_manifest(REPOSITORY, tag, image.content))
         if result.status == 201:
             write.ended = result.ended
         elif 400 <= result.status < 500:
@@ -157,70 +148,45 @@ class RecordingClient:
         return await self.push(tag) if uploaded.is_ok else uploaded
 
     async def push_blob(self, size_bytes: int = 300) -> tuple[RecordedResponse, Descriptor]:
-        """Open an upload session and PUT a new blob. Return the response to the PUT and the descriptor."""
-        return await self.upload(await self.open_upload(), size_bytes)
+        """Open an upload session and PUT a new blob. Return the last response and the descriptor."""
+        content = self._rng.randbytes(size_bytes)
+        blob = Descriptor(images.digest_of(content), len(content))
+        opened = await self._send("open", "", oci.start_upload(REPOSITORY))
+        if not opened.is_ok:
+            return opened, blob
+        uploaded = await self._send("upload", blob.digest, oci.finish_upload(opened.location, blob.digest, content))
+        return uploaded, blob
 
-    async def open_upload(self) -> str:
-        """Open an upload session with POST and return its URL, or "" if that failed."""
-        result = await self._send("open", "", ("POST", "/blobs/uploads/", {}), b"")
-        return result.name
+    async def _read(self, kind: RequestKind, name: str, request: oci.Request) -> RecordedResponse:
+        return await self._send(kind, name, request.with_headers({"meridian-explain": "1"}))
 
-    async def upload(self, session: str, size_bytes: int = 300) -> tuple[RecordedResponse, Descriptor]:
-        """Complete the upload session by sending a new random blob in one PUT."""
-        data = self._rng.randbytes(size_bytes)
-        descriptor = Descriptor(images.digest_of(data), len(data))
-        if not session:
-            now = monotonic()
-            return RecordedResponse(self.region, "upload", descriptor.digest, now, now, 0), descriptor
-        url = f"{session}{'&' if '?' in session else '?'}digest={descriptor.digest}"
-        headers = {"content-type": "application/octet-stream"}
-        return await self._send("upload", descriptor.digest, ("PUT", url, headers), data), descriptor
+    async def _send(self, kind: RequestKind, name: str, request: oci.Request) -> RecordedResponse:
+        url = URL(self._base + request.target, encoded=True)
+        sent_digest = images.digest_of(request.body) if isinstance(request.body, bytes) else None
+        result = RecordedResponse(self.region, kind, name, monotonic(), ended=0.0, status=0, digest=sent_digest)
 
-    async def _read(self, kind: RequestKind, name: str, url: str, headers: Mapping[str, str]) -> RecordedResponse:
-        all_headers = {"accept": images.ANY_MANIFEST, "meridian-explain": "1", **headers}
-        return await self._send(kind, name, ("GET", url, all_headers), None)
+        with suppress(aiohttp.ClientError, TimeoutError):
+            sending = self._http.request(
+                request.method, url, headers=request.headers, data=request.body, allow_redirects=False
+            )
+            async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS), sending as response:
+                result = _with_response(result, response, await response.read())
 
-    def _request(
-        self, method: str, url: str, headers: Mapping[str, str], body: bytes | None
-    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
-        full_url = URL(url if url.startswith("http") else self._base + url, encoded=True)
-        return self._http.request(method, full_url, headers=headers, data=body, allow_redirects=False)
-
-    async def _send(
-        self, kind: RequestKind, name: str, request: tuple[str, str, Mapping[str, str]], body: bytes | None
-    ) -> RecordedResponse:
-        method, url, headers = request
-        started = monotonic()
-        try:
-            async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS), self._request(method, url, headers, body) as response:
-                result = _parse_response(self.region, kind, name, response, await response.read())
-        except (aiohttp.ClientError, TimeoutError):
-            result = RecordedResponse(self.region, kind, name, 0.0, 0.0, 0)
-        result = replace(result, started=started, ended=monotonic())
-        if body:
-            result = replace(result, digest=images.digest_of(body))
+        result = replace(result, ended=monotonic())
         self.history.responses.append(result)
         return result
 
 
-def _parse_response(
-    region: str, kind: RequestKind, name: str, response: aiohttp.ClientResponse, body: bytes
-) -> RecordedResponse:
+def _with_response(sent: RecordedResponse, response: aiohttp.ClientResponse, body: bytes) -> RecordedResponse:
     headers = response.headers
-    is_read = kind in {"tag", "strict", "digest", "blob"}
-    return RecordedResponse(
-        region,
-        kind,
-        str(response.url.join(URL(headers["location"], encoded=True)))
-        if "location" in headers and kind == "open"
-        else name,
-        0.0,
-        0.0,
-        response.status,
-        digest=images.digest_of(body) if is_read and response.status == 200 else None,
+    has_content = not sent.is_write and response.status == 200
+    return replace(
+        sent,
+        status=response.status,
+        digest=images.digest_of(body) if has_content else sent.digest,
         age=float(headers["meridian-stale"]) if "meridian-stale" in headers else None,
         index=int(headers["meridian-index"]) if "meridian-index" in headers else None,
-        retry_after=headers.get("retry-after", ""),
+        location=headers.get("location", ""),
         explained=headers.get("meridian-explained", ""),
     )
 
@@ -302,19 +268,16 @@ async def push_blobs_to_all_regions(region_clients: Mapping[str, RecordingClient
     Raises:
         RuntimeError: a push or a pull failed.
     """
-    digests: list[str] = []
+    pusher, *pullers = region_clients.values()
+    digests = []
     for _ in range(count):
-        for number, client in enumerate(region_clients.values()):
-            result = await client.get_blob(digests[-1]) if number else await _push_blob(client, digests)
+        pushed, blob = await pusher.push_blob(_BLOB_BYTES)
+        pulled = [await client.get_blob(blob.digest) for client in pullers]
+        for result in (pushed, *pulled):
             if not result.is_ok:
                 raise RuntimeError(f"benchmark setup failed: {result}")
+        digests.append(blob.digest)
     return digests
-
-
-async def _push_blob(client: RecordingClient, digests: list[str]) -> RecordedResponse:
-    result, descriptor = await client.push_blob(_BLOB_BYTES)
-    digests.append(descriptor.digest)
-    return result
 
 
 async def wait_until_settled(cluster: ProcessCluster, region_clients: Mapping[str, RecordingClient]) -> None:
@@ -331,3 +294,13 @@ async def wait_until_settled(cluster: ProcessCluster, region_clients: Mapping[st
             while not (await client.push(f"settled-{client.region}")).is_ok:  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
     await asyncio.sleep(SETTLE_SECONDS)
+
+
+def push_loads(pushers: Sequence[RecordingClient], tags: Sequence[str], rate: float) -> list[tuple[float, Action]]:
+    """Return loads that push images under random `tags`, at `rate` per second across all clients."""
+    rng = Random(4)
+
+    def push_action(client: RecordingClient) -> Action:
+        return lambda: client.push_image(rng.choice(tags))
+
+    return [(rate / len(pushers), push_action(client)) for client in pushers] if rate else []

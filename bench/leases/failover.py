@@ -7,17 +7,16 @@ from __future__ import annotations
 
 import asyncio
 import statistics
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
 from typing import Literal
 
+from bench.harness.load import percentile
 from bench.leases.analysis import inconsistent_reads, slow_periods
 from bench.leases.bounds import (
-    BenchmarkScale,
     election_limit_seconds,
     failover_limit_seconds,
-    percentile,
     write_limit_seconds,
 )
 from bench.leases.clients import (
@@ -34,13 +33,14 @@ from chaos.lab.cluster import Lab
 from consensus.system.clock import monotonic
 
 BASELINE_SECONDS = 4.0
-WRITE_RATE, READ_RATE = 5.0, 10.0  # Requests per second in each region.
+# Requests per second in each region.
+WRITE_RATE = 5.0
+READ_RATE = 10.0
 
 _CHANGING_TAGS = 5
 _BLOBS = 10
 _EXTRA_SECONDS = 2.0
 
-Log = Callable[[object], None]
 Victim = Literal["follower", "leader"]
 
 
@@ -84,7 +84,8 @@ class FailoverResults:
         messages = []
         for number, crash in enumerate(self.crashes, 1):
             prefix = f"failover, crash {number}, {crash.region} ({crash.victim})"
-            messages += [f"{prefix}: {violation}" for violation in crash.violations[:1]]
+            if crash.violations:
+                messages.append(f"{prefix}: {crash.violations[0]}")
             if failed := crash.failed_reads:
                 messages.append(
                     f"{prefix}: {len(failed)} of {crash.reads} reads in other regions failed; first: {failed[0]}"
@@ -115,7 +116,8 @@ class FailoverResults:
             "| --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |",
         ]
         for victim in ("follower", "leader"):
-            if not (crashes := [crash for crash in self.crashes if crash.victim == victim]):
+            crashes = [crash for crash in self.crashes if crash.victim == victim]
+            if not crashes:
                 continue
             reads = [crash.slowest_read for crash in crashes]
             delays = [crash.delay for crash in crashes]
@@ -153,18 +155,18 @@ async def create_dataset(region_clients: Mapping[str, RecordingClient]) -> ReadD
     return ReadDataset(tags, tuple(await push_blobs_to_all_regions(region_clients, _BLOBS)), digests)
 
 
-async def measure_failover(cluster: Lab, scale: BenchmarkScale, log: Log) -> FailoverResults:
+async def measure_failover(cluster: Lab, rounds: int) -> FailoverResults:
     """Run the `failover` benchmark, killing a follower and then the leader in each round."""
     crashes = []
     history = RequestHistory()
     async with open_clients(cluster, history) as region_clients:
         dataset = await create_dataset(region_clients)
         initial_history = history.copy()
-        for number in range(scale.rounds):
+        for number in range(rounds):
             for victim in ("follower", "leader"):
                 history.restore(initial_history)
                 crashes.append(await crash_region(cluster, region_clients, dataset, victim=victim, number=number))
-                log(
+                print(
                     f"failover, round {number + 1}, {victim} {crashes[-1].region}: "
                     f"writes delayed by {crashes[-1].delay:.2f} s"
                 )
@@ -193,7 +195,7 @@ async def crash_region(
     await cluster.start(region)
     history = others[0].history
     return summarize(
-        history, (started, killed), limit=write_limit_seconds(cluster.topology), victim=victim, region=region
+        history, started, killed, limit=write_limit_seconds(cluster.topology), victim=victim, region=region
     )
 
 
@@ -216,13 +218,12 @@ def build_loads(
 
 
 def summarize(
-    history: RequestHistory, timestamps: tuple[float, float], *, limit: float, victim: Victim, region: str
+    history: RequestHistory, started: float, killed: float, *, limit: float, victim: Victim, region: str
 ) -> CrashResult:
     """Summarize the responses from the surviving regions.
 
-    `timestamps` holds the start of the load and the time of the crash.
+    `started` is the start of the load, and `killed` is the time of the crash.
     """
-    started, killed = timestamps
     responses = [
         response for response in history.responses if response.region != region and response.started >= started
     ]

@@ -1,12 +1,12 @@
-"""Compares the trace with published statistics of real registries: `python -m bench.pulls.statistics`."""
+"""Compares the trace with published statistics of real registries: `python -m bench pulls --statistics`."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
 from dataclasses import dataclass
 
-from bench.pulls.trace import Trace, generate_trace
+from bench.harness.load import percentile
+from bench.pulls.trace import Trace
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,12 +40,12 @@ def compute_statistics(trace: Trace) -> list[TraceStatistic]:
             "4.4",
         ),
         TraceStatistic("read share of the top 10 repositories", _top_fraction(reads, 10), "0.25", "1"),
-        TraceStatistic("layer size p50 (MB)", _quantile(layers, 0.5), "4", "CLUSTER '19, IV"),
-        TraceStatistic("layer size p90 (MB)", _quantile(layers, 0.9), "63", "IV"),
-        TraceStatistic("layers per image p50", _quantile(counts, 0.5), "8", "IV"),
-        TraceStatistic("layers per image p90", _quantile(counts, 0.9), "18", "IV"),
-        TraceStatistic("image size p50 (MB)", _quantile(images, 0.5), "17", "TPDS '21, 4.1"),
-        TraceStatistic("image size p90 (MB)", _quantile(images, 0.9), "480", "4.1"),
+        TraceStatistic("layer size p50 (MB)", percentile(layers, 0.5), "4", "CLUSTER '19, IV"),
+        TraceStatistic("layer size p90 (MB)", percentile(layers, 0.9), "63", "IV"),
+        TraceStatistic("layers per image p50", percentile(counts, 0.5), "8", "IV"),
+        TraceStatistic("layers per image p90", percentile(counts, 0.9), "18", "IV"),
+        TraceStatistic("image size p50 (MB)", percentile(images, 0.5), "17", "TPDS '21, 4.1"),
+        TraceStatistic("image size p90 (MB)", percentile(images, 0.9), "480", "4.1"),
         TraceStatistic(
             "fraction of unshared layers",
             sum(uses == 1 for uses in layer_uses.values()) / len(layer_uses),
@@ -73,18 +73,9 @@ def _top_fraction(counts: Counter[str], top_n: int) -> float:
     return sum(count for _, count in counts.most_common(top_n)) / sum(counts.values())
 
 
-def _quantile(values: Sequence[float], fraction: float) -> float:
-    return sorted(values)[int(fraction * len(values))]
-
-
-def main() -> None:
+def print_statistics(trace: Trace) -> None:
     """Print the statistics."""
-    trace = generate_trace()
     kinds = Counter(event.kind for event in trace.events)
     print(f"{kinds['push']} pushes, {kinds['pull']} pulls, {kinds['check']} checks; hash {trace.content_hash}")
     for statistic in compute_statistics(trace):
         print(f"{statistic.name:45} {statistic.value:8.2f}   published: {statistic.published} ({statistic.source})")
-
-
-if __name__ == "__main__":
-    main()

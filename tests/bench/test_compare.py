@@ -1,4 +1,4 @@
-"""Tests for `bench.compare`, which compares the working tree with another Git revision."""
+"""Tests for `bench.comparison.revisions`, which compares the working tree with another Git revision."""
 
 import math
 import os
@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from bench import compare
-from bench.compare import Comparison
+from bench.comparison import revisions
+from bench.comparison.revisions import Comparison
 from bench.harness.servers import ServerFailed, start
 
 
@@ -39,10 +39,10 @@ def test_base_runs_from_a_temporary_worktree(tmp_path: Path, monkeypatch: pytest
     git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.com"]
     for arguments in (["init"], ["add", "."], ["commit", "--message=base"]):
         subprocess.run([*git, *arguments], cwd=repository, capture_output=True, check=True)
-    monkeypatch.setattr(compare, "ROOT", repository)
-    with compare.worktree(tmp_path, "HEAD") as tree:
+    monkeypatch.setattr(revisions, "ROOT", repository)
+    with revisions.worktree(tmp_path, "HEAD") as tree:
         command = [sys.executable, "-P", "-c", "import node; print(node.__file__)"]
-        environment = dict(compare.meridian_from_tree("base", tree).environment)
+        environment = dict(revisions.meridian_from_tree("base", tree).environment)
         process = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
         assert Path(process.stdout.strip()) == tree / "node/__init__.py"
     assert not tree.exists()
@@ -51,14 +51,14 @@ def test_base_runs_from_a_temporary_worktree(tmp_path: Path, monkeypatch: pytest
 @pytest.fixture
 def copied_tree(tmp_path: Path) -> Path:
     for package in ("consensus", "replication", "node"):
-        shutil.copytree(compare.ROOT / package, tmp_path / "tree" / package)
+        shutil.copytree(revisions.ROOT / package, tmp_path / "tree" / package)
     return tmp_path / "tree"
 
 
 @pytest.mark.chaos
 def test_base_with_the_current_keys_is_accepted_and_starts(copied_tree: Path, tmp_path: Path) -> None:
-    base = compare.meridian_from_tree("base", copied_tree)
-    compare.check_base(base, "v1", tmp_path)
+    base = revisions.meridian_from_tree("base", copied_tree)
+    revisions.check_base(base, "v1", tmp_path)
     with start(base, tmp_path) as server:
         assert server.version != "unknown"
 
@@ -67,4 +67,4 @@ def test_base_with_other_keys_is_rejected_with_the_reason(copied_tree: Path, tmp
     schema = copied_tree / "node/config/schema.py"
     schema.write_text(schema.read_text().replace("    admin:", "    management:"))
     with pytest.raises(ServerFailed, match=r"cannot compare with v1: .*admin: unknown key.*more recent base"):
-        compare.check_base(compare.meridian_from_tree("base", copied_tree), "v1", tmp_path)
+        revisions.check_base(revisions.meridian_from_tree("base", copied_tree), "v1", tmp_path)

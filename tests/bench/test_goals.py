@@ -2,9 +2,9 @@
 
 import pytest
 
-from bench.harness import goals
-from bench.harness.cases import all_cases
-from bench.harness.goals import GOALS, Goal
+from bench.comparison import goals
+from bench.comparison.cases import all_cases
+from bench.comparison.goals import GOALS, Goal
 from bench.harness.servers import PRODUCTS, TLS_PRODUCTS
 from tests.support.bench_results import round_results
 

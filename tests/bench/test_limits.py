@@ -1,6 +1,6 @@
-"""Tests for the way that `bench.limits` evaluates and formats its measurements."""
+"""Tests for the way that `bench.transfers.limits` evaluates and formats its measurements."""
 
-from bench.limits import LimitResult, format_section, rates_per_window
+from bench.transfers.limits import LimitResult, format_section, rates_per_window
 
 FAST, SLOW = [0.2] * 20, [0.2] * 18 + [4.0] * 2
 
@@ -22,6 +22,6 @@ def test_goal_requires_no_overshoot_and_little_added_latency() -> None:
 
 
 def test_section_has_one_row_per_limit() -> None:
-    page = format_section("bench", [LimitResult(2_500_000, [2.5e6], FAST, SLOW), LimitResult(0, [2e7], FAST, FAST)])
+    page = format_section([LimitResult(2_500_000, [2.5e6], FAST, SLOW), LimitResult(0, [2e7], FAST, FAST)])
     assert "| 20 | 20.0 | 20.0 | **1.000** | 200 | 200 | 200 | 4000 | **+0** | **+3800** | **no** |" in page
     assert "| none | 160.0 | 160.0 |  | 200 | 200 | 200 | 200 | **+0** | **+0** | yes |" in page

@@ -9,7 +9,7 @@ import pytest
 
 from bench.harness import load, servers
 from bench.harness.load import BLOCK_BYTES, SyntheticBlob
-from chaos.harness import procfs
+from chaos.harness import oci, procfs
 from chaos.harness.images import digest_of
 from chaos.harness.ports import free_addresses
 from tests.support.waiting import eventually
@@ -28,8 +28,8 @@ def test_blobs_with_different_seeds_share_no_block() -> None:
 
 
 def test_request_target_accepts_relative_and_absolute_locations() -> None:
-    assert load.request_target("/v2/a/blobs/uploads/1?state=x") == "/v2/a/blobs/uploads/1?state=x"
-    assert load.request_target("http://127.0.0.1:1/v2/a/blobs/uploads/1") == "/v2/a/blobs/uploads/1"
+    assert oci.target_of("/v2/a/blobs/uploads/1?state=x") == "/v2/a/blobs/uploads/1?state=x"
+    assert oci.target_of("http://127.0.0.1:1/v2/a/blobs/uploads/1") == "/v2/a/blobs/uploads/1"
 
 
 def test_process_memory_includes_descendants() -> None:

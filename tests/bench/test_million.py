@@ -1,4 +1,4 @@
-"""Tests that `bench.million` writes a log and state that a cluster member can open."""
+"""Tests that `bench.cluster.million` writes a log and state that a cluster member can open."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.million import ManifestWorkload, copy_member_data, fill
+from bench.cluster.million import ManifestWorkload, copy_member_data, fill
 from consensus.db import files
 from consensus.raft.storage import RaftStorage
 from consensus.state.machine import StateMachine
@@ -20,7 +20,7 @@ WORKLOAD = ManifestWorkload(150, 8192)
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     """Sync often enough that the small workload spans several WAL segments."""
-    monkeypatch.setattr("bench.million.ENTRIES_PER_SYNC", 100)
+    monkeypatch.setattr("bench.cluster.million.ENTRIES_PER_SYNC", 100)
 
 
 def test_fill_writes_matching_state_and_compacted_log(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Tests that `bench.mixed_load` produces measurements. They do not check its performance goals."""
+"""Tests that `bench.cluster.mixed_load` produces measurements. They do not check its performance goals."""
 
 import asyncio
 import itertools
@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from bench import mixed_load
+from bench.cluster import mixed_load
 from bench.harness import cpu_usage
 from bench.harness.cpu_usage import Cores, CpuUsageMeter
 from chaos.harness.node import NodeProcess
@@ -35,7 +35,7 @@ def test_cpu_time_is_attributed_to_the_process_that_used_it(tmp_path: Path, monk
 @pytest.mark.skipif(not shutil.which("wrk"), reason="wrk is not installed")
 def test_reads_are_measured_in_each_region_during_pushes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mixed_load, "TAGS", 10)
-    config = mixed_load.MixedLoadConfig(rate=6.0, other_tags=True, own_core=False, local=True)
+    config = mixed_load.MixedLoadConfig(rate=6.0, other_tags=True, own_core=False, loopback=True)
     with config.cluster(tmp_path) as cluster:
         results = asyncio.run(mixed_load.measure(cluster, 1.0, 1, config))
     assert {result.region for result in results} == {"eu", "us", "ap"}
@@ -43,7 +43,7 @@ def test_reads_are_measured_in_each_region_during_pushes(tmp_path: Path, monkeyp
         assert result.push_responses
         assert not result.failed
         assert all(
-            result.cpu_samples[1][0][category] > 0
+            result.cpu_with_pushes[0][category] > 0
             for category in (cpu_usage.TESTED_GATEWAYS, cpu_usage.WRK, cpu_usage.METADATA_SERVERS)
         )
     assert "| with pushes |" in mixed_load.format_section(results, config).split("| cores |")[1]

@@ -7,12 +7,12 @@ from xml.etree import ElementTree
 
 import pytest
 
-from bench.__main__ import is_full_run, parse_args
-from bench.harness import plot, report
-from bench.harness.cases import BenchmarkCase, all_cases
+from bench.comparison import plot, report
+from bench.comparison.cases import BenchmarkCase, all_cases
+from bench.comparison.memory import MemoryUse
+from bench.comparison.report import ComparisonReport, Machine
 from bench.harness.load import LoadResult
-from bench.harness.memory import MemoryUse
-from bench.harness.report import ComparisonReport, Machine
+from bench.harness.pages import replace_section
 from tests.support.bench_results import round_results
 
 MACHINE = Machine("a processor", 2, 8_000_000_000, "6.1", "3.11", 1e9, 0.1)
@@ -60,31 +60,16 @@ def test_bar_lengths_are_proportional_to_values() -> None:
     assert ours == pytest.approx(3 * theirs, abs=0.2)
 
 
-@pytest.mark.parametrize(
-    ("arguments", "is_full"),
-    [
-        ([], True),
-        (["--rounds", "7"], True),
-        (["--rounds", "1"], False),
-        (["--quick"], False),
-        (["--only", "TLS"], True),
-        (["--only", "blob"], False),
-    ],
-)
-def test_only_a_full_run_replaces_the_committed_results(arguments: list[str], is_full: bool) -> None:
-    assert is_full_run(parse_args(arguments)) == is_full
-
-
 def test_replace_section_updates_in_place_and_keeps_other_sections(tmp_path: Path) -> None:
     page = tmp_path / "wan.md"
     page.write_text("# Title\n\n## Latency\n\nold\n\n## Notes\n\nkept\n")
-    report.replace_section(page, "Latency", "new\n")
+    replace_section(page, "Latency", "new\n")
     assert page.read_text() == "# Title\n\n## Latency\n\nnew\n\n## Notes\n\nkept\n"
-    report.replace_section(page, "Throughput", "added\n")
+    replace_section(page, "Throughput", "added\n")
     assert page.read_text() == "# Title\n\n## Latency\n\nnew\n\n## Notes\n\nkept\n\n## Throughput\n\nadded\n"
 
 
 def test_replace_section_creates_the_page_and_wraps_only_paragraphs(tmp_path: Path) -> None:
     page, line, rows = tmp_path / "new.md", " ".join(["word"] * 24), f"| {'cell ' * 30}|\n| --- |\n"
-    report.replace_section(page, "Latency", f"{line} {line}\n\n{rows}\n- one\n- two\n")
+    replace_section(page, "Latency", f"{line} {line}\n\n{rows}\n- one\n- two\n")
     assert page.read_text() == f"## Latency\n\n{line}\n{line}\n\n{rows}\n- one\n- two\n"

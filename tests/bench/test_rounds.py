@@ -6,11 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from bench.harness import cases, dataset, load, rounds
-from bench.harness.cases import BenchmarkCase
+from bench.comparison import cases, dataset, rounds
+from bench.comparison.cases import BenchmarkCase
+from bench.harness import load
 from bench.harness.load import LoadFailed, LoadResult
 from bench.harness.servers import MERIDIAN, MERIDIAN_TLS, NGINX, RunningServer, ServerMissing, meridian, program, start
-from chaos.harness.images import IMAGE_MANIFEST
+from chaos.harness import oci
 
 
 def fail(server: RunningServer, number: int) -> LoadResult:
@@ -63,7 +64,7 @@ def test_tls_case_needs_a_server_that_checks_the_token(tmp_path: Path, monkeypat
         with pytest.raises(LoadFailed, match="status 401"):
             cases.check_access(replace(server, token=""), f"/v2/{dataset.REPOSITORY}/manifests/{dataset.TAG}")
         monkeypatch.setattr(load, "connect_to", lambda _, connect=load.connect_to: connect(server))
-        with pytest.raises(LoadFailed, match="expected status 401, got 200"):
+        with pytest.raises(oci.UnexpectedStatus, match="expected status 401, got 200"):
             case.prepare(server)
 
 
@@ -72,6 +73,6 @@ def test_tag_listing_follows_every_page(tmp_path: Path) -> None:
     with meridian(tmp_path) as server, closing(load.connect(server.address)) as connection:
         dataset.store_image(server)
         for tag in ("v2", "v3"):
-            load.put_manifest(connection, dataset.REPOSITORY, tag, dataset.image_manifest(), IMAGE_MANIFEST)
+            oci.call(connection, oci.put_manifest(dataset.REPOSITORY, tag, dataset.image_manifest()))
         paths, tags = load.list_tag_pages(connection, f"/v2/{dataset.REPOSITORY}/tags/list?n=2")
     assert (len(paths), tags) == (2, 3)

@@ -1,6 +1,6 @@
-"""Tests for the results section of `bench.s3`."""
+"""Tests for the results section of `bench.standalone.s3`."""
 
-from bench.s3 import TransferTiming, format_section
+from bench.standalone.s3 import TransferTiming, format_section
 
 
 def test_section_compares_the_node_with_the_aws_cli() -> None:
@@ -10,7 +10,7 @@ def test_section_compares_the_node_with_the_aws_cli() -> None:
         TransferTiming("pull", "node", 1.0, 0.5),
         TransferTiming("pull", "command", 4.0),
     ]
-    section = format_section("make bench-s3", 10**9, 0.5, timings)
+    section = format_section(10**9, timings)
     assert "medians of 1 rounds" in section
     assert "| push | 500 | 1,000 | **0.50** | >= 0.8 | 3.0 |" in section
     assert "| pull | 1,000 | 250 | **4.00** | >= 0.8 | 0.5 |" in section

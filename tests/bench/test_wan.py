@@ -1,10 +1,10 @@
-"""Tests for the latency bounds and the results section of `bench.wan`."""
+"""Tests for the latency bounds and the results section of `bench.cluster.wan`."""
 
 from __future__ import annotations
 
 import pytest
 
-from bench.wan import LeaderStability, WriteLatency, WriteThroughput, format_section, latency_lower_bound
+from bench.cluster.wan import LeaderStability, WriteLatency, WriteThroughput, format_section, latency_lower_bound
 
 
 @pytest.mark.parametrize(
@@ -27,7 +27,6 @@ def test_lower_bound_is_round_trips_to_leader_and_nearest_follower(region: str, 
 
 def test_section_shows_latency_throughput_and_stability() -> None:
     text = format_section(
-        "python -m bench.wan",
         [WriteLatency("us", "eu", (0.1, 0.2, 0.168))],
         [WriteThroughput("us", "at the leader", 2100.4, 0.4, 0.9)],
         [LeaderStability("idle", 600, 3, 3, 0)],

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from bench.harness.servers import start
-from bench.s3 import meridian_with_s3
+from bench.standalone.s3 import meridian_with_s3
 from tests.clients.conformance import PROGRAM, run_conformance
 from tests.support.storage.buckets import BUCKET, with_bucket
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from bench.harness.cases import Measurement
-from bench.harness.rounds import RoundResults
+from bench.comparison.cases import Measurement
+from bench.comparison.rounds import RoundResults
 
 
 def round_results(case: str, values: dict[str, list[float]]) -> RoundResults:

@@ -1,0 +1,1 @@
+"""Benchmarks of the replicated log and state of a cluster."""

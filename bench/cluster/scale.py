@@ -1,0 +1,229 @@
+"""Measure how both log engines scale with the number of nodes and of manifests.
+
+Each case has three voters, and its other nodes are learners. On etcd, there are also three etcd members. All processes
+share one disk and the same CPUs, and the links have no delay. It needs wrk and `.ci/install-clients etcd`.
+
+The last `--logged` manifests of a case are pushed through the log, which gives the write rate. Any earlier ones are
+written directly to the members' databases by the production command handlers. Through the log, a manifest costs about
+1 ms of CPU on each node, so that a million would take half an hour on two cores.
+
+The layers of the images are recorded but not stored. The nodes report them as lost, which adds to the idle CPU. The
+idle CPU is therefore also measured while the cluster is still empty.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import datetime
+import json
+import os
+import statistics
+from collections.abc import Sequence
+from contextlib import AsyncExitStack, ExitStack, closing
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+from bench.cluster.learners import time_pushes
+from bench.harness import load
+from bench.harness.pages import replace_section
+from bench.harness.run import BenchmarkRun, scratch_directory
+from bench.harness.state import commands, repository_of, size_bytes, stop_and_fill
+from chaos.harness import oci, procfs
+from chaos.harness.cluster import REGION_NAMES, ProcessCluster, loopback_cluster
+from chaos.harness.etcd import EtcdCluster
+from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess
+from consensus.proposer import Proposer
+from consensus.state.view import StateReader
+from consensus.system import clock
+from node.metadata.rpc import MetadataClient
+
+CASES = ("3x10000", "6x10000", "12x10000", "3x1000000")
+ENGINES = ("raft", "etcd")
+IN_FLIGHT = 128
+MAX_NODES_PER_CORE = 3  # With more, IN_FLIGHT writes starve the nodes until they time out, so each gets only one.
+PULLED_TAGS = 1000
+WRITE_TIMEOUT_SECONDS = 120.0
+CATCH_UP_TIMEOUT_SECONDS = 1800.0
+SETTINGS = {"node.gateways": 1, "telemetry.access_log": False}
+# A new node must not replay the log if that lacks the manifests that were written directly. It has to be trimmed,
+# but not so far that a member which falls behind during the pushes needs a snapshot.
+TRIMMED_LOG = {"wal.segment_bytes": 1 << 20, "wal.retain_bytes": 8 << 20}
+ETCD_FLAGS = (f"--quota-backend-bytes={8 << 30}",)
+
+Figures = dict[str, Any]  # The results of one case. A name ends in its unit.
+
+
+async def _fill_directly(cluster: ProcessCluster, manifests: int) -> None:
+    await stop_and_fill(cluster, chain.from_iterable(map(commands, range(manifests))))
+    os.sync()
+    for node in cluster.nodes.values():
+        node.configure(TRIMMED_LOG)
+    await cluster.start()
+
+
+async def _push(cluster: ProcessCluster, images: range) -> Figures:
+    """Push images through the metadata servers of all nodes. An image takes two writes: its blobs and its manifest."""
+    remaining = iter(images)
+    latencies = list[float]()
+    async with AsyncExitStack() as stack:
+        writers = {}
+        for name, node in cluster.nodes.items():  # Like a gateway, a proposer retries while the leader changes.
+            client = MetadataClient(node.runtime_dir / "metadata.sock")
+            stack.push_async_callback(client.close)
+            writers[name] = Proposer(client, "bench", deadline_seconds=WRITE_TIMEOUT_SECONDS)
+        first, *_ = commands(images[0])
+        await asyncio.gather(*(writer.propose(first) for writer in writers.values()))  # This waits out any old leases.
+
+        async def push(name: str) -> None:
+            for image in remaining:
+                for command in commands(image):
+                    sent_at = clock.monotonic()
+                    await writers[name].propose(command)
+                    latencies.append(clock.monotonic() - sent_at)
+
+        started = clock.monotonic()
+        names = list(writers)
+        in_flight = IN_FLIGHT if len(names) <= MAX_NODES_PER_CORE * (os.cpu_count() or 1) else len(names)
+        await asyncio.gather(*(push(names[number % len(names)]) for number in range(in_flight)))
+        rate = len(latencies) / (clock.monotonic() - started)
+    return {"writes_in_flight": in_flight, "writes_per_second": rate, **_percentiles("saturated_write", latencies)}
+
+
+def _percentiles(name: str, seconds: Sequence[float]) -> Figures:
+    cuts = statistics.quantiles(seconds, n=100, method="inclusive")
+    return {f"{name}_p50_ms": 1e3 * cuts[49], f"{name}_p99_ms": 1e3 * cuts[98]}
+
+
+def _pull_rate(node: NodeProcess, manifests: int, seconds: float) -> float:
+    images = range(0, manifests, max(1, manifests // PULLED_TAGS))
+    paths = [oci.manifest_path(repository_of(image).value, f"v{image}") for image in images]
+    result = load.get(f"http://{node.address}", connections=32, seconds=seconds, extra_script=load.round_robin(paths))
+    return result.requests / result.seconds
+
+
+def _processes(cluster: ProcessCluster, etcd: EtcdCluster | None) -> dict[str, list[int]]:
+    pids = {"node": [node.pids()[0] for node in cluster.nodes.values()]}
+    if etcd:
+        pids["etcd"] = [member.process.pid for member in etcd.members if member.process]
+    return pids
+
+
+def _sizes(cluster: ProcessCluster, etcd: EtcdCluster | None) -> dict[str, float]:
+    """Return the mean bytes of disk and memory (PSS) of a node and of an etcd member."""
+    nodes = cluster.nodes.values()
+    sizes = {
+        "node_state": [size_bytes(node.data_dir / "state") for node in nodes],
+        "node_disk": [size_bytes(node.data_dir) for node in nodes],
+    }
+    sizes |= {f"{kind}_memory": [*map(procfs.memory_bytes, pids)] for kind, pids in _processes(cluster, etcd).items()}
+    if etcd:  # Its write-ahead log is preallocated in files of 64 MB, so only its database grows steadily.
+        sizes["etcd_database"] = [size_bytes(member.directory / "data/member/snap") for member in etcd.members]
+        sizes["etcd_disk"] = [size_bytes(member.directory / "data") for member in etcd.members]
+    return {name: statistics.mean(values) for name, values in sizes.items()}
+
+
+async def _idle_cpu(processes: dict[str, list[int]], seconds: float) -> Figures:
+    """Return the mean share of a core that a node and an etcd member use, after a pause that is twice as long."""
+    await asyncio.sleep(2 * seconds)  # The background jobs first have to process the new manifests.
+    before = {kind: sum(map(procfs.cpu_seconds, pids)) for kind, pids in processes.items()}
+    await asyncio.sleep(seconds)
+    return {
+        f"{kind}_idle_cpu_percent": 100 * (sum(map(procfs.cpu_seconds, pids)) - before[kind]) / len(pids) / seconds
+        for kind, pids in processes.items()
+    }
+
+
+async def _catch_up(cluster: ProcessCluster, manifests: int) -> Figures:
+    """Add a learner, and measure the time from its start until it is ready."""
+    node = cluster.add("new", "learner")
+    started = clock.monotonic()
+    node.start()
+    await node.wait_ready(CATCH_UP_TIMEOUT_SECONDS)
+    seconds = clock.monotonic() - started
+    with closing(StateReader(node.data_dir / "state")) as reader:
+        ((count,),) = reader.read(lambda txn: txn.rows("SELECT sum(manifests) FROM repositories"))
+    if count < manifests:
+        raise SystemExit(f"the new node has only {count} of {manifests} manifests. Raise --logged to trim the log.")
+    return {"catch_up_seconds": seconds, "catch_up_by_snapshot": bool(node.count_events("snapshot_installed"))}
+
+
+async def measure(
+    cluster: ProcessCluster, etcd: EtcdCluster | None, manifests: int, *, logged: int, seconds: float
+) -> Figures:
+    """Start the cluster, fill it, and return all figures. `seconds` is the duration of the timed measurements."""
+    await cluster.start()
+    idle = await _idle_cpu(_processes(cluster, etcd), seconds / 2)
+    empty = _sizes(cluster, etcd)
+    direct = max(0, manifests - logged)
+    if direct:
+        await _fill_directly(cluster, direct)
+    figures = await _push(cluster, range(direct, manifests))
+    leader = await cluster.leader()
+    follower = next(node for name, node in cluster.nodes.items() if name != leader)
+    figures |= {f"empty_{name}": value for name, value in idle.items()}
+    figures |= await _idle_cpu(_processes(cluster, etcd), seconds)
+    for name, size in _sizes(cluster, etcd).items():
+        # etcd holds only the log, so the manifests that were written directly do not count for it.
+        count = manifests - direct if name.startswith("etcd") else manifests
+        figures |= {f"{name}_mb": size / 1e6, f"{name}_bytes_per_manifest": (size - empty[name]) / count}
+    figures |= _percentiles("single_push", await asyncio.to_thread(time_pushes, follower, round(20 * seconds)))
+    figures["pulls_per_second"] = await asyncio.to_thread(_pull_rate, follower, manifests, seconds)
+    return figures | await _catch_up(cluster, manifests)
+
+
+async def run_case(work_dir: Path, engine: str, case: str, *, logged: int, seconds: float) -> Figures:
+    """Measure a case, which has the form NODESxMANIFESTS, in a temporary directory."""
+    nodes, manifests = map(int, case.split("x"))
+    learners = [f"edge{number}" for number in range(nodes - len(REGION_NAMES))]
+    started = clock.monotonic()
+    load_average = os.getloadavg()[0]
+    with ExitStack() as stack:
+        directory = stack.enter_context(scratch_directory(work_dir))
+        etcd = stack.enter_context(EtcdCluster(directory, flags=ETCD_FLAGS)) if engine == "etcd" else None
+        cluster = stack.enter_context(
+            loopback_cluster(directory, settings=SETTINGS, learners=learners, relayed=(), prefix=KILL_ON_PARENT_EXIT)
+        )
+        if etcd:
+            cluster.use_etcd(etcd.endpoints)
+        try:
+            figures = await measure(cluster, etcd, manifests, logged=logged, seconds=seconds)
+        except Exception as error:
+            error.add_note(cluster.log_tails())
+            raise
+        finally:
+            await cluster.close()
+    figures |= {"run_seconds": clock.monotonic() - started, "load_average_before": load_average}
+    figures |= {"cores": os.cpu_count(), "date": datetime.datetime.now(datetime.UTC).date().isoformat()}
+    return {name: round(value, 1) if isinstance(value, float) else value for name, value in figures.items()}
+
+
+def format_table(cases: dict[str, Figures]) -> str:
+    """Format the results of one engine as a Markdown table, with a column for each case."""
+    lines = [f"| nodes x manifests | {' | '.join(cases)} |", "| --- |" + " ---: |" * len(cases)]
+    for name in dict.fromkeys(name for figures in cases.values() for name in figures):
+        cells = " | ".join(str(figures.get(name, "")) for figures in cases.values())
+        lines.append(f"| {name.replace('_', ' ')} | {cells} |")
+    return "\n".join(lines) + "\n"
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--engine", action="append", choices=ENGINES, help="repeatable (default: both)")
+    parser.add_argument("--case", action="append", metavar="NODESxMANIFESTS", help=f"repeatable (default: {CASES})")
+    parser.add_argument("--logged", type=int, default=10_000, help="number of manifests to push through the log")
+    parser.add_argument("--seconds", type=float, default=10.0, help="duration of the pull and idle measurements")
+
+
+def main(run: BenchmarkRun) -> None:
+    options = run.options
+    results_file = run.page.with_suffix(".json")
+    results = json.loads(results_file.read_text()) if results_file.exists() else {}
+    for case in options.case or CASES:
+        for engine in options.engine or ENGINES:
+            figures = asyncio.run(run_case(run.directory, engine, case, logged=options.logged, seconds=options.seconds))
+            print(engine, case, json.dumps(figures), flush=True)
+
+            results.setdefault(engine, {})[case] = figures
+            results_file.write_text(json.dumps(results, indent=2) + "\n")
+            replace_section(run.page, f"Engine: {engine}", format_table(results[engine]))

@@ -1,1 +1,0 @@
-"""The comparison of `meridian import` with other tools."""

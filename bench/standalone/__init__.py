@@ -1,0 +1,1 @@
+"""Benchmarks of the features of one node."""

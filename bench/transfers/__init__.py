@@ -1,0 +1,1 @@
+"""Benchmarks of blob transfers between the regions of the WAN lab."""

@@ -151,9 +151,9 @@ soak: $(DEV) ## Run the crash, power loss, linearizability and simulation tests 
 	$(BIN)/meridian chaos regions --rounds $$(( $(ROUNDS) / 5 )) --fault power
 	$(BIN)/meridian chaos regions --rounds $$(( $(ROUNDS) / 10 )) --fault partition --fault freeze
 	$(BIN)/meridian chaos fsyncs
-	$(BIN)/meridian chaos histories --runs $(RUNS) --seconds 30
+	$(BIN)/meridian chaos histories --runs $(RUNS) --duration 30s
 	@.ci/install-clients etcd
-	$(BIN)/meridian chaos histories --runs $$(( ($(RUNS) + 4) / 5 )) --seconds 30 --engine etcd
+	$(BIN)/meridian chaos histories --runs $$(( ($(RUNS) + 4) / 5 )) --duration 30s --engine etcd
 	MERIDIAN_IMAGES=$(ROUNDS) $(BIN)/python -m pytest -q tests/clients/test_skopeo_regions.py tests/clients/test_many_images.py tests/chaos/lab/test_layers.py
 	MERIDIAN_KILLS=$(ROUNDS) $(BIN)/python -m pytest -q tests/chaos/crash/test_fetch_crashes.py tests/chaos/crash/test_policy_crashes.py
 	MERIDIAN_DURABLE_ROUNDS=$$(( ($(ROUNDS) + 3) / 4 )) MERIDIAN_COLLECT_SECONDS=$$(( $(ROUNDS) * 3 )) MERIDIAN_COLLECT_BLOBS=$$(( $(ROUNDS) * 1000 )) $(BIN)/python -m pytest -q tests/e2e/cluster/test_durable_push.py tests/e2e/node/test_gc.py

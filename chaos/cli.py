@@ -22,6 +22,7 @@ from chaos.histories.command import histories_command
 from chaos.powercut.fsyncs import TABLE_HEADER, find_fsyncs, run_without_fsync
 from chaos.simulation.command import simulate_command
 from chaos.soak.command import soak_command
+from node.client.options import Duration
 
 _SOURCE_ROOT = Path(__file__).resolve().parent.parent
 
@@ -43,9 +44,10 @@ def chaos() -> None:
 @click.option("--seed", type=int, default=1, show_default=True, help="Random seed for the workload and fault timing.")
 @click.option("--clients", type=click.IntRange(1, 256), default=8, show_default=True, help="Concurrent clients.")
 @click.option(
-    "--max-delay-seconds",
-    type=float,
-    default=1.5,
+    "--max-delay",
+    "max_delay_seconds",
+    type=Duration(),
+    default="1.5s",
     show_default=True,
     help="Maximum time from the first acknowledged write of a round to the kill.",
 )
@@ -56,7 +58,13 @@ def chaos() -> None:
     default=0.0,
     help="With --lossy: probability that an unsynced sector or directory entry survives.",
 )
-@click.option("--fsync-delay-seconds", type=float, default=0.0, help="With --lossy: delay added to each fsync.")
+@click.option(
+    "--fsync-delay",
+    "fsync_delay_seconds",
+    type=Duration(),
+    default="0s",
+    help="With --lossy: delay added to each fsync.",
+)
 @click.option(
     "--enospc-probability",
     type=click.FloatRange(0, 1),
@@ -93,14 +101,24 @@ def crash(work: Path | None, **options: float) -> None:
 )
 @click.option("--clients", type=click.IntRange(1, 64), default=2, show_default=True, help="Clients in each region.")
 @click.option(
-    "--max-delay-seconds",
-    type=float,
-    default=1.5,
+    "--max-delay",
+    "max_delay_seconds",
+    type=Duration(),
+    default="1.5s",
     show_default=True,
     help="Maximum time from the first acknowledged write of a round to the outage.",
 )
-@click.option("--outage-seconds", type=float, default=6.0, show_default=True, help="Length of a partition or freeze.")
-@click.option("--round-trip-seconds", type=float, default=0.0, help="Round-trip time between any two regions.")
+@click.option(
+    "--outage",
+    "outage_seconds",
+    type=Duration(),
+    default="6s",
+    show_default=True,
+    help="Length of a partition or freeze.",
+)
+@click.option(
+    "--round-trip", "round_trip_seconds", type=Duration(), default="0s", help="Round-trip time between any two regions."
+)
 @click.option("--work", type=click.Path(path_type=Path), help="Directory for data and logs. Kept if a check fails.")
 def regions(fault: tuple[str, ...], work: Path | None, **options: float) -> None:
     """Kill, freeze or partition the nodes of a three-region cluster under load, then check every region.

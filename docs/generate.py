@@ -44,14 +44,14 @@ def on_page_markdown(markdown: str, **_: object) -> str:
 
 
 def command_contexts(context: click.Context | None = None) -> Iterator[click.Context]:
-    """Yield a context for `meridian` and for every visible command below it, each group before its subcommands."""
+    """Yield a context for `meridian` and for every command below it, each group before its subcommands."""
     if context is None:
         context = click.Context(cli, info_name="meridian", terminal_width=HELP_COLUMNS, **cli.context_settings)
     yield context
     if isinstance(context.command, click.Group):
         for name in context.command.list_commands(context):
             command = context.command.get_command(context, name)
-            if command is not None and not command.hidden:
+            if command is not None:
                 yield from command_contexts(click.Context(command, context, name, **command.context_settings))
 
 

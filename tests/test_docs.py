@@ -34,6 +34,9 @@ PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 FEATURE_GUIDE = ROOT / "docs/development/add-a-feature.md"  # It defines a kind of its own, and has its own test.
 CODE_BLOCK = re.compile(r"^( *)```(\w*)\n(.*?)^\1```$", re.MULTILINE | re.DOTALL)
 HERE_DOCUMENT = re.compile(r"\.yaml <<'EOF'\n(.*?)^EOF$", re.MULTILINE | re.DOTALL)
+SOURCE_SUFFIXES = {".py", ".html", ".md", ".yaml", ".yml", ".json", ".txt", ".sh", ".tf", ".tftpl", ".service"}
+# A command in inline code or after a path, up to the first quote, placeholder or shell operator.
+MENTIONED_COMMAND = re.compile(r"(?:`|<code>|\(BIN\)/)meridian\s+([a-z][\w\s:/@=.-]*)")
 # `meridian` at the start of a line or after a shell operator, up to the next operator or comment.
 COMMAND_LINE = re.compile(r"(?:^|[|;&(])\s*(?:\w+=\S+\s+|sudo\s+)*(?:\.venv/bin/)?meridian ([^|;&#<>)\n]*)")
 
@@ -194,6 +197,27 @@ def test_resource_check_on_examples(markdown: str, valid: list[bool]) -> None:
     assert [_resource_error(example) is None for example in _resource_examples(markdown)] == valid
 
 
+def test_commands_in_prose_messages_and_alerts_exist() -> None:
+    files = [*PAGES, ROOT / "ARCHITECTURE.md", ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", ROOT / "Makefile"]
+    for package in ("consensus", "replication", "node", "chaos", "deploy"):
+        files += [file for file in (ROOT / package).rglob("*") if file.suffix in SOURCE_SUFFIXES]
+
+    errors = []
+    for file in sorted(set(files) - {FEATURE_GUIDE}):
+        text = re.sub(r'"\n *f?"', "", file.read_text())  # This joins the parts of a long string literal.
+        for arguments in MENTIONED_COMMAND.findall(text):
+            error = _usage_error(arguments.partition("\n\t")[0])  # A tab starts the next command of a recipe.
+            if error:
+                errors.append(f"{file.relative_to(ROOT)}: meridian {arguments}: {error}")
+    assert errors == []
+
+
+def test_examples_in_the_help_exist() -> None:
+    lines = re.findall(r"^ {4}meridian ([^|>\\\n]*)", _reference("cli"), re.MULTILINE)
+    assert len(lines) > 100
+    assert not [f"meridian {line}: {error}" for line in lines if (error := _usage_error(line.partition("  ")[0]))]
+
+
 def test_example_commands_exist() -> None:
     lines = [(page.relative_to(ROOT), line) for page in PAGES for line in _command_lines(page.read_text())]
     assert lines
@@ -204,7 +228,7 @@ def test_example_commands_exist() -> None:
     ("markdown", "errors"),
     [
         ("```sh\nmeridian replication why x\n```", ["unknown command why"]),
-        ("```\nA=1 .venv/bin/meridian status \\\n  --all\n```", ["unknown option --all"]),
+        ("```\nA=1 .venv/bin/meridian node status \\\n  --all\n```", ["unknown option --all"]),
         ("1. Run:\n\n    ```sh\n    cat f | meridian policy set -\n    ```", ["unknown command policy"]),
         ("```console\n$ meridian version --json | jq -r .\nmeridian 0.1.0\n```", [None]),
         ("```sh\nmeridian lab run eu -- curl -s x\n```", [None]),

@@ -14,6 +14,7 @@ from chaos.dos.attackers import AttackResponseError
 from chaos.dos.attacks import all_attacks
 from chaos.dos.run import run_attack
 from chaos.harness.node import NodeNotReady
+from node.client.options import Duration, Size
 
 
 @click.command(name="dos", short_help="Run denial-of-service attacks against a node.")
@@ -21,10 +22,17 @@ from chaos.harness.node import NodeNotReady
 @click.option(
     "--scale", type=click.FloatRange(0, 1, min_open=True), default=1.0, help="Fraction of each attack's full size."
 )
-@click.option("--megabytes", type=click.IntRange(min=1), default=1000, show_default=True, help="Size of large blobs.")
-@click.option("--hold-seconds", type=float, default=10.0, show_default=True, help="How long to sustain each attack.")
+@click.option("--size", "size_bytes", type=Size("1MB"), default="1GB", show_default=True, help="Size of large blobs.")
+@click.option(
+    "--duration",
+    "hold_seconds",
+    type=Duration(),
+    default="10s",
+    show_default=True,
+    help="How long to sustain each attack.",
+)
 @click.option("--work", type=click.Path(path_type=Path), help="Directory for data and logs. Kept if a check fails.")
-def dos_command(only: str, scale: float, megabytes: int, hold_seconds: float, work: Path | None) -> None:
+def dos_command(only: str, scale: float, size_bytes: int, hold_seconds: float, work: Path | None) -> None:
     """Run denial-of-service attacks, each against a fresh node, while a legitimate client uses the node.
 
     The node's processes must use less than 100 MB more memory than when idle (200 to 600 MB for floods of 4 MiB
@@ -35,7 +43,7 @@ def dos_command(only: str, scale: float, megabytes: int, hold_seconds: float, wo
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     directory = work or Path(tempfile.mkdtemp(prefix="meridian-dos-"))
     failed = False
-    for number, attack in enumerate(all_attacks(scale, megabytes * 10**6)):
+    for number, attack in enumerate(all_attacks(scale, size_bytes)):
         if only not in attack.name:
             continue
         try:

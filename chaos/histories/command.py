@@ -21,6 +21,7 @@ from chaos.histories.mutations import MUTATIONS
 from chaos.histories.run import HistoryPlan, HistoryReport, run, save_report
 from chaos.lab.errors import LabError
 from chaos.lab.wan import best_wan_kind
+from node.client.options import Duration
 
 _MAX_FINDINGS_SHOWN = 5  # The number of findings printed per run. All of them are saved.
 
@@ -28,7 +29,12 @@ _MAX_FINDINGS_SHOWN = 5  # The number of findings printed per run. All of them a
 @click.command(name="histories", short_help="Check client histories for linearizability under faults.")
 @click.option("--runs", type=click.IntRange(min=1), default=10, show_default=True, help="Number of consecutive runs.")
 @click.option(
-    "--seconds", type=click.FloatRange(5, 3600), default=30.0, show_default=True, help="Workload duration of each run."
+    "--duration",
+    "seconds",
+    type=Duration("5s", "1h"),
+    default="30s",
+    show_default=True,
+    help="Workload duration of each run.",
 )
 @click.option("--seed", type=int, default=1, show_default=True, help="Seed of the first run. Each later run adds 1.")
 @click.option(
@@ -78,7 +84,7 @@ def histories_command(keep_dir: Path | None, check: Path | None, runs: int, seed
     \b
     Examples:
       meridian chaos histories --runs 3
-      meridian chaos histories --fault partition --fault freeze --seconds 60
+      meridian chaos histories --fault partition --fault freeze --duration 1m
       meridian chaos histories --engine etcd --runs 3
       meridian chaos histories --mutation unconfirmed-reads --fault latency
       meridian chaos histories --check saved/seed-7.jsonl

@@ -20,6 +20,7 @@ import click
 from chaos.lab.directory import DEFAULT_LAB_DIR, LabDirectory
 from chaos.lab.errors import LabError, LabStateError
 from chaos.lab.topology import DEFAULT_TOPOLOGY, load_topology
+from node.client.options import Duration, Size
 from node.client.output import show_json, show_table
 
 _SOURCE_ROOT = Path(__file__).resolve().parent.parent.parent
@@ -63,7 +64,7 @@ def lab() -> None:
     Example:
       meridian lab up --detach
       meridian lab run eu -- sh -c 'skopeo copy --dest-tls-verify=false oci:app docker://$REGISTRY/app'
-      meridian lab set eu us --delay 60 --loss 0.001 --both
+      meridian lab set eu us --delay 60ms --loss 0.001 --both
       meridian lab set ap --cut --both
       meridian lab kill us
       meridian lab start us
@@ -185,12 +186,14 @@ def status(work: Path, as_json: bool) -> None:
 @click.argument("source", metavar="[FROM]", default="")
 @click.argument("sink", metavar="[TO]", default="")
 @click.option("--both", is_flag=True, help="Also change the opposite direction.")
-@click.option("--delay", "delay_ms", type=float, metavar="MS", help="One-way delay.")
-@click.option("--jitter", "jitter_ms", type=float, metavar="MS", help="Maximum extra delay. Packets stay in order.")
+@click.option("--delay", "delay_ms", type=Duration(unit="ms"), help="One-way delay.")
+@click.option("--jitter", "jitter_ms", type=Duration(unit="ms"), help="Maximum extra delay. Packets stay in order.")
 @click.option("--loss", type=float, metavar="FRACTION", help="Packet loss, from 0 to 1. Not available on loopback.")
 @click.option("--rate", "rate_mbit", type=float, metavar="MBIT", help="Rate limit in Mbit/s.")
-@click.option("--queue", "queue_bytes", type=int, metavar="BYTES", help="Queue size. Not available on loopback.")
-@click.option("--queue-ms", type=float, metavar="MS", help="Queue size, as transmission time at the link's rate.")
+@click.option("--queue", "queue_bytes", type=Size(), help="Queue size. Not available on loopback.")
+@click.option(
+    "--queue-time", "queue_ms", type=Duration(unit="ms"), help="Queue size, as transmission time at the link's rate."
+)
 @click.option("--cut/--heal", default=None, help="Block all traffic on the link, or restore it.")
 @_work_option
 def set_link(source: str, sink: str, both: bool, work: Path, **changes: float | bool | None) -> None:
@@ -198,10 +201,11 @@ def set_link(source: str, sink: str, both: bool, work: Path, **changes: float | 
 
     Settings that are not given keep their values. Without TO, the change applies to every link from that region.
     Without FROM and TO, it applies to all links. Data that is already in flight keeps its arrival time.
+    A duration without a unit is in milliseconds.
 
     \b
     Examples:
-      meridian lab set eu us --delay 40 --loss 0.001 --rate 200 --both
+      meridian lab set eu us --delay 40ms --loss 0.001 --rate 200 --both
       meridian lab set us eu --cut          block traffic from us to eu, but not from eu to us
       meridian lab set ap --cut --both      isolate ap
       meridian lab set --heal               restore all links

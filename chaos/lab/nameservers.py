@@ -1,4 +1,4 @@
-"""The lab's DNS: a PowerDNS server in each region, with the configuration that `meridian dns generate` writes.
+"""The lab's DNS: a PowerDNS server in each region, with the configuration that `meridian region dns generate` writes.
 
 Each server listens on its region's address, so its health checks cross the WAN. It keeps running if the node stops.
 """

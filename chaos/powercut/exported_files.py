@@ -54,7 +54,7 @@ class BackupDirectoryScenario:
 
 
 class LayoutScenario:
-    """Writes one image to a new OCI layout, as `meridian export-layout` does."""
+    """Writes one image to a new OCI layout, as `meridian image export` does."""
 
     name: ClassVar[str] = "OCI layout"
     covers: ClassVar[tuple[str, ...]] = ("node/features/registries/distribution/layout.py",)

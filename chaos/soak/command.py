@@ -12,10 +12,13 @@ import click
 
 from chaos.harness.node import PRODUCTION_SETTINGS, NodeProcess
 from chaos.soak.run import READY_TIMEOUT_SECONDS, SoakPlan, SoakReport, run_soak_test
+from node.client.options import Duration
 
 
 @click.command(name="soak", short_help="Run a node under sustained load and check for leaks.")
-@click.option("--minutes", type=click.FloatRange(0, min_open=True), default=60.0, show_default=True, help="Duration.")
+@click.option(
+    "--duration", "seconds", type=Duration("1ms"), default="1h", show_default=True, help="How long the load runs."
+)
 @click.option(
     "--load",
     type=click.FloatRange(0, 1, min_open=True),
@@ -25,18 +28,19 @@ from chaos.soak.run import READY_TIMEOUT_SECONDS, SoakPlan, SoakReport, run_soak
 )
 @click.option("--clients", type=click.IntRange(1, 256), default=16, show_default=True, help="Concurrent clients.")
 @click.option("--work", type=click.Path(path_type=Path), help="Directory for data and logs. Kept if a check fails.")
-def soak_command(minutes: float, load: float, clients: int, work: Path | None) -> None:
+def soak_command(seconds: float, load: float, clients: int, work: Path | None) -> None:
     """Run a node near its maximum throughput for a long time and check for leaks.
 
     The test first measures the maximum throughput. Under the sustained load, the node's memory must not grow by more
     than 10%, and the node must not leak file descriptors or produce errors. The exit status is 1 if any check fails.
     """
     directory = work or Path(tempfile.mkdtemp(prefix="meridian-soak-"))
-    plan = SoakPlan(minutes * 60, load, clients)
+    plan = SoakPlan(seconds, load, clients)
     report = asyncio.run(_run(directory, plan))
     fraction = report.achieved_rate / report.max_rate
     click.echo(
-        f"{report.achieved_rate:.1f} iterations/s for {minutes:g} minutes: {fraction:.1%} of the maximum throughput"
+        f"{report.achieved_rate:.1f} iterations/s for {seconds / 60:g} minutes: "
+        f"{fraction:.1%} of the maximum throughput"
     )
     for passed, description in report.checks:
         click.echo(f"{'PASS' if passed else 'FAIL'}: {description}")

@@ -112,7 +112,7 @@ class Quota(ScopedSpec, frozen=True):
 
 
 class Pin(ResourceSpec, frozen=True):
-    """A protection of one image and its tags from retention policies. `meridian pin add` creates and renews pins."""
+    """A protection of one image and its tags from retention policies. See `meridian retention pin`."""
 
     repository: Annotated[
         globs.RepositoryGlob, Meta(description="The repository's name, without wildcards.", examples=["team/app"])

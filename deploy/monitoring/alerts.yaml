@@ -213,7 +213,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A principal did something unusual.
-          description: The cluster has reported {{ $labels.signal }}. The command meridian anomalies shows the reason.
+          description: The cluster has reported {{ $labels.signal }}. The command meridian audit anomalies shows the reason.
           runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianunusualactivity
       - alert: MeridianAdvisorySourceFailing
         expr: max by (job, source) (meridian_advisory_source_failures{job="meridian"}) > 0

@@ -7,16 +7,16 @@ import click
 
 @click.group("cluster")
 def cluster() -> None:
-    """Create a cluster, and manage its members and certificates.
+    """Check the cluster with `cluster status`, or set it up and manage its members.
 
     \b
+    Check its health. Both commands name the next step for each problem:
+      meridian cluster status
+      meridian doctor
     Create a cluster of three machines:
       meridian cluster create --region eu --address 10.0.0.1
       meridian cluster token --count 2
       meridian cluster join TOKEN --region us --address 10.1.0.1
-    Check it:
-      meridian cluster status
-      meridian doctor
 
     The members are recorded in the log. Voters elect the leader and commit writes, and a cluster should have three or
     five of them. Learners serve clients without voting.

@@ -9,6 +9,7 @@ This module imports only the declarations of the commands, so that `meridian --h
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 
 import click
 
@@ -29,10 +30,17 @@ def _print_version(ctx: click.Context, _: click.Parameter, requested: bool) -> N
         ctx.exit()
 
 
+def _load_kinds() -> Sequence[object]:
+    """Return the kinds of all features. Commands call this through `node.client.options.resource_kinds`."""
+    from node.features.loaded import KINDS
+
+    return KINDS
+
+
 @click.group(
     "meridian",
     cls=CommandGroup,
-    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100, "obj": _load_kinds},
 )
 @click.option(
     "--version",
@@ -56,6 +64,8 @@ def cli() -> None:
 
     Commands that manage a cluster connect to --server or $MERIDIAN_SERVER. Without either, they connect to the
     configured node, the local cluster or the current login. `meridian auth --help` has the details.
+
+    A DURATION is written as 90s, 1h30m or 7d, and a SIZE as 512KiB or 10GB.
 
     Exit codes: 0 done, 1 failed, 2 wrong usage or configuration, 3 not ready or try again.
     """

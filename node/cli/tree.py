@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from node.cli.renamed import RENAMED_COMMANDS, RENAMED_FLAGS
 from node.features import enabled
 from node.features.declaration import Command
 
@@ -15,7 +16,19 @@ if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
 # The order of the headings in the help of any group. Other headings follow these.
-SECTIONS = ("Run", "Health", "Images", "Resources", "Access", "Security", "Setup", "Members", "Operations", "Recovery")
+SECTIONS = (
+    "Run",
+    "Health",
+    "Images",
+    "Resources",
+    "Access",
+    "Security",
+    "Setup",
+    "Certificates",
+    "Members",
+    "Operations",
+    "Recovery",
+)
 HIDDEN_SECTION = "Test tools"
 
 COMMANDS = (
@@ -25,7 +38,10 @@ COMMANDS = (
     Command("config", "node.cli.config:config", "Create, validate and print the node configuration.", "Run"),
     Command("local", "node.cli.local:local", "Run a local cluster for evaluation and testing.", "Run"),
     Command(
-        "cluster", "node.cli.groups:cluster", "Create a cluster, and manage its members and certificates.", "Health"
+        "cluster",
+        "node.cli.groups:cluster",
+        "Check the cluster with `cluster status`, or set it up and manage its members.",
+        "Health",
     ),
     Command(
         "drill",
@@ -88,7 +104,23 @@ class CommandGroup(click.Group):
         try:
             return super().resolve_command(ctx, args)
         except click.NoSuchCommand as error:
+            old = f"{self._path} {error.command_name}".strip()
+            if old in RENAMED_COMMANDS:
+                raise click.UsageError(f"`meridian {old}` is now `meridian {RENAMED_COMMANDS[old]}`", ctx) from None
             raise click.NoSuchCommand(error.command_name, possibilities=self.list_commands(ctx), ctx=ctx) from None
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Run the subcommand. The UsageError for a renamed flag names its replacement."""
+        try:
+            return super().invoke(ctx)
+        except click.NoSuchOption as error:
+            new = RENAMED_FLAGS.get(error.option_name)
+            parameters = error.ctx.command.params if error.ctx else []
+            for parameter in parameters:
+                if new in parameter.opts:
+                    message = f"{error.option_name} is now {new} {parameter.make_metavar(ctx)}"
+                    raise click.UsageError(message, error.ctx) from None
+            raise
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the visible subcommands under their headings. A long summary is wrapped, and never cut off."""

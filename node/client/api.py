@@ -286,7 +286,9 @@ class ApiClient:
             and response.url.path != "/api/v1/auth/permission"
             and " is blocked by AdmissionPolicy " not in message
         ):
-            problems = (ErrorDetail(code=code, message=f"{message}. See `meridian whoami` and `meridian auth can-i`."),)
+            problems = (
+                ErrorDetail(code=code, message=f"{message}. See `meridian auth whoami` and `meridian auth can-i`."),
+            )
         raise _ERROR_TYPES.get(response.status_code, ApiError)(*problems)
 
 

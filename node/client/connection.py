@@ -28,7 +28,6 @@ def _remember(ctx: click.Context, parameter: click.Parameter, value: object) -> 
 
 
 _REMEMBERED: dict[str, Any] = {"expose_value": False, "callback": _remember}
-registry_option = click.option("--registry", metavar="URL", help="An alias of --server.", **_REMEMBERED)
 ca_option = functools.partial(
     click.option,
     "--ca",
@@ -59,8 +58,8 @@ def pass_client(command: Callable[Concatenate[ApiClient, P], None]) -> Callable[
 
 def connect(ctx: click.Context) -> ApiClient:
     """Create a client for the node that the options of `pass_client` select."""
-    server, alias, ca, path = (ctx.meta.get(f"{__name__}.{name}") for name in ("server", "registry", "ca", "path"))
-    return open_client(alias if server is None else server, ca, path)
+    server, ca, path = (ctx.meta.get(f"{__name__}.{name}") for name in ("server", "ca", "path"))
+    return open_client(server, ca, path)
 
 
 def open_client(server: str | None = None, ca: str | None = None, path: Path | None = None) -> ApiClient:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -16,8 +16,76 @@ from consensus.model.names import Digest, Reference, RepositoryName, parse_refer
 from consensus.system import clock
 from node.access import ANONYMOUS
 from node.config.loader import environment
+from node.units import parse_duration, parse_size
+
+if TYPE_CHECKING:
+    from node.resources.kinds import ResourceKind
 
 Command = TypeVar("Command", bound=Callable[..., Any])
+
+yes_option = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+
+
+class Duration(click.ParamType[float]):
+    """The type of every flag that takes a duration, such as 90s, 1h30m or 7d.
+
+    Args:
+        minimum: The shortest accepted duration.
+        maximum: The longest accepted duration.
+        unit: The unit of a bare number, and of the value that the command receives.
+        whole: Accept only whole units, and pass an int.
+    """
+
+    name = "duration"
+
+    def __init__(self, minimum: str = "0s", maximum: str = "36500d", *, unit: str = "s", whole: bool = False) -> None:
+        self._minimum = minimum
+        self._maximum = maximum
+        self._unit = unit
+        self._whole = whole
+
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        """Return the duration as a number of units. Raises BadParameter if it is malformed or out of range."""
+        text = str(value)
+        is_bare_number = text.replace(".", "", 1).isdecimal()
+        try:
+            seconds = parse_duration(text + self._unit if is_bare_number else text)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+        if not parse_duration(self._minimum) <= seconds <= parse_duration(self._maximum):
+            self.fail(f"expected a duration between {self._minimum} and {self._maximum}", param, ctx)
+
+        count = round(seconds / parse_duration(f"1{self._unit}"), 9)
+        if not self._whole:
+            return count
+        if not count.is_integer():
+            self.fail(f"expected a multiple of 1{self._unit}", param, ctx)
+        return int(count)
+
+
+class Size(click.ParamType[int]):
+    """The type of every flag that takes a size of at least `minimum`, such as 512KiB or 10GB."""
+
+    name = "size"
+
+    def __init__(self, minimum: str = "0B") -> None:
+        self._minimum = minimum
+
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        """Return the size in bytes. Raises BadParameter if it is malformed or too small."""
+        try:
+            size_bytes = parse_size(str(value))
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+        if size_bytes < parse_size(self._minimum):
+            self.fail(f"expected a size of at least {self._minimum}", param, ctx)
+        return size_bytes
+
+
+def resource_kinds() -> Sequence[ResourceKind[Any]]:
+    """Return the resource kinds of all features, which the root command provides. This loads the server's code."""
+    load_kinds: Callable[[], Sequence[ResourceKind[Any]]] = click.get_current_context().obj
+    return load_kinds()
 
 
 def config_option(command: Command, **attributes: Any) -> Command:
@@ -57,6 +125,11 @@ def parse_image(text: str) -> tuple[RepositoryName, Reference]:
     Raises:
         BadParameter: the reference is malformed.
     """
+    if host := re.match(r"(https?://[^/]+|[^/]+:[0-9]+)/", text):
+        raise click.BadParameter(
+            f"give the image without the registry's host: {text[host.end() :]}", param_hint="'REF'"
+        )
+
     try:
         if "@" in text:
             name, _, reference = text.partition("@")
@@ -69,24 +142,18 @@ def parse_image(text: str) -> tuple[RepositoryName, Reference]:
         ) from error
 
 
-_UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
-
-
 def parse_time(ctx: click.Context | None, param: click.Parameter | None, value: str | None) -> datetime | None:
-    """Parse an RFC 3339 time, or a duration before now such as 15m."""
+    """Parse an RFC 3339 time, or a duration before now such as 15m. Raises BadParameter for anything else."""
     if value is None:
         return None
-    if match := re.fullmatch(r"([0-9]{1,6})([smhd])", value):
-        return datetime.fromtimestamp(max(0, clock.wall_ms() / 1000 - int(match[1]) * _UNIT_SECONDS[match[2]]), UTC)
+
+    has_unit = value[-1:].isalpha()  # A bare number could also be a date or a Unix time.
+    if has_unit:
+        with contextlib.suppress(ValueError):
+            unix_seconds = clock.wall_ms() / 1000 - parse_duration(value)
+            return datetime.fromtimestamp(max(0, unix_seconds), UTC)
     with contextlib.suppress(ValueError):
-        if (parsed := datetime.fromisoformat(value.upper())).tzinfo:
+        parsed = datetime.fromisoformat(value.upper())
+        if parsed.tzinfo:
             return parsed
     raise click.BadParameter(f"{value!r} is neither a time such as 2026-01-31T12:00:00Z nor a duration such as 15m")
-
-
-def parse_duration(ctx: click.Context, param: click.Parameter, value: str) -> float:
-    """Parse a duration such as 90, 90s, 5m, 1h or 30d into seconds."""
-    match = re.fullmatch(r"([0-9]{1,6}(?:\.[0-9]{1,3})?)([smhd]?)", value, re.ASCII)
-    if match is None:
-        raise click.BadParameter(f"{value!r} is not a duration such as 90s, 5m or 1h")
-    return float(match[1]) * {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}[match[2]]

@@ -26,7 +26,7 @@ def test_node_withstands_attack(attack: Attack, tmp_path: Path) -> None:
 
 
 def test_command_reports_pass_and_removes_work_directory(tmp_path: Path) -> None:
-    options = ["--scale", "0.001", "--hold-seconds", "0.1", "--only", "idle", "--work", str(tmp_path)]
+    options = ["--scale", "0.001", "--duration", "0.1", "--only", "idle", "--work", str(tmp_path)]
     result = CliRunner().invoke(chaos, ["dos", *options])
     assert result.exit_code == 0, result.output
     assert result.output.startswith("PASS: 10 idle connections: ")

@@ -16,7 +16,7 @@ def test_short_soak_run_has_no_errors(tmp_path: Path, monkeypatch: pytest.Monkey
     """The run is too short to measure resource growth, so only the error counts are checked."""
     monkeypatch.setattr("chaos.soak.command.SoakPlan", partial(SoakPlan, calibration_seconds=2.0))
     monkeypatch.setattr("chaos.soak.run.SETTLE_SECONDS", 0.1)
-    result = CliRunner().invoke(chaos, ["soak", "--minutes", "0.05", "--clients", "2", "--work", str(tmp_path)])
+    result = CliRunner().invoke(chaos, ["soak", "--duration", "3s", "--clients", "2", "--work", str(tmp_path)])
     assert "PASS: failed requests: 0" in result.output
     assert "PASS: errors in the node's log: 0" in result.output
 

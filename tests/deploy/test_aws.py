@@ -165,7 +165,7 @@ class TestSmallExample:
         deadline = time.monotonic() + 20  # Many election timeouts. A bootstrap would take under a second.
         while time.monotonic() < deadline:
             assert not node.events("cluster_created")
-            assert not node.succeeds("meridian", "status", CONFIG)
+            assert not node.succeeds("meridian", "node", "status", CONFIG)
             assert not node.succeeds("systemctl", "is-active", "meridian")
         for peer in peers:
             peer.isolate(False)

@@ -48,7 +48,7 @@ def test_image_serves_a_push_without_privileges_and_keeps_it_in_its_volume(podma
         status = podman("exec", container, "cat", "/proc/1/status")
         assert "Uid:\t10001\t10001" in status
         assert "CapBnd:\t0000000000000000" in status
-        podman("exec", container, "meridian", "status")
+        podman("exec", container, "meridian", "node", "status")
         podman("stop", "--time=35", container)
         assert podman("wait", container) == "0"
 

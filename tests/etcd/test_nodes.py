@@ -126,7 +126,7 @@ def test_cluster_is_recovered_from_a_member_after_etcd_has_lost_its_data(
         etcd.start(index)
     eventually(lambda: "does not have this cluster's log" in meridian("doctor", cwd=eu.directory).stdout)
     eventually(lambda: serves(eu, "stale"))
-    assert "quorum" in fails(eu.directory, 3, "cluster", "demote", "ap")
+    assert "quorum" in fails(eu.directory, 3, "cluster", "update", "ap", "--role=learner")
     status = meridian("cluster", "status", cwd=eu.directory)
     assert "etcd at" in status.stdout + status.stderr
 

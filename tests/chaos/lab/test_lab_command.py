@@ -107,7 +107,7 @@ def test_up_status_set_run_and_down_manage_lab(cli: LabCli) -> None:
     ]
     assert "  DELAY_MS  JITTER_MS  LOSS" in cli.succeed("status")
 
-    changed = cli.succeed("set", "left", "right", "--delay", "40", "--loss", "0.25", "--rate", "3", "--queue-ms", "8")
+    changed = cli.succeed("set", "left", "right", "--delay", "40", "--loss", "0.25", "--rate", "3", "--queue-time", "8")
     assert changed.splitlines()[1].split()[:8] == ["left", "right", "40.0", "0.0", "0.25", "3.0", "3000", "no"]
     assert "<= 1.0" in cli.fail("set", "left", "--loss", "7")
     assert "nothing to change" in cli.fail("set", "left")

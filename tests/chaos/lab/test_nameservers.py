@@ -107,8 +107,10 @@ def test_clients_reach_nearest_region_move_and_return(lab: Lab, tmp_path: Path) 
     expect_routes(lab, tmp_path, eu="eu", us="us", ap="ap")
     assert lab.nameservers is not None
     subnets = [f"--subnet={region}={address}" for region, address in lab.nameservers.addresses.items()]
-    manage(lab, "dns", "check", GLOBAL_NAME, f"--nameserver={lab.nameservers.addresses['eu']}", *subnets)
-    generated = manage(lab, "dns", "generate", GLOBAL_NAME, f"--output={tmp_path}", "--ns=ns.meridian.test")
+    manage(lab, "region", "dns", "check", GLOBAL_NAME, f"--nameserver={lab.nameservers.addresses['eu']}", *subnets)
+    generated = manage(
+        lab, "region", "dns", "generate", GLOBAL_NAME, f"--output-dir={tmp_path}", "--ns=ns.meridian.test"
+    )
     assert f"ap ({lab.nameservers.addresses['ap']}) fails over to: us, eu" in generated
     lab.nodes["ap"].kill()
     expect_routes(lab, tmp_path, ap="us")

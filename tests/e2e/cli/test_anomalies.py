@@ -28,10 +28,10 @@ def test_burst_of_denials_on_a_follower_becomes_an_event(tmp_path: Path) -> None
             with us.client() as client:  # The burst is repeated, because a new leader may not have started to read yet.
                 for number in range(60):
                     assert client.get(f"/v2/secret{number}/manifests/latest", auth=credentials).is_client_error
-            return meridian("anomalies", cwd=us.directory).stdout.partition("\n")[2]
+            return meridian("audit", "anomalies", cwd=us.directory).stdout.partition("\n")[2]
 
         table = eventually(probe_and_list, 60)
-        (event,) = json.loads(succeeds(eu.directory, "anomalies", "--json"))
+        (event,) = json.loads(succeeds(eu.directory, "audit", "anomalies", "--json"))
         assert (event["type"], event["resource"]) == ("activity.unusual", "denials/robot:ci")
         assert event["detail"].startswith("robot:ci was denied ")
         assert event["detail"] in table

@@ -11,7 +11,7 @@ import pytest
 from cryptography import x509
 
 from node.config.loader import load
-from node.features.operations.enrollment.cli.certificates import MEMBER_DAYS
+from node.pki.ca import MEMBER_VALIDITY_DAYS
 from node.pki.credentials import check_credentials
 from tests.support.cli import fails, meridian, read_files, succeeds
 
@@ -32,10 +32,10 @@ def file_paths(directory: Path) -> set[str]:
 def test_ca_then_cert_issues_member_certificates(tmp_path: Path) -> None:
     output = succeeds(tmp_path, "cluster", "ca", "authority")
     assert "do not copy authority/ca.key to the nodes" in output
-    assert "next: meridian cluster cert --ca authority MEMBER..." in output
+    assert "next: meridian cluster cert --ca-dir authority MEMBER..." in output
     assert file_paths(tmp_path) == {"authority/ca.crt", "authority/ca.key"}
     assert (tmp_path / "authority/ca.key").stat().st_mode & 0o777 == 0o600
-    head, row, *rest = succeeds(tmp_path, "cluster", "cert", "--out", "out", "--days", "30", "eu-1").splitlines()
+    head, row, *rest = succeeds(tmp_path, "cluster", "cert", "--output-dir", "out", "--ttl", "30d", "eu-1").splitlines()
     assert head.split() == ["MEMBER", "EXPIRES", "COPY", "TO"]
     member, expires, copy, *to = row.split()
     assert (member, copy, " ".join(to)) == ("eu-1", "out/eu-1/*", "/etc/meridian on eu-1")
@@ -62,7 +62,7 @@ def test_cert_issues_nothing_if_any_member_is_rejected(tmp_path: Path) -> None:
         tmp_path, 1, "cluster", "cert", "eu-1", "us-1"
     )
     assert "'../x' is not a valid member name" in fails(tmp_path, 1, "cluster", "cert", "eu-1", "../x")
-    assert "no CA in elsewhere" in fails(tmp_path, 1, "cluster", "cert", "--ca", "elsewhere", "eu-1")
+    assert "no CA in elsewhere" in fails(tmp_path, 1, "cluster", "cert", "--ca-dir", "elsewhere", "eu-1")
     assert "Missing argument 'MEMBER...'" in fails(tmp_path, 2, "cluster", "cert")
     assert not (tmp_path / "eu-1").exists()
 
@@ -82,8 +82,10 @@ def test_init_writes_certificates_and_configuration_for_all_members(tmp_path: Pa
         assert snippet["cluster"]["members"] == list(MEMBERS)
         for key in ("ca", "certificate", "key"):
             assert (tmp_path / "new/nodes" / member / snippet["cluster"][key]).is_file()
-    assert validity_days(tmp_path / "new/nodes/eu-1/node.crt") == MEMBER_DAYS
-    added_later = succeeds(tmp_path, "cluster", "cert", "--ca", "new/authority", "--out", "new/nodes", "eu-2")
+    assert validity_days(tmp_path / "new/nodes/eu-1/node.crt") == MEMBER_VALIDITY_DAYS
+    added_later = succeeds(
+        tmp_path, "cluster", "cert", "--ca-dir", "new/authority", "--output-dir", "new/nodes", "eu-2"
+    )
     assert output["authority"]["cluster_id"] in added_later
 
 
@@ -155,9 +157,3 @@ def test_help_includes_an_example(command: str, tmp_path: Path) -> None:
     result = meridian("cluster", command, "--help", cwd=tmp_path)
     assert "Example" in result.stdout
     assert f"meridian cluster {command}" in result.stdout
-
-
-def test_default_validity_matches_the_ca_module() -> None:
-    from node.pki import ca
-
-    assert ca.MEMBER_VALIDITY_DAYS == MEMBER_DAYS

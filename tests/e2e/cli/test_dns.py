@@ -1,4 +1,4 @@
-"""Tests `meridian dns` against a real PowerDNS server. The management API and the HTTPS health endpoints are fakes."""
+"""Tests `region dns` against a real PowerDNS server. The management API and the HTTPS health endpoints are fakes."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ class Cluster:
 
     def generate(self, *options: str, name: str = NAME) -> Result:
         listen = ["--listen=127.0.0.1", f"--listen-port={self.dns_port}", "--interval=1", "--install-dir=."]
-        return self.run("generate", name, f"--output={self.directory}", "--ns=ns.example.test", *listen, *options)
+        return self.run("generate", name, f"--output-dir={self.directory}", "--ns=ns.example.test", *listen, *options)
 
     def resolve(self, client: str, kind: str = "A", source: str | None = None) -> list[str] | None:
         query = dns.message.make_query(NAME, kind, options=[dns.edns.ECSOption(client)] if client else None)

@@ -1,4 +1,4 @@
-"""Tests for `meridian events`, `tag history`, `tag rollback` and `manifest list` against a real node."""
+"""Tests for `meridian events`, `tag history`, `tag rollback` and `image list` against a real node."""
 
 from __future__ import annotations
 
@@ -98,9 +98,9 @@ def test_rollback_of_a_glob_asks_only_on_a_terminal(node: NodeProcess) -> None:
     with started(node, *command, stdin=subprocess.DEVNULL) as process:
         assert process.wait(60) == 0
     assert tags(node, "team/a") == tags(node, "team/b/c") == {"latest": old, "v1": old}
-    _, *rows = map(str.split, succeeds(node.directory, "manifest", "list", "team/a").splitlines())
+    _, *rows = map(str.split, succeeds(node.directory, "image", "list", "team/a").splitlines())
     assert [row[:2] for row in rows] == [[old, "latest,v1"], [new, "-"]]
-    untagged = json.loads(succeeds(node.directory, "manifest", "list", "team/a", "--untagged", "--json"))
+    untagged = json.loads(succeeds(node.directory, "image", "list", "team/a", "--untagged", "--json"))
     assert [each["digest"] for each in untagged["items"]] == [new]
 
 

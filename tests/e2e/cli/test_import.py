@@ -133,8 +133,8 @@ def test_an_import_is_killed_twice_and_resumed(
 def test_an_export_is_killed_and_resumed(node: NodeProcess, workspace: Workspace, tmp_path: Path) -> None:
     source, layout = populate(node.address, workspace, 200), tmp_path / "layout"
     expected = tag_digests(node.address)
-    kill_when(node, lambda: len([*layout.glob("blobs/sha256/*")]) > 200, "export-layout", str(layout))
-    assert 0 < report_of(node, "export-layout", str(layout))["copied_blobs"] < len(source.blobs) - 100
+    kill_when(node, lambda: len([*layout.glob("blobs/sha256/*")]) > 200, "image", "export", str(layout))
+    assert 0 < report_of(node, "image", "export", str(layout))["copied_blobs"] < len(source.blobs) - 100
     with running_node(tmp_path / "closed", gateways=1) as closed:
         report_of(closed, "import", f"oci:{layout}")
         assert tag_digests(closed.address) == expected
@@ -146,7 +146,7 @@ def test_layouts_are_exchanged_with_other_tools(node: NodeProcess, workspace: Wo
     index = source.index("team/app:v1", source.image("", b"amd64"), source.image("", b"arm64"))
     note = source.referrer(index, b"note")
     asyncio.run(source.push_to(node.address))
-    report_of(node, "export-layout", str(home / "ours"))
+    report_of(node, "image", "export", str(home / "ours"))
     skopeo = ("skopeo", "copy", "--all", "--preserve-digests")
     workspace.run(*skopeo, "oci:ours:team/app:v1", "oci:skopeo:v1")
     workspace.run("oras", "cp", "-r", "--from-oci-layout-path=ours", "team/app:v1", "--to-oci-layout", "oras:v1")

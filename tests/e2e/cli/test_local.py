@@ -150,7 +150,7 @@ def test_access_is_set_up_once_and_follows_auth(machine: Machine) -> None:
         read_until(machine.up(), "ready")
         assert client.get("/token", auth=("admin", "changed by the user")).is_success
         assert client.get("/v2/team/app/manifests/v1", auth=httpx.Auth()).status_code == 401
-    assert "system:socket" in machine.cli("whoami", "--server", f"localhost:{machine.base_port + 1}")
+    assert "system:socket" in machine.cli("auth", "whoami", "--server", f"localhost:{machine.base_port + 1}")
 
 
 @pytest.mark.slow
@@ -160,7 +160,8 @@ def test_commands_use_the_socket_without_a_quorum(three_regions: Machine) -> Non
     assert {line.split()[1] for line in three_regions.cli("apply", "-f", "all.yaml").splitlines()} == {"unchanged"}
     stop([region.directory for region in three_regions.cluster.regions[1:]])
     assert "There is no quorum" in three_regions.cli("cluster", "status", code=3)
-    eventually(lambda: "system:socket" in three_regions.cli("whoami"))  # The login works until the read lease ends.
+    # The login works until the read lease ends.
+    eventually(lambda: "system:socket" in three_regions.cli("auth", "whoami"))
 
 
 def test_failed_start_prints_the_end_of_the_log(machine: Machine) -> None:

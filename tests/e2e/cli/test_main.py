@@ -25,7 +25,7 @@ HEAVY_MODULES = {
 
 def test_help_lists_commands_and_exit_codes(tmp_path: Path) -> None:
     text = succeeds(tmp_path, "--help")
-    for name in ("serve", "local", "config", "status", "version", "repo", "tag", "state", "completion", "apply"):
+    for name in ("serve", "local", "config", "node", "version", "repo", "tag", "image", "completion", "apply"):
         assert re.search(rf"^  {name}\b", text, re.MULTILINE), name
     assert "Exit codes: 0 done, 1 failed" in text
 
@@ -52,9 +52,9 @@ def test_usage_error_is_reported_in_one_line(tmp_path: Path) -> None:
     [
         ("srve", "serve"),
         ("replicaton", "replication"),  # A lazy command.
-        ("chaoss", "chaos"),  # An entry point.
+        ("chaoss", "chaos"),  # A hidden command.
         ("config chek", "check"),
-        ("replication polcy", "policy"),  # A lazy command in a lazy group.
+        ("replication polcy", "policy"),
         ("replication policy shwo", "show"),
         ("chaos simulat", "simulate"),
         ("lab dwon", "down"),
@@ -72,7 +72,7 @@ def test_configuration_error_is_reported_in_one_line(tmp_path: Path) -> None:
     file = tmp_path / "broken.toml"
     file.write_text("[node]\nregion = 7\n")
     expected = f"{file}: [node] region: expected a string matching [a-z][a-z0-9-]{{0,31}}, got 7"
-    for command in (["serve"], ["config", "check"], ["status"]):
+    for command in (["serve"], ["config", "check"], ["node", "status"]):
         assert fails(tmp_path, 2, *command, "--config", str(file)) == expected
     assert fails(tmp_path, 2, "config", "show", MERIDIAN_CONFIG=str(file)) == expected
 
@@ -220,14 +220,14 @@ def test_config_show_prints_a_loadable_configuration(tmp_path: Path) -> None:
 
 def test_unreachable_node_is_reported(tmp_path: Path) -> None:
     unreachable = {"MERIDIAN_LISTEN_ADMIN": "127.0.0.1:9", "MERIDIAN_LISTEN_ADDRESS": "127.0.0.1:10"}
-    assert "http://127.0.0.1:9: request failed" in fails(tmp_path, 1, "status", **unreachable)
+    assert "http://127.0.0.1:9: request failed" in fails(tmp_path, 1, "node", "status", **unreachable)
     assert "http://127.0.0.1:10: request failed" in fails(tmp_path, 1, "repo", "list", **unreachable)
-    assert "https://[::1]:9: request failed" in fails(tmp_path, 1, "repo", "list", "--registry", "https://[::1]:9")
-    assert "Invalid port" in fails(tmp_path, 1, "repo", "list", "--registry", "http://[::1")
+    assert "https://[::1]:9: request failed" in fails(tmp_path, 1, "repo", "list", "--server", "https://[::1]:9")
+    assert "Invalid port" in fails(tmp_path, 1, "repo", "list", "--server", "http://[::1")
 
 
 def test_state_hash_fails_without_a_state(tmp_path: Path) -> None:
-    assert "there is no state in" in fails(tmp_path, 1, "state", "hash")
+    assert "there is no state in" in fails(tmp_path, 1, "node", "hash")
 
 
 def test_tag_list_rejects_invalid_repository_name(tmp_path: Path) -> None:

@@ -85,7 +85,7 @@ def test_server_is_selected_by_options_or_environment(region: LocalRegion, tmp_p
         return json.loads(succeeds(tmp_path, "repo", "list", "--json", *arguments, **variables))["repositories"]
 
     data = region.directory.path.parent
-    assert repositories("--registry", region.address, MERIDIAN_DATA=str(data)) == REPOSITORIES
+    assert repositories("--server", region.address, MERIDIAN_DATA=str(data)) == REPOSITORIES
     admin = {"MERIDIAN_USERNAME": "admin", "MERIDIAN_PASSWORD": (data / "admin-password").read_text().strip()}
     assert repositories(MERIDIAN_SERVER=f"http://{region.address}", **admin) == REPOSITORIES
     # The configured node is reached through its socket, so its registry address does not matter.
@@ -106,40 +106,42 @@ def test_cluster_version_lists_the_members(region: LocalRegion) -> None:
 
 def test_gc_and_lease_status_accept_a_server(region: LocalRegion) -> None:
     directory = region.directory.path.parent.parent  # From here, the CLI finds the password of the local cluster.
-    assert "unreferenced blobs: 0, 0 B" in succeeds(directory, "gc", "status", "--server", region.address)
-    assert "standalone" in succeeds(directory, "lease", "status", "--server", region.address)
+    assert "unreferenced blobs: 0, 0 B" in succeeds(directory, "cluster", "gc", "status", "--server", region.address)
+    assert "standalone" in succeeds(directory, "cluster", "leases", "--server", region.address)
 
 
 def test_state_hash_prints_applied_index_and_hash(region: LocalRegion) -> None:
-    applied, digest = run_command(region, "state", "hash").split()
+    applied, digest = run_command(region, "node", "hash").split()
     assert int(applied) > 0
     assert len(digest) == 64
-    assert json.loads(run_command(region, "state", "hash", "--json")) == {"applied": int(applied), "hash": digest}
+    assert json.loads(run_command(region, "node", "hash", "--json")) == {"applied": int(applied), "hash": digest}
 
 
 def test_status_defaults_to_the_first_running_local_region(region: LocalRegion, tmp_path: Path) -> None:
     data = str(region.directory.path.parent)
-    result = meridian("status", "--json", cwd=tmp_path, MERIDIAN_DATA=data, REGIONS="us,eu")
+    result = meridian("node", "status", "--json", cwd=tmp_path, MERIDIAN_DATA=data, REGIONS="us,eu")
     assert json.loads(result.stdout)["address"] == region.address
 
 
 def test_status_reports_a_ready_node(region: LocalRegion) -> None:
-    table = {line.split("  ")[0]: line.split()[-1] for line in run_command(region, "status").splitlines()}
+    table = {line.split("  ")[0]: line.split()[-1] for line in run_command(region, "node", "status").splitlines()}
     assert (table["region"], table["node"], table["ready"], table["check: metadata"]) == ("eu", "eu-1", "yes", "ok")
-    status = json.loads(run_command(region, "status", "--json"))
+    status = json.loads(run_command(region, "node", "status", "--json"))
     assert status["ready"] is True
     assert status["checks"]["state"] == "ok"
-    assert status["applied"] == json.loads(run_command(region, "state", "hash", "--json"))["applied"]
+    assert status["applied"] == json.loads(run_command(region, "node", "hash", "--json"))["applied"]
 
 
 def test_status_exits_with_3_when_node_is_not_ready(region: LocalRegion) -> None:
-    metadata = json.loads(run_command(region, "status", "--json"))["metadata_pid"]
+    metadata = json.loads(run_command(region, "node", "status", "--json"))["metadata_pid"]
     os.kill(metadata, signal.SIGSTOP)
     try:
         config = str(region.directory.config_file)
-        eventually(lambda: meridian("status", cwd=region.directory.path, MERIDIAN_CONFIG=config).returncode == 3)
+        eventually(
+            lambda: meridian("node", "status", cwd=region.directory.path, MERIDIAN_CONFIG=config).returncode == 3
+        )
         for arguments in ((), ("--server", region.address)):
-            result = meridian("status", "--json", *arguments, cwd=region.directory.path.parent.parent)
+            result = meridian("node", "status", "--json", *arguments, cwd=region.directory.path.parent.parent)
             assert result.returncode == 3, result
             status = json.loads(result.stdout)
             assert (status["ready"], status["checks"]["metadata"]) == (False, "not responding")

@@ -19,7 +19,7 @@ from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
 from chaos.harness.ports import free_ports
 from consensus.system import clock
-from node.client.options import parse_duration, parse_image
+from node.client.options import Duration, parse_image
 from node.units import format_duration, format_size
 from tests.support.cli import MERIDIAN, clean_environment, meridian
 from tests.support.nodes import replication_status, running_cluster, running_node
@@ -88,7 +88,7 @@ def test_wait_fetches_the_image_and_lag_is_recorded(regions: IsolatedRegions) ->
     rows = {line.split()[0]: line for line in before.out.splitlines() if line[:5] in {"eu-1 ", "us-1 ", "ap-1 "}}
     assert rows["eu-1"].split() == ["eu-1", "eu", "present", "yes", "present"]
     assert "not requested at this member recently; present on eu-1" in rows["us-1"]
-    only = ReplicationCommand(regions, EU, "wait", "team/app:fetch", "--regions", "us,eu", "--timeout", "30s")
+    only = ReplicationCommand(regions, EU, "wait", "team/app:fetch", "--region", "us,eu", "--timeout", "30s")
     assert only.code == 0, only.error
     assert sorted(only.out.splitlines()) == [
         f"{name}: team/app:fetch is complete: 2 blobs, 516 B" for name in ("eu-1 [eu]", "us-1 [us]")
@@ -114,9 +114,7 @@ def test_wait_fetches_the_image_and_lag_is_recorded(regions: IsolatedRegions) ->
 @pytest.mark.slow
 def test_wait_without_fetch_times_out_and_lists_missing_blobs(regions: IsolatedRegions) -> None:
     push_image(regions.clients[EU], "look")
-    result = ReplicationCommand(
-        regions, EU, "wait", "team/app:look", "--regions", "ap", "--timeout", "5s", "--no-fetch"
-    )
+    result = ReplicationCommand(regions, EU, "wait", "team/app:look", "--region", "ap", "--timeout", "5s", "--no-fetch")
     assert (result.code, result.out) == (3, "")
     assert result.seconds >= 5
     lines = result.error.splitlines()
@@ -138,8 +136,8 @@ def test_invalid_arguments_are_reported_in_one_line(regions: IsolatedRegions) ->
         (("wait", "no/such@sha256:" + "0" * 64), 1, "not found in repository no/such"),
         (("wait", "No Such:1"), 2, "expected REPOSITORY:TAG or REPOSITORY@DIGEST"),
         (("wait", "team/app@sha256:1"), 2, "expected REPOSITORY:TAG or REPOSITORY@DIGEST"),
-        (("wait", "team/app:v1", "--regions", "zz"), 2, "unknown region or member zz; the regions are ap, eu, us"),
-        (("wait", "team/app:v1", "--regions", ","), 2, "specify at least one region"),
+        (("wait", "team/app:v1", "--region", "zz"), 2, "unknown region or member zz; the regions are ap, eu, us"),
+        (("wait", "team/app:v1", "--region", ","), 2, "specify at least one region"),
         (("wait", "team/app:v1", "--timeout", "soon"), 2, "is not a duration such as 90s, 5m or 1h"),
     ):
         result = ReplicationCommand(regions, EU, *arguments)
@@ -160,7 +158,7 @@ def test_shell_completion_offers_regions_and_members(regions: IsolatedRegions) -
 
     assert complete("meridian", "replication", "w") == ["wait", "watch"]
     # Completion offers nothing if the node does not respond within a second.
-    eventually(lambda: complete("meridian", "replication", "wait", "--regions", "eu,a") == ["eu,ap", "eu,ap-1"])
+    eventually(lambda: complete("meridian", "replication", "wait", "--region", "eu,a") == ["eu,ap", "eu,ap-1"])
     eventually(lambda: complete("meridian", "replication", "status", "--region", "us") == ["us", "us-1"])
 
 
@@ -220,10 +218,10 @@ def test_status_and_wait_report_an_unreachable_region(regions: IsolatedRegions) 
     status = ReplicationCommand(regions, EU, "status", "--all")
     assert status.code == 3
     assert "us-1 [us]: cannot connect to" in status.out
-    unreachable = ReplicationCommand(regions, EU, "wait", "team/app:gone", "--regions", "us", "--timeout", "3")
+    unreachable = ReplicationCommand(regions, EU, "wait", "team/app:gone", "--region", "us", "--timeout", "3")
     assert (unreachable.code, unreachable.out) == (3, "")
     assert "  us-1 [us]: unreachable: cannot connect to" in unreachable.error
-    incomplete = ReplicationCommand(regions, EU, "wait", "team/app:gone", "--regions", "ap", "--timeout", "12")
+    incomplete = ReplicationCommand(regions, EU, "wait", "team/app:gone", "--region", "ap", "--timeout", "12")
     assert incomplete.code == 3
     assert f"{digest} (400 B): fetch failed " in incomplete.error
     assert "SourcesUnreachable: " in incomplete.error
@@ -244,7 +242,7 @@ def test_slow_transfer_reports_progress_until_wait_returns(relayed_pair: Process
     with eu.client() as client:
         (digest,) = push_layers(client, "slow", os.urandom(32 * 1024 * 1024))
     relayed_pair.throttle(1024 * 1024)  # Leaves half a minute to observe the progress.
-    command = [*MERIDIAN, "replication", "wait", "team/app:slow", "--regions", "us"]
+    command = [*MERIDIAN, "replication", "wait", "team/app:slow", "--region", "us"]
     environment = clean_environment({"MERIDIAN_CONFIG": str(eu.config_file)})
     with subprocess.Popen(command, env=environment, cwd=eu.directory, stdout=subprocess.PIPE) as waiting:
         try:
@@ -280,7 +278,7 @@ def test_wait_without_quorum_resolves_digests_but_not_tags(pair: ProcessCluster)
     eventually(lambda: is_responding(eu))
 
     def wait(reference: str, regions: str, timeout: str = "2") -> subprocess.CompletedProcess[str]:
-        arguments = ("wait", f"team/app{reference}", "--regions", regions, "--timeout", timeout)
+        arguments = ("wait", f"team/app{reference}", "--region", regions, "--timeout", timeout)
         result = meridian("replication", *arguments, cwd=eu.directory)
         assert "Traceback" not in result.stderr
         return result
@@ -340,8 +338,7 @@ def test_commands_report_an_unreachable_node(tmp_path: Path) -> None:
 
 @pytest.mark.fast
 def test_durations_sizes_and_images_are_parsed_and_formatted() -> None:
-    seconds: Any = parse_duration
-    assert [seconds(None, None, text) for text in ("90", "1.5s", "5m", "1h")] == [90, 1.5, 300, 3600]
+    assert [Duration()(text) for text in ("90", "1.5s", "5m", "1h")] == [90, 1.5, 300, 3600]
     assert [format_size(count) for count in (0, 1023, 1536, 5 * 1024**2, 2 * 1024**4, 3000 * 1024**4)] == [
         "0 B",
         "1023 B",

@@ -177,8 +177,8 @@ def test_standalone_node_grows_into_a_cluster_that_rotates_its_ca_and_replaces_a
         launch(sa, book, "cluster join", succeeds(ap.directory, *book.arguments("cluster token")).strip())
         wait_ready(sa)
         assert roles(eu)["sa-1"] == "learner"
-        for command in ("cluster promote", "cluster demote", "cluster update"):
-            assert meridian(*book.arguments(command), cwd=eu.directory).returncode == 0
+        for change in ("--role voter", "--role learner", "--no-lease"):
+            assert meridian(*book.arguments(f"cluster update sa-1 {change}"), cwd=eu.directory).returncode == 0
     assert_pulls("standalone", sa)
 
 

@@ -192,9 +192,7 @@ def test_residency_rule_keeps_blobs_out_of_a_region(cluster: ProcessCluster) -> 
         assert "a residency rule" in at_ap.get("/v2/hr/payroll/manifests/v1").text
         location = upload_path(at_eu.post("/v2/hr/payroll/blobs/uploads/"))
         assert at_ap.patch(location, content=b"through ap").status_code == 403
-        waiting = meridian(
-            "replication", "wait", "hr/payroll:v1", "--regions", "ap", "--timeout", "3", cwd=eu.directory
-        )
+        waiting = meridian("replication", "wait", "hr/payroll:v1", "--region", "ap", "--timeout", "3", cwd=eu.directory)
         assert waiting.returncode == 1
         assert "a residency rule does not allow hr/payroll in ap" in waiting.stderr
         waiting = meridian("replication", "wait", "hr/payroll:v1", "--timeout", "30", cwd=eu.directory)

@@ -111,13 +111,13 @@ def test_pin_and_preview_commands(tmp_path: Path) -> None:
         for tag in ("ci-1", "ci-2", "ci-3"):
             push_image(client, tag)
         node.apply(policy(keep_last=1))
-        (pin,) = json.loads(run("pin", "add", "team/app:ci-1", "--for", "2d", "--json"))["items"]
+        (pin,) = json.loads(run("retention", "pin", "create", "team/app:ci-1", "--ttl", "2d", "--json"))["items"]
         *rows, total, hint = run("retention", "preview").splitlines()
         assert [row.split()[1] for row in rows if " keep " in row] == ["ci-1", "ci-3"]
         assert total.startswith("would remove 1 tag and 1 manifest, with up to ")
         assert run(*hint.partition(": meridian ")[2].split()).startswith("removed 1 tag and 1 manifest\n")
-        run("pin", "remove", pin["name"])
-        assert json.loads(run("pin", "list", "--json")) == {"items": []}
+        run("retention", "pin", "delete", pin["name"])
+        assert json.loads(run("retention", "pin", "list", "--json")) == {"items": []}
 
 
 @pytest.mark.slow

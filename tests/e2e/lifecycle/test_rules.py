@@ -90,7 +90,7 @@ def test_parallel_pushes_never_exceed_a_quota(regions: IsolatedRegions, tmp_path
         (status,) = (each for each in node.api("/quotas").json()["items"] if each["name"] == "limited")
         assert (status["size_bytes"], status["tags"]) == (sum(sizes.values()), tags)
     server = f"--server=http://{regions.nodes[0].address}"
-    assert "of 166.0 KiB" in succeeds(tmp_path, "quota", "list", server)
+    assert "of 166.0 KiB" in succeeds(tmp_path, "repo", "quotas", server)
     assert "allows 166.0 KiB" in succeeds(tmp_path, "tag", "rules", "limited/app0:v1", server)
     series = 'meridian_quota_limit_bytes{quota="limited"} 170000'
     eventually(lambda: any(series in node.admin("/metrics").text for node in regions.nodes))

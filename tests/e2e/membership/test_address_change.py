@@ -33,14 +33,16 @@ def test_moved_member_is_reached_at_its_new_address_and_is_needed_for_the_quorum
             us.configure({"listen.raft": raft, "listen.peer_api": peer_api, "cluster.members": members})
             us.start()
             wait_until_ready(us)
-            succeeds(us.directory, *book.arguments("status"))
+            succeeds(us.directory, *book.arguments("node status"))
 
         ap.kill()  # From here on, every write needs the link between eu-1, which lists the old address, and us-1.
         digest = push_blob_to(us, b"layer")
         with eu.client() as client:
             assert retry_on_503(lambda: client.get(f"/v2/team/app/blobs/{digest}")).content == b"layer"
 
-        assert ENGINE == "etcd" or "would lose its quorum" in fails(eu.directory, 1, "cluster", "demote", "us-1")
+        assert ENGINE == "etcd" or "would lose its quorum" in fails(
+            eu.directory, 1, "cluster", "update", "us-1", "--role=learner"
+        )
         push_tag(eu, "v2")
         ap.start()
         wait_until_ready(ap)

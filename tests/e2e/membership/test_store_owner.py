@@ -121,10 +121,10 @@ def test_adopted_directory_keeps_its_blobs_until_the_command(tmp_path: Path) -> 
         wait_until_ready(node)
         eventually(lambda: "meridian_gc_unknown_blobs 1" in node.admin("/metrics").text)
         assert "1 blobs that are unknown" in run(node, "doctor")
-        assert json.loads(run(node, "gc", "unknown", "--json"))["members"][0]["examples"] == [digest]
-        run(node, "gc", "unknown", "--delete", code=2)
+        assert json.loads(run(node, "cluster", "gc", "unknown", "--json"))["members"][0]["examples"] == [digest]
+        run(node, "cluster", "gc", "unknown", "--delete", code=2)
         assert blobs_at(node) == {digest}
-        run(node, "gc", "unknown", "--delete", "--yes")
+        run(node, "cluster", "gc", "unknown", "--delete", "--yes")
         assert blobs_at(node) == set()
 
 

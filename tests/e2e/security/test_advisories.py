@@ -75,6 +75,6 @@ def test_a_new_leader_matches_against_the_imported_feeds(tmp_path: Path) -> None
         name = json.loads(imported.stdout)["feeds"][0]["name"]
         eventually(lambda: other.api("/advisories").json().get("matching") == "done")
         assert name in succeeds(other.directory, "advisories", "status")
-        succeeds(other.directory, "advisories", "remove", name)
+        succeeds(other.directory, "advisories", "delete", name)
         eventually(lambda: advisory_ids(importer) == ["CVE-2024-2"])
-        assert "there is no feed" in fails(other.directory, 1, "advisories", "remove", name)
+        assert "there is no feed" in fails(other.directory, 1, "advisories", "delete", name)

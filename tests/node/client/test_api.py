@@ -107,7 +107,7 @@ def test_stale_pages_cause_one_warning(server: ScriptedServer) -> None:
 )
 def test_status_fails_on_an_error(server: ScriptedServer, status: int, body: object, code: int, message: str) -> None:
     server.add(body, status)
-    result = server.run("status")
+    result = server.run("node", "status")
     assert (result.exit_code, result.stdout) == (code, "")
     assert message in result.stderr
 

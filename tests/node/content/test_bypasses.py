@@ -170,7 +170,7 @@ async def test_image_is_not_complete_in_a_denied_region(site: Site) -> None:
     await site.push("team-b/app", PRIVATE)
     assert await site.command("replication", "wait", "team-b/app:v1")
     await site.node.admin.apply(document("ResidencyRule", "abroad", {"repositories": ["team-b/**"], "regions": ["eu"]}))
-    assert not await site.command("replication", "wait", "team-b/app:v1", "--regions", "eu")
+    assert not await site.command("replication", "wait", "team-b/app:v1", "--region", "eu")
     assert not await site.command("replication", "wait", "team-b/app:v1")  # No region is left.
     status = await site.node.admin.get("/replication/images/team-b/app/manifests/v1")
     assert [member["state"] for member in status["members"]] == ["denied"]

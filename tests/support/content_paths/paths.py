@@ -208,7 +208,7 @@ async def mirror(site: Site) -> bool:
 async def export(site: Site) -> bool:
     await site.push(APP, IMAGE)
     await site.restrict()
-    await site.command("export-layout", str(site.directory / "layout"), "--repository", APP)
+    await site.command("image", "export", str(site.directory / "layout"), "--repository", APP)
     return (site.directory / "layout/blobs" / digest_of(LAYER).replace(":", "/")).exists()
 
 

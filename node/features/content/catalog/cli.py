@@ -6,7 +6,7 @@ import click
 
 from consensus.model.names import RepositoryName
 from node.client.api import ApiClient
-from node.client.connection import pass_client, registry_option
+from node.client.connection import pass_client
 from node.client.output import json_option, row_of, show_json, show_table
 from node.features.content.catalog import api
 from node.units import format_size
@@ -14,12 +14,11 @@ from node.units import format_size
 
 @click.group("repo")
 def repo() -> None:
-    """Inspect repositories."""
+    """List repositories, with their quotas and their links to other registries."""
 
 
 @repo.command("list")
 @pass_client
-@registry_option
 @json_option
 def list_repositories(client: ApiClient, as_json: bool) -> None:
     """List repositories, sorted by name.
@@ -39,12 +38,12 @@ def list_repositories(client: ApiClient, as_json: bool) -> None:
         show_table(["repository", "tags", "manifests", "size", "updated"], rows)
 
 
-@click.group("manifest")
-def manifest() -> None:
-    """Inspect manifests."""
+@click.group("image")
+def image() -> None:
+    """List, search, import and export images."""
 
 
-@manifest.command("list")
+@image.command("list")
 @click.argument("repository")
 @click.option("--untagged", is_flag=True, help="List only the manifests that no tag points to.")
 @pass_client
@@ -57,8 +56,8 @@ def list_manifests(client: ApiClient, repository: str, untagged: bool, as_json: 
 
     \b
     Examples:
-      meridian manifest list team/app
-      meridian manifest list team/app --untagged --json
+      meridian image list team/app
+      meridian image list team/app --untagged --json
     """
     query = api.ManifestQuery(repository=str(RepositoryName.parse(repository)))
     items = [each for each in client.items(api.list_manifests, query) if not (untagged and each.tags)]
@@ -77,7 +76,6 @@ def tag() -> None:
 @tag.command("list")
 @click.argument("repository")
 @pass_client
-@registry_option
 @json_option
 def list_tags(client: ApiClient, repository: str, as_json: bool) -> None:
     """List the tags of a repository, sorted by name.

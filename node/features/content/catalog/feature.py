@@ -22,9 +22,14 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command("repo", f"{__package__}.cli:repo", "Inspect repositories.", "Images"),
+        Command(
+            "repo",
+            f"{__package__}.cli:repo",
+            "List repositories, with their quotas and their links to other registries.",
+            "Images",
+        ),
         Command("tag", f"{__package__}.cli:tag", "Inspect tags and roll them back.", "Images"),
-        Command("manifest", f"{__package__}.cli:manifest", "Inspect manifests.", "Images"),
+        Command("image", f"{__package__}.cli:image", "List, search, import and export images.", "Images"),
     ),
     server_parts=_server_parts,
 )

@@ -167,7 +167,7 @@ def export(client: ApiClient, kinds: Sequence[str], output: str) -> None:
 
     KIND limits the output to some kinds. The output is sorted, and has no versions, times or secret fields, so equal
     resources give equal output. Exits with code 3 if the node cannot confirm that it is up to date. To export
-    images, use `meridian export-layout`.
+    images, use `meridian image export`.
 
     \b
     Examples:

@@ -55,14 +55,14 @@ FEATURE = Feature(
         ),
         Command("logout", f"{__package__}.cli.login:logout", "End a session, and delete its saved login.", "Access"),
         Command(
-            "whoami",
+            "auth whoami",
             f"{__package__}.cli.login:whoami",
             "Show the server that commands use, who you are there, and where the credentials come from.",
         ),
         Command(
             "auth",
             f"{__package__}.cli.login:auth",
-            "Switch between clusters, check permissions and rotate the signing key.",
+            "Manage logins and personal access tokens, and check permissions.",
             "Access",
         ),
         Command("user", f"{__package__}.cli.accounts:user", "Manage the accounts of people.", "Access"),
@@ -70,7 +70,7 @@ FEATURE = Feature(
             "robot", f"{__package__}.cli.accounts:robot", "Manage the accounts of programs, such as CI jobs.", "Access"
         ),
         Command(
-            "token",
+            "auth token",
             f"{__package__}.cli.accounts:token",
             "Manage personal access tokens, which stand in for your password.",
         ),

@@ -1,4 +1,4 @@
-"""The `meridian anomalies` command."""
+"""The `meridian audit anomalies` command."""
 
 import click
 

@@ -19,7 +19,7 @@ def _server_parts() -> ServerParts:
 FEATURE = Feature(
     commands=(
         Command(
-            "anomalies",
+            "audit anomalies",
             f"{__package__}.cli:anomalies",
             "List the unusual activity that the cluster has detected, newest first.",
         ),

@@ -1,10 +1,10 @@
-"""The `meridian retention`, `meridian pin` and `meridian purge` commands."""
+"""The `meridian retention`, `meridian retention pin` and `meridian purge` commands."""
 
 from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Literal
 
 import click
@@ -12,8 +12,8 @@ import click
 from node.access import ALL_REPOSITORIES
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiError
 from node.client.connection import pass_client
-from node.client.options import parse_duration, parse_image
-from node.client.output import json_option, row_of, show_json, show_table, warn
+from node.client.options import Duration, parse_image, yes_option
+from node.client.output import json_option, row_of, show_json, show_table, spinner, warn
 from node.features.lifecycle.retention import api, pins
 from node.features.lifecycle.retention.planner import RepositoryRemovals
 from node.features.lifecycle.retention.purge import PurgeRequest, PurgeResult, purge_digest
@@ -26,12 +26,11 @@ MAX_IMAGES_PER_REQUEST = 200
 _repository_option = click.option(
     "--repository", "repositories", metavar="GLOB", default=ALL_REPOSITORIES, help="Include only these repositories."
 )
-_yes_option = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 
 
 @click.group("retention")
 def retention() -> None:
-    """Preview, run and undo the removal of old images.
+    """Preview, run and undo the removal of old images, and pin those in use.
 
     RetentionPolicy resources decide what is removed. They also run by themselves, once a day by default.
     """
@@ -74,7 +73,7 @@ def preview(client: ApiClient, repositories: str, removed_only: bool, limit: int
 @retention.command("run")
 @_repository_option
 @click.option("--plan", metavar="TOKEN", default="", help="Remove no more than the preview that printed this token.")
-@_yes_option
+@yes_option
 @pass_client
 @json_option
 def run(client: ApiClient, repositories: str, plan: str, yes: bool, as_json: bool) -> None:
@@ -95,7 +94,7 @@ def run(client: ApiClient, repositories: str, plan: str, yes: bool, as_json: boo
             plan = plan or shown.plan
             yes = True
     client.timeout = RUN_TIMEOUT_SECONDS
-    with _working("Removing images"):
+    with spinner("Removing images"):
         result = client.call(api.run_retention, api.RetentionRequest(repositories, plan, confirm=yes))
     _warn_of(result.unknown_regions)
     if as_json:
@@ -146,7 +145,7 @@ def undo(client: ApiClient, run_id: int, repositories: str, as_json: bool) -> No
       meridian retention undo 4711
     """
     client.timeout = RUN_TIMEOUT_SECONDS
-    with _working("Restoring images"):
+    with spinner("Restoring images"):
         result = client.call(api.undo_retention_run, api.UndoRequest(run_id, repositories))
     if as_json:
         show_json(result)
@@ -161,21 +160,20 @@ def pin() -> None:
     """Protect images that are in use from retention policies."""
 
 
-@pin.command("add")
+@pin.command("create")
 @click.argument("images", metavar="REF...", nargs=-1, required=True)
 @click.option(
-    "--for",
+    "--ttl",
     "seconds",
-    metavar="DURATION",
     default="30d",
     show_default=True,
-    callback=parse_duration,
+    type=Duration(),
     help="How long the protection lasts.",
 )
 @click.option("--reason", default="", help="A note, such as where the image runs.")
 @pass_client
 @json_option
-def add_pins(client: ApiClient, images: tuple[str, ...], seconds: float, reason: str, as_json: bool) -> None:
+def create_pins(client: ApiClient, images: tuple[str, ...], seconds: float, reason: str, as_json: bool) -> None:
     """Pin images, or renew your pins on them.
 
     REF is REPOSITORY:TAG or REPOSITORY@DIGEST. A pin protects the image that the tag points to now, with its tags,
@@ -183,7 +181,7 @@ def add_pins(client: ApiClient, images: tuple[str, ...], seconds: float, reason:
 
     \b
     Example:
-      meridian pin add team/app:ci-118 --for 7d --reason "runs in production"
+      meridian retention pin create team/app:ci-118 --ttl 7d --reason "runs in production"
     """
     parsed = [pins.PinnedImage(*map(str, parse_image(each))) for each in images]
     client.timeout, items, problems = SLOW_TIMEOUT_SECONDS, list[pins.PinRecord](), list[str]()
@@ -213,30 +211,30 @@ def list_pins(client: ApiClient, repositories: str, as_json: bool) -> None:
 
     \b
     Example:
-      meridian pin list --repository 'team/**'
+      meridian retention pin list --repository 'team/**'
     """
     _show_pins(client.call(pins.list_pins, pins.PinQuery(repositories)).items, as_json=as_json)
 
 
-@pin.command("remove")
+@pin.command("delete")
 @click.argument("name")
 @pass_client
-def remove_pin(client: ApiClient, name: str) -> None:
-    """Remove a pin by the name that `meridian pin list` shows.
+def delete_pin(client: ApiClient, name: str) -> None:
+    """Delete a pin by the name that `meridian retention pin list` shows.
 
     \b
     Example:
-      meridian pin remove auto-3f1c9a7e5b2d48c6a0e1f7b9
+      meridian retention pin delete auto-3f1c9a7e5b2d48c6a0e1f7b9
     """
     removed = client.call(pins.remove_pin, pins.UnpinRequest(name))
-    click.echo(f"removed the pin on {removed.repository}@{removed.digest}")
+    click.echo(f"deleted the pin on {removed.repository}@{removed.digest}")
 
 
 @click.command("purge")
 @click.argument("digest", metavar="[REPOSITORY@]DIGEST")
 @click.option("--force", is_flag=True, help="Delete immutable tags too.")
 @click.option("--dry-run", is_flag=True, help="Show what would be deleted.")
-@_yes_option
+@yes_option
 @pass_client
 @json_option
 def purge(client: ApiClient, /, digest: str, dry_run: bool, yes: bool, as_json: bool, **options: bool) -> None:
@@ -270,7 +268,7 @@ def purge(client: ApiClient, /, digest: str, dry_run: bool, yes: bool, as_json: 
 
 def _preview(client: ApiClient, glob: str, show: Literal["all", "remove"], limit: int) -> api.RetentionPreview:
     client.timeout = RUN_TIMEOUT_SECONDS
-    with _working("Evaluating the policies"):
+    with spinner("Evaluating the policies"):
         result = client.call(api.preview_retention, api.RetentionQuery(glob, show, limit))
     _warn_of(result.unknown_regions)
     if result.undated_tags:
@@ -334,15 +332,3 @@ def _counts(tags: int, manifests: int) -> str:
 def _confirm(question: str) -> None:
     if not click.confirm(question, err=True):
         raise click.ClickException("nothing was removed")
-
-
-@contextlib.contextmanager
-def _working(text: str) -> Iterator[None]:
-    """Show a spinner if standard error is a terminal."""
-    if not sys.stderr.isatty():
-        yield
-        return
-    from rich.console import Console
-
-    with Console(stderr=True).status(text):
-        yield

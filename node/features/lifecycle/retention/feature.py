@@ -28,9 +28,12 @@ def _server_parts() -> ServerParts:
 FEATURE = Feature(
     commands=(
         Command(
-            "retention", f"{__package__}.cli:retention", "Preview, run and undo the removal of old images.", "Images"
+            "retention",
+            f"{__package__}.cli:retention",
+            "Preview, run and undo the removal of old images, and pin those in use.",
+            "Images",
         ),
-        Command("pin", f"{__package__}.cli:pin", "Protect images that are in use from retention policies."),
+        Command("retention pin", f"{__package__}.cli:pin", "Protect images that are in use from retention policies."),
         Command(
             "purge", f"{__package__}.cli:purge", "Permanently delete an image or a layer from all regions.", "Images"
         ),

@@ -100,7 +100,9 @@ async def pin_images(services: Services, request: PinRequest) -> PinResult:
         raise resolved[0]
     actors = await read_in_background(services, _actors) | dict.fromkeys(pins, caller.name)
     if len(actors) > PIN.max_count:
-        raise Conflict(f"a cluster can have at most {PIN.max_count} pins; remove some with `meridian pin remove`")
+        raise Conflict(
+            f"a cluster can have at most {PIN.max_count} pins; remove some with `meridian retention pin delete`"
+        )
     if Counter(actors.values())[caller.name] > MAX_PINS_PER_PRINCIPAL and not caller.allows(Action.MANAGE):
         raise Conflict(f"{caller.name} can have at most {MAX_PINS_PER_PRINCIPAL} pins; remove some or let them expire")
     writes = tuple(ResourceWrite(PIN_KIND, name, msgspec.json.encode(pin)) for name, pin in pins.items())

@@ -1,4 +1,4 @@
-"""The `meridian quota` and `meridian tag rules` commands."""
+"""The `meridian repo quotas` and `meridian tag rules` commands."""
 
 from __future__ import annotations
 
@@ -14,12 +14,7 @@ from node.features.lifecycle.rules import api
 from node.units import format_size
 
 
-@click.group("quota")
-def quota() -> None:
-    """Show the usage of quotas."""
-
-
-@quota.command("list")
+@click.command("quotas")
 @pass_client
 @json_option
 def list_quotas(client: ApiClient, as_json: bool) -> None:
@@ -30,7 +25,7 @@ def list_quotas(client: ApiClient, as_json: bool) -> None:
 
     \b
     Example:
-      meridian quota list
+      meridian repo quotas
     """
     items = [*client.items(api.list_quotas, api.QuotaQuery())]
     if as_json:

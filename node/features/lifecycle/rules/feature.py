@@ -20,7 +20,7 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command("quota", f"{__package__}.cli:quota", "Show the usage of quotas."),
+        Command("repo quotas", f"{__package__}.cli:list_quotas", "List the quotas with their usage and limits."),
         Command(
             "tag rules",
             f"{__package__}.cli:show_rules",

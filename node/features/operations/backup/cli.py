@@ -194,7 +194,7 @@ def verify(destination: str, backup_id: str, passphrase: str, as_json: bool) -> 
 
 @backup.command("clean")
 @click.argument("destination")
-@click.option("--yes", is_flag=True, help="Delete the files. Without this option, they are only listed.")
+@click.option("--yes", "-y", is_flag=True, help="Delete the files. Without this option, they are only listed.")
 @_passphrase_option
 @json_option
 def clean(destination: str, yes: bool, passphrase: str, as_json: bool) -> None:

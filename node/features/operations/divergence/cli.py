@@ -16,7 +16,7 @@ import click
 from consensus.system import clock
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import open_client, pass_client
-from node.client.options import config_option, find_config
+from node.client.options import Duration, config_option, find_config
 from node.client.output import json_option, row_of, show_json, show_table, warn
 from node.config.addresses import reachable_address
 from node.config.loader import environment, load
@@ -36,7 +36,7 @@ REPLAY_SECONDS = 600.0  # A durable push waits for copies in other regions.
 
 
 @click.command("check")
-@click.option("--timeout", type=float, default=600.0, show_default=True, help="Seconds to wait for the hashes.")
+@click.option("--timeout", type=Duration(), default="10m", show_default=True, help="How long to wait for the hashes.")
 @pass_client
 @json_option
 def check(client: ApiClient, timeout: float, as_json: bool) -> None:

@@ -1,4 +1,4 @@
-"""The `meridian dns` command group."""
+"""The `meridian region dns` command group."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ import click
 from consensus.system.tls import verifying_context
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
+from node.client.options import Duration
 from node.client.output import json_option, row_of, show_json, show_table, warn
 from node.features.operations.dns import powerdns
 from node.features.operations.dns.powerdns import Address, Network
@@ -54,13 +55,27 @@ def dns() -> None:
 
 @dns.command("generate")
 @click.argument("name")
-@click.option("--output", type=click.Path(path_type=Path, file_okay=False), required=True, help="Where to write.")
+@click.option(
+    "--output-dir", "output", type=click.Path(path_type=Path, file_okay=False), required=True, help="Where to write."
+)
 @click.option("--ns", metavar="HOST", multiple=True, required=True, help="A name server of the zone. Repeatable.")
 @_subnet_option
 @_region_option("--address", "addresses", ip_address, "IP", "A public address, which replaces those of the members.")
 @_url_option
-@click.option("--ttl", type=click.IntRange(1, 3600), default=10, show_default=True, help="The TTL in seconds.")
-@click.option("--interval", type=click.IntRange(1, 60), default=2, show_default=True, help="Seconds between checks.")
+@click.option(
+    "--ttl",
+    type=Duration("1s", "1h", whole=True),
+    default="10s",
+    show_default=True,
+    help="How long an answer is valid.",
+)
+@click.option(
+    "--interval",
+    type=Duration("1s", "1m", whole=True),
+    default="2s",
+    show_default=True,
+    help="The time between checks.",
+)
 @click.option(
     "--listen", type=ip_address, metavar="IP", multiple=True, help="Where PowerDNS listens. The default is everywhere."
 )
@@ -75,7 +90,7 @@ def generate(client: ApiClient, /, *, name: str, output: Path, **options: Any) -
 
     \b
     Example:
-      meridian dns generate registry.example.com --output pdns --ns ns1.example.com \\
+      meridian region dns generate registry.example.com --output-dir pdns --ns ns1.example.com \\
         --subnet eu=10.1.0.0/16 --subnet us=10.2.0.0/16
     """
     regions = _regions(client, [*options["subnets"], *options["addresses"]])
@@ -130,7 +145,7 @@ def check(
 
     \b
     Example:
-      meridian dns check registry.example.com --nameserver 192.0.2.53 --subnet us=10.2.0.0/16
+      meridian region dns check registry.example.com --nameserver 192.0.2.53 --subnet us=10.2.0.0/16
     """
     from node.features.operations.dns.check import Checker
 

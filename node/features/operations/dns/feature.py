@@ -4,6 +4,8 @@ from node.features.declaration import Command, Feature
 
 FEATURE = Feature(
     commands=(
-        Command("dns", f"{__package__}.cli:dns", "Send clients to the nearest healthy region with one DNS name."),
+        Command(
+            "region dns", f"{__package__}.cli:dns", "Send clients to the nearest healthy region with one DNS name."
+        ),
     ),
 )

@@ -10,6 +10,7 @@ import click
 from consensus.system import clock
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
+from node.client.options import Duration
 from node.client.output import json_option, show_json, show_table, warn
 from node.schemas.api import ApiRequest
 
@@ -40,9 +41,7 @@ _SUMMARIES = {
 @click.option("--hold", is_flag=True, help="Check that every member reaches etcd, but stop before the cut-over.")
 @click.option("--abort", "action", flag_value="abort", help="Abandon a migration before its cut-over.")
 @click.option("--status", "action", flag_value="status", help="Show the progress, and change nothing.")
-@click.option(
-    "--timeout", type=click.FloatRange(0), default=60.0, show_default=True, help="The time to wait, in seconds."
-)
+@click.option("--timeout", type=Duration(), default="60s", show_default=True, help="How long to wait.")
 @pass_client
 @json_option
 def migrate(

@@ -143,7 +143,7 @@ def check_cluster(status: ClusterStatus, now_ms: int) -> Iterator[Finding]:
         yield Finding("error", "quorum", "the cluster has no quorum, so it accepts no writes", fix)
 
     for warning in status.warnings:
-        fix = "Use 3 or 5 voters in different regions: see `meridian cluster token`, `promote` and `demote`."
+        fix = "Use 3 or 5 voters in different regions: see `meridian cluster token` and `update --role`."
         yield Finding("warning", "voters", warning, fix)
     for row in status.members:
         if row.alarm:
@@ -186,11 +186,14 @@ def check_unknown_blobs(report: UnknownContentReport) -> Iterator[Finding]:
             yield _foreign_store_finding(content.member)
         elif count:
             problem = f"the store of {content.member} has {count} blobs that are unknown to the log, and keeps them"
-            fix = "If images are missing, see docs/how-to/recover-a-store.md. If not: `meridian gc unknown --delete`."
+            fix = (
+                "If images are missing, see docs/how-to/recover-a-store.md. "
+                "If not: `meridian cluster gc unknown --delete`."
+            )
             yield Finding("warning", "store", problem, fix)
         elif content.problem and content.store_id:  # Other checks report a member that does not respond.
             problem = f"the search for unknown blobs on {content.member} is incomplete: {content.problem}"
-            yield Finding("hint", "store", problem, "Run `meridian gc unknown`.")
+            yield Finding("hint", "store", problem, "Run `meridian cluster gc unknown`.")
 
 
 def _foreign_store_finding(member: str) -> Finding:

@@ -38,15 +38,17 @@ FEATURE = Feature(
             "Show the members, and how many failures the cluster can tolerate.",
             "Health",
         ),
-        Command("lease", f"{__package__}.cli.leases:lease", "Inspect read leases.", "Health"),
-        Command("status", f"{__package__}.cli.node:status", "Show the status and readiness of a node."),
-        Command("state", f"{__package__}.cli.node:state", "Inspect the replicated metadata state."),
-        Command("cluster promote", f"{__package__}.cli.members:promote", "Make a learner a voter.", "Members"),
-        Command("cluster demote", f"{__package__}.cli.members:demote", "Make a voter a learner.", "Members"),
+        Command(
+            "cluster leases",
+            f"{__package__}.cli.leases:leases",
+            "Show each member's read lease and any member that is delaying writes.",
+            "Health",
+        ),
+        Command("node", f"{__package__}.cli.node:node", "Show the readiness or the state hash of one node.", "Run"),
         Command(
             "cluster update",
             f"{__package__}.cli.members:update",
-            "Change the address or the read lease of a member.",
+            "Change the role, the address or the read lease of a member.",
             "Members",
         ),
         Command(

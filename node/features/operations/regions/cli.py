@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from consensus.system import clock
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiUnavailable, RequestFailed
 from node.client.connection import pass_client
-from node.client.options import parse_duration
+from node.client.options import Duration
 from node.client.output import json_option, row_of, show_json, show_table
 from node.schemas.api import ApiRequest
 
@@ -23,7 +23,7 @@ POLL_SECONDS = 0.25
 
 @click.group("region")
 def region() -> None:
-    """Show the health of the regions, and drain one for maintenance."""
+    """List and drain regions, and route clients to them with DNS."""
 
 
 @region.command("list")
@@ -50,9 +50,7 @@ def list_regions(client: ApiClient, as_json: bool) -> None:
 
 @region.command("drain")
 @click.argument("name", metavar="REGION")
-@click.option(
-    "--timeout", metavar="DURATION", callback=parse_duration, default="10m", show_default=True, help="How long to wait."
-)
+@click.option("--timeout", type=Duration(), default="10m", show_default=True, help="How long to wait.")
 @click.option("--no-wait", is_flag=True, help="Start the drain, and do not wait until it is safe to stop the region.")
 @pass_client
 @json_option

@@ -18,7 +18,7 @@ FEATURE = Feature(
         Command(
             "region",
             f"{__package__}.cli:region",
-            "Show the health of the regions, and drain one for maintenance.",
+            "List and drain regions, and route clients to them with DNS.",
             "Operations",
         ),
     ),

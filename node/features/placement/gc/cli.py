@@ -1,4 +1,4 @@
-"""The `meridian gc` commands, which show what garbage collection will delete, and what it keeps."""
+"""The `meridian cluster gc` commands, which show what garbage collection will delete, and what it keeps."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import click
 from consensus.model.members import MAX_MEMBERS
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
+from node.client.options import yes_option
 from node.client.output import json_option, row_of, show_json, show_table, warn
 from node.features.placement.gc.erasure import ERASE_SECONDS
 from node.features.placement.gc.preview import get_gc_status
@@ -41,8 +42,8 @@ def status(client: ApiClient, as_json: bool) -> None:
 
     \b
     Examples:
-      meridian gc status
-      meridian gc status --json
+      meridian cluster gc status
+      meridian cluster gc status --json
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
     result = client.call(get_gc_status, ApiRequest())
@@ -63,7 +64,7 @@ def status(client: ApiClient, as_json: bool) -> None:
 @gc.command("unknown")
 @click.option("--member", default="", help="Scan only this member's store.")
 @click.option("--delete", is_flag=True, help="Delete the unknown blobs permanently.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 @pass_client
 @json_option
 def unknown(client: ApiClient, member: str, delete: bool, yes: bool, as_json: bool) -> None:
@@ -76,8 +77,8 @@ def unknown(client: ApiClient, member: str, delete: bool, yes: bool, as_json: bo
 
     \b
     Examples:
-      meridian gc unknown
-      meridian gc unknown --member eu-1 --delete
+      meridian cluster gc unknown
+      meridian cluster gc unknown --member eu-1 --delete
     """
     client.timeout = MAX_MEMBERS * ERASE_SECONDS
     query = UnknownContentQuery(member, ERASE_SECONDS)

@@ -14,6 +14,8 @@ def _server_parts() -> ServerParts:
 
 
 FEATURE = Feature(
-    commands=(Command("gc", f"{__package__}.cli:gc", "Inspect garbage collection and unknown blobs.", "Operations"),),
+    commands=(
+        Command("cluster gc", f"{__package__}.cli:gc", "Inspect garbage collection and unknown blobs.", "Operations"),
+    ),
     server_parts=_server_parts,
 )

@@ -1,4 +1,4 @@
-"""Copying many repositories and verifying the result, for `meridian import` and `meridian export-layout`."""
+"""Copying many repositories and verifying the result, for `meridian import` and `meridian image export`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The `meridian mirror` command, which shows the state of mirrors."""
+"""The `meridian repo mirrors` command, which shows the state of mirrors."""
 
 from __future__ import annotations
 
@@ -11,23 +11,17 @@ from node.features.registries.mirrors import status
 from node.schemas.api import ApiRequest
 
 
-@click.group("mirror")
-def mirror() -> None:
-    """Inspect the mirrors that copy images to other registries.
-
-    A mirror is a resource of the kind Mirror, which you create with `meridian apply`.
-    """
-
-
-@mirror.command("list")
+@click.command("mirrors")
 @pass_client
 @json_option
 def list_mirrors(client: ApiClient, as_json: bool) -> None:
     """Show each mirror's state, backlog, last error and failed images.
 
+    A mirror copies images to another registry. It is a resource of the kind Mirror: create it with `meridian apply`.
+
     \b
     Examples:
-      meridian mirror list
+      meridian repo mirrors
     """
     mirrors = client.call(status.list_mirrors, ApiRequest()).items
     if as_json:

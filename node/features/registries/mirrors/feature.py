@@ -21,7 +21,11 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command("mirror", f"{__package__}.cli:mirror", "Inspect the mirrors that copy images to other registries."),
+        Command(
+            "repo mirrors",
+            f"{__package__}.cli:list_mirrors",
+            "Show each mirror's state, backlog, last error and failed images.",
+        ),
     ),
     server_parts=_server_parts,
 )

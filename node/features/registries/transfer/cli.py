@@ -1,4 +1,4 @@
-"""The commands `import` and `export-layout`, which copy images into and out of the cluster."""
+"""The commands `import` and `image export`, which copy images into and out of the cluster."""
 
 from __future__ import annotations
 
@@ -88,6 +88,8 @@ def import_images(
     referrers, and no digest changes. Run the command again to resume it or to catch up: it copies only what Meridian
     lacks. It ends by verifying the digests, and exits with code 1 if any image failed.
 
+    `meridian import` is short for `meridian image import`. Its counterpart is `meridian image export`.
+
     The source's password comes from standard input or $MERIDIAN_SOURCE_PASSWORD. Without --source-username, the login
     of `docker login` is used, or your AWS credentials for Amazon ECR. If the source has no catalog, name each
     repository with --repository.
@@ -112,7 +114,7 @@ def import_images(
         run_import(client, source, CopyOptions(**options))
 
 
-@click.command("export-layout")
+@click.command("export")
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
 @_copy_options
 @pass_client
@@ -126,7 +128,7 @@ def export_layout(client: ApiClient, /, *, directory: Path, **options: Any) -> N
 
     \b
     Example:
-      meridian export-layout /media/usb/images --repository 'prod/**' --tag 'v2.*'
+      meridian image export /media/usb/images --repository 'prod/**' --tag 'v2.*'
     """
     from node.features.registries.transfer.run import CopyOptions, run_export
 

@@ -11,7 +11,10 @@ FEATURE = Feature(
             "Images",
         ),
         Command(
-            "export-layout", f"{__package__}.cli:export_layout", "Copy images to an OCI layout, for a closed network."
+            "image import", f"{__package__}.cli:import_images", "Copy images from another registry or an OCI layout."
+        ),
+        Command(
+            "image export", f"{__package__}.cli:export_layout", "Copy images to an OCI layout, for a closed network."
         ),
     ),
 )

@@ -1,4 +1,4 @@
-"""The `meridian upstream` command."""
+"""The `meridian repo upstreams` command."""
 
 from __future__ import annotations
 
@@ -13,23 +13,17 @@ from node.schemas.api import ApiRequest
 CHECK_TIMEOUT_SECONDS = 40.0
 
 
-@click.group("upstream")
-def upstream() -> None:
-    """Inspect the registries that the pull-through cache fetches from.
-
-    An upstream is a resource of the kind Upstream, which you create with `meridian apply`.
-    """
-
-
-@upstream.command("list")
+@click.command("upstreams")
 @pass_client
 @json_option
-def list_command(client: ApiClient, as_json: bool) -> None:
-    """Log in to each upstream, and show the result and the member that fetches from it.
+def upstreams(client: ApiClient, as_json: bool) -> None:
+    """Check the login to each registry that the pull-through cache fetches from.
+
+    MEMBER fetches from the upstream. An upstream is a resource of the kind Upstream: create it with `meridian apply`.
 
     \b
     Examples:
-      meridian upstream list
+      meridian repo upstreams
     """
     client.timeout = CHECK_TIMEOUT_SECONDS
     items = client.call(list_upstreams, ApiRequest()).items

@@ -18,9 +18,9 @@ def _server_parts() -> ServerParts:
 FEATURE = Feature(
     commands=(
         Command(
-            "upstream",
-            f"{__package__}.cli:upstream",
-            "Inspect the registries that the pull-through cache fetches from.",
+            "repo upstreams",
+            f"{__package__}.cli:upstreams",
+            "Check the login to each registry that the pull-through cache fetches from.",
         ),
     ),
     server_parts=_server_parts,

@@ -1,4 +1,4 @@
-"""The `meridian advisories` commands, which import, list and remove feeds of advisories."""
+"""The `meridian advisories` commands, which import, list and delete feeds of advisories."""
 
 import sys
 import tempfile
@@ -76,19 +76,19 @@ def status(client: ApiClient, as_json: bool) -> None:
     _show(client.call(api.get_advisory_status, ApiRequest()), as_json)
 
 
-@advisories.command("remove")
+@advisories.command("delete")
 @click.argument("name")
 @pass_client
 @json_option
-def remove(client: ApiClient, name: str, as_json: bool) -> None:
-    """Remove an imported feed.
+def delete(client: ApiClient, name: str, as_json: bool) -> None:
+    """Delete an imported feed.
 
     \b
     Examples:
-      meridian advisories remove import-89d03e972b545b9f
+      meridian advisories delete import-89d03e972b545b9f
     """
     feed = client.call(api.remove_feed, api.FeedRequest(name))
-    show_json(feed) if as_json else click.echo(f"removed the feed {name}, which was imported from {feed.origin!r}")
+    show_json(feed) if as_json else click.echo(f"deleted the feed {name}, which was imported from {feed.origin!r}")
 
 
 def _show(current: api.AdvisoryStatus, as_json: bool) -> None:

@@ -1,16 +1,15 @@
-"""The `meridian scan` and `meridian vulnerabilities` commands."""
+"""The `meridian scan` and `meridian image search` commands."""
 
-import sys
+import contextlib
 import time
 
 import click
-from rich.console import Console
 
 from consensus.system import clock
 from node.client.api import NOT_READY, ApiClient, ApiError, ApiUnavailable, RequestFailed
 from node.client.connection import pass_client
-from node.client.options import parse_duration, parse_image
-from node.client.output import json_option, printable, row_of, show_json, show_table, warn
+from node.client.options import Duration, parse_image
+from node.client.output import json_option, printable, row_of, show_json, show_table, spinner, warn
 from node.features.security.inspection.model import SEVERITIES, Severity
 from node.features.security.scanning import api
 from node.features.security.scanning.report import ScanReport
@@ -24,9 +23,7 @@ _LEVELS = click.Choice(SEVERITIES)
 @click.argument("image", metavar="REF")
 @click.option("--wait", is_flag=True, help="Wait until the scan has finished.")
 @click.option("--rescan", is_flag=True, help="Scan the image again, even if it has a result.")
-@click.option(
-    "--timeout", metavar="DURATION", callback=parse_duration, default="15m", help="The limit on --wait (15m)."
-)
+@click.option("--timeout", type=Duration(), default="15m", help="The limit on --wait (15m).")
 @click.option("--severity", type=_LEVELS, default="unknown", help="The lowest severity to list in the tables.")
 @click.option("--fail-on", type=_LEVELS, help="Exit with code 1 if a finding has this severity or a higher one.")
 @pass_client
@@ -52,7 +49,7 @@ def scan(
       meridian scan team/app:v1.2.0 --wait --fail-on high
     """
     selector = api.ImageSelector(*map(str, parse_image(image)))
-    with Console(stderr=True, quiet=not (wait and sys.stderr.isatty())).status("Waiting for the scan"):
+    with spinner("Waiting for the scan") if wait else contextlib.nullcontext():
         report, is_finished = _poll(client, selector, clock.monotonic() + timeout * wait, rescan=rescan)
     show_json(report) if as_json else _show(report, SEVERITIES[SEVERITIES.index(severity) :])
     if report.status == "pending" or (wait and not is_finished):
@@ -130,23 +127,21 @@ def _show(report: ScanReport, levels: tuple[Severity, ...]) -> None:
         warn(printable(each))
 
 
-@click.command("vulnerabilities")
+@click.command("search")
 @click.argument("vulnerability", metavar="[ID]", default="")
 @click.option("--package", metavar="NAME[@VERSION]", default="", help="Find the images that contain this package.")
 @click.option("--severity", type=_LEVELS, help="Find the images that have a finding of exactly this severity.")
 @pass_client
 @json_option
-def vulnerabilities(
-    client: ApiClient, *, vulnerability: str, package: str, severity: Severity | None, as_json: bool
-) -> None:
+def search(client: ApiClient, *, vulnerability: str, package: str, severity: Severity | None, as_json: bool) -> None:
     """Find the scanned images that contain a vulnerability or a package.
 
     Up to 10 matches are listed for each image, including suppressed findings.
 
     \b
     Examples:
-      meridian vulnerabilities CVE-2021-44228
-      meridian vulnerabilities --package log4j-core@2.14.1
+      meridian image search CVE-2021-44228
+      meridian image search --package log4j-core@2.14.1
     """
     if not (vulnerability or package or severity):
         raise click.UsageError("give an ID, --package or --severity")

@@ -26,8 +26,8 @@ FEATURE = Feature(
             "Security",
         ),
         Command(
-            "vulnerabilities",
-            f"{__package__}.cli:vulnerabilities",
+            "image search",
+            f"{__package__}.cli:search",
             "Find the scanned images that contain a vulnerability or a package.",
         ),
     ),

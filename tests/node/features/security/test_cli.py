@@ -1,4 +1,4 @@
-"""Tests for the commands `scan`, `vulnerabilities` and `admission`."""
+"""Tests for the commands `scan`, `image search` and `admission`."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ async def test_findings_are_ranked_filtered_and_found(terminal: Terminal, node: 
     assert "findings:   none" in await terminal.run("scan team/app:good --fail-on unknown")
     assert await terminal.json("scan team/app:bad") == await node.report("team/app", "bad")
 
-    assert [each["tags"] for each in await terminal.json("vulnerabilities cve-2024-2")] == [["bad"]]
-    (row,) = (await terminal.run("vulnerabilities --package click@8.0")).splitlines()[1:]
+    assert [each["tags"] for each in await terminal.json("image search cve-2024-2")] == [["bad"]]
+    (row,) = (await terminal.run("image search --package click@8.0")).splitlines()[1:]
     assert row.split()[:2] == ["team/app", "good"]
-    assert "No scanned image matches" in await terminal.run("vulnerabilities CVE-1999-1")
-    assert "give an ID" in await terminal.run("vulnerabilities", code=2)
+    assert "No scanned image matches" in await terminal.run("image search CVE-1999-1")
+    assert "give an ID" in await terminal.run("image search", code=2)
 
 
 async def test_wait_requests_a_scan_and_outlasts_errors(

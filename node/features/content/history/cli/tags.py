@@ -13,7 +13,7 @@ import click
 from consensus.model.names import RepositoryName
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
-from node.client.options import parse_time
+from node.client.options import parse_time, yes_option
 from node.client.output import json_option, row_of, show_json, show_table
 from node.features.content.history.events import TagHistoryQuery, list_tag_history
 from node.features.content.history.rollback import RollbackRequest, RollbackResult, roll_back_tags
@@ -57,7 +57,7 @@ def history(client: ApiClient, image: tuple[str, str], as_json: bool) -> None:
 )
 @click.option("--keep-new", is_flag=True, help="With --at, keep the tags that were created later.")
 @click.option("--dry-run", is_flag=True, help="Show the changes without making them.")
-@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 @pass_client
 @json_option
 def rollback(

@@ -16,7 +16,7 @@ from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError
 from node.client.connection import pass_client
 from node.client.local_cluster import ADMIN, find_local_cluster
 from node.client.logins import edit_logins
-from node.client.options import parse_duration
+from node.client.options import Duration
 from node.client.output import json_option, row_of, show_json, show_table, warn
 from node.config.loader import environment
 from node.config.schema import MIN_PASSWORD_CHARACTERS
@@ -30,6 +30,8 @@ from node.telemetry.logs import timestamp
 
 OWNER = "cli"  # With an owner, `meridian apply --prune` does not delete an account and its credentials by accident.
 
+_MAX_TOKEN_TTL = f"{keys.MAX_TOKEN_SECONDS // 86_400}d"
+
 _role_option = click.option(
     "--role", help="Grant reader, writer, maintainer, auditor, admin or a custom role, in a new role binding."
 )
@@ -38,13 +40,6 @@ _user_option = click.option("--user", "username", metavar="NAME", default="", he
 
 def _repository_option(text: str) -> Callable[[Any], Any]:
     return click.option("--repository", "repositories", metavar="GLOB", multiple=True, help=f"{text} Can be repeated.")
-
-
-def _duration_option(name: str, default: str | None, text: str) -> Callable[[Any], Any]:
-    def parse(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
-        return None if value is None else round(parse_duration(ctx, param, value))
-
-    return click.option(name, metavar="DURATION", default=default, show_default=True, callback=parse, help=text)
 
 
 @contextmanager
@@ -221,11 +216,11 @@ def robot() -> None:
 @click.argument("name")
 @_role_option
 @_repository_option("The repositories to which the robot is confined, by default all. A maintainer must give them.")
-@_duration_option("--expires", None, "How long the robot is valid, such as 12h or 90d. By default it does not expire.")
+@click.option("--ttl", type=Duration(whole=True), help="How long the robot is valid. By default it does not expire.")
 @pass_client
 @json_option
 def create_robot(
-    client: ApiClient, name: str, role: str | None, repositories: Sequence[str], *, expires: int | None, as_json: bool
+    client: ApiClient, name: str, role: str | None, repositories: Sequence[str], *, ttl: int | None, as_json: bool
 ) -> None:
     """Create a robot, and print its user name and secret.
 
@@ -234,11 +229,13 @@ def create_robot(
 
     \b
     Examples:
-      meridian robot create ci --role writer --repository 'team/**' --expires 90d
+      meridian robot create ci --role writer --repository 'team/**' --ttl 90d
       meridian robot create deploy --json
     """
     spec: dict[str, Any] = {"repositories": [*repositories]} if repositories else {}
-    spec |= {} if expires is None else {"expires": timestamp(clock.wall_ms() + 1000 * expires)}
+    if ttl is not None:
+        spec["expires"] = timestamp(clock.wall_ms() + 1000 * ttl)
+
     with _new_account(client, ResourceDocument(kind="Robot", name=name, spec=spec), role, repositories):
         key = client.call(keys.create_robot_key, keys.RobotKeyRequest(name=name))
     _show_key(key, as_json)
@@ -256,7 +253,13 @@ def list_robots(client: ApiClient, as_json: bool) -> None:
 
 @robot.command("rotate")
 @click.argument("name")
-@_duration_option("--overlap", "24h", "How long the other keys stay valid. With 0, they are refused at once.")
+@click.option(
+    "--overlap",
+    type=Duration(whole=True),
+    default="24h",
+    show_default=True,
+    help="How long the other keys stay valid. With 0, they are refused at once.",
+)
 @pass_client
 @json_option
 def rotate_robot(client: ApiClient, name: str, overlap: int, as_json: bool) -> None:
@@ -320,7 +323,13 @@ def token() -> None:
 
 @token.command("create")
 @click.argument("name")
-@_duration_option("--expires", "90d", "How long the token is valid. The maximum is 366d.")
+@click.option(
+    "--ttl",
+    type=Duration("1s", _MAX_TOKEN_TTL, whole=True),
+    default="90d",
+    show_default=True,
+    help=f"How long the token is valid. The maximum is {_MAX_TOKEN_TTL}.",
+)
 @click.option(
     "--action",
     "actions",
@@ -331,18 +340,17 @@ def token() -> None:
 @_repository_option("Limit the token to these repositories.")
 @pass_client
 @json_option
-def create_token(client: ApiClient, /, name: str, expires: int, as_json: bool, **limits: Any) -> None:
+def create_token(client: ApiClient, /, name: str, ttl: int, as_json: bool, **limits: Any) -> None:
     """Create a token named NAME, and print its user name and secret.
 
     The token can never do more than you can. You must be logged in with a password or single sign-on.
 
     \b
     Example:
-      meridian token create laptop --action pull --repository 'team/**' --expires 30d
+      meridian auth token create laptop --action pull --repository 'team/**' --ttl 30d
     """
-    if not 0 < expires <= keys.MAX_TOKEN_SECONDS:
-        raise click.BadParameter("expected a duration between 1s and 366d", param_hint="'--expires'")
-    client.timeout, request = SLOW_TIMEOUT_SECONDS, keys.PersonalTokenRequest(name=name, ttl_seconds=expires, **limits)
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    request = keys.PersonalTokenRequest(name=name, ttl_seconds=ttl, **limits)
     _show_key(client.call(keys.create_personal_token, request), as_json)
     if "push" in request.actions and "pull" not in request.actions:
         warn("clients need pull in order to push, and this token lacks it; create one with --action pull as well")
@@ -367,7 +375,7 @@ def revoke_token(client: ApiClient, name: str, username: str) -> None:
 
     \b
     Example:
-      meridian token revoke laptop
+      meridian auth token revoke laptop
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
     client.call(keys.delete_personal_token, keys.PersonalTokenDeletion(name=name, user=username))

@@ -1,4 +1,4 @@
-"""The commands `login`, `logout` and `whoami`, and the group `auth`."""
+"""The commands `login`, `logout` and `auth whoami`, and the group `auth`."""
 
 from __future__ import annotations
 
@@ -209,7 +209,7 @@ def whoami(client: ApiClient, as_json: bool) -> None:
 
     \b
     Example:
-      meridian whoami --server production
+      meridian auth whoami --server production
     """
     identity = client.call(sessions.get_identity, ApiRequest())
     source = _credential_source(client, identity.principal)
@@ -230,7 +230,7 @@ def _credential_source(client: ApiClient, principal: str) -> str:
 
 @click.group("auth")
 def auth() -> None:
-    """Switch between clusters, check permissions and rotate the signing key.
+    """Manage logins and personal access tokens, and check permissions.
 
     \b
     A command connects to the first of these:

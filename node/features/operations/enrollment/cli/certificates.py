@@ -14,16 +14,18 @@ import click
 from consensus.model.members import MAX_VOTERS
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiUnavailable
 from node.client.connection import pass_client
+from node.client.options import Duration
 from node.client.output import json_option, show_json, show_table
 from node.config.addresses import member_addresses
 from node.config.editing import format_toml
+from node.pki.ca import MEMBER_VALIDITY_DAYS
 from node.schemas.api import ApiRequest
 
 if TYPE_CHECKING:
     from node.pki.ca import CertificateAuthority, IssuedCertificate
 
 SNIPPET = "meridian.toml"
-MEMBER_DAYS = 730  # Duplicated from node.pki.ca, so that showing help does not import that module.
+DAY_SECONDS = 86_400
 _COLUMNS = ["member", "expires", "copy", "to"]
 _POLL_SECONDS = 0.5
 _ROTATION_STEPS = {
@@ -43,12 +45,12 @@ def _translate_errors() -> Iterator[None]:
         raise click.ClickException(str(error)) from error
 
 
-_days_option = click.option(
-    "--days",
-    type=click.IntRange(1, 3650),
-    default=MEMBER_DAYS,
+_ttl_option = click.option(
+    "--ttl",
+    type=Duration("1d", "3650d", whole=True),
+    default=f"{MEMBER_VALIDITY_DAYS}d",
     show_default=True,
-    help="Validity period of the node certificates, in days. Capped at the expiry of the CA.",
+    help="How long the node certificates are valid, rounded down to days. Capped at the expiry of the CA.",
 )
 
 
@@ -76,13 +78,13 @@ def ca(directory: Path, as_json: bool) -> None:
         return
     click.echo(f"created the CA for cluster {authority.cluster_id}, valid until {authority.expires:%Y-%m-%d}")
     click.echo(f"do not copy {directory / CA_KEY} to the nodes: this key can issue member certificates")
-    click.echo(f"next: meridian cluster cert --ca {directory} MEMBER...")
+    click.echo(f"next: meridian cluster cert --ca-dir {directory} MEMBER...")
 
 
 @click.command("cert")
 @click.argument("members", metavar="MEMBER...", nargs=-1, required=True)
 @click.option(
-    "--ca",
+    "--ca-dir",
     "ca_directory",
     type=click.Path(path_type=Path),
     default=Path("authority"),
@@ -91,28 +93,29 @@ def ca(directory: Path, as_json: bool) -> None:
     help="Directory that contains the CA's ca.crt and ca.key.",
 )
 @click.option(
-    "--out",
+    "--output-dir",
+    "out",
     type=click.Path(path_type=Path),
     default=Path("."),
     show_default="current directory",
     metavar="DIR",
     help="Output directory. A subdirectory is created for each member.",
 )
-@_days_option
+@_ttl_option
 @json_option
-def cert(members: Sequence[str], ca_directory: Path, out: Path, days: int, as_json: bool) -> None:
+def cert(members: Sequence[str], ca_directory: Path, out: Path, ttl: int, as_json: bool) -> None:
     """Issue certificates for cluster members.
 
     Each MEMBER is a node name, as set by node.name in that node's configuration. The files node.crt, node.key and
     ca.crt are written to a directory named after the member.
 
-    To renew a certificate, issue it again with a different --out and replace the files on the node, which loads
+    To renew a certificate, issue it again with a different --output-dir and replace the files on the node, which loads
     them without a restart. The old certificate remains valid until it expires.
 
     \b
     Examples:
-      meridian cluster cert --ca ./authority eu-1 us-1 ap-1
-      meridian cluster cert --ca ./authority --out ./renewed --days 365 eu-1
+      meridian cluster cert --ca-dir ./authority eu-1 us-1 ap-1
+      meridian cluster cert --ca-dir ./authority --output-dir ./renewed --ttl 365d eu-1
     """
     from node.pki.ca import (
         CertificateAuthority,
@@ -126,11 +129,11 @@ def cert(members: Sequence[str], ca_directory: Path, out: Path, days: int, as_js
         directories = [out / check_member_name(name) for name in members]
         if existing := next((directory for directory in directories if directory.exists()), None):
             raise CertificateAuthorityError(
-                f"{existing} already exists, so no certificates were issued; choose another --out"
+                f"{existing} already exists, so no certificates were issued; choose another --output-dir"
             )
         rows = []
         for member in dict.fromkeys(members):
-            issued = authority.issue(member, days)
+            issued = authority.issue(member, ttl // DAY_SECONDS)
             create_directory_atomically(out / member, issued.files)
             rows.append(_row(issued, out / member))
     _show(authority, ca_directory, rows, as_json=as_json)
@@ -139,9 +142,9 @@ def cert(members: Sequence[str], ca_directory: Path, out: Path, days: int, as_js
 @click.command("init")
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
 @click.argument("members", metavar="NAME=HOST:PORT...", nargs=-1, required=True)
-@_days_option
+@_ttl_option
 @json_option
-def init(directory: Path, members: Sequence[str], days: int, as_json: bool) -> None:
+def init(directory: Path, members: Sequence[str], ttl: int, as_json: bool) -> None:
     """Create the CA and all node files for a new cluster.
 
     Each NAME=HOST:PORT gives a member's name and the address at which the other nodes reach its Raft port. The peer API
@@ -167,7 +170,7 @@ def init(directory: Path, members: Sequence[str], days: int, as_json: bool) -> N
         if len({each for address in addresses.values() for each in member_addresses(address)}) != 2 * len(addresses):
             raise click.UsageError("two members have the same address")
         authority = CertificateAuthority.create()
-        issued = [authority.issue(name, days) for name in addresses]
+        issued = [authority.issue(name, ttl // DAY_SECONDS) for name in addresses]
         files = {f"authority/{name}": content for name, content in authority.files.items()}
         for each in issued:
             snippet = {SNIPPET: _config_snippet(each.member, authority.cluster_id, addresses).encode()}

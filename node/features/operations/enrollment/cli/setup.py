@@ -17,7 +17,7 @@ import click
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.node import run_node, stopped_node
-from node.client.options import config_option, find_config
+from node.client.options import Duration, config_option, find_config
 from node.client.output import json_option, show_json, warn
 from node.config.addresses import is_loopback, member_addresses, member_entry, split_address
 from node.config.editing import update_file
@@ -31,18 +31,11 @@ JOIN_KEY_FILE = "join.key"  # The key of an unfinished join, with which a token 
 JOINED_FILE = "joined"  # The id of the token with which the node has joined.
 
 
-def _parse_ttl(ctx: click.Context, param: click.Parameter, value: str) -> int:
-    from node.client.options import parse_duration
-
-    return round(parse_duration(ctx, param, value))
-
-
 _ttl_option = click.option(
     "--ttl",
-    callback=_parse_ttl,
+    type=Duration(whole=True),
     default="1h",
     show_default=True,
-    metavar="DURATION",
     help="How long a token is valid, such as 15m or 24h. The maximum is a week.",
 )
 

@@ -1,4 +1,4 @@
-"""The `meridian lease` commands, which show read leases and the members that delay writes."""
+"""The `meridian cluster leases` command, which shows read leases and the members that delay writes."""
 
 from __future__ import annotations
 
@@ -18,15 +18,10 @@ _MEMBER_COLUMNS = ["member", "region", "state", "leader", "lease", "confirmed", 
 _HOLDER_COLUMNS = ["holder", "last request", "lease", "applied", "behind", "delays writes", "suspended", "reason"]
 
 
-@click.group("lease")
-def lease() -> None:
-    """Inspect read leases."""
-
-
-@lease.command("status")
+@click.command("leases")
 @pass_client
 @json_option
-def status(client: ApiClient, as_json: bool) -> None:
+def leases(client: ApiClient, as_json: bool) -> None:
     """Show each member's read lease and any member that is delaying writes.
 
     A member with a lease serves reads without contacting the leader. CONFIRMED shows when the member was last confirmed
@@ -41,8 +36,8 @@ def status(client: ApiClient, as_json: bool) -> None:
 
     \b
     Examples:
-      meridian lease status
-      meridian lease status --json
+      meridian cluster leases
+      meridian cluster leases --json
     """
     result = client.call(get_leases, ApiRequest())
     if as_json:

@@ -2,48 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Literal
 
 import click
 
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.output import json_option, row_of, show_json, show_table, warn
+from node.features.operations.members.members import MemberUpdate, update_member
 from node.schemas.api import ApiRequest
-
-
-@click.command("promote")
-@click.argument("member")
-@pass_client
-@json_option
-def promote(client: ApiClient, member: str, as_json: bool) -> None:
-    """Make a learner a voter.
-
-    MEMBER must be running and must have caught up with the log. A cluster should have three or five voters, in
-    different regions.
-
-    \b
-    Example:
-      meridian cluster promote sa-1
-    """
-    _update(client, as_json, member=member, role="voter")
-
-
-@click.command("demote")
-@click.argument("member")
-@pass_client
-@json_option
-def demote(client: ApiClient, member: str, as_json: bool) -> None:
-    """Make a voter a learner.
-
-    MEMBER keeps its data and keeps serving clients. If it is the leader, it hands over the leadership first. The change
-    is refused if the remaining voters would not have a quorum.
-
-    \b
-    Example:
-      meridian cluster demote sa-1
-    """
-    _update(client, as_json, member=member, role="learner")
 
 
 @click.command("update")
@@ -53,11 +20,24 @@ def demote(client: ApiClient, member: str, as_json: bool) -> None:
     metavar="HOST:PORT[/PORT]",
     help="The new address of its Raft listener. The peer API port is the second one, or else 100 higher.",
 )
+@click.option("--role", type=click.Choice(["voter", "learner"]), help="Make it a voter or a learner.")
 @click.option("--lease/--no-lease", default=None, help="Allow or forbid its read lease.")
 @pass_client
 @json_option
-def update(client: ApiClient, member: str, address: str | None, lease: bool | None, as_json: bool) -> None:
-    """Change the address or the read lease of a member.
+def update(
+    client: ApiClient,
+    *,
+    member: str,
+    address: str | None,
+    role: Literal["voter", "learner"] | None,
+    lease: bool | None,
+    as_json: bool,
+) -> None:
+    """Change the role, the address or the read lease of a member.
+
+    A cluster should have three or five voters, in different regions. To become a voter, MEMBER must be running and must
+    have caught up with the log. A voter that becomes a learner keeps serving clients, and first hands over the
+    leadership if it has it. That change is refused if the remaining voters would not have a quorum.
 
     To move MEMBER, stop it, change its address with this command, and start it at the new address.
 
@@ -66,25 +46,22 @@ def update(client: ApiClient, member: str, address: str | None, lease: bool | No
 
     \b
     Examples:
+      meridian cluster update sa-1 --role voter
       meridian cluster update us-1 --address 10.1.0.7:5200
       meridian cluster update sa-1 --no-lease
     """
-    if address is None and lease is None:
-        raise click.UsageError("nothing to change: give --address, --lease or --no-lease")
-    _update(client, as_json, member=member, address=address, lease=lease)
-
-
-def _update(client: ApiClient, as_json: bool, **fields: Any) -> None:
-    from node.features.operations.members.members import MemberUpdate, update_member
+    if address is None and role is None and lease is None:
+        raise click.UsageError("nothing to change: give --role, --address, --lease or --no-lease")
 
     client.timeout = SLOW_TIMEOUT_SECONDS
-    result = client.call(update_member, MemberUpdate(**fields))
+    result = client.call(update_member, MemberUpdate(member=member, address=address, role=role, lease=lease))
     if as_json:
         show_json(result)
         return
-    member = result.member
-    lease = "" if member.lease else ", without a read lease"
-    click.echo(f"{member.name} is a {member.role} at {member.raft_address}{lease}; voters: {result.voters}")
+
+    updated = result.member
+    lease_note = "" if updated.lease else ", without a read lease"
+    click.echo(f"{updated.name} is a {updated.role} at {updated.raft_address}{lease_note}; voters: {result.voters}")
     for warning in result.warnings:
         warn(warning)
 

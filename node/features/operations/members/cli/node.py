@@ -1,4 +1,4 @@
-"""The read-only commands `status` and `state hash`."""
+"""The `meridian node` commands, which inspect one node."""
 
 from __future__ import annotations
 
@@ -17,12 +17,15 @@ from node.client.output import json_option, show_json, show_table
 from node.schemas.api import ApiRequest
 
 
-@click.group("state")
-def state() -> None:
-    """Inspect the replicated metadata state."""
+@click.group("node")
+def node() -> None:
+    """Show the readiness or the state hash of one node.
+
+    For the health of the whole cluster, start with `meridian cluster status`.
+    """
 
 
-@state.command("hash")
+@node.command("hash")
 @config_option
 @json_option
 def hash_state(path: Path | None, as_json: bool) -> None:
@@ -33,7 +36,7 @@ def hash_state(path: Path | None, as_json: bool) -> None:
 
     \b
     Example:
-      meridian state hash --config meridian.toml
+      meridian node hash --config meridian.toml
     """
     from consensus.state.view import StateReader
 
@@ -51,7 +54,7 @@ def hash_state(path: Path | None, as_json: bool) -> None:
         click.echo(f"{applied} {digest}")
 
 
-@click.command("status")
+@node.command("status")
 @pass_client
 @json_option
 def status(client: ApiClient, as_json: bool) -> None:
@@ -62,8 +65,8 @@ def status(client: ApiClient, as_json: bool) -> None:
 
     \b
     Examples:
-      meridian status --config meridian.toml
-      meridian status --server 127.0.0.1:5102
+      meridian node status --config meridian.toml
+      meridian node status --server 127.0.0.1:5102
     """
     from node.features.operations.members.api import get_status
 

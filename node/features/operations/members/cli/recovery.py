@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import click
 
 from node.client.node import stopped_node
-from node.client.options import config_option, find_config
+from node.client.options import config_option, find_config, yes_option
 from node.config.addresses import reachable_address, split_address
 from node.config.loader import environment, load
 from node.config.schema import Config
@@ -24,8 +24,6 @@ if TYPE_CHECKING:
     from node.runtime.identity import NodeIdentity
 
 PROBE_SECONDS = 3.0
-
-_yes_option = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 
 
 @contextmanager
@@ -45,7 +43,7 @@ def _stopped_member(path: Path | None) -> Iterator[tuple[Config, NodeIdentity]]:
 
 @click.command("rejoin")
 @config_option
-@_yes_option
+@yes_option
 def rejoin(path: Path | None, yes: bool) -> None:
     """Discard a stopped member's log, so that it joins again.
 
@@ -77,12 +75,13 @@ def rejoin(path: Path | None, yes: bool) -> None:
 
 @click.command("adopt-store")
 @config_option
-@_yes_option
+@yes_option
 def adopt_store(path: Path | None, yes: bool) -> None:
     """Let this node use a blob store of a cluster that is gone.
 
     Use this only if the node has refused its store, and the volumes of the store's cluster are lost. That cluster's
-    images do not come back. Their blobs are kept until you run `meridian gc unknown --delete`. The node may be running.
+    images do not come back. Their blobs are kept until you run `meridian cluster gc unknown --delete`. The node may be
+    running.
 
     \b
     Example:
@@ -97,12 +96,12 @@ def adopt_store(path: Path | None, yes: bool) -> None:
     if not yes:
         click.confirm("Two clusters on one store delete each other's blobs. Is the other cluster gone?", abort=True)
     atomic_file.put(config.data / ADOPT_STORE_FILE, b"")
-    click.echo(f"{config.node.name} may now use its store; `meridian gc unknown` shows the old blobs")
+    click.echo(f"{config.node.name} may now use its store; `meridian cluster gc unknown` shows the old blobs")
 
 
 @click.command("clear-alarm")
 @config_option
-@_yes_option
+@yes_option
 def clear_alarm(path: Path | None, yes: bool) -> None:
     """Let a stopped member start again with the data that it has.
 
@@ -128,7 +127,7 @@ def clear_alarm(path: Path | None, yes: bool) -> None:
 
 @click.command("recover")
 @config_option
-@_yes_option
+@yes_option
 def recover(path: Path | None, yes: bool) -> None:
     """Make a new cluster from this node after the quorum is lost for good.
 

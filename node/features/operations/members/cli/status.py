@@ -21,6 +21,14 @@ if TYPE_CHECKING:
     from node.features.placement.copies.api import BlobSafety
 
 _COLUMNS = ["member", "region", "role", "state", "release", "applied", "lag", "lease", "blobs", "certificate"]
+_DETAILS = """
+For details:
+  meridian doctor                    ports, clocks, certificates and disks, with a fix for each problem
+  meridian cluster blobs             blobs at risk, and images that cannot be pulled
+  meridian cluster leases            read leases, and members that delay writes
+  meridian replication status --all  transfers, lag and failed fetches
+  meridian region list               the health that DNS sees
+  meridian node status               the readiness checks of one node"""
 _GUIDE = "docs/how-to/check-a-cluster.md"
 _ETCD_GUIDE = "docs/how-to/run-on-etcd.md#troubleshoot"
 
@@ -59,6 +67,7 @@ def status(client: ApiClient, as_json: bool) -> None:
         click.echo(f"{name}, cluster version {result.cluster_version}, as seen from {result.reported_by}\n")
         show_table(_COLUMNS, [*map(_row, result.members)])
         click.echo("\n".join(["", *_summary_lines(result), _blob_line(blobs)]))
+        click.echo(_DETAILS)
     click.get_current_context().exit(0 if result.has_quorum else NOT_READY)
 
 

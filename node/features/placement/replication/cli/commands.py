@@ -14,7 +14,7 @@ from consensus.model.names import Digest
 from consensus.system import clock
 from node.client.api import NOT_READY, ApiClient
 from node.client.connection import connect, pass_client
-from node.client.options import parse_image
+from node.client.options import Duration, parse_image
 from node.client.output import json_option, show_json, show_table
 from node.features.placement.replication.api import BlobQuery, get_blob, get_cluster_replication, get_replication
 from node.features.placement.replication.cli.policy import policy
@@ -32,7 +32,7 @@ from node.features.placement.replication.schemas import MemberStatuses
 from node.schemas.api import ApiRequest
 from node.schemas.replication import MemberStatus
 from node.telemetry.logs import timestamp
-from node.units import format_size, parse_duration
+from node.units import format_size
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -187,15 +187,15 @@ def explain(client: ApiClient, digest: str, as_json: bool) -> None:
 @click.argument("image", metavar="REF")
 @pass_client
 @click.option(
-    "--regions",
+    "--region",
+    "regions",
     metavar="NAMES",
     shell_complete=complete_regions,
     help="Comma-separated regions or members to wait for. Defaults to all members.",
 )
 @click.option(
     "--timeout",
-    metavar="DURATION",
-    callback=parse_duration,
+    type=Duration(),
     default="60s",
     show_default=True,
     help="Maximum time to wait, such as 90s, 5m or 1h.",
@@ -209,13 +209,13 @@ def wait(client: ApiClient, *, image: str, regions: str | None, timeout: float, 
     fetching their missing blobs, unless --no-fetch is given.
 
     Exits with code 0 once the selected regions have every blob. On a timeout, lists the missing blobs of each member
-    with the reason, and exits with code 3. A region that a residency rule denies is skipped. If --regions names it,
+    with the reason, and exits with code 3. A region that a residency rule denies is skipped. If --region names it,
     the command exits with code 1.
 
     \b
     Examples:
       meridian replication wait team/app:1.0
-      meridian replication wait team/app:1.0 --regions us,ap --timeout 5m
+      meridian replication wait team/app:1.0 --region us,ap --timeout 5m
     """
     deadline = clock.monotonic() + timeout
     repository, reference = parse_image(image)
@@ -315,7 +315,7 @@ def _parse_names(regions: str | None) -> list[str] | None:
         return None
     names = [name for each in regions.split(",") if (name := each.strip())]
     if not names:
-        raise click.BadParameter("specify at least one region or member", param_hint="'--regions'")
+        raise click.BadParameter("specify at least one region or member", param_hint="'--region'")
     return names
 
 

@@ -115,7 +115,7 @@ class ImageWaiter:
         if regions:
             raise click.ClickException(
                 f"a residency rule does not allow {self.repository} in {', '.join(regions)}, so the image cannot be "
-                "pulled there. Wait for other regions with --regions, or change the rule."
+                "pulled there. Wait for other regions with --region, or change the rule."
             )
 
     def _check_names(self, status: ImageStatus) -> None:
@@ -124,7 +124,7 @@ class ImageWaiter:
             known = sorted({each.region for each in status.members})
             raise click.BadParameter(
                 f"unknown region or member {', '.join(self.unknown_names)}; the regions are {', '.join(known)}",
-                param_hint="'--regions'",
+                param_hint="'--region'",
             )
 
     @property

@@ -1,4 +1,4 @@
-"""`meridian import` and `meridian export-layout`, between real distribution and a node with authentication."""
+"""`meridian import` and `meridian image export`, between real distribution and a node with authentication."""
 
 from __future__ import annotations
 
@@ -165,12 +165,12 @@ async def test_clear_errors(terminal: Terminal, command: str, proxy: FaultyProxy
 
 async def test_export_and_import_of_a_layout(terminal: Terminal, command: str, tmp_path: Path) -> None:
     await terminal.run(f"{command} --repository 'team/*' --prefix docker.io")
-    assert (await terminal.json("export-layout layout --dry-run"))["tags"]["created"] == 4
+    assert (await terminal.json("image export layout --dry-run"))["tags"]["created"] == 4
     assert not (tmp_path / "layout").exists()
     (tmp_path / "file").touch()
-    assert "neither empty nor an OCI layout" in await terminal.run("export-layout . --dry-run", code=1)
-    assert "file/layout cannot be read: Not a directory" in await terminal.run("export-layout file/layout", code=1)
-    assert (await terminal.json("export-layout layout"))["verified_tags"] == 4
+    assert "neither empty nor an OCI layout" in await terminal.run("image export . --dry-run", code=1)
+    assert "file/layout cannot be read: Not a directory" in await terminal.run("image export file/layout", code=1)
+    assert (await terminal.json("image export layout"))["verified_tags"] == 4
     assert (await terminal.json("import oci:layout --prefix copy"))["verified_manifests"] == 6
     assert await tags(terminal, "copy/docker.io/team/web") == await tags(terminal, "docker.io/team/web")
 

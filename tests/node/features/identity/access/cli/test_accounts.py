@@ -27,7 +27,7 @@ async def is_accepted(terminal: Terminal, key: dict[str, Any]) -> bool:
 
 
 async def test_robot_is_created_rotated_and_deleted_with_its_binding(admin: Terminal) -> None:
-    first = await admin.json("robot create ci --role writer --repository team/** --expires 30d")
+    first = await admin.json("robot create ci --role writer --repository team/** --ttl 30d")
     assert (first["username"], bool(first["expires"])) == ("robot+ci", True)
     assert "Robot ci exists already" in await admin.run("robot create ci", code=1)
     assert (await admin.run("auth can-i push team/app --as robot:ci")).startswith("yes: RoleBinding robot-ci")
@@ -48,8 +48,8 @@ async def test_robot_is_created_rotated_and_deleted_with_its_binding(admin: Term
 
 
 async def test_lifetime_of_a_token_is_limited(admin: Terminal) -> None:
-    assert "between 1s and 366d" in await admin.run("token create laptop --expires 367d", code=2)
-    await admin.run("token create laptop --expires 366d")
+    assert "between 1s and 366d" in await admin.run("auth token create laptop --ttl 367d", code=2)
+    await admin.run("auth token create laptop --ttl 366d")
 
 
 async def test_failed_creation_leaves_nothing_behind(admin: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -97,19 +97,19 @@ async def test_user_changes_their_own_password_and_is_deleted(admin: Terminal) -
     root = f"--server {admin.url.removeprefix('http://')}"
     assert "cannot delete yourself" in await admin.run(f"user delete root {root}", code=1)
     assert await admin.run(f"user delete bob {root}") == "user:bob deleted\nRoleBinding/user-bob deleted\n"
-    await admin.run("whoami", code=1)
+    await admin.run("auth whoami", code=1)
 
 
 async def test_personal_token_has_its_limits_until_it_is_revoked(admin: Terminal) -> None:
-    key = await admin.json("token create laptop --action pull --repository team/**")
+    key = await admin.json("auth token create laptop --action pull --repository team/**")
     variables = {"MERIDIAN_USERNAME": key["username"], "MERIDIAN_PASSWORD": key["secret"]}
     for question, code in (("pull team/app", 0), ("push team/app", 1), ("pull other", 1)):
         await admin.run(f"auth can-i {question}", "", code, **variables)
     assert "outside the limits of the token laptop" in await admin.run("auth rotate-key", "", 1, **variables)
-    assert (await admin.run("token list --user root")).splitlines()[1].split()[-2:] == ["pull", "team/**"]
-    await admin.run("token revoke laptop")
-    assert (await admin.json("token list"), await is_accepted(admin, key)) == ([], False)
-    assert "--action pull" in await admin.run("token create pusher --action push")
+    assert (await admin.run("auth token list --user root")).splitlines()[1].split()[-2:] == ["pull", "team/**"]
+    await admin.run("auth token revoke laptop")
+    assert (await admin.json("auth token list"), await is_accepted(admin, key)) == ([], False)
+    assert "--action pull" in await admin.run("auth token create pusher --action push")
 
 
 async def test_deny_rule_that_can_lock_out_administrators_causes_a_warning(admin: Terminal) -> None:

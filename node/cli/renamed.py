@@ -1,0 +1,45 @@
+"""The names that release 0.10 had, for error messages that name their replacements."""
+
+RENAMED_COMMANDS = {
+    "advisories remove": "advisories delete",
+    "anomalies": "audit anomalies",
+    "cluster demote": "cluster update MEMBER --role learner",
+    "cluster promote": "cluster update MEMBER --role voter",
+    "dns": "region dns",
+    "export-layout": "image export",
+    "gc": "cluster gc",
+    "lease": "cluster leases",
+    "manifest": "image list",
+    "mirror": "repo mirrors",
+    "pin": "retention pin",
+    "quota": "repo quotas",
+    "retention pin add": "retention pin create",
+    "retention pin remove": "retention pin delete",
+    "state": "node hash",
+    "status": "node status",
+    "token": "auth token",
+    "upstream": "repo upstreams",
+    "vulnerabilities": "image search",
+    "whoami": "auth whoami",
+}
+
+# An entry applies only to the commands that have the new flag and lack the old one.
+RENAMED_FLAGS = {
+    "--ca": "--ca-dir",
+    "--days": "--ttl",
+    "--expires": "--ttl",
+    "--for": "--ttl",
+    "--fsync-delay-seconds": "--fsync-delay",
+    "--hold-seconds": "--duration",
+    "--max-delay-seconds": "--max-delay",
+    "--megabytes": "--size",
+    "--minutes": "--duration",
+    "--out": "--output-dir",
+    "--outage-seconds": "--outage",
+    "--output": "--output-dir",
+    "--queue-ms": "--queue-time",
+    "--regions": "--region",
+    "--registry": "--server",
+    "--round-trip-seconds": "--round-trip",
+    "--seconds": "--duration",
+}

@@ -1,7 +1,7 @@
 """The JSON calls between members. One declaration serves both `ClusterClient` and the peer API's routes.
 
-To add a call, decorate its handler with `peer_call` and add it to `LOCAL_CALLS`. A call to a service other than
-`ThisMember` is declared beside that service and bound in `node.gateway.cluster_wiring`.
+To add a call, decorate its handler with `peer_call` and list it in a feature's `peer_calls`. The gateway passes its
+`Services` to the handler. A handler that needs only a `MemberContext` also works with `ClusterClient.call_all`.
 
 Every call is a POST request. Members may run different releases during an upgrade, so both sides ignore unknown fields,
 and a new field needs a default value.
@@ -42,17 +42,25 @@ class MemberReply(Protocol):
         """The region of that member."""
 
 
-S = TypeVar("S")
+class MemberContext(Protocol):
+    """The part of `Services` that every process has. A `ClusterClient` provides it when a member calls itself."""
+
+    @property
+    def this_member(self) -> ThisMember:
+        """The member that handles the call."""
+
+
+S = TypeVar("S", contravariant=True)  # noqa: PLC0105
 Q = TypeVar("Q", bound=Schema)
 R = TypeVar("R", bound=MemberReply, covariant=True)  # noqa: PLC0105
 
 
 @dataclass(frozen=True, slots=True)
 class PeerCall(Generic[S, Q, R]):
-    """A call that sends a request `Q` to a member's service `S` and returns a reply `R`.
+    """A call that sends a request `Q` to a member and returns a reply `R`. Its handler needs the context `S`.
 
     `processing_seconds` returns the longest time that the member may spend on a request. The caller adds that time to
-    its timeout.
+    its timeout. A member refuses a call that `needs_store` while its blob store may belong to another cluster.
     """
 
     path: str
@@ -60,22 +68,11 @@ class PeerCall(Generic[S, Q, R]):
     reply_type: type[R]
     handler: Callable[[S, Q], Awaitable[R]]
     processing_seconds: Callable[[Q], float]
-
-    def bind(self, service: S) -> BoundCall[S, Q, R]:
-        """Pair this call with the service that handles it on this member."""
-        return BoundCall(self, service)
-
-
-@dataclass(frozen=True, slots=True)
-class BoundCall(Generic[S, Q, R]):
-    """A call and the service that handles it on this member."""
-
-    call: PeerCall[S, Q, R]
-    service: S
+    needs_store: bool = True
 
 
 def peer_call(
-    path: str, *, processing_seconds: Callable[[Any], float] = lambda _: 0.0
+    path: str, *, processing_seconds: Callable[[Any], float] = lambda _: 0.0, needs_store: bool = True
 ) -> Callable[[Callable[[S, Q], Awaitable[R]]], PeerCall[S, Q, R]]:
     """Declare a handler as the call at `/meridian/peer/v1/<path>`, with the types in its annotations.
 
@@ -85,48 +82,50 @@ def peer_call(
     def declare(handler: Callable[[S, Q], Awaitable[R]]) -> PeerCall[S, Q, R]:
         types = get_type_hints(handler)
         _, request = inspect.signature(handler).parameters
-        return PeerCall(f"/meridian/peer/v1/{path}", types[request], types["return"], handler, processing_seconds)
+        return PeerCall(
+            f"/meridian/peer/v1/{path}", types[request], types["return"], handler, processing_seconds, needs_store
+        )
 
     return declare
 
 
 @peer_call("replication")
-async def replication(this_member: ThisMember, request: NoArguments) -> MemberStatus:
+async def replication(context: MemberContext, request: NoArguments) -> MemberStatus:
     """Return the member's replication status."""
-    return await this_member.status()
+    return await context.this_member.status()
 
 
 @peer_call("leases")
-async def leases(this_member: ThisMember, request: NoArguments) -> MemberLeases:
+async def leases(context: MemberContext, request: NoArguments) -> MemberLeases:
     """Return the member's read lease status."""
-    return await this_member.leases()
+    return await context.this_member.leases()
 
 
 @peer_call("blobs/presence")
-async def blob_presence(this_member: ThisMember, request: DigestsRequest) -> BlobPresence:
+async def blob_presence(context: MemberContext, request: DigestsRequest) -> BlobPresence:
     """Return which of the blobs the member has."""
-    return await this_member.presence(_unique_digests(request), include_report=request.include_report)
+    return await context.this_member.presence(_unique_digests(request), include_report=request.include_report)
 
 
 @peer_call("fetches")
-async def fetches(this_member: ThisMember, request: DigestsRequest) -> FetchBlobsResponse:
+async def fetches(context: MemberContext, request: DigestsRequest) -> FetchBlobsResponse:
     """Queue the blobs that the member is missing."""
-    return await this_member.request_fetch(_unique_digests(request))
+    return await context.this_member.request_fetch(_unique_digests(request))
 
 
 @peer_call("plans", processing_seconds=lambda _: PLAN_SECONDS)
-async def plans(this_member: ThisMember, request: PolicyDraft) -> MemberPlan:
+async def plans(context: MemberContext, request: PolicyDraft) -> MemberPlan:
     """Estimate the blobs that the member would have to fetch under a policy."""
-    return await this_member.plan(request.policy)
+    return await context.this_member.plan(request.policy)
 
 
 @peer_call("pull-stats")
-async def pull_stats(this_member: ThisMember, request: RepositoryRequest) -> MemberPullStats:
+async def pull_stats(context: MemberContext, request: RepositoryRequest) -> MemberPullStats:
     """Return the member's pull statistics for a repository."""
-    return await this_member.pull_stats(request.repository)
+    return await context.this_member.pull_stats(request.repository)
 
 
-LOCAL_CALLS: tuple[PeerCall[ThisMember, Any, Any], ...] = (
+MEMBER_CALLS: tuple[PeerCall[MemberContext, Any, Any], ...] = (
     replication,
     leases,
     blob_presence,

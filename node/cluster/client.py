@@ -12,7 +12,7 @@ import msgspec
 from consensus.errors import DECODE_ERRORS
 from consensus.model.names import Digest
 from node.cluster import calls
-from node.cluster.calls import PeerCall, Q, R
+from node.cluster.calls import MemberContext, PeerCall, Q, R
 from node.cluster.this_member import ThisMember
 from node.schemas.replication import MAX_DIGESTS, BlobPresence, DigestsRequest, FetchBlobsResponse
 from replication.peers.directory import PeerError, PeerProtocolError, PeerUnreachable
@@ -88,24 +88,22 @@ class ClusterClient:
         return await asyncio.gather(*(self.call(member, call, request) for member in self.others))
 
     async def call_each(
-        self, members: Sequence[str], call: PeerCall[ThisMember, Q, R], request: Q
+        self, members: Sequence[str], call: PeerCall[MemberContext, Q, R], request: Q
     ) -> list[R | UnreachableMember]:
         """Send a request to the given members concurrently. An error from this member's own handler is raised."""
         return await asyncio.gather(
             *(
-                call.handler(self._this_member, request)
-                if name == self._this_member.member
-                else self.call(name, call, request)
+                call.handler(self, request) if name == self._this_member.member else self.call(name, call, request)
                 for name in members
             )
         )
 
-    async def call_all(self, call: PeerCall[ThisMember, Q, R], request: Q) -> list[R | UnreachableMember]:
+    async def call_all(self, call: PeerCall[MemberContext, Q, R], request: Q) -> list[R | UnreachableMember]:
         """Send a request to all members concurrently, and return this member's reply first.
 
         An error from this member's own handler is raised.
         """
-        own, others = await asyncio.gather(call.handler(self._this_member, request), self.call_others(call, request))
+        own, others = await asyncio.gather(call.handler(self, request), self.call_others(call, request))
         # The local handler may have learned the region of a member after the call to that member failed.
         return [
             replace(each, region=self._region(each.member)) if isinstance(each, UnreachableMember) else each

@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from node.cluster.calls import PeerCall
-    from node.cluster.this_member import ThisMember
     from node.console.routing import PageGroup
     from node.management.controllers import Controller
+    from node.management.hooks import GatewayHooks, HookContext
     from node.management.operation import Operation
+    from node.management.services import Services
     from node.resources.kinds import ResourceKind
     from node.telemetry.feature_metrics import Counter, Gauge
 
@@ -28,7 +29,8 @@ class ServerParts:
     operations: tuple[Operation[Any, Any], ...] = ()
     pages: tuple[PageGroup, ...] = ()
     metrics: tuple[Counter | Gauge, ...] = ()
-    peer_calls: tuple[PeerCall[ThisMember, Any, Any], ...] = ()
+    peer_calls: tuple[PeerCall[Services, Any, Any], ...] = ()
+    gateway_hooks: Callable[[HookContext], GatewayHooks] | None = None
 
 
 @dataclass(frozen=True, slots=True)

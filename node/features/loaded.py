@@ -12,4 +12,5 @@ CONTROLLERS = tuple(controller for parts in PARTS for controller in parts.contro
 OPERATIONS = tuple(operation for parts in PARTS for operation in parts.operations)
 PAGES = tuple(group for parts in PARTS for group in parts.pages)
 METRICS = tuple(metric for parts in PARTS for metric in parts.metrics)
+GATEWAY_HOOKS = tuple(parts.gateway_hooks for parts in PARTS if parts.gateway_hooks)
 PEER_CALLS = tuple(call for parts in PARTS for call in parts.peer_calls)

@@ -17,7 +17,7 @@ from node.metadata.consistency import Consistency
 
 
 def with_authentication(
-    services: Services, consistency: Consistency, stack: AsyncExitStack, throttle_file: Path | None, secret: bytes
+    services: Services, consistency: Consistency, stack: AsyncExitStack, throttle_file: Path, secret: bytes
 ) -> tuple[Services, TokenEndpoint]:
     """Return the services with an authenticator, and the handler of /token. The last two arguments are `Throttle`'s."""
     throttle = Throttle(throttle_file, secret)
@@ -31,7 +31,7 @@ def with_authentication(
         audit=services.audit,
     )
     stack.push_async_callback(logins.external.close)
+
     authenticator = RbacAuthenticator(services.state, consistency, services.access, logins, throttle)
-    return replace(services, authenticator=authenticator, logins=logins), partial(
-        issue_token, authenticator, services.registry
-    )
+    token_endpoint = partial(issue_token, authenticator, services.registry)
+    return replace(services, authenticator=authenticator, logins=logins), token_endpoint

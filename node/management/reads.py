@@ -18,7 +18,7 @@ async def read_in_background(services: Services, query: Callable[[ReadTxn], T]) 
     # After any linearizable read, this member's state has every acknowledged change.
     await services.read(lambda txn: txn.cluster_version)
 
-    result = await services.local.read(query, _executor())
+    result = await services.this_member.read(query, _executor())
 
     # Wait until every region has applied the changes that the query may have seen.
     await services.read(lambda txn: txn.observe(txn.applied))

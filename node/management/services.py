@@ -34,10 +34,6 @@ async def _unrestricted() -> Caller:
     return UNRESTRICTED
 
 
-async def _healthy() -> str:
-    return ""
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Services:
     """The dependencies of every handler.
@@ -72,8 +68,8 @@ class Services:
     keyring: Keyring
     node_status: Callable[[], Awaitable[NodeStatus]]
     stopping: asyncio.Event
-    check_health: Callable[[], Awaitable[str]] = _healthy
-    store_refusal: Callable[[], str] = lambda: ""
+    check_health: Callable[[], Awaitable[str]]
+    store_refusal: Callable[[], str]
     activity_file: Path | None = None
     access: StateCache = field(default_factory=StateCache)
     authenticator: Authenticator = field(default_factory=NoAuthentication)

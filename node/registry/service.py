@@ -62,7 +62,7 @@ from node.registry.policy import durability_policy
 from node.registry.rules import check_tags_deletable
 from node.registry.upload_ids import UploadIds
 from node.registry.uploads import UploadLimits, UploadListener, UploadService
-from node.registry.upstreams import NO_UPSTREAMS
+from node.registry.upstreams import NO_UPSTREAMS, UpstreamAccess
 from replication.fetch.sources import BlobRequest, HoldersUnreachable, SourcesUnreachable
 from replication.placement.scan import build_blob_request, is_allowed, is_denied
 from replication.stores import BlobNotFound, BlobReader, BlobStore, StoreFailed, StoreUnavailable, UploadStore
@@ -139,6 +139,7 @@ class Registry:
         upload_ids: UploadIds,
         config: Config,
         admission: AdmissionCheck,
+        upstreams: UpstreamAccess = NO_UPSTREAMS,
         consistency: Consistency | None = None,
         remote: RemoteRegions | None = None,
     ) -> None:
@@ -167,7 +168,7 @@ class Registry:
         )
         self.ensure_copies = self._pushes.ensure_copies
         self.admission = admission
-        self.upstreams = NO_UPSTREAMS  # The cache is built on this object, so the gateway sets it afterwards.
+        self.upstreams = upstreams
         self.fast_pulls = FastPulls(
             self.checks, views, self._consistency, self._manifest_cache, blobs, valid_until=self._valid_until
         )

@@ -61,7 +61,7 @@ MEMBER_MODULES = (
     "consensus.cluster_log",
     "consensus.snapshots.sync",
     "consensus.transport.grpc",
-    "node.gateway.cluster_wiring",
+    "node.gateway.peer_api",
     "node.replicator.process",
 )
 AUTH_MODULES = ("node.gateway.auth_wiring", "aiohttp")

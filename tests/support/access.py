@@ -19,13 +19,11 @@ from chaos.harness.access import binding
 from consensus.system import clock
 from node.api.management.app import ManagementApp, with_management
 from node.api.oci.app import OciApp, create_app
-from node.api.oci.context import AccessControl
 from node.features.loaded import OPERATIONS
-from node.gateway.auth_wiring import with_authentication
 from node.http.server import HttpServer
 from node.management.services import Services
-from node.metadata.consistency import StandaloneConsistency
 from node.telemetry.audit import AuditType
+from tests.support.gateway.node import healthy
 from tests.support.management import ManagedNode, document, managed_node
 
 Credentials = tuple[str, str]
@@ -159,11 +157,12 @@ async def secured_node(directory: Path, **sections: Any) -> AsyncIterator[Secure
     def audit(type_: AuditType, principal: str, address: str, repository: str = "", **fields: str) -> None:
         audited.append(Audited(type_, principal, address, repository, fields))
 
+    sections["auth"] = {"mode": "rbac", **sections.get("auth", {})}
     async with AsyncExitStack() as stack:
-        admin = await stack.enter_async_context(managed_node(directory, **sections))
-        node, consistency = admin.node, StandaloneConsistency(admin.node.state_reader)
-        services, issue_token = with_authentication(replace(admin.services, audit=audit), consistency, stack, None, b"")
-        control = AccessControl(services.authenticator, issue_token, audit)
+        admin = await stack.enter_async_context(managed_node(directory, audit=audit, **sections))
+        node = admin.node
+        services = replace(node.gateway.services, check_health=healthy)
+        control = node.gateway.access_control
         registry = create_app(node.registry, config=node.config, access_control=control, observe=node.recorder)
         app = with_management(registry, ManagementApp(services, OPERATIONS, node.recorder))
         client = await stack.enter_async_context(_client(app, "192.0.2.1"))

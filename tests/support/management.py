@@ -2,34 +2,26 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import httpx
 
 from consensus.db import files
-from consensus.proposer import Proposer
 from consensus.version import MAX_CLUSTER_VERSION
 from node.access import UNRESTRICTED, Caller, NoAuthentication
-from node.api.admin import Health
 from node.api.management.app import ManagementApp, with_management
-from node.cluster.client import ClusterClient
-from node.cluster.membership import MemberView
-from node.cluster.this_member import ThisMember
 from node.features.loaded import KINDS, OPERATIONS
 from node.management.operation import PREFIX
 from node.management.services import Services
-from node.metadata.consistency import StandaloneConsistency
-from node.metadata.rpc import MetadataClient
-from node.resources.keys import KeyFiles, Keyring
+from node.resources.keys import Keyring
 from node.resources.kinds import ResourceKind
-from node.resources.service import ResourceService
+from node.telemetry.audit import Auditor, no_audit
 from tests.support.consensus.state_node import create_state
-from tests.support.gateway.node import CLUSTER_ID, InProcessNode, gateway_spec, in_process_node
+from tests.support.gateway.node import CLUSTER_ID, InProcessNode, healthy, in_process_node
 
 BASE_URL = f"http://localhost{PREFIX}"
 
@@ -86,6 +78,7 @@ async def managed_node(
     directory: Path,
     *,
     kinds: Sequence[ResourceKind[Any]] = (),
+    audit: Auditor = no_audit,
     caller: Caller = UNRESTRICTED,
     cluster_version: int = MAX_CLUSTER_VERSION,
     **sections: dict[str, Any],
@@ -101,43 +94,26 @@ async def managed_node(
     async with AsyncExitStack() as stack:
         node = await stack.enter_async_context(
             in_process_node(
-                directory, caller=UNRESTRICTED, deadline_seconds=10, cluster_version=cluster_version, **sections
+                directory,
+                caller=UNRESTRICTED,
+                audit=audit,
+                kinds=(*KINDS, *kinds),
+                deadline_seconds=10,
+                cluster_version=cluster_version,
+                **sections,
             )
         )
-        config, read = node.config, StandaloneConsistency(node.state_reader).read
-        proposer: Proposer = node.registry._proposer
-        this_member = ThisMember("eu-1", "eu", state=directory / "state", blobs=node.blobs, replicator=None)
-        cluster = ClusterClient(this_member, (), None)
-        keyring = Keyring(KeyFiles(config), read, proposer, cluster)
-        metadata = MetadataClient(directory / "absent.sock")  # The status therefore has no leader, term or commit.
-        stack.push_async_callback(metadata.close)
-        services = Services(
-            config=config,
-            read=read,
-            state=node.state_reader,
-            proposer=proposer,
-            registry=node.registry,
-            resources=ResourceService(
-                (*KINDS, *kinds),
-                read=read,
-                proposer=proposer,
-                keyring=keyring,
-                this_member=this_member,
-                cluster=cluster,
-            ),
-            this_member=this_member,
-            cluster=cluster,
-            members=MemberView(config),
-            metadata=metadata,
-            keyring=keyring,
-            node_status=Health(gateway_spec(directory), metadata).report,
-            stopping=asyncio.Event(),
+        services = replace(
+            node.gateway.services,
             authenticator=NoAuthentication(caller),
+            logins=None,
+            audit=no_audit,
+            check_health=healthy,
         )
         app = ManagementApp(services, OPERATIONS, node.recorder)
         socket_app = ManagementApp(services, OPERATIONS, node.recorder, trusted=True)
         client = await stack.enter_async_context(api_client(with_management(node.app, app)))
-        yield ManagedNode(node, services, keyring, app, socket_app, client)
+        yield ManagedNode(node, services, services.keyring, app, socket_app, client)
 
 
 def api_client(app: Any, address: str = "127.0.0.1") -> httpx.AsyncClient:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 import msgspec
@@ -9,7 +10,7 @@ import msgspec
 from consensus.errors import DECODE_ERRORS
 from node.api.oci.context import Context
 from node.api.oci.routes import Endpoint, Route
-from node.cluster.calls import BoundCall, PeerCall, Q, R, S
+from node.cluster.calls import PeerCall, Q, R, S
 from node.errors import ContentTooLarge
 from node.http.errors import MalformedRequest
 from node.http.request import Request
@@ -17,9 +18,9 @@ from node.http.response import Response, json_response
 from node.schemas.replication import MAX_BODY_BYTES
 
 
-def peer_routes(*bound_calls: BoundCall[Any, Any, Any]) -> dict[bytes, Route]:
-    """Return a route for each call, keyed by path."""
-    return {each.call.path.encode(): _route(each.call, each.service) for each in bound_calls}
+def peer_routes(calls: Iterable[PeerCall[S, Any, Any]], service: S) -> dict[bytes, Route]:
+    """Return a route for each call, keyed by path. Each handler gets `service` as its first argument."""
+    return {call.path.encode(): _route(call, service) for call in calls}
 
 
 def _route(call: PeerCall[S, Q, R], service: S) -> Route:

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from node.cluster import calls
-from node.cluster.calls import LOCAL_CALLS, PeerCall, peer_call
+from node.cluster.calls import MEMBER_CALLS, MemberContext, PeerCall, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.cluster.this_member import ThisMember
 from node.registry.durability.replica import COPY_CALLS
@@ -21,7 +21,7 @@ from replication.peers.directory import PeerUnreachable
 from replication.peers.messages import PeerRequest, PeerResponse
 from replication.reports import MemberReport
 
-ALL_CALLS: tuple[PeerCall[Any, Any, Any], ...] = (*LOCAL_CALLS, *COPY_CALLS)
+ALL_CALLS: tuple[PeerCall[Any, Any, Any], ...] = (*MEMBER_CALLS, *COPY_CALLS)
 
 
 class FakePeers:
@@ -68,10 +68,10 @@ async def test_local_reply_comes_first_and_can_supply_the_region_of_an_unreachab
     peers = FakePeers()
 
     @peer_call("example")
-    async def example(this_member: ThisMember, request: NoArguments) -> MemberLeases:
+    async def example(context: MemberContext, request: NoArguments) -> MemberLeases:
         await peers.failed.wait()
-        this_member.known_members["ap"] = MemberReport(member="ap", region="asia", store="")
-        return MemberLeases(member=this_member.member, region=this_member.region, state="ok")
+        context.this_member.known_members["ap"] = MemberReport(member="ap", region="asia", store="")
+        return MemberLeases(member=context.this_member.member, region=context.this_member.region, state="ok")
 
     results = await cluster_client(peers).call_all(example, NoArguments())
     assert [(each.member, each.region) for each in results] == [("eu", "europe"), ("ap", "asia"), ("us", "america")]

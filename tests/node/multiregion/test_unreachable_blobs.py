@@ -62,6 +62,6 @@ async def test_copy_is_confirmed_only_after_it_has_been_fetched(cluster: InProce
         await us.record_blob(b"layer", eu.store_id)
         await until(lambda: us.fetcher._source.rtt_seconds(eu.store_id) < float("inf"))
         request = KeepRequest(((digest, 5),), fetch=True)
-        assert (await keep_blobs.handler(us.services.this_member, request)).stored == ()
+        assert (await keep_blobs.handler(us.services, request)).stored == ()
         await us.wait_for_blob(digest)
-        assert (await keep_blobs.handler(us.services.this_member, request)).stored == (digest,)
+        assert (await keep_blobs.handler(us.services, request)).stored == (digest,)

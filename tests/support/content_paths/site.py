@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import tempfile
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
@@ -13,12 +12,11 @@ import httpx
 from click.testing import CliRunner
 
 from node.cli.main import cli
-from node.features.registries.upstreams.cache import start_cache
 from node.management.controllers import ControllerContext
 from tests.support.access import Credentials, RealServer, SecuredNode, headers_of
 from tests.support.console.client import console_node
 from tests.support.controllers import controller_context
-from tests.support.gateway.node import gateway_spec, serving
+from tests.support.gateway.node import serving
 from tests.support.management import Json, ManagedNode, document, managed_node
 from tests.support.security.images import Pushable
 from tests.support.security.node import ScanningNode
@@ -108,10 +106,6 @@ class Site:
 
     async def cache(self, url: str) -> None:
         """Make every repository a cache of the registry at `url`."""
-        services = self.node.services
-        runtime = Path(self.stack.enter_context(tempfile.TemporaryDirectory()))  # The path of a socket must be short.
-        blobs = self.node.admin.node.blobs
-        services.registry.upstreams = await start_cache(gateway_spec(runtime), services, blobs, None, self.stack)
         await self.node.admin.apply(document("Upstream", "other", {"url": url, "prefix": ""}))
 
 

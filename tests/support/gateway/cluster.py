@@ -11,7 +11,7 @@ import shutil
 import socket
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, cast
 
@@ -31,28 +31,24 @@ from consensus.version import MAX_CLUSTER_VERSION
 from node.api.admin import Health
 from node.api.oci.app import create_app
 from node.config.schema import Config
-from node.features.loaded import KINDS
-from node.features.security.admission.gate import AdmissionGate
-from node.gateway.cluster_wiring import ClusterServices, connect, serve_peer_api
+from node.gateway.assembly import Gateway, GatewayInputs, assemble_gateway
+from node.gateway.cluster_wiring import ClusterServices, connect
+from node.gateway.peer_api import serve_peer_api
 from node.http.server import HttpServer
 from node.management.services import Services
 from node.metadata.consistency import StandaloneConsistency
 from node.metadata.rpc import MetadataClient, serve_metadata
 from node.metadata.service import MetadataService
 from node.registry.service import Registry
-from node.registry.upload_ids import UploadIds
 from node.replicator.process import run_replicator
-from node.resources.keys import KeyFiles, Keyring
-from node.resources.service import ResourceService
 from node.runtime.identity import NodeIdentity
-from node.runtime.launch import ProcessSpec
 from node.storage.filesystem import FilesystemStore
 from node.storage.uploads import FilesystemUploads
 from node.telemetry.records import RequestRecord
 from replication.fetch.fetcher import Fetcher
 from replication.peers.client import PeerClient
 from tests.support.gateway.node import CLUSTER_ID as STATE_CLUSTER_ID
-from tests.support.gateway.node import RequestRecorder, remember
+from tests.support.gateway.node import RequestRecorder, gateway_spec, healthy, remember
 from tests.support.member_certificates import CLUSTER_ID, CertificateAuthority, CertificateFiles
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
@@ -221,14 +217,9 @@ class InProcessCluster:
         config = self.config(name)
         data_dir = self.prepare_data_dir(name)
         identity = NodeIdentity.load_or_create(data_dir)
-        spec = ProcessSpec(
-            name="gateway-0",
-            config=config,
-            runtime=str(data_dir),
-            incarnation="test",
-            started_ms=0,
-            ready_descriptor=-1,
-            peer_api_descriptor=self.endpoints[name].listener.detach(),
+        peer_api_descriptor = self.endpoints[name].listener.detach()
+        spec = msgspec.structs.replace(
+            gateway_spec(data_dir), config=config, incarnation="test", peer_api_descriptor=peer_api_descriptor
         )
         async with AsyncExitStack() as stack:
             log = StandaloneLog.open(data_dir / "wal")
@@ -250,16 +241,20 @@ class InProcessCluster:
             await metadata_server.enter_async_context(metadata_service.track_caught_up(lambda: None))
             fetcher = await stack.enter_async_context(run_replicator(spec, blobs))
             services = await connect(spec, identity, blobs, stack)
-            registry = Registry(
-                views=state_reader,
+            metadata = MetadataClient(spec.metadata_socket)
+            stack.push_async_callback(metadata.close)
+            inputs = GatewayInputs(
+                launch=spec,
+                identity=identity,
+                health=Health(spec, metadata),
+                state=state_reader,
+                consistency=StandaloneConsistency(state_reader),
                 proposer=proposer,
                 blobs=blobs,
                 uploads=uploads,
-                upload_ids=UploadIds(identity.node_id, identity.upload_secret),
-                config=config,
-                admission=AdmissionGate(StandaloneConsistency(state_reader).read, services.this_member, proposer),
-                remote=services.remote,
+                cluster=services,
             )
+            gateway = await assemble_gateway(inputs, stack)
             node = ClusterNode(
                 name,
                 config,
@@ -269,48 +264,23 @@ class InProcessCluster:
                 state_reader,
                 blobs,
                 services,
-                registry,
+                gateway.services.registry,
                 fetcher,
                 metadata_server,
             )
-            node.management = _management_services(spec, node, stack)
-            yield await stack.enter_async_context(_serve_http(spec, registry, node))
-
-
-def _management_services(spec: ProcessSpec, node: ClusterNode, stack: AsyncExitStack) -> Services:
-    metadata = MetadataClient(spec.metadata_socket)
-    stack.push_async_callback(metadata.close)
-    read, proposer = StandaloneConsistency(node.state_reader).read, node.proposer
-    this_member, cluster = node.services.this_member, node.services.cluster
-    keyring = Keyring(KeyFiles(node.config), read, proposer, cluster)
-    return Services(
-        config=node.config,
-        read=read,
-        state=node.state_reader,
-        proposer=proposer,
-        registry=node.registry,
-        resources=ResourceService(
-            KINDS, read=read, proposer=proposer, keyring=keyring, this_member=this_member, cluster=cluster
-        ),
-        this_member=this_member,
-        cluster=cluster,
-        members=node.services.members,
-        metadata=metadata,
-        keyring=keyring,
-        node_status=Health(spec, metadata).report,
-        stopping=asyncio.Event(),
-    )
+            node.management = replace(gateway.services, check_health=healthy)
+            yield await stack.enter_async_context(_serve_http(gateway, node))
 
 
 @asynccontextmanager
-async def _serve_http(spec: ProcessSpec, registry: Registry, region: ClusterNode) -> AsyncIterator[ClusterNode]:
+async def _serve_http(gateway: Gateway, region: ClusterNode) -> AsyncIterator[ClusterNode]:
     listener = socket.create_server(("127.0.0.1", 0), backlog=256)
     region.port = listener.getsockname()[1]
     forwarder = region.services.upload_proxy
-    app = create_app(registry, config=region.config, observe=region.recorder, upload_proxy=forwarder)
+    app = create_app(region.registry, config=region.config, observe=region.recorder, upload_proxy=forwarder)
     server = HttpServer(app, region.config.limits, fast_path=app.fast_path)
     await server.start(listener)
-    region.peer_server = await serve_peer_api(spec, registry, region.services, region.peer_recorder)
+    region.peer_server = await serve_peer_api(gateway, region.services, region.peer_recorder)
     try:
         base = f"http://127.0.0.1:{region.port}"
         async with httpx.AsyncClient(base_url=base, timeout=30, trust_env=False, verify=NO_TLS) as region.client:

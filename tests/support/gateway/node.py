@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+import tempfile
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, closing
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import httpx
 import msgspec
@@ -28,19 +29,24 @@ from consensus.state.machine import StateMachine
 from consensus.state.view import StateReader
 from consensus.version import MAX_CLUSTER_VERSION
 from node.access import UNRESTRICTED, Caller, NoAuthentication
+from node.api.admin import Health
 from node.api.oci.app import OciApp, create_app
 from node.api.oci.context import AccessControl
-from node.cluster.this_member import ThisMember
 from node.config.schema import Config, NodeConfig, StorageConfig
-from node.features.security.admission.gate import AdmissionGate
+from node.features.loaded import KINDS
+from node.gateway.assembly import Gateway, GatewayInputs, assemble_gateway
 from node.http.server import HttpServer
 from node.metadata.consistency import StandaloneConsistency
+from node.metadata.rpc import MetadataClient
 from node.metadata.watch import StateWatch
 from node.registry.service import Registry
 from node.registry.upload_ids import UploadIds
+from node.resources.kinds import ResourceKind
+from node.runtime.identity import NodeIdentity
 from node.runtime.launch import ProcessSpec
 from node.storage.filesystem import FilesystemStore
 from node.storage.uploads import FilesystemUploads
+from node.telemetry.audit import Auditor, no_audit
 from node.telemetry.records import RequestRecord
 from tests.support.content import MIB
 from tests.support.controllers import watching
@@ -85,6 +91,7 @@ class InProcessNode:
     upload_ids: UploadIds
     replica: Replica
     state_watch: StateWatch
+    gateway: Gateway
 
     async def push_blob(self, repository: str, content: bytes, *, algorithm: str = "sha256") -> str:
         """Push a blob and return its digest."""
@@ -132,6 +139,8 @@ async def in_process_node(
     directory: Path,
     *,
     caller: Caller = UNRESTRICTED,
+    audit: Auditor = no_audit,
+    kinds: Sequence[ResourceKind[Any]] = KINDS,
     deadline_seconds: float = DEFAULT_DEADLINE_SECONDS,
     cluster_version: int = MAX_CLUSTER_VERSION,
     **sections: dict[str, Any],
@@ -143,53 +152,67 @@ async def in_process_node(
     A write that the log has not accepted within `deadline_seconds` gets a 503. Use a short deadline only in tests that
     stop the log, because any disk is occasionally slow.
     """
+    sections["node"] = {"data_dir": str(directory), **sections.get("node", {})}
     config = msgspec.convert(sections, Config)
-    log = StandaloneLog.open(directory / "wal")
-    state = StateMachine.open(directory / "state", CLUSTER_ID)
-    blobs = FilesystemStore.at(directory / "blobs", store_id=STORE_ID, min_free_bytes=config.storage.min_free_bytes)
-    uploads = FilesystemUploads.open(directory / "uploads", blobs, incarnation="test")
-    state_reader = StateReader(directory / "state")
-    upload_ids = UploadIds(NODE_ID, b"s" * 32)
-    recorder = RequestRecorder()
-    try:
-        async with Replica.open(log, state) as replica, watching(replica, directory / "state") as state_watch:
-            proposer = Proposer(replica, "test", deadline_seconds=deadline_seconds)
-            await Proposer(replica, "upgrade").propose(RaiseClusterVersion(cluster_version))
-            this_member = ThisMember("eu-1", "eu", state=directory / "state", blobs=blobs, replicator=None)
-            registry = Registry(
-                views=state_reader,
-                proposer=proposer,
-                blobs=blobs,
-                uploads=uploads,
-                upload_ids=upload_ids,
+    async with AsyncExitStack() as stack:
+        state = stack.enter_context(closing(StateMachine.open(directory / "state", CLUSTER_ID)))
+        log = StandaloneLog.open(directory / "wal")
+        stack.push_async_callback(log.close)
+        replica = await stack.enter_async_context(Replica.open(log, state))
+        state_watch = await stack.enter_async_context(watching(replica, directory / "state"))
+        await Proposer(replica, "upgrade").propose(RaiseClusterVersion(cluster_version))
+
+        proposer = Proposer(replica, "test", deadline_seconds=deadline_seconds)
+        inputs = replace(_open_inputs(config, proposer, stack), audit=audit, kinds=kinds)
+        gateway = await assemble_gateway(inputs, stack)
+
+        recorder = RequestRecorder()
+        access_control = AccessControl(NoAuthentication(caller))
+        app = create_app(gateway.services.registry, config=config, access_control=access_control, observe=recorder)
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app=app), base_url="http://registry") as client:
+            yield InProcessNode(
+                directory=directory,
                 config=config,
-                admission=AdmissionGate(StandaloneConsistency(state_reader).read, this_member, proposer),
+                proposer=proposer,
+                registry=gateway.services.registry,
+                app=app,
+                client=client,
+                recorder=recorder,
+                state_reader=inputs.state,
+                log=log,
+                blobs=cast(FilesystemStore, inputs.blobs),
+                uploads=cast(FilesystemUploads, inputs.uploads),
+                upload_ids=UploadIds(NODE_ID, inputs.identity.upload_secret),
+                replica=replica,
+                state_watch=state_watch,
+                gateway=gateway,
             )
-            access_control = AccessControl(NoAuthentication(caller))
-            app = create_app(registry, config=config, access_control=access_control, observe=recorder)
-            transport = httpx.ASGITransport(app=app)
-            async with httpx.AsyncClient(transport=transport, base_url="http://registry") as client:
-                yield InProcessNode(
-                    directory,
-                    config,
-                    proposer,
-                    registry,
-                    app,
-                    client,
-                    recorder,
-                    state_reader,
-                    log,
-                    blobs,
-                    uploads,
-                    upload_ids,
-                    replica,
-                    state_watch,
-                )
-    finally:
-        state_reader.close()
-        blobs.close()
-        await log.close()
-        state.close()
+
+
+def _open_inputs(config: Config, proposer: Proposer, stack: AsyncExitStack) -> GatewayInputs:
+    runtime = stack.enter_context(tempfile.TemporaryDirectory())  # The path of a socket must be short.
+    launch = msgspec.structs.replace(gateway_spec(config.data), config=config, runtime=runtime)
+    metadata = MetadataClient(launch.metadata_socket)  # No server listens, so the status has no leader, term or commit.
+    stack.push_async_callback(metadata.close)
+
+    blobs = FilesystemStore.at(config.data / "blobs", store_id=STORE_ID, min_free_bytes=config.storage.min_free_bytes)
+    stack.callback(blobs.close)
+    state = stack.enter_context(closing(StateReader(config.data / "state")))
+    return GatewayInputs(
+        launch=launch,
+        identity=NodeIdentity(cluster_id=CLUSTER_ID, node_id=NODE_ID, store_id=STORE_ID, upload_secret=b"s" * 32),
+        health=Health(launch, metadata),
+        state=state,
+        consistency=StandaloneConsistency(state),
+        proposer=proposer,
+        blobs=blobs,
+        uploads=FilesystemUploads.open(config.data / "uploads", blobs, incarnation="test"),
+    )
+
+
+async def healthy() -> str:
+    """Replace `Services.check_health`, which needs the other processes of a node."""
+    return ""
 
 
 def remember(content: bytes, algorithm: str = "sha256") -> str:

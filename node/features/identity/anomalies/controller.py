@@ -13,8 +13,7 @@ from consensus.state.events import Event, anchor, latest_cursor, read_events, ta
 from consensus.state.scans.commands import Notice, RecordNotices
 from consensus.state.view import ReadTxn
 from consensus.system import atomic_file, clock
-from node.cluster.calls import peer_call
-from node.cluster.this_member import ThisMember
+from node.cluster.calls import MemberContext, peer_call
 from node.features.identity.anomalies.api import POLICY, AnomalyPolicy
 from node.features.identity.anomalies.detector import RELEASE_TAG, TAG_EVENTS, ActivityDetector, PrincipalProfile
 from node.features.identity.anomalies.metrics import UNUSUAL_ACTIVITY
@@ -37,11 +36,11 @@ class SavedProfiles(Schema, frozen=True):
 
 
 @peer_call("anomalies/profiles")
-async def save_profiles(this_member: ThisMember, saved: SavedProfiles) -> MemberActivity:
+async def save_profiles(context: MemberContext, saved: SavedProfiles) -> MemberActivity:
     """Store the leader's profiles, with which this member continues if it becomes the leader."""
     with suppress(OSError):  # If the disk is full, the member keeps the older ones.
-        await asyncio.to_thread(atomic_file.put, this_member.state_dir.parent / PROFILES_FILE, saved.content)
-    return MemberActivity(this_member.member, this_member.region)
+        await asyncio.to_thread(atomic_file.put, context.this_member.state_dir.parent / PROFILES_FILE, saved.content)
+    return MemberActivity(context.this_member.member, context.this_member.region)
 
 
 async def detect(context: ControllerContext) -> None:

@@ -13,8 +13,7 @@ import msgspec
 
 from consensus.errors import DECODE_ERRORS
 from node.access import ANONYMOUS
-from node.cluster.calls import peer_call
-from node.cluster.this_member import ThisMember
+from node.cluster.calls import MemberContext, peer_call
 from node.features.identity.audit.chain import MAX_REPLY_BYTES
 from node.features.identity.audit.files import START, Position
 from node.schemas.base import Schema
@@ -77,15 +76,15 @@ def _networks(address: str) -> tuple[str, ...]:
 
 
 @peer_call("anomalies/activity")
-async def recent_activity(this_member: ThisMember, cursor: ActivityCursor) -> MemberActivity:
+async def recent_activity(context: MemberContext, cursor: ActivityCursor) -> MemberActivity:
     """Summarize the records that the member has written since the cursor. If they are too many, some are skipped."""
-    root = this_member.state_dir.parent / AUDIT_DIRECTORY
+    root = context.this_member.state_dir.parent / AUDIT_DIRECTORY
     positions = dict(cursor.positions)
     size = 0
     found = await asyncio.to_thread(summarize, (each for name in MAX_BYTES for each in _tail(root / name, positions)))
     found.sort(key=lambda each: -len(each.repositories) - each.denials)
     kept = tuple(each for each in found if (size := size + len(msgspec.json.encode(each))) < MAX_REPLY_BYTES)
-    return MemberActivity(this_member.member, this_member.region, kept, ActivityCursor(positions))
+    return MemberActivity(context.this_member.member, context.this_member.region, kept, ActivityCursor(positions))
 
 
 def _tail(directory: Path, positions: dict[str, Position]) -> Iterator[AuditRecord]:

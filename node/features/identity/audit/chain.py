@@ -21,9 +21,8 @@ from consensus.state.events import Event, chain_hash
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
-from node.cluster.calls import peer_call
+from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import UnreachableMember
-from node.cluster.this_member import ThisMember
 from node.errors import ChainBroken, Gone, MemberUnknown, MemberUnreachable, Problem
 from node.features.content.history.trimming import history_policy
 from node.management.operation import operation
@@ -71,7 +70,7 @@ class ChainPage(Schema, frozen=True):
 
 
 @peer_call("audit/chain")
-async def audit_chain(this_member: ThisMember, query: ChainQuery) -> ChainPage:
+async def audit_chain(context: MemberContext, query: ChainQuery) -> ChainPage:
     """Return a part of the member's copy of the hash chain."""
 
     def read(txn: ReadTxn) -> ChainPage:
@@ -84,8 +83,8 @@ async def audit_chain(this_member: ThisMember, query: ChainQuery) -> ChainPage:
                 items.append(as_anchor(record) if record.cursor == anchor else record)
                 size_bytes += len(msgspec.json.encode(record))
         return ChainPage(
-            member=this_member.member,
-            region=this_member.region,
+            member=context.this_member.member,
+            region=context.this_member.region,
             items=tuple(items),
             next=str(items[-1].cursor) if len(found) > len(items) else None,
             anchor=anchor,
@@ -94,7 +93,7 @@ async def audit_chain(this_member: ThisMember, query: ChainQuery) -> ChainPage:
             applied=txn.applied,
         )
 
-    return await this_member.read(read)
+    return await context.this_member.read(read)
 
 
 @operation("GET", "/audit/chain", Action.AUDIT, Gone)

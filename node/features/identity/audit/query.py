@@ -24,9 +24,8 @@ from consensus.state.commands import MAX_TIME_MS, TimeMs
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action
-from node.cluster.calls import peer_call
+from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import UnreachableMember
-from node.cluster.this_member import ThisMember
 from node.errors import InvalidRequest, Problem
 from node.features.identity.audit.chain import MAX_REPLY_BYTES, cursor_range, read_changes, to_milliseconds
 from node.features.identity.audit.files import MAX_DELAY_MS, START, AuditScan, Position, scan_files
@@ -110,22 +109,22 @@ class _Cursor(msgspec.Struct, array_like=True):
 
 
 @peer_call("audit/requests")
-async def audit_requests(this_member: ThisMember, search: AuditSearch) -> MemberAuditScans:
+async def audit_requests(context: MemberContext, search: AuditSearch) -> MemberAuditScans:
     """Search a part of each category of the member's audit files."""
 
     def scan() -> MemberAuditScans:
         scans = {}
         remaining = MAX_REPLY_BYTES
-        positions = search.positions.get(this_member.member, {})
+        positions = search.positions.get(context.this_member.member, {})
         for done, category in enumerate(CATEGORIES):
-            directory = this_member.state_dir.parent / AUDIT_DIRECTORY / category
+            directory = context.this_member.state_dir.parent / AUDIT_DIRECTORY / category
             position = positions.get(category, START)
             share = remaining // min(2, len(CATEGORIES) - done)
             scans[category] = scan_files(
-                directory, this_member.member, position, share, select=search.matches, times_ms=search.times_ms
+                directory, context.this_member.member, position, share, select=search.matches, times_ms=search.times_ms
             )
             remaining -= len(msgspec.json.encode(scans[category]))
-        return MemberAuditScans(member=this_member.member, region=this_member.region, scans=scans)
+        return MemberAuditScans(member=context.this_member.member, region=context.this_member.region, scans=scans)
 
     return await asyncio.to_thread(scan)
 

@@ -22,6 +22,7 @@ def _server_parts() -> ServerParts:
         peer_calls=(pulls.pending_pulls,),
         metrics=metrics.METRICS,
         pages=(pages.PAGES,),
+        gateway_hooks=pulls.gateway_hooks,
     )
 
 

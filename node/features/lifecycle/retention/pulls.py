@@ -24,13 +24,12 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.state.commands import MAX_TIME_MS, LastPull, RecordPulls
 from consensus.state.view import StateReader
 from consensus.system import clock
-from node.cluster.calls import peer_call
+from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
-from node.cluster.this_member import ThisMember
 from node.features.lifecycle.retention.kinds import retention_policies
 from node.management.controllers import Controller, ControllerContext
+from node.management.hooks import GatewayHooks, HookContext
 from node.schemas.base import Schema
-from node.telemetry.audit import Auditor, AuditType
 from node.telemetry.logs import Debounce
 
 PULLS_FILE = "pulls.sqlite"
@@ -59,13 +58,12 @@ log = logging.getLogger(__name__)
 
 
 class PullRecorder:
-    """An `Auditor` that records manifest pulls in a member's file, and passes every request on to `audit`.
+    """Records manifest pulls in a member's file.
 
     Call it from one event loop's thread only. Pulls that cannot be written stay in memory and are written later.
     """
 
-    def __init__(self, audit: Auditor, data_dir: Path, state: StateReader) -> None:
-        self._audit = audit
+    def __init__(self, data_dir: Path, state: StateReader) -> None:
         self._path = data_dir / PULLS_FILE
         self._state = state
         self._buffer: dict[tuple[str, str, str], int] = {}
@@ -75,22 +73,10 @@ class PullRecorder:
         self._has_failed = False
         self._unwritten: dict[tuple[str, str], int] = {}
 
-    def __call__(
-        self,
-        type_: AuditType,
-        principal: str,
-        address: str,
-        repository: str = "",
-        *,
-        tag: str = "",
-        digest: str = "",
-        detail: str = "",
-    ) -> None:
-        """Record a request."""
-        self._audit(type_, principal, address, repository, tag=tag, digest=digest, detail=detail)
-        if type_ is AuditType.MANIFEST_PULLED:
-            self._buffer[repository, digest, principal] = clock.cluster_ms()
-            self._debounce.trigger()
+    def record(self, repository: str, digest: str, principal: str) -> None:
+        """Record that a manifest has just been pulled."""
+        self._buffer[repository, digest, principal] = clock.cluster_ms()
+        self._debounce.trigger()
 
     def close(self) -> None:
         """Write the buffered pulls, and wait for the writer."""
@@ -159,16 +145,16 @@ class ClusterPulls(NamedTuple):
 
 
 @peer_call("pulls")
-async def pending_pulls(this_member: ThisMember, query: PullQuery) -> PendingPulls:
+async def pending_pulls(context: MemberContext, query: PullQuery) -> PendingPulls:
     """Return a page of the pulls that the member has served until now and has not moved to the log."""
     now_ms = clock.cluster_ms()
     pulls = None
     await asyncio.sleep(0 if query.after[0] else 2 * FLUSH_SECONDS)
     with suppress(sqlite3.Error):
         pulls = await _use(
-            this_member.state_dir.parent, partial(_read, (*query.after, MAX_TIME_MS, MAX_TIME_MS, PAGE_SIZE))
+            context.this_member.state_dir.parent, partial(_read, (*query.after, MAX_TIME_MS, MAX_TIME_MS, PAGE_SIZE))
         )
-    return PendingPulls(this_member.member, this_member.region, now_ms, pulls)
+    return PendingPulls(context.this_member.member, context.this_member.region, now_ms, pulls)
 
 
 async def collect_pulls(cluster: ClusterClient) -> ClusterPulls:
@@ -234,3 +220,10 @@ def _open(path: Path) -> sqlite3.Connection:
 
 
 CONTROLLER = Controller("pulls", log_pulls, on_every_member=True)
+
+
+def gateway_hooks(context: HookContext) -> GatewayHooks:
+    """Record the pulls that a gateway serves."""
+    recorder = PullRecorder(context.launch.config.data, context.state)
+    context.stack.callback(recorder.close)
+    return GatewayHooks(on_pull=recorder.record)

@@ -21,7 +21,7 @@ from consensus.errors import HaltKind
 from consensus.state.cluster import get_membership
 from consensus.state.commands import Index
 from consensus.state.view import ReadTxn
-from node.cluster.calls import peer_call
+from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
 from node.features.operations.divergence.metrics import HASHES_DISAGREE
@@ -60,24 +60,24 @@ class Mismatch(NamedTuple):
 
 
 @peer_call("hashes")
-async def hashes(this_member: ThisMember, request: HashesRequest) -> MemberHashes:
+async def hashes(context: MemberContext, request: HashesRequest) -> MemberHashes:
     """Return the member's hashes."""
 
     def query(txn: ReadTxn) -> MemberHashes:
         membership = get_membership(txn)
-        alarm = read_alarm(this_member.state_dir.parent)
+        alarm = read_alarm(context.this_member.state_dir.parent)
         log_hashes = {index: txn.inspect(partial(log_hash_at, index=index)) for index in request.indexes}
         return MemberHashes(
-            member=this_member.member,
-            region=this_member.region,
+            member=context.this_member.member,
+            region=context.this_member.region,
             cluster_id=membership.cluster_id if membership else "",
             applied=txn.applied,
             log={index: value for index, value in log_hashes.items() if value},
-            state=read_check(this_member.state_dir),
+            state=read_check(context.this_member.state_dir),
             alarm=alarm.kind if alarm else "",
         )
 
-    return await this_member.read(query)
+    return await context.this_member.read(query)
 
 
 def indexes_to_compare(applied: int) -> tuple[int, ...]:
@@ -127,7 +127,7 @@ async def compare_once(this_member: ThisMember, cluster: ClusterClient) -> Misma
         StateRejected, sqlite3.Error: the state cannot be read.
     """
     applied, membership = await this_member.read(lambda txn: (txn.applied, get_membership(txn)))
-    own = await hashes.handler(this_member, HashesRequest(indexes=indexes_to_compare(applied)))
+    own = await hashes.handler(cluster, HashesRequest(indexes=indexes_to_compare(applied)))
     if membership is None or own.alarm or not (own.log or own.state.hash):
         return None
     voters = [voter.name for voter in membership.voters]

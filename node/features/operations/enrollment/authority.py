@@ -161,8 +161,12 @@ class MemberTrust(Schema, frozen=True):
 
 
 @peer_call("certificates")
-async def member_trust(config: Config, request: NoArguments) -> MemberTrust:
+async def member_trust(services: Services, request: NoArguments) -> MemberTrust:
     """Describe the member's certificate files."""
+    return _own_trust(services.config)
+
+
+def _own_trust(config: Config) -> MemberTrust:
     reply = MemberTrust(member=config.node.name, region=config.node.region)
     try:
         own = read_certificate(config)
@@ -185,7 +189,7 @@ async def waiting_for(authority: Authority, config: Config, cluster: ClusterClie
 
 
 async def _ask_members(config: Config, cluster: ClusterClient) -> list[MemberTrust | UnreachableMember]:
-    return [await member_trust.handler(config, NoArguments()), *await cluster.call_others(member_trust, NoArguments())]
+    return [_own_trust(config), *await cluster.call_others(member_trust, NoArguments())]
 
 
 class CaStatus(Schema, frozen=True):

@@ -4,7 +4,7 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.operations.enrollment import authority, metrics, tokens
+    from node.features.operations.enrollment import authority, join, metrics, tokens
 
     return ServerParts(
         controllers=(authority.CONTROLLER,),
@@ -16,6 +16,8 @@ def _server_parts() -> ServerParts:
             authority.rotate_ca,
         ),
         metrics=metrics.METRICS,
+        peer_calls=(authority.member_trust,),
+        gateway_hooks=join.gateway_hooks,
     )
 
 

@@ -26,6 +26,7 @@ from node.features.operations.enrollment.tokens import JoinReply, JoinRequest, T
 from node.http.errors import ClientClosedRequest
 from node.http.request import Receive, Request, Scope, Send
 from node.http.response import Response, json_response, send_response
+from node.management.hooks import GatewayHooks, HookContext
 from node.management.services import Services
 from node.pki.certificates import cluster_id_of, fingerprint
 from node.pki.credentials import credential_paths
@@ -140,3 +141,8 @@ def _send(tls: ssl.SSLContext, method: str, url: str, content: bytes = b"", host
             if len(body) > MAX_RESPONSE_BYTES:
                 raise ValueError("the response is too large")
         return response.status_code, body
+
+
+def gateway_hooks(context: HookContext) -> GatewayHooks:
+    """Let nodes that have no certificate yet ask for one."""
+    return GatewayHooks(serve_anonymous_peer=serve_join)

@@ -11,9 +11,8 @@ from consensus.model.members import MAX_ETCD_ENDPOINTS, EtcdEndpoint, EtcdPrefix
 from consensus.state.cluster import get_membership
 from consensus.system import entropy
 from node.access import Action
-from node.cluster.calls import peer_call
+from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import UnreachableMember
-from node.cluster.this_member import ThisMember
 from node.errors import Conflict, InvalidRequest
 from node.features.operations.members.members import change_membership
 from node.management.operation import operation
@@ -77,14 +76,16 @@ class MigrationStatus(Schema, frozen=True):
 
 
 @peer_call("migration")
-async def readiness(this_member: ThisMember, request: NoArguments) -> MemberReadiness:
+async def readiness(context: MemberContext, request: NoArguments) -> MemberReadiness:
     """Return whether the member can use etcd."""
-    membership = await this_member.read(get_membership)
+    membership = await context.this_member.read(get_membership)
     if membership is None or membership.etcd is None:
-        return MemberReadiness(this_member.member, this_member.region)
-    reply = await this_member.leases()
+        return MemberReadiness(context.this_member.member, context.this_member.region)
+    reply = await context.this_member.leases()
     problem = reply.leases.log_problem if reply.leases else reply.reason
-    return MemberReadiness(this_member.member, this_member.region, membership.etcd.id, membership.uses_etcd, problem)
+    return MemberReadiness(
+        context.this_member.member, context.this_member.region, membership.etcd.id, membership.uses_etcd, problem
+    )
 
 
 @operation("GET", _PATH, Action.INSPECT)

@@ -113,4 +113,3 @@ async def watch_fault(context: ControllerContext) -> None:
 
 
 CONTROLLER = Controller("fault-expiry", watch_fault, on_every_member=True)
-CALLS = (fault_state, change_fault)

@@ -20,7 +20,7 @@ def _server_parts() -> ServerParts:
             removal.cancel_removal,
             upgrade.get_cluster_version,
         ),
-        peer_calls=(upgrade.version,),
+        peer_calls=(upgrade.version, status.inspect),
     )
 
 

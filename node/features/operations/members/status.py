@@ -21,9 +21,6 @@ from node.access import ALL_REPOSITORIES, Action
 from node.cluster import calls
 from node.cluster.client import UnreachableMember
 from node.cluster.drains import active_drains
-from node.cluster.membership import MemberView
-from node.cluster.this_member import ThisMember
-from node.config.schema import Config
 from node.features.operations.members import upgrade
 from node.features.operations.members.links import PROBE_SECONDS, PortProbe, known_members, probe_members
 from node.features.operations.members.members import voter_warnings
@@ -113,23 +110,14 @@ class ClusterStatus(Schema, frozen=True):
     engine_problem: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class Inspector:
-    """The service behind the call `inspect`."""
-
-    config: Config
-    this_member: ThisMember
-    members: MemberView
-
-
-@calls.peer_call("inspection", processing_seconds=lambda _: 1.0)
-async def inspect(inspector: Inspector, request: NoArguments) -> MemberInspection:
+@calls.peer_call("inspection", processing_seconds=lambda _: 1.0, needs_store=False)
+async def inspect(services: Services, request: NoArguments) -> MemberInspection:
     """Return the member's position, alarm and certificate expiry, and probe the other members."""
-    config = inspector.config
+    config = services.config
     applied = None
     expires_ms = None
     with suppress(StateRejected, sqlite3.Error, OSError):
-        applied = await inspector.this_member.read(lambda txn: txn.applied)
+        applied = await services.this_member.read(lambda txn: txn.applied)
     with suppress(TlsConfigError):
         expires_ms = int(certificate_expiry(config).timestamp() * 1000) if config.cluster.members else None
     alarm = read_alarm(config.data)
@@ -139,9 +127,7 @@ async def inspect(inspector: Inspector, request: NoArguments) -> MemberInspectio
         applied=applied,
         alarm=alarm.message if alarm else "",
         certificate_expires_ms=expires_ms,
-        links=await probe_members(
-            config, inspector.members.membership, FaultFile(runtime_directory(config)).link_delay
-        ),
+        links=await probe_members(config, services.members.membership, FaultFile(runtime_directory(config)).link_delay),
         auth_mode=config.auth.mode,
     )
 
@@ -214,7 +200,7 @@ async def _query_members(services: Services) -> dict[str, Replies]:
         services.cluster.call_all(upgrade.version, NoArguments()),
         services.cluster.call_all(calls.leases, NoArguments()),
         services.cluster.call_others(inspect, NoArguments()),
-        inspect.handler(Inspector(services.config, services.this_member, services.members), NoArguments()),
+        inspect.handler(services, NoArguments()),
     )
     lease_of = {reply.member: reply for reply in leases}
     inspection_of = {reply.member: reply for reply in (own_inspection, *other_inspections)}

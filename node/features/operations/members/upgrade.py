@@ -17,9 +17,8 @@ from consensus.state.commands import RaiseClusterVersion
 from consensus.state.view import ReadTxn
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 from node.access import Action
-from node.cluster.calls import peer_call
+from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
-from node.cluster.this_member import ThisMember
 from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
@@ -74,10 +73,13 @@ class ClusterVersion(Schema, frozen=True):
 
 
 @peer_call("version")
-async def version(this_member: ThisMember, request: NoArguments) -> MemberVersion:
+async def version(context: MemberContext, request: NoArguments) -> MemberVersion:
     """Return the release that the member is running."""
     return MemberVersion(
-        member=this_member.member, region=this_member.region, release=RELEASE, max_cluster_version=MAX_CLUSTER_VERSION
+        member=context.this_member.member,
+        region=context.this_member.region,
+        release=RELEASE,
+        max_cluster_version=MAX_CLUSTER_VERSION,
     )
 
 

@@ -4,12 +4,13 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.operations.regions import api, controller, metrics
+    from node.features.operations.regions import api, controller, metrics, report
 
     return ServerParts(
         controllers=(controller.CONTROLLER, controller.REPORTER),
         operations=(api.list_regions, api.drain_region, api.get_drain, api.undrain_region),
         metrics=metrics.METRICS,
+        peer_calls=(report.member_health,),
     )
 
 

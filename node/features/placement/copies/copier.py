@@ -14,8 +14,7 @@ from msgspec import Meta
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.state.commands import BlobDescriptor, RecordBlobs
 from consensus.system import clock
-from node.cluster.calls import peer_call
-from node.cluster.this_member import ThisMember
+from node.cluster.calls import MemberContext, peer_call
 from node.features.placement.copies.metrics import COPY_TIMEOUTS
 from node.features.placement.copies.plan import Blob, Holder, Layout
 from node.features.placement.copies.queries import load_blobs
@@ -38,19 +37,19 @@ class KeepRequest(Schema, frozen=True):
 
 
 @peer_call("blobs/keep")
-async def keep_blobs(this_member: ThisMember, request: KeepRequest) -> StoreCopiesResponse:
+async def keep_blobs(context: MemberContext, request: KeepRequest) -> StoreCopiesResponse:
     """Return which of the blobs the member stores durably, and start to fetch the others in the background."""
     sizes = {Digest.parse(text): size_bytes for text, size_bytes in request.blobs}
-    stored = await this_member.confirm(sizes)
+    stored = await context.this_member.confirm(sizes)
     missing = [digest for digest in sizes if digest not in stored]
     received_bytes = 0
     if missing and request.fetch:
-        await this_member.queue_copies(missing)
-        received_bytes = await this_member.received_bytes(missing)
+        await context.this_member.queue_copies(missing)
+        received_bytes = await context.this_member.received_bytes(missing)
     return StoreCopiesResponse(
-        this_member.member,
-        this_member.region,
-        this_member.store_id,
+        context.this_member.member,
+        context.this_member.region,
+        context.this_member.store_id,
         tuple(map(str, stored)),
         received_bytes=received_bytes,
     )

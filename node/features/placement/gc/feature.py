@@ -4,12 +4,13 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.placement.gc import controller, metrics, preview, unknown
+    from node.features.placement.gc import controller, erasure, metrics, preview, unknown
 
     return ServerParts(
         controllers=(controller.CONTROLLER,),
         operations=(preview.get_gc_status, unknown.get_unknown_blobs, unknown.delete_unknown_blobs),
         metrics=metrics.METRICS,
+        peer_calls=(erasure.purge_blobs, unknown.scan_store),
     )
 
 

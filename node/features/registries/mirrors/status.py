@@ -13,7 +13,7 @@ from consensus.state.resources import StoredResource, list_resources
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
-from node.cluster.calls import peer_call
+from node.cluster.calls import MemberContext, peer_call
 from node.cluster.this_member import ThisMember
 from node.features.registries.mirrors.kinds import MIRROR, Mirror
 from node.management.operation import operation
@@ -86,10 +86,12 @@ def write_report(this_member: ThisMember, mirrors: list[MirrorStatus]) -> None:
 
 
 @peer_call("mirrors")
-async def mirror_report(this_member: ThisMember, _: NoArguments) -> MirrorReport:
+async def mirror_report(context: MemberContext, _: NoArguments) -> MirrorReport:
     """Return the mirrors that this member runs."""
     return MirrorReport(
-        member=this_member.member, region=this_member.region, mirrors=await asyncio.to_thread(_read_report, this_member)
+        member=context.this_member.member,
+        region=context.this_member.region,
+        mirrors=await asyncio.to_thread(_read_report, context.this_member),
     )
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -17,24 +17,24 @@ from msgspec.structs import replace
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.state.view import ManifestView, ReadTxn
 from consensus.system import clock
+from node.cluster.calls import peer_call
 from node.cluster.client import UnreachableMember
 from node.errors import BlobUnknown, ManifestUnknown, RegionDenied, UpstreamNotFound, UpstreamUnavailable
-from node.features.registries.upstreams.jobs import UpstreamJobs, upstream_job
+from node.features.registries.upstreams.jobs import UpstreamJobs, call_jobs
 from node.features.registries.upstreams.kinds import UpstreamRoute, route_of, upstream_routes
-from node.features.registries.upstreams.messages import TAGS_PER_REPLY, JobReply, JobRequest, JobType
+from node.features.registries.upstreams.messages import POLL_SECONDS, TAGS_PER_REPLY, JobReply, JobRequest, JobType
 from node.features.registries.upstreams.metrics import STALE_RESPONSES
 from node.features.security.admission.kinds import admission_policies
+from node.management.hooks import GatewayHooks, HookContext
 from node.management.services import Services
 from node.metadata.lease_reads import is_stale_request
 from node.registry.purposes import CONTINUATION
 from node.registry.remote.unverified import UnverifiedReader
 from node.registry.rules import Addition
 from node.registry.upstreams import UnstoredBlob, UpstreamAccess
-from node.replicator.rpc import ReplicatorClient
 from node.runtime.ipc import IpcClient
 from node.runtime.ipc_calls import serve_calls
-from node.runtime.launch import UPSTREAM_SOCKET, ProcessSpec
-from node.storage.base import NodeStore
+from node.runtime.launch import UPSTREAM_SOCKET
 from node.storage.upload_tail import UploadTailReader, UploadTails
 from replication.fetch.sources import TransferAborted
 from replication.peers.messages import RemoteUpload
@@ -56,20 +56,22 @@ class _StillFetching(UpstreamUnavailable):
 
 
 class UpstreamCache(UpstreamAccess):
-    """The implementation of `UpstreamAccess`. `replicator` is None on a standalone node."""
+    """The implementation of `UpstreamAccess`."""
 
-    def __init__(
-        self, services: Services, jobs: IpcClient, blobs: NodeStore, replicator: ReplicatorClient | None
-    ) -> None:
-        self._jobs = jobs
-        self._services = services
-        self._state = services.state
-        self._replicator = replicator
-        self._uploads = UploadTails(services.config.data / "uploads", blobs)
-        self._prefetches = UploadTails(services.config.data / "upload-mirrors", blobs)
+    def __init__(self, context: HookContext, jobs: IpcClient) -> None:
+        self.jobs = jobs
+        self._get_services = context.services
+        self._state = context.state
+        self._replicator = context.replicator
+        self._uploads = UploadTails(context.launch.config.data / "uploads", context.blobs)
+        self._prefetches = UploadTails(context.launch.config.data / "upload-mirrors", context.blobs)
         self._fresh_until: dict[_Key, float] = {}
         self._calls: dict[_Key, asyncio.Task[JobReply]] = {}
         self._unreachable_until: dict[str, float] = {}
+
+    @property
+    def _services(self) -> Services:
+        return self._get_services()
 
     def is_cached(self, repository: RepositoryName) -> bool:
         """See `UpstreamAccess.is_cached`."""
@@ -167,7 +169,7 @@ class UpstreamCache(UpstreamAccess):
         for task in (tasks := [*self._calls.values()]):
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await self._jobs.close()
+        await self.jobs.close()
 
     def _route(self, repository: RepositoryName) -> UpstreamRoute | None:
         return self._state.read(lambda txn: route_of(txn, repository))
@@ -240,7 +242,7 @@ class UpstreamCache(UpstreamAccess):
         """Call a member until its job is done, or until a reply is enough."""
         while True:
             if member == self._services.this_member.member:
-                reply: JobReply | UnreachableMember = await upstream_job.handler(self._jobs, request)
+                reply: JobReply | UnreachableMember = await call_jobs(self.jobs, request)
             else:
                 reply = await self._services.cluster.call(member, upstream_job, request)
             if isinstance(reply, UnreachableMember) or reply.is_done or is_enough(reply):
@@ -292,18 +294,24 @@ def _key(route: UpstreamRoute, type_: JobType, repository: RepositoryName, refer
     return route.name, route.stored, request
 
 
-async def start_cache(
-    launch: ProcessSpec,
-    services: Services,
-    blobs: NodeStore,
-    replicator: ReplicatorClient | None,
-    stack: AsyncExitStack,
-) -> UpstreamCache:
-    """Create a gateway's cache, which `stack` closes. The first gateway also runs the node's jobs."""
-    socket = Path(launch.runtime, UPSTREAM_SOCKET)
-    if launch.number == 0:
-        stack.push_async_callback((jobs := UpstreamJobs(services)).close)
-        await stack.enter_async_context(serve_calls(jobs, socket))
-    cache = UpstreamCache(services, IpcClient(socket), blobs, replicator)
-    stack.push_async_callback(cache.close)
-    return cache
+@peer_call("upstream-jobs", processing_seconds=lambda _: POLL_SECONDS)
+async def upstream_job(services: Services, request: JobRequest) -> JobReply:
+    """Start or join a job for another member. Raises the same errors as `call_jobs`."""
+    cache = services.registry.upstreams
+    assert isinstance(cache, UpstreamCache)
+    return await call_jobs(cache.jobs, request)
+
+
+def gateway_hooks(context: HookContext) -> GatewayHooks:
+    """Create a gateway's cache. The first gateway also runs the node's jobs."""
+    socket = Path(context.launch.runtime, UPSTREAM_SOCKET)
+    cache = UpstreamCache(context, IpcClient(socket))
+
+    async def start() -> None:
+        if context.launch.number == 0:
+            jobs = UpstreamJobs(context.services())
+            context.stack.push_async_callback(jobs.close)
+            await context.stack.enter_async_context(serve_calls(jobs, socket))
+        context.stack.push_async_callback(cache.close)
+
+    return GatewayHooks(upstreams=cache, on_start=start)

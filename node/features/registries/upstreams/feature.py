@@ -4,7 +4,7 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.registries.upstreams import metrics
+    from node.features.registries.upstreams import cache, metrics
     from node.features.registries.upstreams.api import list_upstreams
     from node.features.registries.upstreams.kinds import UPSTREAM
 
@@ -12,6 +12,8 @@ def _server_parts() -> ServerParts:
         kinds=(UPSTREAM,),
         operations=(list_upstreams,),
         metrics=metrics.METRICS,
+        peer_calls=(cache.upstream_job,),
+        gateway_hooks=cache.gateway_hooks,
     )
 
 

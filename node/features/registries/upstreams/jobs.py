@@ -21,7 +21,6 @@ from consensus.model.names import Digest, RepositoryName, parse_reference
 from consensus.proposer import current_actor
 from consensus.state.commands import Actor
 from consensus.system import clock, entropy
-from node.cluster.calls import peer_call
 from node.errors import ContentTooLarge, RegionDenied, RegistryError, RuleViolated, UpstreamUnavailable
 from node.features.registries.distribution.session import RemoteError
 from node.features.registries.upstreams.kinds import ACTOR, UpstreamRoute, upstream_routes
@@ -212,8 +211,7 @@ class UpstreamJobs:
             await transfers.close()
 
 
-@peer_call("upstream-jobs", processing_seconds=lambda _: POLL_SECONDS)
-async def upstream_job(jobs: IpcClient, request: JobRequest) -> JobReply:
+async def call_jobs(jobs: IpcClient, request: JobRequest) -> JobReply:
     """Pass a request to the gateway that runs this member's jobs.
 
     Raises:

@@ -4,7 +4,7 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.security.admission import metrics, pages
+    from node.features.security.admission import gate, metrics, pages
     from node.features.security.admission.api import get_admission, preview_admission, preview_admission_draft
     from node.features.security.admission.kinds import ADMISSION_POLICY
 
@@ -13,6 +13,7 @@ def _server_parts() -> ServerParts:
         operations=(get_admission, preview_admission, preview_admission_draft),
         metrics=metrics.METRICS,
         pages=(pages.PAGES,),
+        gateway_hooks=gate.gateway_hooks,
     )
 
 

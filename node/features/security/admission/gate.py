@@ -28,6 +28,7 @@ from node.features.security.admission.metrics import VIOLATIONS
 from node.features.security.admission.verdict import Criteria, PolicyViolation, Verdict, decide, needs_scan
 from node.features.security.scanning.assignment import assign, plan_jobs
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
+from node.management.hooks import GatewayHooks, HookContext
 from node.metadata.background_reads import BackgroundReader
 from node.metadata.lease_reads import is_stale_request
 
@@ -162,3 +163,8 @@ def _describe(violations: list[PolicyViolation]) -> str:
 @cache
 def _executor() -> ThreadPoolExecutor:
     return ThreadPoolExecutor(2, thread_name_prefix="admission")
+
+
+def gateway_hooks(context: HookContext) -> GatewayHooks:
+    """Check pulls and promotions against the admission policies."""
+    return GatewayHooks(admission=AdmissionGate(context.read, context.this_member, context.proposer))

@@ -6,7 +6,7 @@ import asyncio
 from unittest.mock import AsyncMock, Mock
 
 from consensus.transport.faults import CUT
-from node.api.peer.faults import with_faults
+from node.features.operations.faults.hooks import with_faults
 from node.http.request import PEER_CONNECTION
 from tests.support.virtual_time import on_virtual_time
 

@@ -236,7 +236,7 @@ async def test_member_reads_each_record_once_and_skips_ahead(api: ManagedNode, m
         nonlocal cursor
         with (directory / f"{file:015d}.jsonl").open("ab") as stream:
             stream.write(content)
-        reply = await recent_activity.handler(api.services.this_member, cursor)
+        reply = await recent_activity.handler(api.services, cursor)
         cursor = reply.cursor
         return sum(each.denials for each in reply.summaries)
 

@@ -19,6 +19,7 @@ from consensus.state import events
 from consensus.state.commands import TrimEvents
 from consensus.state.resources import list_resources
 from consensus.system import clock
+from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
 from node.config.schema import AuthConfig, Config, NodeConfig
 from node.features.content.history.trimming import plan_trim
@@ -255,7 +256,11 @@ class OtherMember:
         query = msgspec.json.decode(b"".join([chunk async for chunk in request.body]), type=chain.ChainQuery)
         if self.steps:
             await self.steps.pop(0)()
-        return PeerResponse(200, [], msgspec.json.encode(await chain.audit_chain.handler(self._this_member, query)))
+        return PeerResponse(
+            200,
+            [],
+            msgspec.json.encode(await chain.audit_chain.handler(ClusterClient(self._this_member, (), None), query)),
+        )
 
 
 @pytest.fixture

@@ -17,7 +17,6 @@ from consensus.system import clock
 from node.features.lifecycle.retention import pulls
 from node.features.lifecycle.retention.decisions import CANARY_TYPE
 from node.features.lifecycle.retention.pulls import PULLS_FILE, PullRecorder
-from node.telemetry.audit import AuditType, no_audit
 from tests.support.access import advance_wall_clock
 from tests.support.consensus.state_node import mark_as_restored
 from tests.support.lifecycle.retention import Repo, policy, signature_tag
@@ -26,9 +25,9 @@ from tests.support.waiting import until
 
 
 def record(repo: Repo, *digests: str, principal: str = "user:alice") -> None:
-    with closing(PullRecorder(no_audit, repo.api.node.directory, repo.api.node.state_reader)) as recorder:
+    with closing(PullRecorder(repo.api.node.directory, repo.api.node.state_reader)) as recorder:
         for digest in digests:
-            recorder(AuditType.MANIFEST_PULLED, principal, "127.0.0.1", repo.name, digest=digest)
+            recorder.record(repo.name, digest, principal)
 
 
 def pending(repo: Repo) -> int:

@@ -1,16 +1,18 @@
-"""The effect of a drill's fault on the requests that other members send to the peer API."""
+"""The effect of a drill's fault on the requests of clients and of other members."""
 
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 
 from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from consensus.transport.faults import CUT, POLL_SECONDS, LinkDelay
 from node.http.request import PEER_CONNECTION
+from node.management.hooks import GatewayHooks, HookContext
 from node.pki.peer_tls import member_name
-from node.runtime.faults import ISOLATED
+from node.runtime.faults import ISOLATED, FaultFile
 from replication.peers.messages import FAULTS_PATH
 
 CHECK_SECONDS = 0.5  # The interval between checks of whether a request in progress must be aborted.
@@ -54,3 +56,9 @@ def with_faults(app: ASGIApp, link_delay: LinkDelay) -> ASGIApp:
             timer.cancel()
 
     return serve
+
+
+def gateway_hooks(context: HookContext) -> GatewayHooks:
+    """Apply this member's fault to clients and to other members."""
+    faults = FaultFile(Path(context.launch.runtime))
+    return GatewayHooks(refusal=faults.refusal, peer_middleware=lambda app: with_faults(app, faults.link_delay))

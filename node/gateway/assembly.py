@@ -1,0 +1,216 @@
+"""The assembly of a gateway's services from its stores and the hooks of the features. The tests use it too."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from consensus.proposer import Proposer
+from consensus.state.view import StateReader
+from node.api.admin import Health
+from node.api.health import HealthProbe
+from node.api.oci.context import AccessControl
+from node.cluster.client import ClusterClient
+from node.cluster.membership import MemberView
+from node.cluster.this_member import ThisMember
+from node.config.schema import Config
+from node.features.loaded import GATEWAY_HOOKS, KINDS
+from node.management.hooks import GatewayHooks, HookContext, PullListener
+from node.management.services import Services
+from node.metadata.consistency import Consistency
+from node.registry.service import Registry
+from node.registry.upload_ids import UploadIds
+from node.registry.upstreams import NO_UPSTREAMS
+from node.resources.keys import KeyFiles, Keyring
+from node.resources.kinds import ResourceKind
+from node.resources.service import ResourceService
+from node.runtime.identity import NodeIdentity
+from node.runtime.launch import ACTIVITY_FILE, THROTTLE_FILE, ProcessSpec
+from node.storage.base import NodeStore
+from node.telemetry.audit import Auditor, AuditType, no_audit
+from replication.stores import UploadStore
+
+if TYPE_CHECKING:
+    from node.gateway.cluster_wiring import ClusterServices
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GatewayInputs:
+    """The stores and connections on which a gateway is built. `cluster` is None on a standalone node."""
+
+    launch: ProcessSpec
+    identity: NodeIdentity
+    health: Health
+    state: StateReader
+    consistency: Consistency
+    proposer: Proposer
+    blobs: NodeStore
+    uploads: UploadStore
+    cluster: ClusterServices | None = None
+    audit: Auditor = no_audit
+    kinds: Sequence[ResourceKind[Any]] = KINDS
+
+
+@dataclass(frozen=True, slots=True)
+class Gateway:
+    """Everything behind a gateway's APIs. `access_control` applies to the clients of the OCI API."""
+
+    inputs: GatewayInputs
+    services: Services
+    access_control: AccessControl
+    probe: HealthProbe
+    hooks: Sequence[GatewayHooks]
+
+
+async def assemble_gateway(inputs: GatewayInputs, stack: AsyncExitStack) -> Gateway:
+    """Create a gateway's services, and start the hooks of the features. Closing `stack` stops them.
+
+    Raises:
+        ValueError: no feature checks admission, or two features provide a hook that only one may provide.
+    """
+    services: Services
+    launch = inputs.launch
+    cluster = inputs.cluster.cluster if inputs.cluster else _standalone_client(launch.config, inputs.blobs)
+    context = HookContext(
+        launch=launch,
+        state=inputs.state,
+        read=inputs.consistency.read,
+        proposer=inputs.proposer,
+        this_member=cluster.this_member,
+        blobs=inputs.blobs,
+        replicator=inputs.cluster.replicator if inputs.cluster else None,
+        stack=stack,
+        services=lambda: services,
+    )
+    hooks = [create_hooks(context) for create_hooks in GATEWAY_HOOKS]
+
+    refusal = _combine_refusals(inputs, hooks)
+    probe = HealthProbe(inputs.health, inputs.consistency, inputs.state, refusal)
+    services = _create_services(inputs, _create_registry(inputs, hooks), cluster, probe)
+
+    issue_token = None
+    if launch.config.auth.mode != "none":
+        from node.gateway.auth_wiring import with_authentication
+
+        throttle_file = Path(launch.runtime, THROTTLE_FILE)
+        services, issue_token = with_authentication(
+            services, inputs.consistency, stack, throttle_file, inputs.identity.upload_secret
+        )
+
+    for hook in hooks:
+        if hook.on_start:
+            await hook.on_start()
+
+    audit = _with_pull_listeners(inputs.audit, [hook.on_pull for hook in hooks if hook.on_pull])
+    access_control = AccessControl(services.authenticator, issue_token, audit, refusal)
+    return Gateway(inputs, services, access_control, probe, hooks)
+
+
+def only_hook(candidates: Iterable[T | None]) -> T | None:
+    """Return the one candidate that is not None, or None. Raises ValueError if there are several."""
+    provided = [hook for hook in candidates if hook is not None]
+    if len(provided) > 1:
+        raise ValueError(f"only one feature may provide this gateway hook, but there are several: {provided}")
+    return provided[0] if provided else None
+
+
+def _standalone_client(config: Config, blobs: NodeStore) -> ClusterClient:
+    member = ThisMember(config.node.name, config.node.region, state=config.data / "state", blobs=blobs, replicator=None)
+    return ClusterClient(member, (), None)
+
+
+def _create_registry(inputs: GatewayInputs, hooks: Sequence[GatewayHooks]) -> Registry:
+    admission = only_hook(hook.admission for hook in hooks)
+    if admission is None:
+        raise ValueError("no feature checks admission, so the gateway would ignore the stored policies")
+
+    return Registry(
+        views=inputs.state,
+        proposer=inputs.proposer,
+        blobs=inputs.blobs,
+        uploads=inputs.uploads,
+        upload_ids=UploadIds(inputs.identity.node_id, inputs.identity.upload_secret),
+        config=inputs.launch.config,
+        admission=admission,
+        upstreams=only_hook(hook.upstreams for hook in hooks) or NO_UPSTREAMS,
+        consistency=inputs.consistency,
+        remote=inputs.cluster.remote if inputs.cluster else None,
+    )
+
+
+def _create_services(inputs: GatewayInputs, registry: Registry, cluster: ClusterClient, probe: HealthProbe) -> Services:
+    config = inputs.launch.config
+    read = inputs.consistency.read
+    keyring = Keyring(KeyFiles(config), read, inputs.proposer, cluster)
+    resources = ResourceService(
+        inputs.kinds,
+        read=read,
+        proposer=inputs.proposer,
+        keyring=keyring,
+        this_member=cluster.this_member,
+        cluster=cluster,
+    )
+
+    return Services(
+        config=config,
+        read=read,
+        state=inputs.state,
+        proposer=inputs.proposer,
+        registry=registry,
+        resources=resources,
+        this_member=cluster.this_member,
+        cluster=cluster,
+        members=inputs.cluster.members if inputs.cluster else MemberView(config),
+        metadata=inputs.health.metadata,
+        keyring=keyring,
+        node_status=inputs.health.report,
+        stopping=asyncio.Event(),
+        check_health=partial(probe, local=False),
+        store_refusal=inputs.health.store_refusal,
+        activity_file=Path(inputs.launch.runtime, ACTIVITY_FILE),
+        audit=inputs.audit,
+    )
+
+
+def _combine_refusals(inputs: GatewayInputs, hooks: Sequence[GatewayHooks]) -> Callable[[], str]:
+    """Return the function that gives the first reason to refuse all clients. A standalone node never has one."""
+    if inputs.cluster is None:
+        return lambda: ""
+
+    checks = [inputs.health.store_refusal, *(hook.refusal for hook in hooks if hook.refusal)]
+
+    def refusal() -> str:
+        for check in checks:
+            if reason := check():
+                return reason
+        return ""
+
+    return refusal
+
+
+def _with_pull_listeners(audit: Auditor, listeners: Sequence[PullListener]) -> Auditor:
+    """Call the listeners for each audited pull. Both the fast path and the handlers report their pulls that way."""
+
+    def record(
+        type_: AuditType,
+        principal: str,
+        address: str,
+        repository: str = "",
+        *,
+        tag: str = "",
+        digest: str = "",
+        detail: str = "",
+    ) -> None:
+        audit(type_, principal, address, repository, tag=tag, digest=digest, detail=detail)
+        if type_ is AuditType.MANIFEST_PULLED:
+            for listener in listeners:
+                listener(repository, digest, principal)
+
+    return record

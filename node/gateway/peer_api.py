@@ -1,0 +1,95 @@
+"""The server of a gateway's peer API. Only cluster members import this module."""
+
+from __future__ import annotations
+
+import socket
+from functools import partial
+
+import msgspec
+from starlette.responses import PlainTextResponse
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from node.api.peer.app import create_peer_app
+from node.api.peer.routes import peer_routes
+from node.api.peer.salvage import with_salvage
+from node.api.peer.uploads import upload_tail_route
+from node.cluster.calls import MEMBER_CALLS
+from node.cluster.inventory_db import inventory_file
+from node.config.schema import Config, LimitsConfig
+from node.features.loaded import PEER_CALLS
+from node.gateway.assembly import Gateway, only_hook
+from node.gateway.cluster_wiring import ClusterServices
+from node.http.request import Observer
+from node.http.server import HttpServer
+from node.management.services import Services
+from node.pki.peer_tls import PeerVerifier, server_context
+from node.registry.durability.replica import COPY_CALLS
+from node.resources.keys import KEY_CALLS, KeyFiles
+from replication.peers.client import UPLOADS_PATH
+
+MAX_CONNECTIONS = 4096
+
+
+async def serve_peer_api(
+    gateway: Gateway, cluster: ClusterServices, observe: Observer, salvage_app: ASGIApp | None = None
+) -> HttpServer:
+    """Start serving the peer API on the inherited socket. `salvage_app` serves the requests of a salvage.
+
+    Raises:
+        OSError: the socket or the TLS files are not usable.
+    """
+    launch = gateway.inputs.launch
+    config = launch.config
+    services = gateway.services
+    routes = {
+        **peer_routes((*MEMBER_CALLS, *PEER_CALLS), services),
+        # These packages are below `Services`, so their handlers cannot refer to it.
+        **peer_routes(KEY_CALLS, KeyFiles(config)),
+        **peer_routes(COPY_CALLS, cluster.copy_holder),
+        f"{UPLOADS_PATH}/".encode(): upload_tail_route(cluster.upload_tails),
+    }
+    inventory = inventory_file(config, launch.incarnation)
+    peer_app = create_peer_app(
+        services.registry,
+        cluster.peer_identity,
+        config=config,
+        inventory=inventory,
+        extra_routes=routes,
+        observe=observe,
+    )
+
+    app = with_salvage(peer_app, salvage_app or peer_app)
+    app = _with_store_check(app, services)
+    for hook in gateway.hooks:
+        if hook.peer_middleware:
+            app = hook.peer_middleware(app)
+
+    serve_anonymous = only_hook(hook.serve_anonymous_peer for hook in gateway.hooks)
+    server = HttpServer(
+        app,
+        _limits(config),
+        tls=server_context(config),
+        verify_peer=PeerVerifier(config.cluster.id, cluster.members, cluster.members.is_revoked),
+        anonymous_app=partial(serve_anonymous, services) if serve_anonymous else None,
+    )
+    await server.start(socket.socket(fileno=launch.peer_api_descriptor))
+    return server
+
+
+def _with_store_check(app: ASGIApp, services: Services) -> ASGIApp:
+    """Refuse other members while the store may be foreign, so that they neither use it nor record it in the log."""
+    exempt_paths = {call.path for call in PEER_CALLS if not call.needs_store}
+
+    async def check(scope: Scope, receive: Receive, send: Send) -> None:
+        refusal = services.store_refusal()
+        if refusal and scope["path"] not in exempt_paths:
+            await PlainTextResponse(refusal, 503)(scope, receive, send)
+        else:
+            await app(scope, receive, send)
+
+    return check
+
+
+def _limits(config: Config) -> LimitsConfig:
+    connections = min(MAX_CONNECTIONS, config.limits.connections)  # There are few members, and each may need many.
+    return msgspec.structs.replace(config.limits, connections=connections, connections_per_client=connections)

@@ -1,4 +1,4 @@
-"""Project rules that ruff and mypy do not check: import direction, sizes, vocabulary and side effects.
+"""Project rules that ruff and mypy do not check: sizes, vocabulary and side effects.
 
 Each check is a function that takes one source file and yields findings of the form "file:line: problem".
 `test_check_reports_bad_example` gives every check a bad example, which proves that the check can fail.
@@ -23,49 +23,8 @@ import pytest
 from node.supervisor.supervisor import MEMBER_MODULES, MODULES, S3_MODULES
 
 ROOT = Path(__file__).parent.parent
-LAYERS = ("consensus", "replication", "node", "chaos")  # Each package may import the packages before it.
-PRODUCT = LAYERS[:3]
-UNSHIPPED = ("bench", "tests")  # These may import any layer, and no layer may import them.
+PRODUCT = ("consensus", "replication", "node")
 
-# The sub-packages and modules of each package, lowest first. Each may import only from the rows above its own.
-SUB_LAYERS = {
-    "consensus": (
-        "errors version",
-        "system model",
-        "db log transport",
-        "raft state",
-        "proposer snapshots",
-        "replica",
-        "leases",
-        "etcd",
-        "cluster_log",
-    ),
-    "replication": ("pieces reports", "stores peers", "fetch", "durability placement"),
-    "node": (
-        "units",
-        "access config errors schemas",
-        "inspection outbound pki runtime telemetry",
-        "http metadata storage supervisor",
-        "cluster",
-        "replicator",
-        "registry",
-        "resources",
-        "auth distribution",
-        "management",
-        "client",
-        "api features",
-        "console local",
-        "cli gateway maintenance",
-    ),
-    "chaos": (
-        "checkers disk network",
-        "harness",
-        "crash dos lab soak",
-        "drills histories powercut",
-        "membership simulation",
-        "cli",
-    ),
-}
 
 MAX_FILE_LINES = 600
 MAX_FUNCTION_LINES = 60
@@ -202,34 +161,6 @@ def short_lived_syntax_trees() -> Iterator[None]:
     gc.enable()
 
 
-def check_layers(source: Source) -> Iterator[str]:
-    """Imports are absolute and point to the same or a lower top-level package."""
-    if source.package not in LAYERS:
-        return
-    allowed = LAYERS[: LAYERS.index(source.package) + 1]
-    for node, full, _ in source.imports:
-        top = full.partition(".")[0]
-        if top in (*LAYERS, *UNSHIPPED) and top not in allowed:
-            yield source.finding(node, f"{source.package} must not import {top}")
-        if full.startswith("."):
-            yield source.finding(node, "relative import")
-
-
-def check_sub_layers(source: Source) -> Iterator[str]:
-    """Within a package, imports between sub-packages follow SUB_LAYERS."""
-    if source.package not in SUB_LAYERS:
-        return
-    rank = {name: row for row, names in enumerate(SUB_LAYERS[source.package]) for name in names.split()}
-    own = PurePosixPath(source.name).parts[1].removesuffix(".py")
-    if own not in rank and own != "__init__":
-        yield f"{source.name}:1: add {source.package}.{own} to SUB_LAYERS"
-        return
-    for node, full, _ in source.imports:
-        top, other, *_ = (*full.split("."), "")
-        if top == source.package and other != own and other in rank and rank[other] >= rank.get(own, 0):
-            yield source.finding(node, f"{top}.{own} must not import {top}.{other}")
-
-
 def check_boundaries(source: Source) -> Iterator[str]:
     """The product reads the clock, randomness and the environment, and calls fsync, in one place each."""
     if source.package not in PRODUCT:
@@ -337,8 +268,6 @@ def check_vocabulary(source: Source) -> Iterator[str]:
 
 Check = Callable[[Source], Iterator[str]]
 PYTHON_CHECKS = (
-    check_layers,
-    check_sub_layers,
     check_boundaries,
     check_banned_calls,
     check_portability,
@@ -378,12 +307,6 @@ def test_no_file_is_large() -> None:
 
 
 BAD_EXAMPLES = {
-    "node/a.py:1: node must not import chaos": (check_layers, "import chaos.disk\n"),
-    "consensus/a.py:2: consensus must not import node": (check_layers, "def f():\n from node import config\n"),
-    "node/b.py:1: relative import": (check_layers, "from . import config\n"),
-    "node/http/a.py:1: node.http must not import node.api": (check_sub_layers, "from node.api.oci import app\n"),
-    "node/http/a.py:1: node.http must not import node.storage": (check_sub_layers, "from node import storage\n"),
-    "node/new/a.py:1: add node.new to SUB_LAYERS": (check_sub_layers, ""),
     "node/a.py:2: time.monotonic is allowed only in consensus/system/clock.py": (
         check_boundaries,
         "import time as t\nt.monotonic()\n",

@@ -69,7 +69,7 @@ def configuration_reference() -> Iterator[str]:
         for key, key_type in key_types(section_type).items():
             yield f"### `{section}.{key}` {{ #{section}.{key} }}\n\n{_escape(key_description(key_type))}\n"
             yield f"- Default: `{format_toml(getattr(getattr(Config(), section), key))}`"
-            yield f"- Accepts: {_escape(describe_accepted_values(key_type))}"
+            yield f"- Accepts: {_escape(describe_accepted_values(key, key_type))}"
             yield f"- Environment variable: `MERIDIAN_{section.upper()}_{key.upper()}`"
             yield f"- To apply a change: {_reload_behaviour(reload.RESTARTS[section][key])}\n"
 

@@ -9,6 +9,8 @@ import msgspec
 import yaml
 from msgspec import Meta
 
+from node.config.unit_fields import convert_with_units
+
 BUILT_IN_DIRECTORY = Path(__file__).with_name("builtin")
 MAX_FILE_BYTES = 64 * 1024
 MAX_FAULT_SECONDS = 900
@@ -136,7 +138,7 @@ def load_drill(path: Path) -> Drill:
             content = file.read(MAX_FILE_BYTES + 1)
         if len(content) > MAX_FILE_BYTES:
             raise InvalidDrill(f"{path}: the file is larger than {MAX_FILE_BYTES} bytes")
-        return msgspec.convert(yaml.safe_load(content), Drill)
+        return convert_with_units(yaml.safe_load(content), Drill)
     except (OSError, ValueError, RecursionError, yaml.YAMLError, msgspec.ValidationError) as error:
         raise InvalidDrill(f"{path}: {' '.join(str(error).split())}") from error
 
@@ -147,6 +149,6 @@ def with_overrides(drill: Drill, region: str | None, objectives: dict[str, str])
     fields["objectives"] |= objectives
     fields["faults"] = [fault | {"region": region or fault["region"]} for fault in fields["faults"]]
     try:
-        return msgspec.convert(fields, Drill, strict=False)
+        return convert_with_units(fields, Drill, strict=False)
     except msgspec.ValidationError as error:
         raise InvalidDrill(f"{error}. The objectives are {', '.join(Objectives.__struct_fields__)}.") from error

@@ -18,6 +18,7 @@ from msgspec import Meta
 from chaos.lab.errors import TopologyError
 from consensus.errors import InvalidName
 from consensus.model.names import Region
+from node.config.unit_fields import convert_with_units
 
 DEFAULT_TOPOLOGY = Path(__file__).with_name("world.toml")
 CONGESTION_CONTROLS = ("cubic", "bbr", "reno")
@@ -172,7 +173,7 @@ def parse_topology(text: str) -> Topology:
         TopologyError: the text is not a valid topology.
     """
     try:
-        file = msgspec.toml.decode(text, type=_TopologyFile)
+        file = convert_with_units(msgspec.toml.decode(text), _TopologyFile)
     except msgspec.MsgspecError as error:
         raise TopologyError(str(error)) from error
     regions = _regions(file.regions)

@@ -148,7 +148,7 @@ def _rows(traced: ConfigWithOrigins) -> Iterator[dict[str, Any]]:
                 "value": getattr(getattr(traced.config, section), key),
                 "origin": traced.origins[f"{section}.{key}"],
                 "meaning": key_description(key_type),
-                "accepts": describe_accepted_values(key_type),
+                "accepts": describe_accepted_values(key, key_type),
             }
 
 
@@ -160,7 +160,7 @@ def _template(settings: dict[str, str]) -> Iterator[str]:
         yield f"\n# {_summary(section_type)}"
         yield f"[{section}]"
         for key, key_type in key_types(section_type).items():
-            yield f"# {key_description(key_type)} Accepts {describe_accepted_values(key_type)}."
+            yield f"# {key_description(key_type)} Accepts {describe_accepted_values(key, key_type)}."
             value = settings.get(f"{section}.{key}")
             yield f"{'' if value else '#'}{key} = {format_toml(value or getattr(getattr(defaults, section), key))}"
 

@@ -77,7 +77,8 @@ def member_addresses(text: str) -> tuple[str, str]:
     """
     if re.fullmatch(MEMBER_ADDRESS, text):
         _, raft, peer_api = _split_member(f"={text}")
-        if raft != peer_api and all(0 < split_address(each)[1] < 2**16 for each in (raft, peer_api)):
+        has_valid_ports = all(0 < split_address(address)[1] < 2**16 for address in (raft, peer_api))
+        if raft != peer_api and has_valid_ports:
             return raft, peer_api
     raise ValueError(f"invalid address {text!r}: expected HOST:PORT or HOST:PORT/PORT, with two different ports")
 

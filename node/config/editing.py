@@ -27,23 +27,25 @@ def update_file(path: Path, settings: Mapping[str, Any], *, dry_run: bool = Fals
     draft = path.with_name(f"{path.name}.draft")
     try:
         atomic_file.put(draft, text.encode())
-        traced = load_with_origins(draft, environment())
+        loaded = load_with_origins(draft, environment())
     except ConfigError as error:
         raise ConfigError(str(error).replace(str(draft), str(path))) from error
     finally:
         draft.unlink(missing_ok=True)
-    effective = msgspec.json.decode(msgspec.json.encode(traced.config))
+
+    effective = msgspec.json.decode(msgspec.json.encode(loaded.config))
     for name, value in settings.items():
         section, _, key = name.partition(".")
         if value is not None and effective[section][key] != value:
-            raise ConfigError(f"{traced.origins[name]} overrides {name}, which must be {value!r}: unset the variable")
+            raise ConfigError(f"{loaded.origins[name]} overrides {name}, which must be {value!r}: unset the variable")
+
     if not dry_run:
         target = path.resolve()
         before = path.stat()
         atomic_file.put(target, text.encode(), mode=before.st_mode & 0o777)
         with contextlib.suppress(PermissionError):
             os.chown(target, before.st_uid, before.st_gid)
-    return traced.config
+    return loaded.config
 
 
 def _edited(text: str, settings: Mapping[str, Any]) -> str:

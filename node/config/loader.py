@@ -14,6 +14,7 @@ import os
 import re
 import tomllib
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, get_type_hints
@@ -22,6 +23,7 @@ import msgspec
 
 from node.config.addresses import is_loopback, split_address
 from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS, Config, Section
+from node.config.unit_fields import unit_of
 
 # These helpers derive the accepted values of a key from its type annotation.
 
@@ -39,15 +41,18 @@ def _type_info(expected: Any) -> Any:
 def is_valid_string(value: str) -> bool:
     """Return whether `value` is valid UTF-8 without NUL, so it can be passed to the OS and other processes."""
     try:
-        return "\0" not in value and bool(value.encode() or True)
+        value.encode()
     except UnicodeEncodeError:
         return False
+    return "\0" not in value
 
 
-def describe_accepted_values(expected: Any) -> str:
-    """Describe the values that a key of this type accepts, for error messages and documentation."""
+def describe_accepted_values(key: str, expected: Any) -> str:
+    """Describe the values that a key with this name and type accepts, for error messages and documentation."""
     kind = _type_info(expected)
-    title = (getattr(msgspec.inspect.type_info(expected), "extra_json_schema", None) or {}).get("title")
+    annotations = getattr(msgspec.inspect.type_info(expected), "extra_json_schema", None) or {}
+    title = annotations.get("title")
+
     if isinstance(kind, msgspec.inspect.VarTupleType):
         limit = f"at most {kind.max_length} " if kind.max_length else ""
         return f"a list of {limit}{title} (comma-separated in an environment variable)"
@@ -62,10 +67,13 @@ def describe_accepted_values(expected: Any) -> str:
             return "host:port"
         pattern = (kind.pattern or "").removeprefix("^").removesuffix(r"\Z")
         return f"a string matching {pattern}" if kind.pattern else "a string"
+
     name = "a whole number" if isinstance(kind, msgspec.inspect.IntType) else "a number"
     words = (("ge", "at least"), ("gt", "above"), ("le", "at most"), ("lt", "below"))
     limits = [f"{word} {getattr(kind, attribute)}" for attribute, word in words if getattr(kind, attribute) is not None]
-    return " ".join([name, " and ".join(limits)]).strip()
+    number = f"{name} {' and '.join(limits)}".strip()
+    unit = unit_of(key)
+    return f"{number}, or {unit.description}" if unit else number
 
 
 class ConfigError(Exception):
@@ -143,12 +151,18 @@ def load_with_origins(path: Path | None, environ: Mapping[str, str], *, is_check
     for section, key, value, name in _environment_overrides(environ):
         values.setdefault(section, {})[key] = value
         origins[f"{section}.{key}"] = name
+
     base = (path.parent if path else Path()).absolute()
     config = _resolve_paths(msgspec.convert(values, Config), base)
     if is_checked:
         check(config)
-    all_keys = (f"{section}.{key}" for section, kind in section_types().items() for key in key_types(kind))
-    return ConfigWithOrigins(config, {key: origins.get(key, "default") for key in all_keys})
+
+    all_origins = {}
+    for section, kind in section_types().items():
+        for key in key_types(kind):
+            name = f"{section}.{key}"
+            all_origins[name] = origins.get(name, "default")
+    return ConfigWithOrigins(config, all_origins)
 
 
 def _read_file(path: Path) -> tuple[Values, dict[str, str]]:
@@ -158,6 +172,7 @@ def _read_file(path: Path) -> tuple[Values, dict[str, str]]:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise ConfigError(f"{path}: not valid TOML: {error}") from error
+
     values: Values = {}
     origins: dict[str, str] = {}
     for section, content in document.items():
@@ -171,6 +186,7 @@ def _read_file(path: Path) -> tuple[Values, dict[str, str]]:
 
 
 def _environment_overrides(environ: Mapping[str, str]) -> Iterator[tuple[str, str, Any, str]]:
+    """Yield the section, the key, the value and the name of each variable that is a setting."""
     for name, text in sorted(environ.items()):
         match = _VARIABLE.fullmatch(name)
         kind = section_types().get(match[1].lower()) if match else None
@@ -178,10 +194,11 @@ def _environment_overrides(environ: Mapping[str, str]) -> Iterator[tuple[str, st
             continue
         if not is_valid_string(text):
             raise ConfigError(f"{name}: expected a UTF-8 string, got {text!r}")
+
         section = match[1].lower()
         key = match[2].lower()
         takes_list = is_list(key_types(kind).get(key))
-        value = [item.strip() for item in text.split(",") if item.strip()] if takes_list else text
+        value = [entry.strip() for entry in text.split(",") if entry.strip()] if takes_list else text
         yield section, key, _convert(name, kind, key, value, strict=False), name
 
 
@@ -189,20 +206,29 @@ def _convert(source: str, kind: type[Section], key: str, value: Any, *, strict: 
     expected = key_types(kind).get(key)
     if expected is None:
         raise ConfigError(f"{source}: unknown key; valid keys are {', '.join(key_types(kind))}")
+
+    plain_value = value
+    unit = unit_of(key)
+    if unit and isinstance(value, str):
+        with suppress(ValueError):  # A variable may also hold a number such as 1e6.
+            plain_value = unit.to_number(value)
+
     try:
-        return msgspec.convert(value, expected, strict=strict)
+        return msgspec.convert(plain_value, expected, strict=strict)
     except msgspec.ValidationError as error:
-        raise ConfigError(f"{source}: expected {describe_accepted_values(expected)}, got {value!r}") from error
+        raise ConfigError(f"{source}: expected {describe_accepted_values(key, expected)}, got {value!r}") from error
 
 
 def _resolve_paths(config: Config, base: Path) -> Config:
     for section, keys in _PATH_KEYS.items():
         settings = getattr(config, section)
-        absolute = {key: os.path.normpath(base / text) for key in keys if (text := getattr(settings, key))}
+        given = {key: getattr(settings, key) for key in keys}
+        absolute = {key: os.path.normpath(base / text) for key, text in given.items() if text}
         for key, path in absolute.items():
             if not is_valid_string(path):
                 raise ConfigError(f"[{section}] {key}: expected a UTF-8 path without NUL characters, got {path!r}")
-        config = msgspec.structs.replace(config, **{section: msgspec.structs.replace(settings, **absolute)})
+        resolved = msgspec.structs.replace(settings, **absolute)
+        config = msgspec.structs.replace(config, **{section: resolved})
     return config
 
 
@@ -222,6 +248,7 @@ def check(config: Config) -> None:
     fixed = [address for address in addresses.values() if split_address(address)[1] != 0]
     if len(set(fixed)) != len(fixed):
         raise ConfigError("[listen] address, admin, raft and peer_api: expected four different addresses")
+
     if bool(listen.tls_certificate) != bool(listen.tls_key):
         raise ConfigError("[listen] tls_certificate and tls_key: expected both or neither")
     if limits.url_bytes > limits.header_bytes:
@@ -232,11 +259,12 @@ def check(config: Config) -> None:
         raise ConfigError("[wal] segment_bytes: expected at most retain_bytes")
     if config.storage.cache_max_bytes and config.s3.bucket:
         raise ConfigError("[storage] cache_max_bytes: expected 0 with s3.bucket, because blobs in S3 are not evicted")
+
     s3 = config.s3
-    if (s3.cloudfront_key_id or s3.cloudfront_key) and not all(
-        (s3.cloudfront_key_id, s3.cloudfront_key, s3.public_endpoint)
-    ):
+    uses_cloudfront = s3.cloudfront_key_id or s3.cloudfront_key
+    if uses_cloudfront and not (s3.cloudfront_key_id and s3.cloudfront_key and s3.public_endpoint):
         raise ConfigError("[s3] cloudfront_key_id, cloudfront_key and public_endpoint: expected all three")
+
     check_http(config)
     _check_networks("[outbound] allowed_networks", config.outbound.allowed_networks)
     check_cluster(config)
@@ -250,7 +278,8 @@ def read_initial_password(config: Config) -> str:
     Raises:
         ConfigError: the file is unreadable, or the password is too short or too long.
     """
-    if not (path := config.auth.initial_admin_password_file):
+    path = config.auth.initial_admin_password_file
+    if not path:
         return ""
     try:
         password = Path(path).read_text("utf-8-sig").partition("\n")[0]
@@ -293,6 +322,7 @@ def check_cluster(config: Config) -> None:
     addresses = cluster.addresses
     if not addresses:
         return
+
     all_addresses = [*addresses.values(), *cluster.peer_api_addresses.values()]
     if len(addresses) != len(cluster.members) or len(set(all_addresses)) != len(all_addresses):
         raise ConfigError("[cluster] members: expected every name and every address to be unique")
@@ -301,16 +331,17 @@ def check_cluster(config: Config) -> None:
             "[cluster] members: expected ports from 1 to 65535, including the peer API port "
             "(by default the Raft port plus 100)"
         )
+
     if config.node.name not in addresses:
         raise ConfigError(f"[cluster] members: expected the list to include this node, {config.node.name}")
     if cluster.bootstrap and cluster.bootstrap not in addresses:
         raise ConfigError(f"[cluster] bootstrap: expected a name from cluster.members, got {cluster.bootstrap!r}")
+
     is_preissued = bool(cluster.ca or cluster.certificate or cluster.key)
     if is_preissued and cluster.ca_key:
         raise ConfigError("[cluster] ca_key: expected either this key, or ca, certificate and key")
-    missing = [
-        key for key in ("id", *(("ca", "certificate", "key") if is_preissued else ())) if not getattr(cluster, key)
-    ]
+    required = ("id", "ca", "certificate", "key") if is_preissued else ("id",)
+    missing = [key for key in required if not getattr(cluster, key)]
     if missing:
         raise ConfigError(f"[cluster] {', '.join(missing)}: expected a value because cluster.members is set")
 
@@ -326,11 +357,12 @@ def check_etcd(config: Config) -> None:
         raise ConfigError("[etcd] certificate and key: expected both or neither")
     if bool(etcd.username) != bool(etcd.password_file):
         raise ConfigError("[etcd] username and password_file: expected both or neither")
+
     if not etcd.endpoints and (etcd.ca or etcd.certificate or etcd.username):
         raise ConfigError("[etcd] endpoints: expected a value because credentials for etcd are set")
-    if (etcd.ca or etcd.certificate) and not all(each.startswith("https:") for each in etcd.endpoints):
+    if (etcd.ca or etcd.certificate) and not all(url.startswith("https:") for url in etcd.endpoints):
         raise ConfigError("[etcd] endpoints: expected https:// URLs because etcd.ca or etcd.certificate is set")
-    if not all(1 <= int(each.rpartition(":")[2]) <= 65535 for each in etcd.endpoints):
+    if not all(1 <= int(url.rpartition(":")[2]) <= 65535 for url in etcd.endpoints):
         raise ConfigError("[etcd] endpoints: expected ports from 1 to 65535")
 
 
@@ -356,6 +388,7 @@ def check_exposure(config: Config) -> None:
     is_open = config.auth.mode == "none"
     if is_open and listen.allow_unauthenticated:
         return
+
     if not is_loopback(listen.address):
         exposed = f"[listen] address: {listen.address} is reachable from other machines"
         if is_open:
@@ -368,6 +401,7 @@ def check_exposure(config: Config) -> None:
                 f"{exposed} without TLS, so passwords and tokens could be intercepted. Set listen.tls_certificate and "
                 "listen.tls_key, or set listen.allow_plaintext = true if a proxy terminates TLS"
             )
+
     if not (is_loopback(listen.admin) or listen.allow_remote_admin):
         raise ConfigError(
             f"[listen] admin: {listen.admin} is reachable from other machines, so any client could read the node's "

@@ -13,7 +13,7 @@ from consensus.errors import DECODE_ERRORS
 from node.console.client import Refusal
 from node.schemas.api import ErrorDetail
 
-Control = Literal["text", "long_text", "number", "choice", "switch", "lines", "secret", "json"]
+Control = Literal["text", "long_text", "number", "quantity", "choice", "switch", "lines", "secret", "json"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +38,9 @@ def fields_of(schema: Mapping[str, Any], spec: Mapping[str, Any]) -> list[FormFi
     for name, outer in schema["properties"].items():
         variants = [each for each in outer.get("anyOf", [outer]) if each.get("type") != "null"]
         inner = {**outer, **(variants[0] if len(variants) == 1 else {})}
+        if "x-unit" in outer:
+            number, with_unit = variants
+            inner = {**outer, **number, "examples": with_unit["examples"]}
         items = inner.get("items") or {}
         value = spec.get(name, inner.get("default"))
         control = _control(inner, items, value)
@@ -90,6 +93,8 @@ def _nested_fields(schema: Mapping[str, Any], types: Mapping[str, Any], path: st
 def _control(schema: Mapping[str, Any], items: Mapping[str, Any], value: object) -> Control:
     if schema.get("writeOnly"):
         return "secret"
+    if "x-unit" in schema:
+        return "quantity"
     if _is_text(schema):
         is_long = schema.get("maxLength", 0) > 1024 or "\n" in _format("text", value)
         return "choice" if "enum" in schema else "long_text" if is_long else "text"
@@ -116,6 +121,8 @@ def _format(control: Control, value: Any) -> str:
 def _parse(field: FormField, text: str) -> Any:
     if field.control == "lines":
         return [line.strip() for line in text.splitlines() if line.strip()]
+    if field.control == "quantity":  # The API parses it, with or without a unit.
+        return text.strip()
     if field.control not in ("number", "json"):
         return text
     try:  # PEM text may be pasted into a string with its line breaks.

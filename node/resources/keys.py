@@ -146,8 +146,11 @@ class Keyring:
             SecretUnavailable: a new key is needed, and a member is unreachable.
         """
         recorded = await self._read(lambda txn: list_resources(txn, KEY_KIND))
-        active = max(recorded, key=lambda each: each.version, default=None)
-        key = (await self._find(active.name) if active else None) or await self.rotate()
+        active = max(recorded, key=lambda record: record.version, default=None)
+        key = await self._find(active.name) if active else None
+        if key is None:
+            key = await self.rotate()
+
         nonce = entropy.token_bytes(NONCE_BYTES)
         sealed = nonce + AESGCM(key).encrypt(nonce, secret.encode(), purpose.encode())
         return f"{id_of(key)}:{base64.b64encode(sealed).decode()}"
@@ -180,6 +183,7 @@ class Keyring:
                     f"cannot store a secret yet: a new secret key must reach every member, but {reply.member} is "
                     f"unreachable ({reply.reason})"
                 )
+
         await asyncio.to_thread(self._files.store, key)
         await propose(self._proposer, WriteResources((ResourceWrite(KEY_KIND, id_of(key), b"{}"),)))
         return key
@@ -187,13 +191,14 @@ class Keyring:
     async def fetch_missing(self) -> bool:
         """Fetch the recorded keys that this member lacks, and return whether it now has all of them."""
         recorded = await self._read(lambda txn: list_resources(txn, KEY_KIND))
-        for each in recorded:
-            await self._find(each.name)
-        return all(self._files.load(each.name) for each in recorded)
+        for record in recorded:
+            await self._find(record.name)
+        return all(self._files.load(record.name) for record in recorded)
 
     async def _find(self, key_id: str) -> bytes | None:
         if key := self._files.load(key_id):
             return key
+
         for reply in await self._cluster.call_others(fetch_key, KeyRequest(key_id=key_id)):
             if isinstance(reply, KeyReply) and id_of(reply.key) == key_id:
                 with suppress(OSError):  # Another process may be storing it. Otherwise it is fetched again next time.

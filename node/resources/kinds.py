@@ -14,6 +14,7 @@ from consensus.model.spec import ResourceSpec
 from consensus.state.resources import get_resource
 from consensus.state.view import ReadTxn, ResourceRows
 from consensus.version import INITIAL_CLUSTER_VERSION
+from node.config.unit_fields import allow_units
 
 if TYPE_CHECKING:
     from node.cluster.client import ClusterClient
@@ -91,8 +92,11 @@ class ResourceKind(Generic[S]):
 
     @cached_property
     def schema(self) -> dict[str, Any]:
-        """The JSON Schema of the spec."""
-        return schema_of(self.spec_type)
+        """The JSON Schema of the spec in a document, where durations and sizes may have units."""
+        schema = schema_of(self.spec_type)
+        for struct_schema in (schema, *schema.get("$defs", {}).values()):
+            allow_units(struct_schema)
+        return schema
 
     @cached_property
     def secret_fields(self) -> tuple[str, ...]:

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 
@@ -33,7 +33,10 @@ RETRY_SECONDS = 10.0  # How long a change is planned again while other changes k
 MAX_BACKOFF_SECONDS = 0.1
 MAX_PROBLEMS = 20
 
-_Key = tuple[str, str]  # A kind and a name.
+
+class _Key(NamedTuple):
+    kind: str
+    name: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +62,8 @@ class _Plan:
 
     def rows(self, kinds: Iterable[str], *, changed: bool) -> ResourceRows:
         specs: dict[_Key, bytes | None] = {key: stored.spec for key, stored in self.current.items()}
-        specs |= {key: write.spec for key, write in self.writes.items()} if changed else {}
+        if changed:
+            specs |= {key: write.spec for key, write in self.writes.items()}
         return [(kind, name, spec) for (kind, name), spec in specs.items() if kind in kinds and spec is not None]
 
 
@@ -127,27 +131,36 @@ class ResourceService:
         """
         if request.prune:
             caller.authorize(Action.MANAGE)
-        if request.prune and not request.owner and request.resources and all(each.owner for each in request.resources):
+        all_have_owners = bool(request.resources) and all(document.owner for document in request.resources)
+        if request.prune and not request.owner and all_have_owners:
             message = "every document names an owner, but pruning would delete the resources that have none"
             raise InvalidRequest(Problem(f"{message}; give the owner whose resources to prune", "owner"))
+
         cluster_version = await self._read(lambda txn: txn.cluster_version)
+        wanted = self._validate(request, path, cluster_version)
+        prune_owner = request.owner if request.prune else None
+        return await self._change(wanted, prune_owner, caller, dry_run=request.dry_run)
+
+    def _validate(self, request: ApplyRequest, path: str, cluster_version: int) -> dict[_Key, _Wanted]:
         wanted: dict[_Key, _Wanted] = {}
         problems: list[Problem] = []
         for position, given in enumerate(request.resources):
             document = msgspec.structs.replace(given, owner=given.owner or request.owner)
-            key = (document.kind, document.name)
-            entry = partial(_Wanted, document, path=path.format(position))
+            key = _Key(document.kind, document.name)
+            entry = _Wanted(document, None, path.format(position))
+            if key in wanted:
+                problems.append(entry.problem("the request contains this resource twice", "name"))
             try:
-                if key in wanted:
-                    problems.append(entry(None).problem("the request contains this resource twice", "name"))
-                wanted[key] = entry(validate(document, self.kinds, cluster_version))
+                spec = validate(document, self.kinds, cluster_version)
+                wanted[key] = _Wanted(document, spec, entry.path)
             except InvalidRequest as error:
-                problems += [entry(None).problem(*problem) for problem in error.problems]
+                problems += [entry.problem(*problem) for problem in error.problems]
             if len(problems) >= MAX_PROBLEMS:
                 break
+
         if problems:
             raise InvalidRequest(*problems)
-        return await self._change(wanted, request.owner if request.prune else None, caller, dry_run=request.dry_run)
+        return wanted
 
     async def delete(
         self, kind: str, name: str, version: int | None, *, dry_run: bool, caller: Caller = UNRESTRICTED
@@ -160,7 +173,8 @@ class ResourceService:
             Conflict: the resource has another version.
         """
         document = ResourceDocument(kind=self.find_kind(kind).name, name=name, spec={}, version=version)
-        return await self._change({(document.kind, name): _Wanted(document, None, "")}, None, caller, dry_run=dry_run)
+        wanted = {_Key(document.kind, name): _Wanted(document, None, "")}
+        return await self._change(wanted, None, caller, dry_run=dry_run)
 
     async def _change(
         self, wanted: dict[_Key, _Wanted], prune_owner: str | None, caller: Caller, *, dry_run: bool
@@ -170,15 +184,8 @@ class ResourceService:
             plan = await self._plan(wanted, prune_owner, caller, dry_run=dry_run)
             reviews = await self._review(plan, wanted, caller, dry_run=dry_run)
             if dry_run or not plan.writes or await self._commit(plan, pruning=prune_owner is not None):
-                return ApplyResult(
-                    dry_run=dry_run,
-                    changes=tuple(plan.changes),
-                    warnings=(
-                        *_ownership_warnings(plan, wanted),
-                        *(warning for review in reviews for warning in review.warnings),
-                    ),
-                    notes=tuple(note for review in reviews for note in review.notes),
-                )
+                return _result(plan, wanted, reviews, dry_run=dry_run)
+
             if clock.monotonic() > deadline:
                 raise Conflict("other clients keep changing these resources; nothing was changed, so retry later")
             await asyncio.sleep(entropy.fraction() * MAX_BACKOFF_SECONDS)
@@ -190,21 +197,20 @@ class ResourceService:
         plan = await self._read(partial(_read_kinds, kinds))
         for key, entry in wanted.items():
             stored = plan.current.get(key)
-            expected = entry.document.version
             self._authorize(caller, entry, stored)
-            if entry.spec is None and stored is None:
-                raise NotFound(f"{key[0]} {key[1]} not found")
-            if expected not in (None, stored.version if stored else 0):
-                state = f"has version {stored.version}" if stored else "does not exist"
-                raise Conflict(entry.problem(f"expected version {expected}, but the resource {state}", "version"))
+            _check_preconditions(entry, stored)
             spec, changed_secrets = await self._seal(entry, stored, dry_run=dry_run)
-            self._add(plan, key, spec, entry.document.owner or (stored.owner if stored else ""), changed_secrets)
+            stored_owner = stored.owner if stored else ""
+            self._add(plan, key, spec, entry.document.owner or stored_owner, changed_secrets)
+
         for key, stored in sorted(plan.current.items()):
             if stored.owner == prune_owner and key not in wanted:
                 self._add(plan, key, None, stored.owner)
+
         counts = Counter(kind for kind, _, _ in plan.rows(kinds, changed=True))
         for key, entry in reversed(wanted.items()):
-            if key not in plan.current and counts[key[0]] > (limit := self.kinds[key[0]].max_count):
+            limit = self.kinds[key.kind].max_count
+            if key not in plan.current and counts[key.kind] > limit:
                 raise InvalidRequest(
                     entry.problem(f"a cluster can have at most {limit} resources of this kind", "kind")
                 )
@@ -213,29 +219,35 @@ class ResourceService:
     def _authorize(self, caller: Caller, entry: _Wanted, stored: StoredResource | None) -> None:
         if caller.allows(Action.MANAGE):
             return
+
         kind = entry.document.kind
         name = entry.document.name
         reason = "" if entry.spec is None else caller.why_not_manage(kind, entry.spec)
         # The reason must not describe a stored resource, which the caller may not see.
         is_own = stored and caller.may_manage(kind, self.kinds[kind].without_secrets(stored.spec))
-        if not (reason or is_own) and (stored or entry.spec is None):
+        is_creation = stored is None and entry.spec is not None
+        if not (reason or is_own or is_creation):
             reason = "it is not one of the robots and role bindings of the repositories that you maintain"
         if reason:
             raise Forbidden(f"access denied: {caller.name} may not change {kind} {name}: {reason}")
 
     def _add(self, plan: _Plan, key: _Key, spec: bytes | None, owner: str, changed: tuple[str, ...] = ()) -> None:
-        (kind, name) = key
+        kind, name = key
         stored = plan.current.get(key)
         before = self.to_document(stored) if stored else None
         if stored and (stored.spec, stored.owner) == (spec, owner):
             plan.changes.append(ResourceChange(kind=kind, name=name, action="unchanged", before=before, after=before))
             return
+
         after = None
+        action: Literal["created", "updated", "deleted"] = "deleted"
         if spec is not None:
             after = ResourceDocument(kind=kind, name=name, spec=self.kinds[kind].without_secrets(spec), owner=owner)
+            action = "updated" if stored else "created"
         plan.writes[key] = ResourceWrite(kind, name, spec, stored.version if stored else 0, owner)
-        change = partial(ResourceChange, kind=kind, name=name, before=before, after=after, changed_secrets=changed)
-        plan.changes.append(change(action="deleted" if after is None else "updated" if before else "created"))
+        plan.changes.append(
+            ResourceChange(kind=kind, name=name, action=action, before=before, after=after, changed_secrets=changed)
+        )
 
     async def _seal(
         self, entry: _Wanted, stored: StoredResource | None, *, dry_run: bool
@@ -250,21 +262,23 @@ class ResourceService:
         spec = entry.spec
         old = msgspec.json.decode(stored.spec) if stored else {}
         sealed = {name: value for name, value in spec.items() if name not in kind.secret_fields}
+
         for name in kind.secret_fields:
             purpose = kind.secret_purpose(entry.document.name, name)
             if name in old and name not in entry.document.spec:
-                if moved := [each for each in kind.secret_scope if old.get(each) != spec.get(each)]:
+                moved = [scope for scope in kind.secret_scope if old.get(scope) != spec.get(scope)]
+                if moved:
                     raise InvalidRequest(entry.problem(f"{moved[0]} has changed, so supply it again", f"spec.{name}"))
                 sealed[name] = old[name]
             elif name in old and name in spec and await self._is_same_secret(old[name], spec[name], purpose):
                 sealed[name] = old[name]
             elif name in spec:
                 sealed[name] = "" if dry_run else await self._keyring.encrypt(spec[name], purpose)
+
         if HIDDEN_FIELD in old:
             sealed[HIDDEN_FIELD] = old[HIDDEN_FIELD]
-        return msgspec.json.encode(sealed), tuple(
-            name for name in kind.secret_fields if sealed.get(name) != old.get(name)
-        )
+        changed_secrets = tuple(name for name in kind.secret_fields if sealed.get(name) != old.get(name))
+        return msgspec.json.encode(sealed), changed_secrets
 
     async def _is_same_secret(self, encrypted: str, secret: str, purpose: str) -> bool:
         with suppress(SecretUnavailable):  # Supplying a secret again must work even if its key has been lost.
@@ -272,37 +286,40 @@ class ResourceService:
         return False
 
     async def _review(self, plan: _Plan, wanted: dict[_Key, _Wanted], caller: Caller, *, dry_run: bool) -> list[Review]:
+        kinds = (self.kinds[key.kind] for key in plan.writes)
+        related_by_function = {kind.review: kind.related for kind in kinds if kind.review}
+        is_delegated = not caller.allows(Action.MANAGE)
+
         reviews = []
-        kinds = (self.kinds[name] for name, _ in plan.writes)
-        for function, related in {kind.review: kind.related for kind in kinds if kind.review}.items():
+        for function, related in related_by_function.items():
             before = plan.rows(related, changed=False)
             after = plan.rows(related, changed=True)
-            is_delegated = not caller.allows(Action.MANAGE)
-            reviews.append(Review(before, after, dry_run, self._this_member, self._cluster, is_delegated=is_delegated))
+            review = Review(before, after, dry_run, self._this_member, self._cluster, is_delegated=is_delegated)
             try:
-                await function(reviews[-1])
+                await function(review)
             except ValueError as error:
-                changed = [
-                    wanted[key] for key in plan.writes if key in wanted and self.kinds[key[0]].review is function
-                ]
-                named = [entry for entry in changed if f"{entry.document.kind} {entry.document.name} " in str(error)]
-                path = f"{(named or changed)[0].path}spec" if changed else ""
-                raise InvalidRequest(Problem(str(error), path)) from error
+                reviewed = [key for key in plan.writes if self.kinds[key.kind].review is function]
+                entries = [wanted[key] for key in reviewed if key in wanted]
+                raise InvalidRequest(_review_problem(str(error), entries)) from error
+            reviews.append(review)
         return reviews
 
     async def _commit(self, plan: _Plan, *, pruning: bool) -> bool:
         """Propose the writes and record their version in the plan. Return False if the plan is out of date."""
-        relied_on = {each for kind, _ in plan.writes for each in self.kinds[kind].related}
+        relied_on = {related for kind, _ in plan.writes for related in self.kinds[kind].related}
         # A document that needs no write must still be unchanged when the others are written.
         relied_on |= {change.kind for change in plan.changes if change.action == "unchanged"}
-        relied_on |= {*plan.mod_indexes} if pruning else set()
+        if pruning:
+            relied_on.update(plan.mod_indexes)
         command = WriteResources(tuple(plan.writes.values()), {kind: plan.mod_indexes[kind] for kind in relied_on})
+
         try:
             result = await self._proposer.propose(command)
         except InvalidCommand as error:
             raise TooLarge(
                 f"cannot make {len(plan.writes)} changes at once ({error}); apply fewer resources"
             ) from error
+
         for position, change in enumerate(plan.changes):
             if change.after and change.action != "unchanged":
                 after = msgspec.structs.replace(change.after, version=result.index)
@@ -310,19 +327,54 @@ class ResourceService:
         return result.status is ResultStatus.DONE
 
     def _with_related(self, kinds: set[str]) -> set[str]:
-        return kinds | {each for kind in kinds for each in self.kinds[kind].related}
+        return kinds | {related for kind in kinds for related in self.kinds[kind].related}
+
+
+def _check_preconditions(entry: _Wanted, stored: StoredResource | None) -> None:
+    document = entry.document
+    if entry.spec is None and stored is None:
+        raise NotFound(f"{document.kind} {document.name} not found")
+
+    stored_version = stored.version if stored else 0
+    if document.version not in (None, stored_version):
+        state = f"has version {stored_version}" if stored else "does not exist"
+        raise Conflict(entry.problem(f"expected version {document.version}, but the resource {state}", "version"))
+
+
+def _review_problem(message: str, entries: list[_Wanted]) -> Problem:
+    """Locate the error of a review at the document that it names, or else at the first one."""
+    for entry in entries:
+        if f"{entry.document.kind} {entry.document.name} " in message:
+            return Problem(message, f"{entry.path}spec")
+    return Problem(message, f"{entries[0].path}spec" if entries else "")
+
+
+def _result(plan: _Plan, wanted: dict[_Key, _Wanted], reviews: list[Review], *, dry_run: bool) -> ApplyResult:
+    warnings = list(_ownership_warnings(plan, wanted))
+    notes = []
+    for review in reviews:
+        warnings += review.warnings
+        notes += review.notes
+    return ApplyResult(dry_run=dry_run, changes=tuple(plan.changes), warnings=tuple(warnings), notes=tuple(notes))
 
 
 def _ownership_warnings(plan: _Plan, wanted: dict[_Key, _Wanted]) -> Iterator[str]:
     """Yield a warning for each resource that is updated by a request which does not name its owner."""
     for change in plan.changes:
-        if change.action == "updated" and change.before and (owner := change.before.owner):
-            new_owner = wanted[change.kind, change.name].document.owner
-            if new_owner != owner:
-                state = f"belonged to the owner {owner}, and passes to {new_owner}"
-                yield f"{change.kind} {change.name} {state if new_owner else f'belongs to the owner {owner}'}"
+        owner = change.before.owner if change.before else ""
+        if change.action != "updated" or not owner:
+            continue
+
+        new_owner = wanted[_Key(change.kind, change.name)].document.owner
+        if not new_owner:
+            yield f"{change.kind} {change.name} belongs to the owner {owner}"
+        elif new_owner != owner:
+            yield f"{change.kind} {change.name} belonged to the owner {owner}, and passes to {new_owner}"
 
 
 def _read_kinds(kinds: set[str], txn: ReadTxn) -> _Plan:
-    current = {(each.kind, each.name): each for kind in kinds for each in list_resources(txn, kind)}
+    current = {}
+    for kind in kinds:
+        for stored in list_resources(txn, kind):
+            current[_Key(kind, stored.name)] = stored
     return _Plan(current, {kind: txn.kind_mod_index(kind) for kind in kinds})

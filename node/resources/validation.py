@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import msgspec
 
+from node.config.unit_fields import convert_with_units
 from node.errors import InvalidRequest, Problem
 from node.resources.kinds import SINGLETON_NAME, ResourceKind
 from node.schemas.resources import ResourceDocument
@@ -24,6 +25,8 @@ def validate(
 ) -> dict[str, Any]:
     """Check a document against its kind, and return its spec in canonical form, without default values.
 
+    Durations and sizes become plain numbers, which every release can read.
+
     Raises:
         InvalidRequest: the document is invalid. The problem's field is relative to the document.
     """
@@ -34,17 +37,20 @@ def validate(
         raise InvalidRequest(Problem(_needs_upgrade(kind.name, kind.since, cluster_version), "kind"))
     if kind.singleton and document.name != SINGLETON_NAME:
         raise InvalidRequest(Problem(f"a cluster has one {kind.name}, which must be named {SINGLETON_NAME}", "name"))
+
     try:
-        spec: dict[str, Any] = msgspec.to_builtins(
-            msgspec.convert(document.spec, kind.spec_type), order="deterministic"
-        )
+        typed_spec = convert_with_units(document.spec, kind.spec_type)
     except msgspec.ValidationError as error:
         message, path = explain(error, kind.schema)
         raise InvalidRequest(Problem(message, f"spec.{path}".rstrip("."))) from error
+
+    spec: dict[str, Any] = msgspec.to_builtins(typed_spec, order="deterministic")
     for name in spec:
         schema = kind.schema["properties"][name]
-        if (version := schema.get("x-since", 0)) > cluster_version:
+        version = schema.get("x-since", 0)
+        if version > cluster_version:
             raise InvalidRequest(Problem(_needs_upgrade(name, version, cluster_version), f"spec.{name}"))
+
     encoded = msgspec.json.encode(spec)
     if len(encoded) > MAX_SPEC_BYTES:
         raise InvalidRequest(Problem(f"the spec has {len(encoded)} bytes, and the limit is {MAX_SPEC_BYTES}", "spec"))
@@ -69,17 +75,22 @@ def explain(error: msgspec.ValidationError, schema: Mapping[str, Any]) -> Proble
     message = located[1]
     path = (located[2] or "")[:300]
     fields = schema.get("properties", {})
+
     if match := _FIELD_ERROR.fullmatch(message):
         name = match[2][:80]
         similar = difflib.get_close_matches(name, fields, n=1) if not path else []
         unknown = f"unknown field; did you mean {similar[0]}?" if similar else "unknown field"
         message = unknown if match[1] == "contains unknown" else "this field is required"
         return Problem(message, f"{path}.{name}".lstrip("."))
+
     if "matching regex" in message:
-        examples = next((each for pattern, each in _examples(schema) if repr(pattern) in message), None)
+        examples = next((values for pattern, values in _examples(schema) if repr(pattern) in message), None)
         return Problem(f"expected a value such as {' or '.join(examples)}" if examples else "invalid format", path)
-    if message.startswith("Invalid enum value") and (choices := " or ".join(_choices(schema, path.split(".")[-1]))):
-        return Problem(f"expected {choices}", path)
+    if message.startswith("Invalid enum value"):
+        choices = _choices(schema, path.rpartition(".")[2])
+        if choices:
+            return Problem(f"expected {' or '.join(choices)}", path)
+
     first_word = message.partition(" ")[0]  # The message of a `__post_init__` check starts with the name of a field.
     if first_word in fields and not path:
         return Problem(message, first_word)
@@ -92,16 +103,25 @@ def _examples(schema: object) -> Iterator[tuple[str, list[str]]]:
     """Yield each pattern in a JSON Schema that has examples, together with them."""
     if isinstance(schema, dict) and isinstance(schema.get("pattern"), str) and "examples" in schema:
         yield schema["pattern"], schema["examples"]
-    for child in schema.values() if isinstance(schema, dict) else schema if isinstance(schema, list) else ():
+    for child in _children(schema):
         yield from _examples(child)
 
 
 def _choices(schema: object, field: str) -> list[str]:
     """Return the values that a JSON Schema allows for the first field of this name that is an enumeration."""
-    if isinstance(schema, dict) and isinstance(own := schema.get(field), dict) and "enum" in own:
-        return [str(each) for each in own["enum"] if each != ""]
-    children = schema.values() if isinstance(schema, dict) else schema if isinstance(schema, list) else ()
-    return next(filter(None, (_choices(each, field) for each in children)), [])
+    field_schema = schema.get(field) if isinstance(schema, dict) else None
+    if isinstance(field_schema, dict) and "enum" in field_schema:
+        return [str(choice) for choice in field_schema["enum"] if choice != ""]
+    for child in _children(schema):
+        if choices := _choices(child, field):
+            return choices
+    return []
+
+
+def _children(schema: object) -> Iterable[object]:
+    if isinstance(schema, dict):
+        return schema.values()
+    return schema if isinstance(schema, list) else ()
 
 
 def _needs_upgrade(subject: str, version: int, cluster_version: int) -> str:

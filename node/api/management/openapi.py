@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from consensus.version import RELEASE
+from node.config.unit_fields import allow_units
 from node.errors import (
     InvalidRequest,
     ManagementError,
@@ -43,6 +44,12 @@ def openapi_document(operations: Sequence[Operation[Any, Any]], kinds: Sequence[
     components[ResourceDocument.__name__]["oneOf"] = [
         {"properties": {"kind": {"const": kind.name}, "spec": references[kind.spec_type]}} for kind in kinds
     ]
+    spec_names = {kind.spec_type.__name__ for kind in kinds}
+    for kind in kinds:
+        spec_names.update(kind.schema.get("$defs", ()))
+    for name in spec_names:
+        allow_units(components[name])
+
     paths: dict[str, _Json] = {}
     for operation in operations:
         described = _describe(operation, components[operation.request_type.__name__], references)

@@ -274,9 +274,9 @@ def test_port_zero_may_be_used_by_several_listeners(file: Path) -> None:
 def test_every_key_has_a_description_and_accepted_values() -> None:
     for kind in section_types().values():
         assert kind.__doc__
-        for expected in key_types(kind).values():
+        for key, expected in key_types(kind).items():
             assert key_description(expected)
-            assert describe_accepted_values(expected)
+            assert describe_accepted_values(key, expected)
 
 
 KEYS = [(section, key) for section, kind in section_types().items() for key in key_types(kind)]

@@ -13,6 +13,7 @@ from urllib.parse import parse_qsl, urlsplit
 import msgspec
 
 from node.config.schema import S3Config
+from node.config.unit_fields import convert_with_units
 from node.features.operations.backup.destination import ListedFile
 from node.features.operations.backup.streams import BackupError, Chunks, DamagedContent, regroup
 from node.runtime import threads
@@ -30,7 +31,7 @@ def bucket_settings(location: str) -> S3Config:
         url = urlsplit(location)
         options, prefix = dict(parse_qsl(url.query)), f"{url.path.strip('/')}/".lstrip("/")
         settings = {"path_style": "endpoint" in options, **options, "bucket": url.netloc, "prefix": prefix}
-        return msgspec.convert(settings, S3Config, strict=False)
+        return convert_with_units(settings, S3Config, strict=False)
     except (ValueError, msgspec.ValidationError) as error:
         raise BackupError(f"invalid destination {location}: {error}") from error
 

@@ -13,6 +13,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
+from node.config.unit_fields import convert_with_units
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, TooLarge
 from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.verdict import Criteria, PolicyViolation, decide
@@ -133,7 +134,7 @@ async def preview_admission(services: Services, query: AdmissionPreviewQuery) ->
 async def preview_admission_draft(services: Services, request: AdmissionDraft) -> AdmissionPreview:
     """List the tags that would break a policy. This changes nothing."""
     try:
-        draft = msgspec.convert(request.spec, AdmissionPolicy)
+        draft = convert_with_units(request.spec, AdmissionPolicy)
     except msgspec.ValidationError as error:
         raise InvalidRequest(Problem(str(error), "spec")) from error
     return await read_in_background(services, partial(_preview, services, request, draft))

@@ -95,11 +95,6 @@ def booted_ms() -> int:
     return wall_ms() - int(1000 * boottime())
 
 
-def wall_ns() -> int:
-    """Return the nanoseconds since the epoch, for the timestamps of trace spans."""
-    return time.time_ns()
-
-
 def monotonic() -> float:
     """Return the seconds on a monotonic clock, for durations and deadlines within one boot."""
     return time.monotonic()

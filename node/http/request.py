@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, MutableMapping
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 from urllib.parse import quote, unquote
 
 from consensus.state.commands import Actor
@@ -14,6 +14,9 @@ from node.config.addresses import client_key
 from node.http.errors import ClientClosedRequest, MalformedRequest, TooManyParameters
 from node.http.forwarded import Forwarded
 from node.telemetry.records import RequestRecord
+
+if TYPE_CHECKING:
+    from opentelemetry.trace import Span
 
 Message = MutableMapping[str, Any]
 Scope = MutableMapping[str, Any]
@@ -79,7 +82,7 @@ class Request:
         self.route = "unknown"
         self.repository = ""
         self.allowed: Collection[str] = ()
-        self.span: tracing.Span | None = None
+        self.span: Span | None = None
         self.status = 0
         self.bytes_in = 0
         self.bytes_out = 0

@@ -54,6 +54,7 @@ from node.storage.factory import open_store, open_uploads, wait_until_initialize
 from node.storage.filesystem import FilesystemStore
 from node.telemetry.audit import open_auditor
 from node.telemetry.logs import configure_logging
+from node.telemetry.tracing import export_spans
 from replication.stores import StoreError, UploadStore
 
 if TYPE_CHECKING:
@@ -83,6 +84,7 @@ async def serve(launch: ProcessSpec) -> None:
         return
     await asyncio.to_thread(shutil.rmtree, config.data / SCRATCH_DIRECTORY, ignore_errors=True)  # Left by a crash.
     async with AsyncExitStack() as stack:
+        stack.enter_context(export_spans(launch.name, config))
         blobs = await open_store(config, identity, stack)
         uploads = await asyncio.to_thread(open_uploads, launch, blobs)
         metadata = MetadataClient(launch.metadata_socket)

@@ -22,7 +22,7 @@ from consensus.state.commands import Actor, Command, CommandResult, SaveCursor
 from consensus.state.events import controller_cursor
 from consensus.state.resources import StoredResource, list_resources
 from consensus.state.view import ReadTxn
-from consensus.system import clock
+from consensus.system import clock, tracing
 from consensus.system.tasks import task_group
 from consensus.version import INITIAL_CLUSTER_VERSION
 from node.access import ReadGrant, SystemCaller
@@ -188,7 +188,8 @@ class ControllerContext:
     async def every(self, seconds: float) -> AsyncIterator[None]:
         """Yield after each pause of `seconds`, once this node's state includes all acknowledged writes."""
         while True:
-            await asyncio.sleep(seconds)
+            with tracing.between_rounds():
+                await asyncio.sleep(seconds)
             await self.metadata.sync()
             yield
 

@@ -8,7 +8,7 @@ import sqlite3
 from collections.abc import Awaitable, Callable
 
 from consensus.errors import ConsensusError
-from consensus.system import clock
+from consensus.system import clock, tracing
 from consensus.system.backoff import Backoff
 from node.errors import RegistryError
 from node.telemetry import metrics
@@ -32,7 +32,8 @@ async def run_with_restarts(name: str, job: Callable[[], Awaitable[None]]) -> No
     while True:
         started_at = clock.monotonic()
         try:
-            return await job()
+            with tracing.background_job(name):
+                return await job()
         except EXPECTED_ERRORS as error:
             log.warning("controller_failed", extra={"controller": name, "reason": str(error)})
         except Exception as error:

@@ -20,7 +20,7 @@ from consensus.errors import ConsensusError
 from consensus.state.cluster import MEMBERSHIP_KIND
 from consensus.state.events import latest_cursor
 from consensus.state.view import ReadTxn, StateReader
-from consensus.system import clock
+from consensus.system import clock, tracing
 from node.metadata.background_reads import BackgroundReader
 from node.metadata.progress import Leadership, Progress, ProgressSource
 
@@ -212,7 +212,7 @@ class Subscription:
         Raises:
             StateRejected, sqlite3.Error: the state cannot be read.
         """
-        with self._watch.waking(self), suppress(TimeoutError):
+        with tracing.between_rounds(), self._watch.waking(self), suppress(TimeoutError):
             async with asyncio.timeout(min(seconds, FALLBACK_SECONDS)):
                 await self._woken.wait()
                 await asyncio.sleep(self._returned_at + self._watch.interval_seconds - clock.monotonic())

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
-from consensus.system.tracing import Span
+if TYPE_CHECKING:
+    from opentelemetry.trace import Span
 
 
 class ReadRecord(Protocol):

@@ -23,7 +23,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import filterfalse
-from typing import Protocol, Self
+from typing import TYPE_CHECKING, Protocol, Self
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock, tracing
@@ -49,6 +49,9 @@ from replication.fetch.transfer import Transfer
 from replication.peers.inventory import PROPAGATION_SECONDS, CacheIndex, EmptyCacheIndex
 from replication.reports import ReplicatorReport
 from replication.stores import BlobDenied, BlobStore, DownloadStore, StoreError, StoreFull, StoreUnavailable
+
+if TYPE_CHECKING:
+    from opentelemetry.trace import Span
 
 # Transfers that have readers or are fully received. The overall limit is BACKGROUND_TRANSFERS higher.
 MAX_TRANSFERS = 32
@@ -528,13 +531,12 @@ class Fetcher:
         self._observe(TransferRecord(outcome, seconds, transfer.received_bytes, source_errors, lag_seconds))
 
 
-def _describe(span: tracing.Span, transfer: Transfer) -> None:
-    span.error = failure_outcome(transfer.failure) if transfer.failure and not transfer.suspended else ""
-    span.attributes = {
-        "meridian.blob.digest": str(transfer.blob_request.digest),
-        "meridian.blob.size_bytes": transfer.blob_request.size_bytes,
-        "meridian.blob.received_bytes": transfer.received_bytes,
-    }
+def _describe(span: Span, transfer: Transfer) -> None:
+    span.set_attribute("meridian.blob.digest", str(transfer.blob_request.digest))
+    span.set_attribute("meridian.blob.size_bytes", transfer.blob_request.size_bytes)
+    span.set_attribute("meridian.blob.received_bytes", transfer.received_bytes)
+    if transfer.failure and not transfer.suspended:
+        tracing.mark_failed(span, failure_outcome(transfer.failure))
 
 
 def _needs_no_slot(transfer: Transfer) -> bool:

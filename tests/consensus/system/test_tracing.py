@@ -7,7 +7,8 @@ import asyncio
 import pytest
 
 from consensus.system import tracing
-from tests.support.gateway.traces import PARENT_ID, TRACE_ID, TRACEPARENT, recorded_spans
+from tests.support.gateway.traces import PARENT_ID, TRACE_ID, TRACEPARENT, RecordedSpan, recorded_spans
+from tests.support.waiting import until
 
 SAMPLED = TRACEPARENT.encode()
 
@@ -20,8 +21,7 @@ def test_nothing_is_sampled_while_tracing_is_off() -> None:
 
 def test_header_overrides_the_ratio() -> None:
     with recorded_spans(ratio=0.0):
-        span = tracing.sample(SAMPLED, may_start_trace=False)
-        assert span is not None
+        span = RecordedSpan.of(tracing.sample(SAMPLED, may_start_trace=False))
         assert (span.trace_id, span.parent_id) == (TRACE_ID, PARENT_ID)
         assert tracing.sample(None, may_start_trace=True) is None
     with recorded_spans(ratio=1.0):
@@ -44,8 +44,7 @@ def test_header_overrides_the_ratio() -> None:
 def test_invalid_header_is_treated_as_absent(header: bytes | None) -> None:
     with recorded_spans(ratio=1.0):
         assert tracing.sample(header, may_start_trace=False) is None
-        root = tracing.sample(header, may_start_trace=True)
-    assert root is not None
+        root = RecordedSpan.of(tracing.sample(header, may_start_trace=True))
     assert (root.parent_id, len(root.trace_id)) == ("", 32)
 
 
@@ -75,3 +74,43 @@ async def test_task_leaves_the_trace_when_the_span_that_started_it_ends() -> Non
         has_ended.set()
         await task
     assert seen == [True, False]
+
+
+async def wait_for_work() -> None:
+    with tracing.between_rounds():
+        await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize("in_own_task", [False, True])
+async def test_each_round_of_a_job_is_one_trace(*, in_own_task: bool) -> None:
+    async def job() -> None:
+        await wait_for_work()
+        with tracing.child_span("commit", tracing.traceparent()):
+            pass
+        await wait_for_work()
+        raise KeyError
+
+    with recorded_spans(ratio=1.0) as spans:
+        with pytest.raises(KeyError), tracing.background_job("gc"):
+            await (asyncio.create_task(job()) if in_own_task else job())
+        await until(lambda: len(spans) == 3)
+
+    commit, first, second = spans
+    assert (first.name, first.parent_id, first.error) == ("controller gc", "", "")
+    assert (second.name, second.parent_id, second.error) == ("controller gc", "", "KeyError")
+    assert commit.parent_id == first.span_id
+    assert first.trace_id != second.trace_id
+
+
+async def test_request_that_waits_stays_in_its_trace() -> None:
+    with recorded_spans(ratio=1.0), tracing.child_span("request", TRACEPARENT):
+        await wait_for_work()
+        assert TRACE_ID in tracing.traceparent()
+
+
+async def test_endless_round_leaves_its_trace(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tracing, "MAX_ROUND_SECONDS", 0.0)
+    with recorded_spans(ratio=1.0) as spans, tracing.background_job("gc"):
+        await wait_for_work()
+        await until(lambda: spans)
+        assert not tracing.traceparent()

@@ -86,6 +86,14 @@ def test_forwarded_upload_follows_the_decision_of_the_first_member(traced: Trace
     assert "unsampled" not in [each.attributes.get("meridian.request_id") for each in traced.received]
 
 
+def test_controllers_are_traced(traced: TracedCluster) -> None:
+    def traced_processes() -> list[object]:
+        rounds = [received for received in traced.received if received.span.name.startswith("controller ")]
+        return [received.attributes["service.instance.id"] for received in rounds]
+
+    eventually(lambda: any(str(process).endswith("/maintenance") for process in traced_processes()))
+
+
 def test_durable_push_is_one_trace(traced: TracedCluster) -> None:
     eu = traced.cluster["eu"]
     set_policy(eu, durability=[{"repositories": ["durable/*"], "copies": 2}])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+import time
 from pathlib import Path
 
 import pytest
@@ -31,6 +32,7 @@ def request(status: int, header: str = "") -> RequestRecord:
 def test_sampled_requests_are_exported_and_logged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.telemetry.tracing.FLUSH_SECONDS", 60.0)
     log = tmp_path / "log"
+    started_ns = time.time_ns()
     with otlp_collector() as (url, received), log.open("wb") as file, export_spans("gateway-0", config(url)):
         observe = RequestObserver("gateway-0", TelemetryConfig(), descriptor=file.fileno())
         for record in (request(404), request(503, TRACEPARENT), request(200, TRACEPARENT[:-1] + "0")):
@@ -40,7 +42,7 @@ def test_sampled_requests_are_exported_and_logged(tmp_path: Path, monkeypatch: p
     trace_ids = [json.loads(line).get("trace_id") for line in log.read_text().splitlines()]
     assert trace_ids == [root.span.trace_id.hex(), TRACE_ID, None]
     assert (root.span.name, root.span.kind, root.span.parent_span_id) == ("GET blob", Span.SPAN_KIND_SERVER, b"")
-    assert root.span.end_time_unix_nano - root.span.start_time_unix_nano == 1_500_000_000
+    assert started_ns <= root.span.start_time_unix_nano < root.span.end_time_unix_nano <= time.time_ns()
     assert (child.span.trace_id.hex(), child.span.parent_span_id.hex()) == (TRACE_ID, PARENT_ID)
     assert (root.span.status.code, child.span.status.code) == (Status.STATUS_CODE_UNSET, Status.STATUS_CODE_ERROR)
     expected = {
@@ -72,4 +74,4 @@ def test_silent_collector_delays_neither_requests_nor_shutdown(monkeypatch: pyte
             connection.shutdown(socket.SHUT_WR)
             while connection.recv(65536):
                 pass
-    assert tracing.settings.export is None
+    assert tracing.settings.tracer is None

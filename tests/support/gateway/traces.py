@@ -12,6 +12,7 @@ from unittest.mock import patch
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from opentelemetry.proto.common.v1.common_pb2 import KeyValue
 from opentelemetry.proto.trace.v1 import trace_pb2
+from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
 
 from consensus.system import tracing
 
@@ -53,9 +54,43 @@ def _values(attributes: Sequence[KeyValue]) -> dict[str, str | int]:
     return {each.key: each.value.int_value or each.value.string_value for each in attributes}
 
 
+@dataclass(frozen=True)
+class RecordedSpan:
+    """A span with hexadecimal ids. `parent_id` and `error` are "" if there is none."""
+
+    name: str
+    trace_id: str
+    span_id: str
+    parent_id: str
+    error: str
+    attributes: dict[str, object]
+
+    @classmethod
+    def of(cls, span: object) -> RecordedSpan:
+        """Describe a span that the SDK's tracer has created."""
+        assert isinstance(span, ReadableSpan)
+        assert span.context
+        attributes: dict[str, object] = dict(span.attributes or {})
+        return cls(
+            name=span.name,
+            trace_id=f"{span.context.trace_id:032x}",
+            span_id=f"{span.context.span_id:016x}",
+            parent_id=f"{span.parent.span_id:016x}" if span.parent else "",
+            error=str(attributes.get("error.type", "")),
+            attributes=attributes,
+        )
+
+
 @contextmanager
-def recorded_spans(ratio: float = 0.0) -> Iterator[list[tracing.Span]]:
+def recorded_spans(ratio: float = 0.0) -> Iterator[list[RecordedSpan]]:
     """Enable tracing in this process, and yield the spans that have ended."""
-    spans: list[tracing.Span] = []
-    with patch.object(tracing, "settings", tracing.TraceSettings(spans.append, ratio)):
+    spans: list[RecordedSpan] = []
+
+    class Recorder(SpanProcessor):
+        def on_end(self, span: ReadableSpan) -> None:
+            spans.append(RecordedSpan.of(span))
+
+    provider = TracerProvider(shutdown_on_exit=False)
+    provider.add_span_processor(Recorder())
+    with patch.object(tracing, "settings", tracing.TraceSettings(provider.get_tracer("test"), ratio)):
         yield spans

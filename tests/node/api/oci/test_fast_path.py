@@ -24,7 +24,7 @@ from node.http.server import HttpServer
 from tests.support.content import noise
 from tests.support.gateway.node import InProcessNode, in_process_node
 from tests.support.gateway.policy import replace_policy
-from tests.support.gateway.traces import recorded_spans
+from tests.support.gateway.traces import RecordedSpan, recorded_spans
 from tests.support.waiting import until
 
 TAG = "/v2/a/manifests/v1"
@@ -106,7 +106,7 @@ async def test_sampled_pull_bypasses_application(served: FastPathServer) -> None
         await served.client.get(TAG, headers={"traceparent": TRACE})
     await until(lambda: records)
     assert records[0].span
-    assert (records[0].span.parent_id, served.app_requests) == ("2" * 16, 0)
+    assert (RecordedSpan.of(records[0].span).parent_id, served.app_requests) == ("2" * 16, 0)
 
 
 @pytest.mark.parametrize("size_bytes", [0, 4000, 200_000, 3_000_000])

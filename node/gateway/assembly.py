@@ -23,6 +23,7 @@ from node.features.loaded import GATEWAY_HOOKS, KINDS
 from node.management.hooks import GatewayHooks, HookContext, PullListener
 from node.management.services import Services
 from node.metadata.consistency import Consistency
+from node.metadata.watch import StateWatch
 from node.registry.service import Registry
 from node.registry.upload_ids import UploadIds
 from node.registry.upstreams import NO_UPSTREAMS
@@ -49,6 +50,7 @@ class GatewayInputs:
     identity: NodeIdentity
     health: Health
     state: StateReader
+    watch: StateWatch
     consistency: Consistency
     proposer: Proposer
     blobs: NodeStore
@@ -81,6 +83,7 @@ async def assemble_gateway(inputs: GatewayInputs, stack: AsyncExitStack) -> Gate
     context = HookContext(
         launch=launch,
         state=inputs.state,
+        watch=inputs.watch,
         read=inputs.consistency.read,
         proposer=inputs.proposer,
         this_member=cluster.this_member,
@@ -133,6 +136,7 @@ def _create_registry(inputs: GatewayInputs, hooks: Sequence[GatewayHooks]) -> Re
 
     return Registry(
         views=inputs.state,
+        watch=inputs.watch,
         proposer=inputs.proposer,
         blobs=inputs.blobs,
         uploads=inputs.uploads,
@@ -162,6 +166,7 @@ def _create_services(inputs: GatewayInputs, registry: Registry, cluster: Cluster
         config=config,
         read=read,
         state=inputs.state,
+        watch=inputs.watch,
         proposer=inputs.proposer,
         registry=registry,
         resources=resources,

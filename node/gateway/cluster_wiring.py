@@ -16,6 +16,7 @@ from node.cluster.membership import MemberView, open_member_view
 from node.cluster.peer_client import create_peer_client
 from node.cluster.this_member import ThisMember
 from node.metadata.rpc import MetadataClient
+from node.metadata.watch import StateWatch
 from node.registry.durability.announce import UploadAnnouncer
 from node.registry.durability.gate import DurabilityGate
 from node.registry.durability.replica import CopyHolder
@@ -55,6 +56,7 @@ async def connect(
     blobs: NodeStore,
     stack: AsyncExitStack,
     *,
+    watch: StateWatch,
     metadata: MetadataClient | None = None,
 ) -> ClusterServices:
     """Create the cluster services. Neither the other nodes nor the replicator need to be running.
@@ -86,7 +88,7 @@ async def connect(
     cluster = ClusterClient(this_member, members, peers)
 
     copy_holder = CopyHolder(
-        this_member, blobs, replicator, gateways=config.node.gateways or len(os.sched_getaffinity(0))
+        this_member, blobs, replicator, watch, gateways=config.node.gateways or len(os.sched_getaffinity(0))
     )
     announcer = UploadAnnouncer(this_member, cluster)
     stack.push_async_callback(announcer.close)

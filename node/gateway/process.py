@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import gc
 import logging
 import resource
@@ -38,6 +37,7 @@ from node.http.server import HttpServer
 from node.metadata.consistency import Consistency, StandaloneConsistency, wait_until_caught_up
 from node.metadata.lease_reads import LeaseReader
 from node.metadata.rpc import MetadataClient
+from node.metadata.watch import REQUEST_INTERVAL_SECONDS, StateWatch
 from node.pages.console import CONSOLE
 from node.pki.reloading import Reloading
 from node.pki.tls import TlsConfigError, load_tls_context
@@ -45,6 +45,7 @@ from node.runtime import malloc
 from node.runtime.alarm import read_alarm
 from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import ACTIVITY_FILE, SUPERSEDED_SIGNAL, ProcessSpec
+from node.runtime.service import unless_stopped
 from node.storage.base import NodeStore
 from node.storage.factory import apply_store_limits, open_store, open_uploads, url_presigner
 from node.telemetry.audit import open_auditor
@@ -58,7 +59,6 @@ ADMIN_LIMITS = LimitsConfig(
 )
 SOCKET_LIMITS = LimitsConfig(connections=512)
 ADMIN_DRAIN_SECONDS = 2.0
-STATE_POLL_SECONDS = 0.1
 SPARE_DESCRIPTORS = 1024  # File descriptors reserved for blobs, uploads and other files.
 
 log = logging.getLogger("node.gateway")
@@ -98,7 +98,7 @@ async def serve(launch: ProcessSpec) -> None:
             return
         gateway = await assemble_gateway(inputs, stack)
         if not config.cluster.members:
-            await wait_until_caught_up(metadata.status, stopping)
+            await unless_stopped(wait_until_caught_up(inputs.watch), stopping)
         servers = await _start_servers(gateway, observer, tls)
 
         stack.push_async_callback(_cancel, asyncio.create_task(malloc.trim_periodically()))
@@ -108,12 +108,12 @@ async def serve(launch: ProcessSpec) -> None:
         launch.report_ready()
         log.info("gateway_serving")
 
-        await _wait_for_any(stopping, superseded)
+        await unless_stopped(superseded.wait(), stopping)
         if superseded.is_set():
             admin.stop_accepting()  # This gateway's status no longer represents the node.
         else:
             health.registry = "draining"
-        gateway.services.stopping.set()
+        gateway.services.stop_streams()
         clean = await asyncio.gather(*(http_server.drain(config.supervisor.drain_seconds) for http_server in servers))
         log.info("gateway_stopped", extra={"clean": all(clean)})
 
@@ -166,7 +166,9 @@ async def _open_inputs(
     blobs = await _open_guarded_store(health, identity, stack)
     uploads = open_uploads(launch, blobs)
 
-    state = await _open_state(launch, stopping)
+    watch = StateWatch(health.metadata, config.data / "state", REQUEST_INTERVAL_SECONDS)
+    stack.push_async_callback(watch.aclose)
+    state = await _open_state(launch, watch, stopping)
     if state is None:
         return None
     stack.callback(state.close)
@@ -177,7 +179,7 @@ async def _open_inputs(
     if config.cluster.members:
         from node.gateway.cluster_wiring import connect  # Only cluster members load the peer client.
 
-        cluster = await connect(launch, identity, blobs, stack, metadata=health.metadata)
+        cluster = await connect(launch, identity, blobs, stack, watch=watch, metadata=health.metadata)
         health.replicator = cluster.replicator.status
         lease_reader = _create_lease_reader(launch, state, health.metadata, observer)
         stack.push_async_callback(lease_reader.close)
@@ -188,6 +190,7 @@ async def _open_inputs(
         identity=identity,
         health=health,
         state=state,
+        watch=watch,
         consistency=consistency,
         proposer=Proposer(health.metadata, f"{config.node.name}/{launch.name}"),
         blobs=blobs,
@@ -221,24 +224,16 @@ async def _open_guarded_store(health: Health, identity: NodeIdentity, stack: Asy
     return blobs
 
 
-async def _open_state(launch: ProcessSpec, stopping: asyncio.Event) -> StateReader | None:
+async def _open_state(launch: ProcessSpec, watch: StateWatch, stopping: asyncio.Event) -> StateReader | None:
     """Wait for the state database and open it. The metadata server creates it when it first starts."""
     directory = launch.config.data / "state"
-    while files.current(directory) is None:
+    if files.current(directory) is None:
         log.info("gateway_waiting", extra={"reason": f"no state database in {directory} yet"})
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(STATE_POLL_SECONDS):
-                await stopping.wait()
-                return None
+        if not await unless_stopped(watch.until_state_exists(), stopping):
+            return None
+
     commit_counter = launch.open_commit_counter()
     return StateReader(directory, commit_counter.read) if commit_counter else StateReader(directory)
-
-
-async def _wait_for_any(*events: asyncio.Event) -> None:
-    waits = [asyncio.create_task(event.wait()) for event in events]
-    await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-    for wait in waits:
-        wait.cancel()
 
 
 async def _cancel(task: asyncio.Task[object]) -> None:

@@ -30,8 +30,6 @@ from node.cluster.store_owner import StoreGuard
 from node.cluster.this_member import ThisMember
 from node.config.schema import Config
 from node.features.loaded import CONTROLLERS
-from node.features.operations.divergence.compare import compare_periodically
-from node.features.operations.enrollment.renewal import Renewal
 from node.features.operations.regions.controller import hand_over
 from node.features.placement.gc.collector import run_gc
 from node.features.placement.residency.enforcer import ResidencyEnforcer
@@ -45,7 +43,6 @@ from node.metadata.background_reads import BackgroundReader, run_with_reader
 from node.metadata.rpc import MetadataClient
 from node.metadata.watch import StateWatch
 from node.replicator.rpc import ReplicatorClient
-from node.resources.keys import KeyFiles, Keyring
 from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import ProcessSpec
 from node.runtime.majority_time import MajorityTimeFile
@@ -172,9 +169,6 @@ def _metadata_jobs(
         )
         await run_controllers(CONTROLLERS, replace(context, store_guard=guard))
 
-    async def renew(read: BackgroundReader) -> None:
-        await Renewal(config, read, metadata, proposer, Keyring(KeyFiles(config), read, proposer, cluster)).run()
-
     jobs: dict[str, Work] = {}
     store_jobs: dict[str, Work] = {
         "controllers": partial(run_with_reader, state, control, "controllers"),
@@ -186,12 +180,9 @@ def _metadata_jobs(
             state, blobs, proposer, this_member=this_member, members=cluster, min_age_seconds=grace_seconds
         )
         store_jobs["residency enforcement"] = enforcer.run
-        jobs["certificate renewal"] = partial(run_with_reader, state, renew, "certificate renewal")
         jobs["clock comparison"] = partial(clocks.publish_majority_time, MajorityTimeFile(Path(launch.runtime)))
         avoid_leading = partial(avoid_leading_without_store, guard, cluster, metadata)
         jobs["leadership check"] = partial(run_with_reader, state, avoid_leading, "leadership check")
-        purpose = "hash comparison"
-        jobs[purpose] = partial(run_with_reader, state, lambda _: compare_periodically(this_member, cluster), purpose)
     return jobs, store_jobs
 
 

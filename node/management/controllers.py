@@ -291,7 +291,8 @@ async def _supervise(controller: Controller, context: ControllerContext) -> None
         if not controller.on_every_member:
             await context.metadata.sync()
         await context.state_watch.until_state_exists()
-        await context.until(lambda txn: txn.cluster_version >= controller.since, CLUSTER_VERSION)
+        if controller.since > INITIAL_CLUSTER_VERSION:
+            await context.until(lambda txn: txn.cluster_version >= controller.since, CLUSTER_VERSION)
         await controller.run(replace(context, name=controller.name))
 
     current_actor.set(Actor(f"system:{controller.name}"))

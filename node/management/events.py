@@ -38,7 +38,7 @@ class EventsOfType:
         """Return a number that grows whenever there may be a new matching event."""
         latest = latest_cursor(txn)
         if self._examined not in (None, latest):
-            batch = _read_new_events(txn, self._examined, self._types, limit=1)
+            batch = read_new_events(txn, self._examined, self._types, limit=1)
             if batch.events or batch.more or batch.missed:
                 self._version += 1
         self._examined = latest
@@ -57,7 +57,7 @@ async def follow_events(
     """
     changes = watch.subscribe(EventsOfType(types) if types else EVENTS)
     while True:
-        batch = await read(partial(_read_new_events, after=cursor, types=types, limit=limit))
+        batch = await read(partial(read_new_events, after=cursor, types=types, limit=limit))
         yield batch
 
         cursor = batch.cursor
@@ -67,7 +67,8 @@ async def follow_events(
             await changes.wait()
 
 
-def _read_new_events(txn: ReadTxn, after: int | None, types: str, limit: int) -> NewEvents:
+def read_new_events(txn: ReadTxn, after: int | None, types: str, limit: int) -> NewEvents:
+    """Return one batch of `follow_events`, for a controller that reads events on its own schedule."""
     last_trimmed = anchor(txn).cursor
     if after is None:
         after = last_trimmed

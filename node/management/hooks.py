@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from node.cluster.this_member import ThisMember
     from node.management.services import Services
     from node.metadata.background_reads import BackgroundReader
+    from node.metadata.watch import StateWatch
     from node.registry.admission import AdmissionCheck
     from node.registry.upstreams import UpstreamAccess
     from node.replicator.rpc import ReplicatorClient
@@ -37,6 +38,7 @@ class HookContext:
 
     launch: ProcessSpec
     state: StateReader
+    watch: StateWatch
     read: BackgroundReader
     proposer: Proposer
     this_member: ThisMember

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from node.config.schema import Config
     from node.metadata.background_reads import BackgroundReader
     from node.metadata.rpc import MetadataClient
+    from node.metadata.watch import StateWatch
     from node.registry.service import Registry
     from node.resources.keys import Keyring
     from node.resources.service import ResourceService
@@ -42,6 +43,7 @@ class Services:
         read: Runs a query as a linearizable read (see `node.metadata.consistency`). The query runs on the event loop,
             so it must take no more than a few milliseconds. Use `local.read` for slower ones.
         state: This node's state, for checks that need not be linearizable.
+        watch: Waits for changes to that state.
         this_member: This member's own state, store and replicator.
         cluster: The client for all members.
         members: The members as of this node's state.
@@ -58,6 +60,7 @@ class Services:
     config: Config
     read: BackgroundReader
     state: StateReader
+    watch: StateWatch
     proposer: Proposer
     registry: Registry
     resources: ResourceService
@@ -78,6 +81,11 @@ class Services:
     caller: Caller = UNRESTRICTED
     address: str = ""
     reauthenticate: Callable[[], Awaitable[Caller]] = _unrestricted
+
+    def stop_streams(self) -> None:
+        """Set `stopping`, and wake the handlers that are waiting, so that they notice it."""
+        self.stopping.set()
+        self.watch.wake_all()
 
     def requester(self, purpose: Purpose) -> Requester:
         """Return the sender of the request, for `registry.checks`."""

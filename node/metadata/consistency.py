@@ -9,18 +9,16 @@ enough. The result of that query is final, even if it is an error: the caller do
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Protocol, TypeVar
 
-from consensus.errors import LogUnavailable
 from consensus.state.lookup_cache import CachedLookup
 from consensus.state.view import ReadTxn, StateReader
+from node.metadata.watch import StateWatch
 
 CATCH_UP_TIMEOUT_SECONDS = 15.0
 
-_POLL_SECONDS = 0.025
 
 T = TypeVar("T")
 
@@ -83,20 +81,15 @@ class CatchUpStatus(Protocol):
         """Whether the metadata server has applied every acknowledged write."""
 
 
-async def wait_until_caught_up(get_status: Callable[[], Awaitable[CatchUpStatus]], stopping: asyncio.Event) -> None:
+async def wait_until_caught_up(watch: StateWatch) -> None:
     """Wait for the metadata server to replay its log before a standalone node starts serving.
 
     After a power loss, the state may lack acknowledged writes until the log has been replayed. If the replay does not
     finish within CATCH_UP_TIMEOUT_SECONDS, this logs a warning and returns, and the node serves the state that it has.
-    `get_status` is expected to raise LogUnavailable while the metadata server is not running.
     """
-    with contextlib.suppress(TimeoutError):
+    try:
         async with asyncio.timeout(CATCH_UP_TIMEOUT_SECONDS):
-            while not stopping.is_set():
-                with contextlib.suppress(LogUnavailable):
-                    if (await get_status()).caught_up:
-                        return
-                await asyncio.sleep(_POLL_SECONDS)
-    if not stopping.is_set():
+            await watch.until_caught_up()
+    except TimeoutError:
         reason = "the metadata server has not finished replaying its log; serving the state applied so far"
         log.warning("gateway_behind", extra={"reason": reason})

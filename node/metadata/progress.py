@@ -35,5 +35,5 @@ class ProgressSource(Protocol):
         """Return the progress as soon as it differs from `seen`, or after HEARTBEAT_SECONDS.
 
         Raises:
-            ConsensusError: the server does not respond, is stopping, or is of a release without this call.
+            LogUnavailable: the server does not respond, or is stopping.
         """

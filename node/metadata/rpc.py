@@ -229,7 +229,6 @@ class MetadataClient:
 
         Raises:
             LogUnavailable: the server is stopping, or did not respond.
-            InvalidCommand: the server is of a release without this call.
         """
         seconds = HEARTBEAT_SECONDS + STATUS_TIMEOUT_SECONDS
         return await self._send(_Service.next_progress.request(seen), seconds=seconds)

@@ -54,11 +54,16 @@ ANY_WRITE: Topic = lambda txn: txn.applied  # noqa: E731
 CLUSTER_VERSION: Topic = lambda txn: txn.cluster_version  # noqa: E731
 
 
+def writes_while(has_work: Callable[[ReadTxn], object]) -> Topic:
+    """Return a topic that changes with every write while a cheap query is true, such as while a queue has entries."""
+    return lambda txn: txn.applied if has_work(txn) else 0
+
+
 class StateWatch:
     """One process's watch on the state in `state_dir`, which need not exist yet. Use it from one event loop.
 
-    No task is woken twice within `interval_seconds`, but the first change after a pause is reported at once. While no
-    task is waiting, the watch makes no calls and no queries, and `leadership` is not updated.
+    Changes wake no task twice within `interval_seconds`, but the first change after a pause is reported at once.
+    While no task is waiting, the watch makes no calls and no queries, and `leadership` is not updated.
     """
 
     def __init__(
@@ -96,6 +101,9 @@ class StateWatch:
 
     async def until_state_exists(self) -> None:
         """Wait until the metadata server has created the state, which it does when it first starts."""
+        if files.current(self._state_dir):
+            return
+
         changes = self.subscribe(LEADERSHIP, ANY_WRITE)
         while files.current(self._state_dir) is None:
             await changes.wait()
@@ -174,7 +182,7 @@ class StateWatch:
 
         for subscription in subscriptions:
             if not subscription.seen.items() <= versions.items():
-                subscription.wake()
+                subscription.has_changed.set()
 
     def _open_reader(self) -> StateReader | None:
         if self._reader is None and files.current(self._state_dir):
@@ -195,6 +203,7 @@ class Subscription:
 
     def __init__(self, watch: StateWatch, topics: Collection[Topic]) -> None:
         self.seen = watch.versions(topics)
+        self.has_changed = asyncio.Event()
         self._watch = watch
         self._woken = asyncio.Event()
         self._returned_at = -math.inf
@@ -214,15 +223,19 @@ class Subscription:
         """
         with tracing.between_rounds(), self._watch.waking(self), suppress(TimeoutError):
             async with asyncio.timeout(min(seconds, FALLBACK_SECONDS)):
-                await self._woken.wait()
-                await asyncio.sleep(self._returned_at + self._watch.interval_seconds - clock.monotonic())
+                await self.has_changed.wait()
+                pause_seconds = self._returned_at + self._watch.interval_seconds - clock.monotonic()
+                async with asyncio.timeout(max(0.0, pause_seconds)):
+                    await self._woken.wait()
 
+        self.has_changed.clear()
         self._woken.clear()
         self._returned_at = clock.monotonic()
         self.seen = self._watch.versions(self.seen)
 
     def wake(self) -> None:
-        """End the current or the next wait, for a reason outside the replicated state."""
+        """End the current or the next wait at once, for a reason outside the replicated state."""
+        self.has_changed.set()
         self._woken.set()
 
 

@@ -50,6 +50,7 @@ from node.http.errors import Overloaded
 from node.metadata.consistency import Consistency, StandaloneConsistency
 from node.metadata.lease_reads import LeaseReader, ReadMode, read_options
 from node.metadata.outcomes import propose
+from node.metadata.watch import StateWatch
 from node.registry.admission import AdmissionCheck
 from node.registry.artifacts import ArtifactWriter
 from node.registry.checks import ContentChecks, reader_of
@@ -70,7 +71,6 @@ from replication.stores import BlobNotFound, BlobReader, BlobStore, StoreFailed,
 log = logging.getLogger(__name__)
 
 LINK_WAIT_SECONDS = 2.0  # How long to wait for a newly uploaded blob to be linked to its repository.
-POLL_SECONDS = 0.02
 MAX_TAGS_PER_DELETE = 1000  # A manifest with more tags than this is not deleted atomically with all of them.
 
 _MAX_CHECKED_BLOBS = 512
@@ -133,6 +133,7 @@ class Registry:
         self,
         *,
         views: StateReader,
+        watch: StateWatch,
         proposer: Proposer,
         blobs: BlobStore,
         uploads: UploadStore,
@@ -145,6 +146,7 @@ class Registry:
     ) -> None:
         # While this returns a reason, the API refuses all clients.
         self.halt_reason = consistency.halt_reason if isinstance(consistency, LeaseReader) else lambda: ""
+        self._watch = watch
         self._views = views
         self._consistency = consistency or StandaloneConsistency(views)
         self._proposer = proposer
@@ -391,11 +393,16 @@ class Registry:
             BlobNotFound: the blob is not stored on this node.
             RegionDenied: the blob is not allowed in `region`.
         """
-        deadline = clock.monotonic() + LINK_WAIT_SECONDS
-        while not self._views.read(lambda txn: is_allowed(txn, region, digest)):
-            if clock.monotonic() >= deadline or self._views.read(lambda txn: is_denied(txn, region, digest)):
+
+        def is_decided(txn: ReadTxn) -> bool:
+            return is_allowed(txn, region, digest) or is_denied(txn, region, digest)
+
+        if not self._views.read(lambda txn: is_allowed(txn, region, digest)):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LINK_WAIT_SECONDS):
+                    await self._watch.until(reader_of(self._views), is_decided)
+            if not self._views.read(lambda txn: is_allowed(txn, region, digest)):
                 raise RegionDenied(digest, region)
-            await asyncio.sleep(POLL_SECONDS)
         return await self._blobs.open(digest)
 
     async def delete_blob(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 
 log = logging.getLogger(__name__)
@@ -31,3 +31,20 @@ async def _run_and_report(work: Coroutine[None, None, None], on_failure: Callabl
     except Exception as error:
         log.critical("replicator_failed", extra={"reason": repr(error)}, exc_info=error)
         on_failure()
+
+
+async def unless_stopped(work: Awaitable[object], stopping: asyncio.Event) -> bool:
+    """Await `work` and return True, or cancel it and return False if `stopping` is set first. Its errors propagate."""
+    working = asyncio.ensure_future(work)
+    stopped = asyncio.create_task(stopping.wait())
+    try:
+        await asyncio.wait([working, stopped], return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        working.cancel()
+        stopped.cancel()
+        await asyncio.wait([working, stopped])
+
+    if working.cancelled():
+        return False
+    working.result()
+    return True

@@ -18,6 +18,8 @@ from node.config.schema import Config
 from node.errors import StateUnconfirmed
 from node.features.security.admission.gate import AdmissionGate
 from node.metadata.consistency import Consistency, StandaloneConsistency
+from node.metadata.rpc import MetadataClient
+from node.metadata.watch import StateWatch
 from node.registry.conditions import UNCONDITIONAL, Condition
 from node.registry.manifest_push import ManifestPush
 from node.registry.service import Registry
@@ -74,10 +76,12 @@ def make_registry(
     blobs = blobs or MemoryStore(STORE_ID)
     proposer, read = Proposer(channel, "test"), (consistency or StandaloneConsistency(state_reader)).read
     this_member = ThisMember("eu-1", "eu", state=state_reader._directory, blobs=cast(NodeStore, blobs), replicator=None)
+    watch = StateWatch(MetadataClient(Path("absent.sock")), state_reader._directory)  # These tests wait for no write.
     return Registry(
         views=state_reader,
+        watch=watch,
         proposer=proposer,
-        admission=AdmissionGate(read, this_member, proposer),
+        admission=AdmissionGate(read, this_member, proposer, watch),
         blobs=blobs,
         uploads=MemoryUploads(blobs),
         upload_ids=UploadIds("1" * 32, b"s" * 32),

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from collections.abc import AsyncGenerator, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, Protocol
@@ -21,6 +21,7 @@ from consensus.system.tasks import task_group
 from node.cluster.calls import PeerCall, peer_call
 from node.cluster.stores import is_leaving
 from node.cluster.this_member import ThisMember
+from node.metadata.watch import ANY_WRITE, StateWatch
 from node.replicator.rpc import RangeComplete, RangeProgress
 from node.runtime import threads
 from node.schemas.replication import (
@@ -42,7 +43,6 @@ CONFIRM_SECONDS = 3.0
 FETCH_BATCH_SIZE = 100  # Once this many blobs are found missing, they are fetched before any more are checked.
 MAX_GATEWAY_FETCHES = 4  # Across all requests to this gateway.
 MAX_NODE_FETCHES = MAX_TRANSFERS // 2  # Across all gateways. The other half is left for client pulls.
-POLL_SECONDS = 0.1  # The interval between checks for blobs that are not in the local state yet.
 
 
 class CopyFetcher(Protocol):
@@ -66,7 +66,10 @@ class CopyFetcher(Protocol):
 class CopyHolder:
     """One gateway's handler for copy requests. The node's `gateways` processes share the fetch limit."""
 
-    def __init__(self, this_member: ThisMember, blobs: NodeStore, replicator: CopyFetcher, *, gateways: int) -> None:
+    def __init__(
+        self, this_member: ThisMember, blobs: NodeStore, replicator: CopyFetcher, watch: StateWatch, *, gateways: int
+    ) -> None:
+        self._watch = watch
         self._this_member = this_member
         self._blobs = blobs
         self._replicator = replicator
@@ -147,19 +150,25 @@ class CopyHolder:
 
     async def _fetch_all(self, batch: list[Digest], missing: set[Digest], reasons: list[str]) -> None:
         """Fetch the blobs, and remove each from `missing` once it is stored. Failures are appended to `reasons`."""
-        unknown = {*batch}
-        async with task_group() as group:
-            while unknown:  # Poll until the local state has them, in one batch because each poll opens the database.
-                try:
-                    requests = await self._this_member.blob_requests([*unknown])
-                except (StateRejected, sqlite3.Error) as error:
-                    reasons.append(f"{type(error).__name__}: {error}")
-                    break
-                for request in requests.values():
+        async with asyncio.TaskGroup() as group:
+            try:
+                async for request in self._requests_when_recorded(batch):
                     group.create_task(self._fetch(request, missing, reasons))
-                unknown -= requests.keys()
-                if unknown:
-                    await asyncio.sleep(POLL_SECONDS)
+            except (StateRejected, sqlite3.Error) as error:
+                reasons.append(f"{type(error).__name__}: {error}")
+
+    async def _requests_when_recorded(self, digests: list[Digest]) -> AsyncIterator[BlobRequest]:
+        """Yield the fetch request of each blob as soon as this member's state has the blob."""
+        unknown = set(digests)
+        changes = self._watch.subscribe(ANY_WRITE)
+        while unknown:
+            requests = await self._this_member.blob_requests([*unknown])
+            for request in requests.values():
+                yield request
+
+            unknown -= requests.keys()
+            if unknown:
+                await changes.wait()
 
     async def _fetch(self, request: BlobRequest, missing: set[Digest], reasons: list[str]) -> None:
         """Fetch one blob, and remove it from `missing` once it is stored."""

@@ -211,7 +211,9 @@ async def test_copy_fetches_leave_capacity_for_client_pulls(
         contents = [b"%d of them" % number for number in range(10)]
         digests = {Digest.parse(await us.record_blob(content, eu.store_id)): len(content) for content in contents}
         fetcher = CountingFetcher()
-        copy_holder = CopyHolder(us.services.this_member, us.blobs, fetcher, gateways=gateways)
+        copy_holder = CopyHolder(
+            us.services.this_member, us.blobs, fetcher, us.services.copy_holder._watch, gateways=gateways
+        )
         assert (await copy_holder.store_copies(RepositoryName(REPOSITORY), digests, 20.0)).stored == ()
         assert fetcher.peak == most
 

@@ -47,6 +47,7 @@ from node.storage.uploads import FilesystemUploads
 from node.telemetry.records import RequestRecord
 from replication.fetch.fetcher import Fetcher
 from replication.peers.client import PeerClient
+from tests.support.controllers import watching
 from tests.support.gateway.node import CLUSTER_ID as STATE_CLUSTER_ID
 from tests.support.gateway.node import RequestRecorder, gateway_spec, healthy, remember
 from tests.support.member_certificates import CLUSTER_ID, CertificateAuthority, CertificateFiles
@@ -240,7 +241,8 @@ class InProcessCluster:
             await metadata_server.enter_async_context(serve_metadata(metadata_service, spec.metadata_socket))
             await metadata_server.enter_async_context(metadata_service.track_caught_up(lambda: None))
             fetcher = await stack.enter_async_context(run_replicator(spec, blobs))
-            services = await connect(spec, identity, blobs, stack)
+            watch = await stack.enter_async_context(watching(replica, data_dir / "state"))
+            services = await connect(spec, identity, blobs, stack, watch=watch)
             metadata = MetadataClient(spec.metadata_socket)
             stack.push_async_callback(metadata.close)
             inputs = GatewayInputs(
@@ -248,6 +250,7 @@ class InProcessCluster:
                 identity=identity,
                 health=Health(spec, metadata),
                 state=state_reader,
+                watch=watch,
                 consistency=StandaloneConsistency(state_reader),
                 proposer=proposer,
                 blobs=blobs,

@@ -163,7 +163,7 @@ async def in_process_node(
         await Proposer(replica, "upgrade").propose(RaiseClusterVersion(cluster_version))
 
         proposer = Proposer(replica, "test", deadline_seconds=deadline_seconds)
-        inputs = replace(_open_inputs(config, proposer, stack), audit=audit, kinds=kinds)
+        inputs = replace(_open_inputs(config, proposer, state_watch, stack), audit=audit, kinds=kinds)
         gateway = await assemble_gateway(inputs, stack)
 
         recorder = RequestRecorder()
@@ -189,7 +189,7 @@ async def in_process_node(
             )
 
 
-def _open_inputs(config: Config, proposer: Proposer, stack: AsyncExitStack) -> GatewayInputs:
+def _open_inputs(config: Config, proposer: Proposer, watch: StateWatch, stack: AsyncExitStack) -> GatewayInputs:
     runtime = stack.enter_context(tempfile.TemporaryDirectory())  # The path of a socket must be short.
     launch = msgspec.structs.replace(gateway_spec(config.data), config=config, runtime=runtime)
     metadata = MetadataClient(launch.metadata_socket)  # No server listens, so the status has no leader, term or commit.
@@ -203,6 +203,7 @@ def _open_inputs(config: Config, proposer: Proposer, stack: AsyncExitStack) -> G
         identity=NodeIdentity(cluster_id=CLUSTER_ID, node_id=NODE_ID, store_id=STORE_ID, upload_secret=b"s" * 32),
         health=Health(launch, metadata),
         state=state,
+        watch=watch,
         consistency=StandaloneConsistency(state),
         proposer=proposer,
         blobs=blobs,

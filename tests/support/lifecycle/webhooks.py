@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
-from types import SimpleNamespace
 from typing import Any, cast
 
 import httpx
@@ -18,6 +17,7 @@ from tests.support.controllers import controller_context
 from tests.support.lifecycle.receiver import SECRET
 from tests.support.management import Json, ManagedNode, document
 from tests.support.registries import PLAIN_MEDIA_TYPE
+from tests.support.waiting import until
 
 
 @dataclass
@@ -26,8 +26,8 @@ class FakeLeases:
 
     stable: int | None = None
 
-    async def leases(self) -> SimpleNamespace | None:
-        return None if self.stable is None else SimpleNamespace(stable=self.stable)
+    async def wait_stable(self, index: int) -> None:
+        await until(lambda: self.stable is None or self.stable >= index)
 
 
 @asynccontextmanager

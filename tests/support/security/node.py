@@ -14,7 +14,6 @@ from typing import Any
 import httpx
 import pytest
 
-from node.features.security.admission import gate
 from node.features.security.advisories import matching
 from node.features.security.inspection.sandbox import IsolatedCall, ProcessLimits
 from node.features.security.scanning import planner, worker
@@ -84,7 +83,7 @@ class ScanningNode:
 
 
 def speed_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shorten the polling intervals, and inspect content in this process instead of starting one for each call."""
+    """Inspect content in this process instead of starting one for each call."""
 
     async def run(
         call: IsolatedCall[Any, Any],
@@ -100,8 +99,6 @@ def speed_up(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(IsolatedCall, "run", run)
     monkeypatch.setattr("shutil.which", lambda *_, **__: None)  # The results must not depend on whether syft exists.
-    for module in (planner, worker, matching, gate):
-        monkeypatch.setattr(module, "POLL_SECONDS", 0.01)
 
 
 @asynccontextmanager

@@ -16,7 +16,6 @@ from consensus.model.globs import END
 from consensus.model.names import RepositoryName, Tag
 from consensus.state import events
 from consensus.state.view import ReadTxn
-from consensus.system import clock
 from node.access import ALL_REPOSITORIES, AccessDenied, Action, Caller, RateLimited
 from node.errors import Gone, InvalidRequest, NotFound, Problem, RegistryError
 from node.features.content.catalog.api import require_repository
@@ -24,12 +23,12 @@ from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
 from node.metadata.lease_reads import read_options
+from node.metadata.watch import EVENTS
 from node.schemas.api import ApiRequest, Limit, NumberCursor, Page, Repository, Time, page_of
 from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
 LATEST = "latest"
-POLL_SECONDS = 0.05
 HEARTBEAT_SECONDS = 5.0
 
 _Filter = Annotated[str, Meta(max_length=255)]
@@ -196,7 +195,8 @@ def _is_visible(caller: Caller, repository: str) -> bool:
 
 
 async def _follow(services: Services, query: EventQuery, page: EventPage) -> AsyncIterator[bytes]:
-    version: object = None
+    changes = services.watch.subscribe(EVENTS)
+    changes.wake()  # The first page was read before the subscription began.
     with suppress(RegistryError, AccessDenied, RateLimited):  # The client gets the reason when it reconnects.
         while not services.stopping.is_set():
             messages = [
@@ -205,12 +205,8 @@ async def _follow(services: Services, query: EventQuery, page: EventPage) -> Asy
             # A message without data serves as a heartbeat, and moves the client's cursor past filtered events.
             yield b"".join([*messages, b"id: %b\n\n" % page.cursor.encode()])
             await asyncio.sleep(0)
-            deadline = clock.monotonic() + HEARTBEAT_SECONDS
-            while not page.next and not services.stopping.is_set() and clock.monotonic() < deadline:
-                await asyncio.sleep(POLL_SECONDS)
-                if services.state.version() != version:
-                    break
-            version = services.state.version()
+            if not page.next and not services.stopping.is_set():
+                await changes.wait(HEARTBEAT_SECONDS)
             query = msgspec.structs.replace(query, after=page.cursor)
             page = await services.read(partial(_read_page, await services.reauthenticate(), query))
 

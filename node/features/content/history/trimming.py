@@ -22,7 +22,6 @@ from node.management.controllers import Controller, ControllerContext
 from node.resources.kinds import ResourceKind, Review
 from node.telemetry import metrics
 
-INTERVAL_SECONDS = 5.0
 BATCH_SIZE = 2000  # Events per command. Deleting more at once would delay pushes.
 MAX_WAIT_SECONDS = 7 * DAY_SECONDS  # How much older than the policy allows an event may get for a slow controller.
 MAX_WAIT_FACTOR = 2  # How many times `max_events` the table may hold for a slow controller.
@@ -85,9 +84,13 @@ def plan_trim(txn: ReadTxn, controllers: tuple[str, ...], now_ms: int) -> Trim |
     return Trim(TrimEvents(upto, version), missed) if upto > oldest else None
 
 
+def _count_batches(txn: ReadTxn) -> int:
+    return events.latest_cursor(txn) // BATCH_SIZE
+
+
 async def trim_events(context: ControllerContext) -> None:
-    """Trim the events that the history policy no longer keeps."""
-    async for _ in context.every(INTERVAL_SECONDS):
+    """Trim the events that the history policy no longer keeps. The fallback timer covers their age."""
+    async for _ in context.watch(HISTORY_POLICY, _count_batches):
         plan = partial(plan_trim, controllers=context.controllers, now_ms=clock.cluster_ms())
         while (trim := await context.read(plan)) and await context.is_clock_in_sync():
             await context.propose(trim.command)

@@ -9,7 +9,7 @@ from functools import partial
 import msgspec
 
 from consensus.errors import DECODE_ERRORS
-from consensus.state.events import Event, anchor, latest_cursor, read_events, tag_history
+from consensus.state.events import Event, anchor, latest_cursor, tag_history
 from consensus.state.scans.commands import Notice, RecordNotices
 from consensus.state.view import ReadTxn
 from consensus.system import atomic_file, clock
@@ -19,6 +19,7 @@ from node.features.identity.anomalies.detector import RELEASE_TAG, TAG_EVENTS, A
 from node.features.identity.anomalies.metrics import UNUSUAL_ACTIVITY
 from node.features.identity.anomalies.summary import ActivityCursor, MemberActivity, recent_activity, summarize
 from node.management.controllers import Controller, ControllerContext
+from node.management.events import read_new_events
 from node.schemas.base import Schema
 from node.schemas.replication import MAX_BODY_BYTES
 from node.telemetry.audit import AuditRecord
@@ -84,7 +85,7 @@ def _read_changes(after: int, txn: ReadTxn) -> tuple[int, list[AuditRecord], lis
     """Return the newest cursor, the changes after a cursor, and the arguments for `observe_tag`."""
     latest = latest_cursor(txn)
     oldest = anchor(txn)
-    found = read_events(txn, max(after, latest - MAX_EVENTS, oldest.cursor), MAX_EVENTS).events
+    found = read_new_events(txn, max(after, latest - MAX_EVENTS), types="", limit=MAX_EVENTS).events
     releases = (e for e in found if e.type == "tag.set" and RELEASE_TAG.fullmatch(e.tag) and e.actor[:7] != "system:")
     tags = [(e, tag_history(txn, e.repository, e.tag, e.cursor, TAG_EVENTS), oldest.time_ms) for e in releases]
     return latest, [AuditRecord("", e.type, e.actor, e.address, e.region) for e in found], tags

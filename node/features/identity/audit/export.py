@@ -25,9 +25,10 @@ from node.features.identity.audit.checkpoints import CHECKPOINT_KIND, AuditCheck
 from node.features.identity.audit.files import START, Position, scan_files
 from node.features.identity.audit.metrics import AUDIT_EXPORTED
 from node.management.controllers import Controller, ControllerContext
+from node.metadata.watch import EVENTS
 from node.telemetry.audit import AUDIT_DIRECTORY, CATEGORIES, AuditRecord
 
-POLL_SECONDS = 1.0
+BATCH_SECONDS = 1.0  # How long records accumulate before they are sent.
 TIMEOUT_SECONDS = 10.0
 DISABLED_SECONDS = 3600.0  # How long a leader without an endpoint keeps the events for a leader that has one.
 BATCH_SIZE = 1000
@@ -55,17 +56,24 @@ async def export_files(context: ControllerContext) -> None:
         if positions != saved:
             with suppress(OSError):  # If the disk is full, the export continues, and a restart repeats some records.
                 await asyncio.to_thread(atomic_file.put, directory / "exported", msgspec.json.encode(positions))
-        await asyncio.sleep(0 if has_more else POLL_SECONDS)
+        await asyncio.sleep(0 if has_more else BATCH_SECONDS)
 
 
 async def export_events(context: ControllerContext) -> None:
-    """Send the events, and each checkpoint together with the event that stored it."""
+    """Send the events, and each checkpoint together with the event that stored it.
+
+    This reads the rows as audit records instead of using `context.events`, because a damaged row must be sent too.
+    """
+    changes = context.watch(EVENTS)
     while context.config.audit.otlp_endpoint:
         logs, cursor = await context.read(partial(_next_events, context.name))
         if logs:
             await _send(context.config, logs)
             await context.propose(SaveCursor(context.name, cursor))
-        await asyncio.sleep(0 if len(logs) >= BATCH_SIZE else POLL_SECONDS)
+        if len(logs) < BATCH_SIZE:
+            await asyncio.sleep(BATCH_SECONDS)
+            await changes.wait()
+
     async for _ in context.every(DISABLED_SECONDS):  # The cursor of an earlier export must not delay trimming.
         saved, (_anchor, latest) = await context.read(lambda t: (controller_cursor(t, context.name), cursor_range(t)))
         if saved not in (None, latest):

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
+import math
 from datetime import datetime
 from functools import partial
 from typing import NamedTuple
@@ -20,7 +20,7 @@ from node.features.lifecycle.retention.planner import PlanInputs
 from node.features.lifecycle.retention.pulls import collect_pulls
 from node.management.controllers import Controller, ControllerContext
 
-POLL_SECONDS = 2.0
+MIN_PAUSE_SECONDS = 2.0  # Limits the attempts to run an overdue policy while the clock is not confirmed.
 PIN_CLEANUP_SECONDS = 3600.0
 
 log = logging.getLogger(__name__)
@@ -56,20 +56,18 @@ async def run_policies(context: ControllerContext) -> None:
     cleaned_at = clock.monotonic()
     ran: dict[str, tuple[int, bool]] = {}  # The time of each policy's last run here, and whether it removed nothing.
     noticed: dict[int, int] = {}
+    changes = context.watch(RETENTION_KIND, runs.RUN_KIND)
     try:
         while True:
-            await asyncio.sleep(POLL_SECONDS)
             states, now_ms = await context.read(policy_states), clock.cluster_ms()
             states = _without_future_times(states, noticed, now_ms)
             ran = {name: last for name, last in ran.items() if not clock.is_future(last[0], now_ms)}
             ran = {name: last for name, last in ran.items() if name in states and last[0] >= states[name].last_ms}
             held = {name: each.is_held and not ran.get(name, (0, False))[1] for name, each in states.items()}
             gauge.replace_series(held)
-            due = frozenset(
-                name
-                for name, each in states.items()
-                if 0 < 1000 * each.interval_seconds <= now_ms - ran.get(name, (each.last_ms,))[0]
-            )
+
+            due_ms = _due_times(states, ran)
+            due = frozenset(name for name, time_ms in due_ms.items() if time_ms <= now_ms)
             if due and await context.is_clock_in_sync():
                 affected = await _run(context, due, {name for name, is_held in held.items() if is_held})
                 ran |= {name: (now_ms, name not in affected) for name in due}
@@ -78,8 +76,21 @@ async def run_policies(context: ControllerContext) -> None:
                 command = await context.read(partial(expired_pins, now_ms))
                 if command and await context.is_clock_in_sync():
                     await context.proposer.propose(command)
+
+            idle_ms = min(due_ms.values(), default=math.inf) - clock.cluster_ms()
+            await changes.wait(max(idle_ms / 1000, MIN_PAUSE_SECONDS))
     finally:
         gauge.replace_series({})  # The next leader reports the policies.
+
+
+def _due_times(states: dict[str, PolicyState], ran: dict[str, tuple[int, bool]]) -> dict[str, int]:
+    """Return the Unix time in milliseconds of the next run of each policy that has an interval."""
+    last_run_ms = {name: time_ms for name, (time_ms, _) in ran.items()}
+    return {
+        name: last_run_ms.get(name, state.last_ms) + 1000 * state.interval_seconds
+        for name, state in states.items()
+        if state.interval_seconds
+    }
 
 
 def _without_future_times(

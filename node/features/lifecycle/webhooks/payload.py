@@ -17,7 +17,9 @@ from consensus.system import clock
 from node.cluster.this_member import ThisMember
 from node.errors import BlobUnknown, RegionDenied
 from node.features.content.catalog.images import MAX_DOCUMENT_BYTES
+from node.management.controllers import ControllerContext
 from node.metadata.background_reads import BackgroundReader
+from node.metadata.watch import EVENTS
 from node.registry.checks import ContentChecks
 from node.registry.images.description import JsonValue, kind_of, platform_of
 from node.registry.purposes import Exemption, Requester
@@ -26,7 +28,6 @@ from replication.stores import StoreError
 
 CONTENT_TYPE = "application/cloudevents+json"
 PARENT_WAIT_SECONDS = 2.0  # Clients push an index after its children.
-PARENT_POLL_SECONDS = 0.1
 MAX_PARENTS = 10
 
 _FIELDS = ("actor", "region", "repository", "tag", "digest", "previous", "resource", "detail")
@@ -61,13 +62,25 @@ def subject_of(event: Event) -> str:
     return f"{event.repository}:{event.tag}" if event.tag else f"{event.repository}@{event.digest}"
 
 
-async def build_body(read: BackgroundReader, this_member: ThisMember, requester: Requester, event: Event) -> bytes:
-    """Return the body for an event. For a manifest that was just pushed by digest, this waits for its index."""
-    data: dict[str, Any] = {"cursor": str(event.cursor), **{name: getattr(event, name) for name in _FIELDS}}
+async def wait_for_parent(context: ControllerContext, event: Event) -> None:
+    """If the event is about a manifest that was just pushed by digest, wait briefly for its index."""
     age_seconds = max(0, clock.cluster_ms() - event.time_ms) / 1000
-    deadline = clock.monotonic() + (PARENT_WAIT_SECONDS - age_seconds if event.type == EventType.MANIFEST_PUSHED else 0)
-    while (image := await read(partial(_describe, event))) and image.may_get_parent and clock.monotonic() < deadline:  # noqa: ASYNC110
-        await asyncio.sleep(PARENT_POLL_SECONDS)
+    if event.type != EventType.MANIFEST_PUSHED or age_seconds >= PARENT_WAIT_SECONDS:
+        return
+
+    def is_settled(txn: ReadTxn) -> bool:
+        image = _describe(event, txn)
+        return not (image and image.may_get_parent)
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(PARENT_WAIT_SECONDS - age_seconds):
+            await context.until(is_settled, EVENTS)
+
+
+async def build_body(read: BackgroundReader, this_member: ThisMember, requester: Requester, event: Event) -> bytes:
+    """Return the body for an event."""
+    data: dict[str, Any] = {"cursor": str(event.cursor), **{name: getattr(event, name) for name in _FIELDS}}
+    image = await read(partial(_describe, event))
     if image:
         checks = ContentChecks(this_member.region, read)
         repository = RepositoryName(event.repository)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
+import math
 import sqlite3
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
@@ -37,7 +37,6 @@ from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
 from replication.stores import StoreError
 
-POLL_SECONDS = 1.0
 RETRY_SECONDS = 900
 STATUS_KIND = "BackupStatus"  # An internal kind, with one resource for each schedule that has run.
 
@@ -111,8 +110,11 @@ async def run_schedules(context: ControllerContext) -> None:
 
 
 async def _run_when_due(context: ControllerContext) -> None:
+    changes = context.watch(BACKUP_SCHEDULE, STATUS_KIND)
     while True:
-        _report(schedules := await context.read(_schedules))
+        schedules = await context.read(_schedules)
+        _report(schedules)
+
         for stored, previous in schedules:
             if stored.version != previous.version or clock.cluster_ms() >= previous.next_run_ms:
                 status = msgspec.json.encode(await _run(context, stored, previous))
@@ -120,7 +122,9 @@ async def _run_when_due(context: ControllerContext) -> None:
                 break  # The other schedules may have changed in the meantime.
         for name in await context.read(_obsolete_statuses):
             await context.propose(WriteResources((ResourceWrite(STATUS_KIND, name, None),)))
-        await asyncio.sleep(POLL_SECONDS)
+
+        next_run_ms = min((last_run.next_run_ms for _, last_run in schedules), default=math.inf)
+        await changes.wait((next_run_ms - clock.cluster_ms()) / 1000)
 
 
 def _report(schedules: Sequence[tuple[StoredResource, ScheduleStatus]]) -> None:

@@ -26,7 +26,7 @@ from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
 
 INTERVAL_SECONDS = 6 * 3600.0
-POLL_SECONDS = 600.0
+DUE_CHECK_SECONDS = 600.0
 
 CheckStatus = Literal["ok", "differs", "undecided", "pending", "skipped", "halted", "unreachable"]
 
@@ -118,7 +118,7 @@ def _member_check(reply: MemberHashes | UnreachableMember, index: int, majority:
 async def check_periodically(context: ControllerContext) -> None:
     """Start a check whenever this member has not taken part in one for INTERVAL_SECONDS."""
     if context.config.cluster.members:
-        async for _ in context.every(POLL_SECONDS):
+        async for _ in context.every(DUE_CHECK_SECONDS):
             latest = await asyncio.to_thread(read_check, context.config.data / "state")
             if abs(clock.cluster_ms() - latest.time_ms) > 1000 * INTERVAL_SECONDS:
                 await context.propose(CheckState())

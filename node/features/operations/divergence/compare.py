@@ -25,6 +25,7 @@ from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
 from node.features.operations.divergence.metrics import HASHES_DISAGREE
+from node.management.controllers import Controller, ControllerContext
 from node.runtime.alarm import raise_alarm, read_alarm
 from node.schemas.base import Schema
 
@@ -138,15 +139,19 @@ async def compare_once(this_member: ThisMember, cluster: ClusterClient) -> Misma
     return find_mismatch(own, [each for each in replies if isinstance(each, MemberHashes)], voters)
 
 
-async def compare_periodically(this_member: ThisMember, cluster: ClusterClient) -> None:
+async def compare_periodically(context: ControllerContext) -> None:
     """Compare hashes until cancelled, and raise the alarm if this member is outside the majority."""
+    this_member = context.cluster.this_member
     previous = None
-    while True:
+    while context.config.cluster.members:
         await asyncio.sleep(INTERVAL_SECONDS)
-        mismatch = await compare_once(this_member, cluster)
+        mismatch = await compare_once(this_member, context.cluster)
         HASHES_DISAGREE.set(mismatch is not None and not mismatch.is_decided)
         if mismatch and mismatch.is_decided:
             await asyncio.to_thread(raise_alarm, this_member.state_dir.parent, mismatch.kind, mismatch.reason)
         elif mismatch and mismatch != previous:
             log.error("hashes_disagree", extra={"kind": mismatch.kind, "reason": mismatch.reason})
         previous = mismatch
+
+
+CONTROLLER = Controller("hash-comparison", compare_periodically, on_every_member=True, needs_store=False)

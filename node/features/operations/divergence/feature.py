@@ -7,7 +7,7 @@ def _server_parts() -> ServerParts:
     from node.features.operations.divergence import check, compare, metrics
 
     return ServerParts(
-        controllers=(check.CONTROLLER,),
+        controllers=(check.CONTROLLER, compare.CONTROLLER),
         operations=(check.start_check, check.get_check),
         peer_calls=(compare.hashes,),
         metrics=metrics.METRICS,

@@ -44,7 +44,7 @@ from node.schemas.api import ApiRequest
 from node.schemas.base import NoArguments, Schema
 
 KIND, NAME = "ClusterAuthority", "default"  # An internal kind, which the API does not expose.
-POLL_SECONDS = 0.5  # Longer than the metadata server needs to load new files.
+STEP_SECONDS = 0.5  # The pause in each step of a rotation. Longer than the metadata server needs to load new files.
 NEW_CA_SECONDS = 20.0  # How long a request waits for a new cluster to store its CA.
 REPLACEMENT_SECONDS = 60.0  # How long a rotation waits for the successor of a replaced member.
 
@@ -144,8 +144,8 @@ async def _find_authority(services: Services) -> Authority | None:
         )
     try:
         async with asyncio.timeout(NEW_CA_SECONDS):
-            while new_ca_file(config).exists():  # noqa: ASYNC110
-                await asyncio.sleep(POLL_SECONDS / 10)
+            if new_ca_file(config).exists():
+                await services.watch.until(services.this_member.read, lambda txn: get_authority(txn, config.cluster.id))
     except TimeoutError as error:
         raise SecretUnavailable("the new cluster has not stored its CA yet; try again") from error
     return await services.read(lambda txn: get_authority(txn, config.cluster.id))
@@ -263,11 +263,17 @@ async def _status(services: Services, authority: Authority) -> CaStatus:
 async def advance_rotation(context: ControllerContext) -> None:
     """Take the next step of a rotation whenever all members have finished the previous one."""
     config = context.config
+
+    def rotating_authority(txn: ReadTxn) -> Authority | None:
+        authority = get_authority(txn, config.cluster.id)
+        return authority if authority and authority.is_rotating else None
+
     while config.cluster.members:
-        authority = await context.read(lambda txn: get_authority(txn, config.cluster.id))
-        is_due = authority and authority.is_rotating and not await waiting_for(authority, config, context.cluster)
-        await asyncio.sleep(POLL_SECONDS)
-        if authority and is_due and not is_replacing_a_member(await context.read(get_membership), clock.cluster_ms()):
+        authority = await context.until(rotating_authority, KIND)
+        is_due = not await waiting_for(authority, config, context.cluster)
+        await asyncio.sleep(STEP_SECONDS)
+
+        if is_due and not is_replacing_a_member(await context.read(get_membership), clock.cluster_ms()):
             signer, previous = (authority.next, authority.signer) if authority.next else (authority.signer, None)
             await store_authority(context.proposer, Authority(signer, previous=previous, version=authority.version))
             log.info("ca_rotation_advanced", extra={"finished": previous is None})

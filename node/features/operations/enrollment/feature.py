@@ -4,10 +4,10 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.operations.enrollment import authority, join, metrics, tokens
+    from node.features.operations.enrollment import authority, join, metrics, renewal, tokens
 
     return ServerParts(
-        controllers=(authority.CONTROLLER,),
+        controllers=(authority.CONTROLLER, renewal.CONTROLLER),
         operations=(
             tokens.create_tokens,
             tokens.replace_member,

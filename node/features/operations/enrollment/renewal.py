@@ -15,8 +15,7 @@ from cryptography import x509
 from consensus.errors import ConsensusError
 from consensus.proposer import Proposer
 from consensus.state.cluster import get_membership
-from consensus.state.view import ReadTxn
-from consensus.system import clock
+from consensus.system.backoff import Backoff
 from consensus.system.directories import remove_file
 from node.config.schema import Config
 from node.errors import RegistryError
@@ -29,8 +28,10 @@ from node.features.operations.enrollment.authority import (
     store_authority,
 )
 from node.features.operations.enrollment.metrics import CERTIFICATE_EXPIRY
+from node.management.controllers import Controller, ControllerContext
 from node.metadata.background_reads import BackgroundReader
 from node.metadata.rpc import MetadataClient
+from node.metadata.watch import LEADERSHIP
 from node.pki import credentials, shared_key
 from node.pki.ca import (
     RENEW_BEFORE,
@@ -43,7 +44,7 @@ from node.pki.certificates import MemberCertificate, utc_now
 from node.pki.reloading import TlsConfigError
 from node.resources.keys import KEY_KIND, Keyring
 
-POLL_SECONDS = 0.5
+MIN_RETRY_SECONDS = 0.5
 CHECK_SECONDS = 30.0  # The interval between checks while nothing changes, and the longest retry delay.
 
 log = logging.getLogger(__name__)
@@ -63,28 +64,6 @@ class Renewal:
     metadata: MetadataClient
     proposer: Proposer
     keyring: Keyring
-
-    async def run(self) -> None:
-        """Run until cancelled."""
-        checked = None
-        due_at = 0.0
-        delay = 0.0
-        last_reason = ""
-        while True:
-            versions = await self.read(_versions)
-            if versions != checked or clock.monotonic() >= due_at:
-                reason = ""
-                try:
-                    has_all_keys = await self.check()
-                except (ConsensusError, RegistryError, TlsConfigError, CertificateAuthorityError, OSError) as error:
-                    has_all_keys, reason = False, str(error)
-                if reason not in ("", last_reason):
-                    log.warning("certificate_check_failed", extra={"reason": reason})
-                delay = min(2 * delay, CHECK_SECONDS) if versions == checked else POLL_SECONDS
-                checked = versions
-                last_reason = reason
-                due_at = clock.monotonic() + (CHECK_SECONDS if has_all_keys else delay)
-            await asyncio.sleep(POLL_SECONDS)
 
     async def check(self) -> bool:
         """Update the files if necessary, and return whether this member has all secret keys."""
@@ -146,5 +125,26 @@ def _trust_differs(own: MemberCertificate, authority: Authority) -> bool:
     return own.trusted != [each.certificate for each in authority.trusted]
 
 
-def _versions(txn: ReadTxn) -> tuple[int, ...]:
-    return txn.kind_mod_index(KIND), txn.kind_mod_index(KEY_KIND)
+async def renew_certificate(context: ControllerContext) -> None:
+    """Check the files after each change to the CA or the keys, and retry failures. A standalone node has no files."""
+    renewal = Renewal(context.config, context.read, context.metadata, context.proposer, context.keyring)
+    changes = context.watch(KIND, KEY_KIND, LEADERSHIP)
+    backoff = Backoff(MIN_RETRY_SECONDS, CHECK_SECONDS)
+    last_reason = ""
+    while context.config.cluster.members:
+        try:
+            is_complete = await renewal.check()
+            last_reason = ""
+        except (ConsensusError, RegistryError, TlsConfigError, CertificateAuthorityError, OSError) as error:
+            is_complete = False
+            if str(error) != last_reason:
+                last_reason = str(error)
+                log.warning("certificate_check_failed", extra={"reason": last_reason})
+
+        checked_versions = changes.seen
+        await changes.wait(CHECK_SECONDS if is_complete else backoff.next_delay())
+        if is_complete or changes.seen != checked_versions:
+            backoff.reset()
+
+
+CONTROLLER = Controller("certificate-renewal", renew_certificate, on_every_member=True, needs_store=False)

@@ -15,6 +15,7 @@ from msgspec import Meta
 from consensus.model.spec import ResourceSpec
 from consensus.state.commands import RaiseClusterVersion
 from consensus.state.view import ReadTxn
+from consensus.system.backoff import Backoff
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 from node.access import Action
 from node.cluster.calls import MemberContext, peer_call
@@ -93,20 +94,20 @@ async def get_cluster_version(services: Services, _: ApiRequest) -> ClusterVersi
 
 async def raise_version(context: ControllerContext) -> None:
     """Raise the cluster version as far as all members allow, until it is the highest that this build supports."""
-    interval = FIRST_INTERVAL_SECONDS
-    while True:
-        current, held = await context.read(_version_and_hold)
-        if current >= MAX_CLUSTER_VERSION:
-            return
-        members = () if held else await _member_versions(context.cluster)
-        supported = min((each.max_cluster_version or 0 for each in members), default=0)
+    backoff = Backoff(FIRST_INTERVAL_SECONDS, INTERVAL_SECONDS)
+    while await context.read(lambda txn: txn.cluster_version) < MAX_CLUSTER_VERSION:
+        await context.until(lambda txn: not _is_held(txn), UPGRADE_POLICY)
+        members = await _member_versions(context.cluster)
+        supported = min(member.max_cluster_version or 0 for member in members)
+
         # Read the hold again, because querying the members can take seconds.
-        if supported > current and not (await context.read(_version_and_hold))[1]:
+        current, held = await context.read(_version_and_hold)
+        if supported > current and not held:
             await context.propose(RaiseClusterVersion(supported))
             log.info("cluster_version_raised", extra={"version": supported})
-        await asyncio.sleep(interval)
+
+        await asyncio.sleep(backoff.next_delay())
         await context.metadata.sync()
-        interval = min(2 * interval, INTERVAL_SECONDS)
 
 
 async def _member_versions(cluster: ClusterClient) -> tuple[MemberVersion, ...]:
@@ -119,7 +120,11 @@ async def _member_versions(cluster: ClusterClient) -> tuple[MemberVersion, ...]:
 
 
 def _version_and_hold(txn: ReadTxn) -> tuple[int, bool]:
-    return txn.cluster_version, (UPGRADE_POLICY.get(txn) or UpgradePolicy()).hold
+    return txn.cluster_version, _is_held(txn)
+
+
+def _is_held(txn: ReadTxn) -> bool:
+    return (UPGRADE_POLICY.get(txn) or UpgradePolicy()).hold
 
 
 CONTROLLER = Controller("upgrade", raise_version)

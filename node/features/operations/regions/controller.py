@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -10,32 +11,45 @@ from consensus.errors import LogUnavailable
 from consensus.state.cluster import get_membership
 from consensus.state.commands import ResourceWrite, WriteResources
 from consensus.state.view import ReadTxn
+from consensus.system import clock
 from node.cluster.client import ClusterClient
-from node.cluster.drains import DRAIN_KIND, active_drains, stored_drains
+from node.cluster.drains import DRAIN_KIND, Drain, active_drains, stored_drains
 from node.features.operations.regions.metrics import REGION_DRAINED
 from node.features.operations.regions.report import HealthRequest, MemberHealth, member_health
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.rpc import MetadataClient
+from node.metadata.watch import MEMBERSHIP
 
-INTERVAL_SECONDS = 0.5
-REPORT_SECONDS = 1.0
+HAND_OVER_SECONDS = 0.5  # The pause between attempts to move the leadership.
 
 
 async def maintain_drains(context: ControllerContext) -> None:
     """Run until cancelled. A standalone node has nothing to do."""
+    changes = context.watch(DRAIN_KIND, MEMBERSHIP)
     while context.config.cluster.members:
+        drains = await context.read(active_drains)
         if command := await context.read(_delete_ended):
             await context.proposer.propose(command)
-        if context.config.node.region in await context.read(active_drains):
+
+        if context.config.node.region in drains:
             await hand_over(context.cluster, context.metadata, await context.read(_successors))
-        await asyncio.sleep(INTERVAL_SECONDS)
+            await changes.wait(HAND_OVER_SECONDS)
+        else:
+            await changes.wait(_seconds_until_first_end(drains))
 
 
 async def report_drain(context: ControllerContext) -> None:
     """Set the gauge that shows whether this member's region is drained, until cancelled."""
+    changes = context.watch(DRAIN_KIND, MEMBERSHIP)
     while context.config.cluster.members:
-        REGION_DRAINED.set(context.config.node.region in await context.read(active_drains))
-        await asyncio.sleep(REPORT_SECONDS)
+        drains = await context.read(active_drains)
+        REGION_DRAINED.set(context.config.node.region in drains)
+        await changes.wait(_seconds_until_first_end(drains))
+
+
+def _seconds_until_first_end(drains: dict[str, Drain]) -> float:
+    ends_ms = [drain.until_ms for drain in drains.values() if drain.until_ms is not None]
+    return (min(ends_ms, default=math.inf) - clock.cluster_ms()) / 1000
 
 
 async def hand_over(cluster: ClusterClient, metadata: MetadataClient, names: Sequence[str]) -> None:

@@ -26,6 +26,7 @@ from consensus.system import clock
 from node.cluster.inventory_db import InventoryReader
 from node.errors import RegistryError
 from node.management.controllers import Controller, ControllerContext
+from node.metadata.watch import EVENTS
 from replication.placement.rules import denied_regions
 from replication.stores import StoreError
 
@@ -75,8 +76,12 @@ class ReplicatedImageTracker:
         self._complete: dict[_Image, tuple[list[Digest], list[TaggedImage]]] = {}  # Not yet confirmed by the store.
         self._ready: dict[TaggedImage, None] = {}
 
-    async def run_round(self) -> None:
-        """Examine the images that may have become complete, and propose at most one command."""
+    async def run_round(self) -> bool:
+        """Examine the images that may have become complete, and propose at most one command.
+
+        Return whether another round may find something without a new tag, for example because a blob arrives.
+        """
+        scanned_before = self._scanned
         await self._this_member.read(self._examine)
         digests = list({digest for blobs, _ in self._complete.values() for digest in blobs})
         present = set((await self._this_member.presence(digests, include_report=False)).present)
@@ -91,6 +96,7 @@ class ReplicatedImageTracker:
             await self._context.propose(RecordReplicated(batch))
             for each in batch:
                 del self._ready[each]
+        return self._scanned != scanned_before or bool(self._due or self._waiting or self._ready)
 
     def _examine(self, txn: ReadTxn) -> None:
         with closing(InventoryReader(self._inventory)) as inventory:
@@ -157,6 +163,7 @@ def _tracked_since(txn: ReadTxn) -> tuple[int, int]:
 
 async def report_replicated_images(context: ControllerContext) -> None:
     """Report complete images until cancelled. A standalone node has no inventory, and reports nothing."""
+    changes = context.watch(EVENTS)
     last_reason = ""
     while context.inventory:
         tracker = ReplicatedImageTracker(context, context.inventory)
@@ -164,7 +171,8 @@ async def report_replicated_images(context: ControllerContext) -> None:
         while clock.monotonic() < reset_at:
             await asyncio.sleep(INTERVAL_SECONDS)
             try:
-                await tracker.run_round()
+                if not await tracker.run_round():
+                    await changes.wait()
             except (ConsensusError, RegistryError, StoreError, sqlite3.Error) as error:
                 if str(error) != last_reason:  # A restart of the controller would examine every tag again.
                     log.info("replication_report_delayed", extra={"reason": (last_reason := str(error))})

@@ -7,14 +7,15 @@ is reachable and has a quorum. Two members may run a mirror for a short time, wh
 from __future__ import annotations
 
 import asyncio
+import math
 from contextlib import suppress
 from datetime import datetime
 
-from consensus.errors import LogUnavailable
 from consensus.state.cluster import get_membership
 from consensus.state.resources import StoredResource
 from consensus.system import clock
-from node.features.registries.mirrors.kinds import Mirror
+from consensus.system.tasks import task_group
+from node.features.registries.mirrors.kinds import MIRROR, Mirror
 from node.features.registries.mirrors.metrics import MIRROR_BACKLOG, MIRROR_FAILED, MIRROR_FAILING, MIRROR_SKIPPED
 from node.features.registries.mirrors.sender import MirrorSender
 from node.features.registries.mirrors.status import (
@@ -25,8 +26,11 @@ from node.features.registries.mirrors.status import (
     write_report,
 )
 from node.features.security.scanning.settings import SETTINGS_KINDS
-from node.management.controllers import POLL_SECONDS, Controller, ControllerContext
+from node.management.controllers import Controller, ControllerContext
+from node.metadata.watch import LEADERSHIP, MEMBERSHIP
 from node.schemas.base import NoArguments
+
+REPORT_SECONDS = 0.5  # The interval at which the report is written, and those of other members are read.
 
 
 async def run_mirrors(context: ControllerContext) -> None:
@@ -35,34 +39,37 @@ async def run_mirrors(context: ControllerContext) -> None:
     A change to a mirror, a residency rule or the settings of admission cancels its copies and starts it again.
     """
     senders: dict[tuple[StoredResource, int], tuple[MirrorSender, asyncio.Task[None]]] = {}
+    changes = context.watch(MIRROR, MEMBERSHIP, LEADERSHIP, *SETTINGS_KINDS)
     try:
-        async with asyncio.TaskGroup() as group:
+        async with task_group() as group:
             while True:
+                mirrors = await context.read(read_mirrors)
                 settings = await context.read(lambda txn: txn.kind_mod_index(*SETTINGS_KINDS))
-                wanted = {(stored, settings): spec for stored, spec in await _own_mirrors(context)}
+                wanted = {(stored, settings): spec for stored, spec in await _own_mirrors(context, mirrors)}
+
                 for key in senders.keys() - wanted.keys():
                     senders.pop(key)[1].cancel()
                 for key in wanted.keys() - senders.keys():
                     sender = MirrorSender(context, key[0], wanted[key])
                     senders[key] = sender, group.create_task(sender.run())
-                _publish_metrics(statuses := [sender.status() for sender, _ in senders.values()])
+
+                statuses = [sender.status() for sender, _ in senders.values()]
+                _publish_metrics(statuses)
                 with suppress(OSError):  # A full disk must not stop the mirrors.
                     await asyncio.to_thread(write_report, context.cluster.this_member, statuses)
-                await asyncio.sleep(2 * POLL_SECONDS)
-    except ExceptionGroup as errors:
-        raise errors.exceptions[0] from None
+                await changes.wait(REPORT_SECONDS if mirrors else math.inf)
     finally:
         _publish_metrics([])
 
 
-async def _own_mirrors(context: ControllerContext) -> list[tuple[StoredResource, Mirror]]:
-    mirrors, membership = await context.read(lambda txn: (read_mirrors(txn), get_membership(txn)))
-    node = context.config.node
-    status = None
-    with suppress(LogUnavailable):
-        status = await context.metadata.status() if mirrors else None
-    if status is None or not status.caught_up:
+async def _own_mirrors(
+    context: ControllerContext, mirrors: list[tuple[StoredResource, Mirror]]
+) -> list[tuple[StoredResource, Mirror]]:
+    if not (mirrors and context.state_watch.leadership.caught_up):
         return []
+
+    node = context.config.node
+    membership = await context.read(get_membership)
     regions = {each.name: each.region for each in membership.members} if membership else {}
     is_local = any(spec.region == node.region for _, spec in mirrors)
     earlier = [name for name, region in regions.items() if is_local and region == node.region and name < node.name]
@@ -72,7 +79,7 @@ async def _own_mirrors(context: ControllerContext) -> list[tuple[StoredResource,
     def is_own(name: str, region: str) -> bool:
         if region and region in regions.values():
             return region == node.region and name not in taken
-        return status.leader == node.name or not context.config.cluster.members  # It also reports an unknown region.
+        return context.leading_term is not None  # The leader also reports an unknown region.
 
     return [(stored, spec) for stored, spec in mirrors if not spec.paused and is_own(stored.name, spec.region)]
 

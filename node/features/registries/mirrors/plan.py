@@ -16,7 +16,6 @@ from consensus.state.view import ReadTxn
 from node.features.registries.mirrors.kinds import Mirror
 from node.registry.images.graph import MAX_RELATIVES, ManifestReader
 
-MAX_EVENTS = 500
 MAX_TAG_HISTORY = 100
 
 _TAG_TIME = "SELECT coalesce({source_ms}, t.time_ms) FROM tags t WHERE repository = ? AND name = ?"
@@ -75,17 +74,16 @@ def tag_page(spec: Mirror, repository: RepositoryName, after: str, limit: int, t
     return [name for (name,) in rows]
 
 
-def changed_tags(spec: Mirror, cursor: int, txn: ReadTxn) -> tuple[list[MirroredTag], events.EventBatch]:
-    """Return the tags that the events after `cursor` may affect, and those events. Raises CursorExpired."""
-    batch = events.read_events(txn, cursor, MAX_EVENTS)
+def changed_tags(spec: Mirror, changes: list[events.Event], txn: ReadTxn) -> list[MirroredTag]:
+    """Return the tags that some events may affect."""
     changed = list[MirroredTag]()
-    for event in batch.events:
+    for event in changes:
         if event.digest and event.type != "image.replicated" and spec.selects_repository(event.repository):
             repository = RepositoryName(event.repository)
             names = [event.tag] if event.tag else _tags_that_reach(txn, repository, [Digest.parse(event.digest)])
             names += _tags_that_reach(txn, repository, filter(None, map(attachment_subject, names)))
             changed += (MirroredTag(repository, Tag(name)) for name in names)
-    return changed, batch
+    return changed
 
 
 def tag_time(item: MirroredTag, txn: ReadTxn) -> int | None:

@@ -9,15 +9,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections.abc import Callable
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import NamedTuple
 
-from consensus.errors import ConsensusError, CursorExpired, InvalidName
+from consensus.errors import ConsensusError, InvalidName
 from consensus.model.names import RepositoryName, Tag
 from consensus.state import events
 from consensus.state.resources import StoredResource
 from consensus.system import clock
+from consensus.system.backoff import Backoff
 from consensus.system.tasks import run_all
 from node.errors import ImageRefused, MemberUnreachable, RegionDenied, RegistryError, TooLarge
 from node.features.registries.distribution.copy import CopyError
@@ -27,12 +29,13 @@ from node.features.registries.mirrors.kinds import MIRROR, Mirror
 from node.features.registries.mirrors.plan import ImageSkipped, MirroredTag, changed_tags, tag_page
 from node.features.registries.mirrors.status import MAX_LISTED, MirrorProblem, MirrorStatus
 from node.features.registries.mirrors.transfer import MirrorTarget
-from node.management.controllers import POLL_SECONDS, ControllerContext
+from node.management.controllers import ControllerContext
 from node.outbound import Outbound
 from node.telemetry.logs import timestamp
 
 CONCURRENT_IMAGES = 4
 PAGE_SIZE = 500
+EVENT_BATCH_SIZE = 500
 MAX_QUEUED = 10_000
 MAX_PROBLEMS = 10_000
 COMPARE_SECONDS = 6 * 3600.0
@@ -60,6 +63,7 @@ class MirrorSender:
         self._failed = dict[MirroredTag, _Problem]()
         self._skipped = dict[MirroredTag, _Problem]()
         self._running = set[MirroredTag]()
+        self._queues_changed = asyncio.Event()
         self._compare_at = 0.0
         self._is_listing = True
         self._unlisted = 0
@@ -107,58 +111,81 @@ class MirrorSender:
             # One task prefers retries, so that neither they nor a long comparison can hold up the other.
             orders = [(self._unchecked, self._retries)] * (CONCURRENT_IMAGES - 1) + [(self._retries, self._unchecked)]
             copying = (self._copy_queued(target, self._changed, *each) for each in orders)
-            await run_all([self._follow_events(cursor), self._compare_repeatedly(), *copying])
+            await run_all([self._follow_events(cursor), self._queue_retries(), self._compare_repeatedly(), *copying])
 
     async def _follow_events(self, cursor: int) -> None:
-        while True:
-            has_more = False
-            try:
-                if len(self._changed) < MAX_QUEUED:
-                    changed, batch = await self._context.read(partial(changed_tags, self._spec, cursor))
-                    self._changed |= dict.fromkeys(changed)
-                    cursor = batch.cursor
-                    has_more = batch.more
-            except CursorExpired:
-                cursor = await self._context.read(events.latest_cursor)
+        async for batch in self._context.events(cursor=cursor, limit=EVENT_BATCH_SIZE):
+            await self._until(lambda: len(self._changed) < MAX_QUEUED)
+            if batch.missed:
                 self._compare_at = 0.0
+            changed = await self._context.read(partial(changed_tags, self._spec, batch.events))
+            self._changed |= dict.fromkeys(changed)
+            self._notify()
+
+    async def _queue_retries(self) -> None:
+        """Queue the images whose retry is due. Each round also starts a comparison that has become due."""
+        while True:
             now = clock.monotonic()
-            due = (item for item, each in (self._failed | self._skipped).items() if each.retry_at <= now)
-            self._retries |= dict.fromkeys(item for item in due if item not in self._running)
-            await asyncio.sleep(0 if has_more else POLL_SECONDS)
+            next_round_at = now + MIN_RETRY_SECONDS  # No new problem is due earlier.
+            for tag, problem in (self._failed | self._skipped).items():
+                if problem.retry_at > now:
+                    next_round_at = min(next_round_at, problem.retry_at)
+                elif tag not in self._running:
+                    self._retries[tag] = None
+
+            self._notify()
+            await asyncio.sleep(max(next_round_at - now, MIN_RETRY_SECONDS / 4))
 
     async def _compare_repeatedly(self) -> None:
-        read = self._context.read
         while True:
-            if clock.monotonic() >= self._compare_at:
-                self._compare_at = clock.monotonic() + COMPARE_SECONDS
-                self._is_listing = True
-                rows = await read(lambda txn: txn.query("SELECT name, tags FROM repositories ORDER BY name"))
-                counts = await asyncio.to_thread(_selected, self._spec, rows)
-                self._unlisted = sum(counts.values())
-                for repository in counts:
-                    after = ""
-                    while names := await read(partial(tag_page, self._spec, repository, after, PAGE_SIZE)):
-                        self._unchecked |= dict.fromkeys(MirroredTag(repository, Tag(name)) for name in names)
-                        after = names[-1]
-                        self._unlisted = max(0, self._unlisted - len(names))
-                        while len(self._unchecked) > PAGE_SIZE:  # noqa: ASYNC110
-                            await asyncio.sleep(POLL_SECONDS)
-                self._is_listing = False
-                self._unlisted = 0
-            await asyncio.sleep(POLL_SECONDS)
+            await self._until(lambda: clock.monotonic() >= self._compare_at)
+            self._compare_at = clock.monotonic() + COMPARE_SECONDS
+            self._is_listing = True
+
+            rows = await self._context.read(lambda txn: txn.query("SELECT name, tags FROM repositories ORDER BY name"))
+            counts = await asyncio.to_thread(_selected, self._spec, rows)
+            self._unlisted = sum(counts.values())
+            for repository in counts:
+                await self._queue_tags(repository)
+
+            self._is_listing = False
+            self._unlisted = 0
+
+    async def _queue_tags(self, repository: RepositoryName) -> None:
+        after = ""
+        while names := await self._context.read(partial(tag_page, self._spec, repository, after, PAGE_SIZE)):
+            self._unchecked |= dict.fromkeys(MirroredTag(repository, Tag(name)) for name in names)
+            self._unlisted = max(0, self._unlisted - len(names))
+            after = names[-1]
+
+            self._notify()
+            await self._until(lambda: len(self._unchecked) <= PAGE_SIZE)
 
     async def _copy_queued(self, target: MirrorTarget, *queues: dict[MirroredTag, None]) -> None:
         while True:
-            if (item := next((each for queue in queues for each in queue if each not in self._running), None)) is None:
-                await asyncio.sleep(POLL_SECONDS)
+            available = (tag for tag in chain(*queues) if tag not in self._running)
+            tag = next(available, None)
+            if tag is None:
+                await self._queues_changed.wait()
                 continue
+
             for queue in queues:
-                queue.pop(item, None)
-            self._running.add(item)
+                queue.pop(tag, None)
+            self._running.add(tag)
+            self._notify()
             try:
-                await self._copy(target, item)
+                await self._copy(target, tag)
             finally:
-                self._running.remove(item)
+                self._running.remove(tag)
+
+    def _notify(self) -> None:
+        """Wake the tasks that are waiting for work or for room in a queue."""
+        self._queues_changed.set()
+        self._queues_changed.clear()
+
+    async def _until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            await self._queues_changed.wait()
 
     async def _copy(self, target: MirrorTarget, item: MirroredTag) -> None:
         try:
@@ -196,15 +223,16 @@ class MirrorSender:
 
 async def _wait_for_target(target: MirrorTarget, failure: CopyError) -> None:
     """Return at once if the failure is about one image. Otherwise wait, so that the other images stay queued."""
-    delay = MIN_RETRY_SECONDS
-    await asyncio.sleep(min(failure.retry_seconds or delay, MAX_RETRY_SECONDS) if failure.status == 429 else 0)
+    if failure.status == 429:
+        await asyncio.sleep(min(failure.retry_seconds or MIN_RETRY_SECONDS, MAX_RETRY_SECONDS))
+
+    backoff = Backoff(MIN_RETRY_SECONDS, MAX_PING_SECONDS)
     while failure.is_transient or failure.status == 401:
         try:
             return await target.ping()
         except RemoteError as error:
             failure = CopyError("target", error)
-        await asyncio.sleep(delay)
-        delay = min(2 * delay, MAX_PING_SECONDS)
+        await asyncio.sleep(backoff.next_delay())
     return None
 
 

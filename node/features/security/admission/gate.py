@@ -31,10 +31,10 @@ from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSetting
 from node.management.hooks import GatewayHooks, HookContext
 from node.metadata.background_reads import BackgroundReader
 from node.metadata.lease_reads import is_stale_request
+from node.metadata.watch import ANY_WRITE, StateWatch
 
 WAIT_SECONDS = 8.0  # How long a request waits for a verification or scan that could admit its image.
 PROPOSE_SECONDS = 2.0
-POLL_SECONDS = 0.1
 MAX_WAITING = 1000
 MAX_CACHED = 20_000
 MAX_REASON_CHARACTERS = 1500
@@ -51,7 +51,8 @@ class _Key(NamedTuple):
 class AdmissionGate:
     """The implementation of `node.registry.admission.AdmissionCheck`. `read` makes linearizable reads."""
 
-    def __init__(self, read: BackgroundReader, this_member: ThisMember, proposer: Proposer) -> None:
+    def __init__(self, read: BackgroundReader, this_member: ThisMember, proposer: Proposer, watch: StateWatch) -> None:
+        self._watch = watch
         self._read = read
         self._this_member = this_member
         self._proposer = proposer
@@ -75,21 +76,17 @@ class AdmissionGate:
         key = _Key(repository, digest, target)
         deadline = clock.monotonic() + WAIT_SECONDS
         verdict = await self.verdict(*key)
-        self._waiting += 1
-        try:
-            while (enforced := verdict.enforced) and all(each.pending for each in enforced) and not is_exempt:
-                if clock.monotonic() > deadline or self._waiting > MAX_WAITING or is_stale_request():
-                    break
-                await asyncio.sleep(POLL_SECONDS)
-                verdict = await self.verdict(*key)
-        finally:
-            self._waiting -= 1
+        may_wait = not is_exempt and self._waiting < MAX_WAITING and not is_stale_request()
+        if may_wait and _is_pending(verdict):
+            verdict = await self._wait_for_jobs(key, deadline)
+
+        enforced = verdict.enforced
         if not verdict.violations:
             return ""
         VIOLATIONS.labels("warned" if not enforced else "bypassed" if is_exempt else "denied").inc()
         if enforced and not is_exempt:
             advice = "Nothing was promoted." if target else "See `meridian admission check`."
-            is_pending = all(violation.pending for violation in enforced)
+            is_pending = _is_pending(verdict)
             reason = f"{name} is blocked by {_describe(enforced).removesuffix('.')}"
             raise ImageRefused(reason, "Retry shortly." if is_pending else advice, is_pending=is_pending)
         return f"{name} does not meet {_describe([*verdict.violations])}"
@@ -116,6 +113,20 @@ class AdmissionGate:
         verdict = await result_of(task)
         await self._read(read)  # The thread may have seen later changes. This waits until every region has them.
         return verdict
+
+    async def _wait_for_jobs(self, key: _Key, deadline: float) -> Verdict:
+        """Return the first verdict that is not pending, or the one at `deadline`."""
+        changes = self._watch.subscribe(ANY_WRITE)
+        self._waiting += 1
+        try:
+            while True:
+                verdict = await self.verdict(*key)
+                remaining_seconds = deadline - clock.monotonic()
+                if not _is_pending(verdict) or remaining_seconds <= 0 or is_stale_request():
+                    return verdict
+                await changes.wait(remaining_seconds)
+        finally:
+            self._waiting -= 1
 
     def _cached(self, key: _Key, version: int) -> Verdict | None:
         now_ms = self._clock.now_ms()
@@ -146,6 +157,11 @@ class AdmissionGate:
             task.exception()  # Every request that waited for the task may have been cancelled.
 
 
+def _is_pending(verdict: Verdict) -> bool:
+    """Return whether the image is refused only because a scan or a verification has not finished."""
+    return bool(verdict.enforced) and all(violation.pending for violation in verdict.enforced)
+
+
 def _version(txn: ReadTxn, repository: RepositoryName, policies: Mapping[str, AdmissionPolicy]) -> int:
     """Return the index of the last change that can affect a verdict in the repository."""
     changed, matched = next(iter(txn.rows(_CHANGES, repository.value)), (0, 0))
@@ -167,4 +183,4 @@ def _executor() -> ThreadPoolExecutor:
 
 def gateway_hooks(context: HookContext) -> GatewayHooks:
     """Check pulls and promotions against the admission policies."""
-    return GatewayHooks(admission=AdmissionGate(context.read, context.this_member, context.proposer))
+    return GatewayHooks(admission=AdmissionGate(context.read, context.this_member, context.proposer, context.watch))

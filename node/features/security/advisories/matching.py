@@ -11,8 +11,10 @@ from msgspec.structs import replace
 from consensus.model.names import Digest
 from consensus.state.commands import ResultStatus
 from consensus.state.scans.commands import FEED_KIND, MAX_BODY_BYTES, Notice, RecordMatches, RecordNotices
+from consensus.state.scans.queries import has_unmatched_packages
 from consensus.state.view import ReadTxn
 from consensus.system import clock
+from consensus.system.backoff import backoff_seconds
 from consensus.version import RELEASE
 from node.errors import BlobUnknown, RegionDenied
 from node.features.security.advisories import feeds, notices
@@ -21,11 +23,11 @@ from node.features.security.inspection import model
 from node.features.security.inspection.model import SEVERITIES, Advisory, PackageMatches
 from node.features.security.inspection.sandbox import SCRATCH_DIRECTORY, InspectionFailed, ProcessLimits
 from node.management.controllers import Controller, ControllerContext
+from node.metadata.watch import Subscription, writes_while
 from node.registry.purposes import Purpose
 from replication.stores import StoreError
 
 INDEX_DIRECTORY = "advisories"  # In the data directory.
-POLL_SECONDS = 0.2
 RETRY_SECONDS = 5.0
 MAX_RETRY_SECONDS = 600.0
 PAGE_SIZE = 2000
@@ -57,6 +59,7 @@ class _Matcher:
 
     async def run(self) -> None:
         """Match packages until the feeds change, which raises _FeedsChanged."""
+        changes = self._context.watch(FEED_KIND, feeds.TASK_KIND, writes_while(has_unmatched_packages))
         failures = 0
         while True:
             try:
@@ -64,8 +67,10 @@ class _Matcher:
                 if self._digest and not self._index(self._digest).exists():
                     async with asyncio.TaskGroup() as group:
                         building = group.create_task(self._build_index())
+                        building.add_done_callback(lambda _: changes.wake())
                         while not building.done():
                             await self._use_previous_index()
+                            await changes.wait()
                     await self._context.read(self._check_version)
                     await feeds.change_feeds(self._context.read, self._context.proposer, building.result())
                 if self._matched_version != self._version:
@@ -77,27 +82,29 @@ class _Matcher:
                 failures = 0
                 if await self._has_failed():
                     await self._context.propose(feeds.write_task(feeds.MATCHING, None))
-                while True:  # noqa: ASYNC110
-                    await asyncio.sleep(0 if await self._match_new(self._digest) else POLL_SECONDS)
+                while True:
+                    if not await self._match_new(self._digest):
+                        await changes.wait()
             except* (InspectionFailed, StoreError, OSError) as errors:
-                await self._back_off(failures := failures + 1, str(errors.exceptions[0]))
+                failures += 1
+                await self._back_off(changes, failures, str(errors.exceptions[0]))
 
     async def _has_failed(self) -> bool:
         return bool(await self._context.read(lambda txn: feeds.read_task(feeds.MATCHING, txn).error))
 
-    async def _back_off(self, failures: int, reason: str) -> None:
+    async def _back_off(self, changes: Subscription, failures: int, reason: str) -> None:
         task = feeds.AdvisoryTask(self._version, clock.cluster_ms(), failures, reason)
         await self._context.propose(feeds.write_task(feeds.MATCHING, task))
-        deadline = clock.monotonic() + min(RETRY_SECONDS * 2 ** min(failures - 1, 10), MAX_RETRY_SECONDS)
+        deadline = clock.monotonic() + backoff_seconds(failures, RETRY_SECONDS, MAX_RETRY_SECONDS)
         while clock.monotonic() < deadline and await self._has_failed():
             await self._use_previous_index()
+            await changes.wait(deadline - clock.monotonic())
 
     async def _use_previous_index(self) -> None:
         """Keep new images from waiting for the index. The pass that follows corrects their matches."""
         await self._context.read(self._check_version)
         if self._matched_version != self._version and (not (digest := self._previous) or self._index(digest).exists()):
             await self._match_new(digest)
-        await asyncio.sleep(POLL_SECONDS)
 
     def _index(self, digest: str) -> Path:
         return self._scratch.parent / INDEX_DIRECTORY / f"{RELEASE}-{digest.removeprefix('sha256:')}.db"

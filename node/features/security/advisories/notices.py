@@ -1,6 +1,5 @@
 """The events that report findings: those of a new scan, and those that an update of the advisories has added."""
 
-import asyncio
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from functools import partial
@@ -9,11 +8,12 @@ import msgspec
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.scans.commands import Notice, RecordNotices
+from consensus.state.scans.queries import has_results
 from consensus.state.view import ReadTxn
 from node.features.security.inspection.model import SEVERITIES, Advisory, PackageMatches
 from node.management.controllers import Controller, ControllerContext
+from node.metadata.watch import ANY_WRITE, writes_while
 
-POLL_SECONDS = 0.25
 MAX_IMAGES, MAX_IDS = 10_000, 3  # Per update, and per event.
 
 _MATCHES = (
@@ -60,13 +60,13 @@ def _summary(digest: Digest, txn: ReadTxn) -> str | None:
 async def report_scans(context: ControllerContext) -> None:
     """Follow each event `scan.cataloged` with `scan.completed`, once the image's packages have been matched."""
     # Reading events saves a cursor through the log, which a cluster without scans does not need.
-    while not await context.read(lambda txn: txn.query("SELECT 1 FROM job_results LIMIT 1")):  # noqa: ASYNC110
-        await asyncio.sleep(POLL_SECONDS)
+    await context.until(has_results, writes_while(has_results))
     async for batch in context.events("scan.cataloged"):
         for event in batch.events:
             digest = Digest.parse(event.digest)
-            while (detail := await context.read(partial(_summary, digest))) is None:  # noqa: ASYNC110
-                await asyncio.sleep(POLL_SECONDS)
+            changes = context.watch(ANY_WRITE)
+            while (detail := await context.read(partial(_summary, digest))) is None:
+                await changes.wait()
             if detail:
                 notice = Notice("scan.completed", detail, RepositoryName(event.repository), digest, event.resource)
                 await context.propose(RecordNotices((notice,)))

@@ -13,7 +13,11 @@ from msgspec.structs import replace
 from consensus.model.globs import END
 from consensus.model.spec import ResourceSpec
 from consensus.state.resources import list_resources
+from consensus.state.scans.commands import FEED_KIND
+from consensus.state.scans.queries import repository_changed_index
+from consensus.state.view import ReadTxn
 from consensus.system import clock
+from consensus.system.backoff import backoff_seconds
 from node.errors import RegistryError
 from node.features.security.advisories import feeds
 from node.features.security.advisories.metrics import (
@@ -31,7 +35,6 @@ from node.registry.rules import Addition
 from node.resources.kinds import ResourceKind
 from replication.stores import StoreError
 
-POLL_SECONDS = 1.0
 RETRY_SECONDS = 30.0
 SYNC_SECONDS = 1800.0
 MAX_DOWNLOAD_BYTES = 4 * 1024**3
@@ -54,24 +57,28 @@ SOURCE = ResourceKind("AdvisorySource", AdvisorySource, max_count=64)
 async def sync_sources(context: ControllerContext) -> None:
     """Sync the sources that are due, one at a time, remove what deleted sources leave, and report the metrics."""
     kinds = (SOURCE.name, feeds.TASK_KIND)
+    changes = context.watch(*kinds, FEED_KIND, _feed_tags_version)
     try:
         while True:
-            await asyncio.sleep(POLL_SECONDS)
             versions, recorded = await context.read(
                 lambda txn: [{each.name: each.version for each in list_resources(txn, kind)} for kind in kinds]
             )
             stored = await context.read(feeds.read_feeds)
             failures = {}
+            idle_seconds = math.inf
             if orphans := {name: None for name, feed in stored.items() if feed.is_synced and name not in versions}:
                 await feeds.change_feeds(context.read, context.proposer, orphans)
             for name in recorded.keys() - {*versions, feeds.MATCHING, feeds.ANNOUNCED}:
                 await context.propose(feeds.write_task(name, None))
             for name, source in (await context.resources(SOURCE) if versions else {}).items():
                 if name in versions:
-                    failures[name] = await _sync_if_due(context, name, source, versions[name], stored.get(name))
+                    task = await _sync_if_due(context, name, source, versions[name], stored.get(name))
+                    failures[name] = task.failures
+                    idle_seconds = min(idle_seconds, _seconds_until_due(task, source))
             SOURCE_FAILURES.replace_series(failures)
             MATCHING_FAILURES.set((await context.read(partial(feeds.read_task, feeds.MATCHING))).failures)
             ADVISORIES_AGE.set(min((clock.age_ms(feed.time_ms) / 1000 for feed in stored.values()), default=0))
+            await changes.wait(idle_seconds)
     finally:
         SOURCE_FAILURES.replace_series({})  # The next leader reports them.
         for gauge in (MATCHING_FAILURES, ADVISORIES_AGE, MATCHING_SECONDS):
@@ -80,25 +87,35 @@ async def sync_sources(context: ControllerContext) -> None:
 
 async def _sync_if_due(
     context: ControllerContext, name: str, source: AdvisorySource, version: int, feed: feeds.Feed | None
-) -> int:
-    """Return the number of failures in a row. A changed source and a damaged feed are due at once."""
+) -> feeds.AdvisoryTask:
+    """Return the state of the source's task. A changed source and a damaged feed are due at once."""
     task = await context.read(partial(feeds.read_task, name))
     task = task if task.version == version else feeds.AdvisoryTask(version)
     is_intact = feed is not None and await context.read(partial(feeds.is_intact, name, feed))
-    delay = RETRY_SECONDS * 2 ** min(task.failures - 1, 30) if task.failures else math.inf if is_intact else 0
-    if clock.age_ms(task.time_ms) >= 1000 * min(delay, source.interval_seconds):
+    needs_repair = not is_intact and not task.failures
+    if needs_repair or _seconds_until_due(task, source) <= 0:
         try:
             conditions = await _sync(context, name, source.url, task.conditions if is_intact else {})
             task = feeds.AdvisoryTask(version, clock.cluster_ms(), conditions=conditions)
         except (OutboundError, InspectionFailed, RegistryError, StoreError, OSError) as error:
             task = replace(task, time_ms=clock.cluster_ms(), failures=task.failures + 1, error=f"cannot sync: {error}")
         await context.propose(feeds.write_task(name, task))
-    return task.failures
+    return task
+
+
+def _seconds_until_due(task: feeds.AdvisoryTask, source: AdvisorySource) -> float:
+    retry_seconds = backoff_seconds(task.failures, RETRY_SECONDS, source.interval_seconds)
+    delay = retry_seconds if task.failures else source.interval_seconds
+    return delay - clock.age_ms(task.time_ms) / 1000
+
+
+def _feed_tags_version(txn: ReadTxn) -> int:
+    """Return a number that grows when a feed's tag is moved or deleted, which damages the feed."""
+    return repository_changed_index(txn, feeds.REPOSITORY)
 
 
 async def _sync(context: ControllerContext, name: str, url: str, conditions: dict[str, str]) -> dict[str, str]:
     """Replace the feed if its content has changed, and return the headers for the next conditional request."""
-    assert context.artifacts
     await context.checks.authorize_add(context.requester(Purpose.OWN_ARTIFACT), Addition(feeds.REPOSITORY))
     (scratch := context.config.data.absolute() / SCRATCH_DIRECTORY).mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(dir=scratch) as work, tempfile.TemporaryDirectory(dir=scratch) as parts:

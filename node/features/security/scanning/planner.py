@@ -7,19 +7,19 @@ change and once an hour. The queue is in the log, and a job leaves it only toget
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from consensus.errors import CursorExpired
 from consensus.model.names import Digest, RepositoryName
 from consensus.state import events
 from consensus.state.cluster import get_membership
 from consensus.state.commands import DeleteManifest
 from consensus.state.scans.commands import FEED_KIND, Job, JobKind, JobPriority
+from consensus.state.scans.queries import has_jobs, has_results
 from consensus.state.view import ReadTxn
 from consensus.system import clock
+from consensus.system.tasks import run_all
 from node.cluster import calls
 from node.cluster.client import UnreachableMember
 from node.errors import TooLarge
@@ -41,10 +41,11 @@ from node.features.security.scanning.results import (
     content_problem,
     stored_result,
 )
-from node.features.security.scanning.settings import ScanSettings
+from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
 from node.features.security.scanning.signatures import SIGNER_KINDS
-from node.management.controllers import POLL_SECONDS, Controller, ControllerContext
+from node.management.controllers import Controller, ControllerContext
 from node.metadata.background_reads import throttle
+from node.metadata.watch import CLUSTER_VERSION, writes_while
 from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import ManifestInfo
 from node.schemas.replication import DigestsRequest
@@ -60,6 +61,7 @@ _MANIFESTS = (
     " ORDER BY m.content DESC, m.repository DESC LIMIT ?"
 )
 _JOBS_OF = "SELECT kind, repository, digest, scanner FROM jobs WHERE member = ? LIMIT ?"
+JOB_QUEUE = writes_while(has_jobs)
 
 _Manifest = tuple[RepositoryName, Digest]
 
@@ -80,27 +82,32 @@ class _Planner:
         self._unreachable = frozenset[str]()
 
     async def follow_events(self, cursor: int) -> None:
+        cursor = await self._skip_events_while_unused(cursor)
+        async for batch in self._context.events("manifest.*", cursor=cursor, limit=BATCH_SIZE):
+            if batch.events:
+                work = await self._context.read(partial(self._plan_events, batch.events))
+                await self._carry_out(work, JobPriority.PUSH)
+
+    async def _skip_events_while_unused(self, cursor: int) -> int:
+        """Wait until scanning is in use, and return a cursor from before that time."""
+        changes = self._context.watch(*SETTINGS_KINDS, *_SWEEP_KINDS, writes_while(has_results))
         while True:
-            try:
-                batch, work = await self._context.read(partial(self._plan_events, cursor))
-            except CursorExpired:
-                cursor = (await self._context.read(events.anchor)).cursor
-                continue
-            await self._carry_out(work, JobPriority.PUSH)
-            cursor = batch.cursor
-            await asyncio.sleep(0 if batch.more else POLL_SECONDS)
+            latest = await self._context.read(events.latest_cursor)
+            if await self._context.read(_is_in_use):
+                return cursor
+            cursor = latest
+            await changes.wait()
 
     async def sweep_repeatedly(self) -> None:
-        read = self._context.read
-        version = -1
-        due = 0.0
-        while True:
-            current, is_active = await read(lambda txn: (_sweep_version(txn), ScanSettings(txn).is_active))
-            if is_active and (current != version or clock.monotonic() > due):
-                version = current
-                due = clock.monotonic() + SWEEP_SECONDS
+        swept_version = -1
+        due_at = 0.0
+        async for _ in self._context.watch(*SETTINGS_KINDS, *_SWEEP_KINDS, CLUSTER_VERSION):
+            version = await self._context.read(_sweep_version)
+            is_active = await self._context.read(lambda txn: ScanSettings(txn).is_active)
+            if is_active and (version != swept_version or clock.monotonic() > due_at):
+                swept_version = version
+                due_at = clock.monotonic() + SWEEP_SECONDS
                 await self._sweep()
-            await asyncio.sleep(4 * POLL_SECONDS)
 
     async def replace_members(self) -> None:
         context = self._context
@@ -115,7 +122,11 @@ class _Planner:
             for member, *_ in rows:
                 moves = await context.read(partial(self._plan_moves, member))
                 await assign(context.proposer, moves, JobPriority.BACKLOG, replaces=member)
-            await asyncio.sleep(CHECK_SECONDS)
+
+            if rows or self._unreachable:
+                await asyncio.sleep(CHECK_SECONDS)
+            else:
+                await context.until(has_jobs, JOB_QUEUE)
 
     async def _sweep(self) -> None:
         read = self._context.read
@@ -126,20 +137,18 @@ class _Planner:
             manifests = [(RepositoryName(name), Digest.from_bytes(packed)) for *_, name, packed in rows]
             await self._carry_out(await read(partial(self._plan, manifests, JobPriority.BACKLOG)), JobPriority.BACKLOG)
             await throttle(started)
-            while await read(lambda txn: txn.query("SELECT 1 FROM jobs LIMIT 1 OFFSET ?", MAX_BACKLOG)):  # noqa: ASYNC110
-                await asyncio.sleep(CHECK_SECONDS)
+            await self._context.until(lambda txn: not txn.query("SELECT 1 FROM jobs LIMIT 1 OFFSET ?", MAX_BACKLOG))
 
     async def _carry_out(self, work: _Work, priority: JobPriority) -> None:
         await assign(self._context.proposer, work.jobs, priority)
         for repository, digest in work.obsolete_sboms:
             await self._context.proposer.propose(DeleteManifest(repository, digest))
 
-    def _plan_events(self, cursor: int, txn: ReadTxn) -> tuple[events.EventBatch, _Work]:
-        if not (ScanSettings(txn).is_active or txn.query("SELECT 1 FROM job_results LIMIT 1")):
-            return events.EventBatch([], events.latest_cursor(txn), False), _Work([], [])
-        batch = events.read_events(txn, cursor, BATCH_SIZE, types="manifest.*")
-        manifests = dict.fromkeys((RepositoryName(e.repository), Digest.parse(e.digest)) for e in batch.events)
-        return batch, self._plan([*manifests], JobPriority.PUSH, txn)
+    def _plan_events(self, changes: list[events.Event], txn: ReadTxn) -> _Work:
+        if not _is_in_use(txn):
+            return _Work([], [])
+        manifests = dict.fromkeys((RepositoryName(event.repository), Digest.parse(event.digest)) for event in changes)
+        return self._plan([*manifests], JobPriority.PUSH, txn)
 
     def _plan(self, manifests: list[_Manifest], priority: JobPriority, txn: ReadTxn) -> _Work:
         settings = ScanSettings(txn)
@@ -170,6 +179,10 @@ class _Planner:
 
 def _page(before: tuple[int, int], txn: ReadTxn) -> list[tuple[int, int, str, bytes]]:
     return txn.query(_MANIFESTS, *before, BATCH_SIZE)
+
+
+def _is_in_use(txn: ReadTxn) -> bool:
+    return ScanSettings(txn).is_active or has_results(txn)
 
 
 def _needs_verification(reader: ManifestReader, attachment: ManifestInfo, settings: ScanSettings) -> bool:
@@ -209,17 +222,7 @@ async def plan_scans(context: ControllerContext) -> None:
     """Keep the queue filled and assigned, until cancelled."""
     planner = _Planner(context)
     cursor = await context.read(events.latest_cursor)
-    await run_together(planner.follow_events(cursor), planner.sweep_repeatedly(), planner.replace_members())
-
-
-async def run_together(*jobs: Coroutine[None, None, None]) -> None:
-    """Run endless coroutines until one fails, and raise its error without a group around it."""
-    try:
-        async with asyncio.TaskGroup() as group:
-            for job in jobs:
-                group.create_task(job)
-    except ExceptionGroup as errors:
-        raise errors.exceptions[0] from None
+    await run_all([planner.follow_events(cursor), planner.sweep_repeatedly(), planner.replace_members()])
 
 
 CONTROLLER = Controller("scan-planner", plan_scans)

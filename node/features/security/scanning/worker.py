@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import sqlite3
 from collections import Counter
@@ -17,8 +18,8 @@ from consensus.system import clock
 from node.errors import RegistryError
 from node.features.security.scanning.assignment import NO_MEMBER
 from node.features.security.scanning.jobs import JobRun
-from node.features.security.scanning.planner import decode_job
-from node.management.controllers import POLL_SECONDS, Controller, ControllerContext
+from node.features.security.scanning.planner import JOB_QUEUE, decode_job
+from node.management.controllers import Controller, ControllerContext
 from replication.stores import StoreError
 
 CONCURRENCY = {JobKind.SCAN: max(1, (os.cpu_count() or 1) // 4), JobKind.SIGNATURE: 2, JobKind.EXTERNAL: 4}
@@ -36,6 +37,7 @@ log = logging.getLogger(__name__)
 class _Worker:
     def __init__(self, context: ControllerContext) -> None:
         self._context = context
+        self._changes = context.watch(JOB_QUEUE)
         self._running = set[Job]()
         self._failed: dict[Job, tuple[float, float]] = {}  # The times of the first failure and of the next attempt.
 
@@ -44,14 +46,17 @@ class _Worker:
             while True:
                 queued = await self._context.read(partial(self._queued, len(self._failed) + len(self._running) + 4))
                 self._failed = {job: self._failed[job] for job in queued if job in self._failed}
+                now = clock.monotonic()
                 busy = Counter(job.kind for job in self._running)
                 for job in sorted(queued, key=self._failed.__contains__):  # Failing jobs must not hold up others.
-                    is_due = job not in self._running and self._failed.get(job, (0, 0))[1] <= clock.monotonic()
+                    is_due = job not in self._running and self._failed.get(job, (0, 0))[1] <= now
                     if is_due and busy[job.kind] < CONCURRENCY[job.kind]:
                         busy[job.kind] += 1
                         self._running.add(job)
                         group.create_task(self._attempt(job))
-                await asyncio.sleep(POLL_SECONDS / 4 if queued else POLL_SECONDS)
+
+                retry_delays = [retry_at - now for _, retry_at in self._failed.values() if retry_at > now]
+                await self._changes.wait(min(retry_delays, default=math.inf))
 
     def _queued(self, limit: int, txn: ReadTxn) -> list[Job]:
         member = self._context.config.node.name if get_membership(txn) else NO_MEMBER
@@ -69,6 +74,7 @@ class _Worker:
             self._failed[job] = failing_since, now + min(1 + (now - failing_since) / 4, MAX_RETRY_SECONDS)
         finally:
             self._running.remove(job)
+            self._changes.wake()
 
 
 async def run_jobs(context: ControllerContext) -> None:

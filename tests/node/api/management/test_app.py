@@ -107,7 +107,7 @@ async def test_every_operation_checks_its_permission_before_it_acts(data_dir: Pa
     caller = UserWithoutRoles()
     async with managed_node(data_dir, caller=caller) as api:
         await api.node.push_image("team/app", "v1")
-        api.services.stopping.set()  # A stream that is wrongly allowed then ends, so that the test fails at once.
+        api.services.stop_streams()  # A stream that is wrongly allowed then ends, so that the test fails at once.
         applied = api.services.state.applied()
         for operation in (each for each in OPERATIONS if each.permission not in NO_ROLE):
             for headers in ({}, STREAM):
@@ -243,7 +243,7 @@ async def test_streams_have_their_own_limit(api: ManagedNode, monkeypatch: pytes
         await until(lambda: api.node.recorder.started == 2)
         assert "streams" in problems(await api.client.get("/events", headers=STREAM), 429)[""]
         await api.get("/events")
-        api.services.stopping.set()
+        api.services.stop_streams()
     assert {task.result().status_code for task in tasks} == {200}
     assert (await api.client.get("/events", headers=STREAM)).status_code == 200
 

@@ -39,7 +39,7 @@ class OnePass:
     def __init__(self, state: Timeline, *, is_clock_in_sync: bool) -> None:
         self._state, self._is_clock_in_sync = state, is_clock_in_sync
 
-    async def every(self, seconds: float) -> AsyncIterator[None]:
+    async def watch(self, *_: object) -> AsyncIterator[None]:
         yield
 
     async def read(self, query: Callable[[ReadTxn], Any]) -> Any:

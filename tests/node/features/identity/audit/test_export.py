@@ -51,7 +51,7 @@ def collector() -> Collector:
 
 @pytest.fixture
 async def api(data_dir: Path, collector: Collector, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ManagedNode]:
-    for name, value in {"POLL_SECONDS": 0.005, "BATCH_SIZE": 2, "BATCH_BYTES": 1}.items():
+    for name, value in {"BATCH_SECONDS": 0.005, "BATCH_SIZE": 2, "BATCH_BYTES": 1}.items():
         monkeypatch.setattr(export, name, value)
     async with RawTestServer(collector.handle) as server:
         endpoint = f"http://user:hunter2@127.0.0.1:{server.port}/"

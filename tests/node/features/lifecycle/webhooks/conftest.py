@@ -14,7 +14,7 @@ from tests.support.management import ManagedNode, managed_node
 
 @pytest.fixture
 async def api(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ManagedNode]:
-    for name in ("POLL_SECONDS", "MIN_BACKOFF_SECONDS", "SAVE_SECONDS"):
+    for name in ("MIN_BACKOFF_SECONDS", "SAVE_SECONDS"):
         monkeypatch.setattr(controller, name, 0.01)
     async with managed_node(data_dir, outbound={"allowed_networks": ["127.0.0.1/32"]}) as node:
         yield node

@@ -13,10 +13,12 @@ import pytest
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.commands import DeliveryAttempt, RecordDeliveries, ResourceWrite, TrimEvents, WriteResources
 from consensus.state.notifications.webhooks import webhook_progress
+from consensus.state.resources import list_resources
 from consensus.state.scans.commands import Notice, NoticeType, RecordNotices
 from node.access import Caller
 from node.features.content.history.trimming import plan_trim
 from node.features.lifecycle.webhooks import controller
+from node.management.controllers import ControllerContext
 from tests.support.controllers import controller_context
 from tests.support.lifecycle.receiver import WebhookReceiver, running_receiver
 from tests.support.lifecycle.webhooks import FakeLeases, delivering, put_manifest, set_tags, webhook
@@ -143,10 +145,33 @@ async def test_event_waits_until_every_region_shows_it(api: ManagedNode, receive
     first, second = await api.items("/events", types="tag.set")
     leases = FakeLeases(first["index"])
     async with delivering(api, leases):
-        await wait_for_status(api, cursor=first["cursor"])
+        await wait_for_status(api, cursor=str(int(second["cursor"]) - 1), pending=1)
         assert receiver.subjects() == subjects[:1]
         leases.stable = second["index"]
         await until(lambda: receiver.subjects() == subjects)
+
+
+async def test_events_after_a_change_do_not_go_to_the_former_url(
+    api: ManagedNode, receiver: WebhookReceiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await api.apply(webhook(receiver.url))
+    (stored,) = await api.services.read(lambda txn: list_resources(txn, "Webhook"))
+    has_returned = asyncio.Event()
+    deliver_all = controller._Sender._deliver_all
+
+    async def deliver_and_report(*arguments: Any) -> None:
+        await deliver_all(*arguments)
+        has_returned.set()
+
+    monkeypatch.setattr(controller._Sender, "_deliver_all", deliver_and_report)
+    monkeypatch.setattr(ControllerContext, "for_each", lambda _, kind, run: run(stored))  # It misses the change.
+    async with delivering(api):
+        subjects = await set_tags(api, "a")
+        await until(receiver.subjects)
+        await api.apply(webhook("https://example.com"))
+        await set_tags(api, "b")
+        await until(has_returned.is_set)
+    assert receiver.subjects() == subjects
 
 
 async def test_replay_repeats_events_and_ignores_earlier_senders(api: ManagedNode, receiver: WebhookReceiver) -> None:

@@ -48,9 +48,6 @@ class FakeMetadata:
 
     has_quorum = True
 
-    async def status(self) -> SimpleNamespace:
-        return SimpleNamespace(caught_up=True, leader="eu-1")
-
     async def sync(self) -> int:
         if not self.has_quorum:
             raise LogUnavailable("no quorum")
@@ -122,7 +119,7 @@ def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 @pytest.fixture
 async def site(data_dir: Path, address: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
-    for module, name in ((controller, "POLL_SECONDS"), (sender, "POLL_SECONDS"), (sender, "MIN_RETRY_SECONDS")):
+    for module, name in ((controller, "REPORT_SECONDS"), (sender, "MIN_RETRY_SECONDS")):
         monkeypatch.setattr(module, name, 0.02)
     spec = msgspec.convert({"url": f"http://{address}", "username": USERNAME, "password": PASSWORD}, RemoteRegistry)
     async with (
@@ -305,7 +302,8 @@ async def test_trimmed_events_start_a_full_comparison(site: Site, monkeypatch: p
     await site.mirror()
     async with site.running():
         await site.status(state="ok")
-        monkeypatch.setattr(sender, "MAX_QUEUED", 0)  # The sender reads no events, as if its queue were full.
+        monkeypatch.setattr(sender, "MAX_QUEUED", 0)  # The sender holds its next batch, as if its queue were full.
+        await site.push(ONE, "held", "other")
         await site.push(ONE, "v1")
         await site.api.services.proposer.propose(TrimEvents(await site.api.services.read(events.latest_cursor), 0))
         assert await site.copy_of("v1") is None

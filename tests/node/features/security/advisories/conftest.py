@@ -10,9 +10,7 @@ from typing import Any
 
 import pytest
 
-from node.features.security.advisories import matching, notices, sources
 from node.features.security.inspection.sandbox import InspectionFailed, IsolatedCall
-from node.management import controllers
 from tests.support.management import ManagedNode, managed_node
 
 
@@ -27,8 +25,6 @@ async def _run_in_thread(call: IsolatedCall[Any, Any], request: object, *_: obje
 
 @pytest.fixture
 async def node(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ManagedNode]:
-    for module in (controllers, matching, notices, sources):
-        monkeypatch.setattr(module, "POLL_SECONDS", 0.003)
     monkeypatch.setattr(IsolatedCall, "run", _run_in_thread)
     async with managed_node(data_dir, outbound={"allowed_networks": ["127.0.0.1/32"]}) as running:
         yield running

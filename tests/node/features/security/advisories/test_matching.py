@@ -11,6 +11,7 @@ import pytest
 from node.features.security.advisories import matching, notices, sources
 from node.features.security.inspection.model import BUILD_INDEX, MATCH_PACKAGES
 from node.features.security.inspection.sandbox import IsolatedCall
+from node.metadata.watch import Subscription
 from tests.support.management import ManagedNode
 from tests.support.security.advisories import osv_record
 from tests.support.security.feeds import (
@@ -59,17 +60,19 @@ def pause(monkeypatch: pytest.MonkeyPatch, paused: object, number: int) -> tuple
 
 async def test_idle_controllers_propose_nothing(node: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:
     await node.node.push_image("team/app", "v1")
-    applied, sleep, sleeps = node.services.state.applied(), asyncio.sleep, list[float]()
+    applied = node.services.state.applied()
+    waits = 0
 
-    async def counted_sleep(seconds: float) -> None:
-        sleeps.append(seconds)
-        await sleep(seconds)
+    async def return_at_once(*_: object) -> None:
+        nonlocal waits
+        waits += 1
+        await asyncio.sleep(0.001)
 
-    monkeypatch.setattr(asyncio, "sleep", counted_sleep)
+    monkeypatch.setattr(Subscription, "wait", return_at_once)
     for controller in (matching.CONTROLLER, notices.CONTROLLER, sources.CONTROLLER):
-        sleeps.clear()
+        waits = 0
         async with running_controller(node, controller):
-            await until(lambda: sleeps.count(matching.POLL_SECONDS) > 5)
+            await until(lambda: waits > 5)  # noqa: B023
     assert node.services.state.applied() == applied
 
 

@@ -1,0 +1,27 @@
+"""Queries of the tables of jobs, results and packages."""
+
+from __future__ import annotations
+
+from consensus.model.names import RepositoryName
+from consensus.state.view import ReadTxn
+
+
+def has_jobs(txn: ReadTxn) -> bool:
+    """Return whether any job is queued."""
+    return bool(txn.query("SELECT 1 FROM jobs LIMIT 1"))
+
+
+def has_results(txn: ReadTxn) -> bool:
+    """Return whether any manifest has been scanned or verified."""
+    return bool(txn.query("SELECT 1 FROM job_results LIMIT 1"))
+
+
+def has_unmatched_packages(txn: ReadTxn) -> bool:
+    """Return whether any package has not been matched against the advisories yet."""
+    return bool(txn.query("SELECT 1 FROM packages WHERE matches IS NULL LIMIT 1"))
+
+
+def repository_changed_index(txn: ReadTxn, repository: RepositoryName) -> int:
+    """Return the log index of the last change to a repository's manifests, tags or results, or 0."""
+    rows = txn.query("SELECT max(changed_index, tags_mod_index) FROM repositories WHERE name = ?", repository.value)
+    return int(rows[0][0]) if rows else 0

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from starlette.types import ASGIApp
 
+from node.http.connection import FastPath
 from node.http.head import RequestHead
 from node.http.request import Receive, Scope, Send
-from node.http.server import FastPath
 from node.http.writer import SocketWriter
 
 TOUCH_SECONDS = 0.5

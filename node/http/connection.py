@@ -8,14 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Mapping
 from socket import socket
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Protocol, cast
 
 import httptools
 
 from consensus.system import entropy
-from node.http.cycle import READ_AHEAD_BYTES, RequestCycle
-from node.http.forwarded import Forwarded
+from node.config.schema import LimitsConfig
+from node.http.backlog import InputBacklog
+from node.http.batch import Batch
+from node.http.cycle import READ_AHEAD_BYTES, CycleServer, RequestCycle
+from node.http.forwarded import Forwarded, TrustedProxies
 from node.http.head import (
     BODY_TIMEOUT,
     CLIENT_LIMIT_EXCEEDED,
@@ -29,11 +33,8 @@ from node.http.head import (
     RejectionError,
     RequestHead,
 )
-from node.http.request import FORWARDED, PEER_CONNECTION
+from node.http.request import FORWARDED, PEER_CONNECTION, AsgiApp
 from node.http.writer import SocketWriter
-
-if TYPE_CHECKING:
-    from node.http.server import AsgiApp, HttpServer
 
 MAX_PIPELINED = 64
 # The minimum rate of a request body, apart from the allowed pauses. Without it, a client could hold a connection
@@ -45,6 +46,41 @@ LINGER_BYTES = 16 * 1024 * 1024
 log = logging.getLogger(__name__)
 
 
+class FastPath(Protocol):
+    """A handler that is tried before the application, for a bodyless request with no others queued before it."""
+
+    def try_respond(
+        self, method: bytes, head: RequestHead, writer: SocketWriter, client: str, date_line: bytes
+    ) -> bool:
+        """Write the whole response and return True, or write nothing and return False. Must not block."""
+
+
+class ConnectionServer(CycleServer, Protocol):
+    """The part of `HttpServer` that a connection uses."""
+
+    address: tuple[str, int] | None
+    backlog: InputBacklog
+    connections: set[HttpConnection]
+    extensions: Mapping[str, Any]
+    fast_path: FastPath | None
+    limits: LimitsConfig
+    proxies: TrustedProxies
+    scheme: str
+    writes: Batch
+
+    def idle_seconds(self, now: float) -> float:
+        """Return how long a connection may stay idle between two requests."""
+
+    def app_for(self, connection: HttpConnection) -> AsgiApp | None:
+        """Return the application that serves a new connection, or None if the connection must be closed."""
+
+    def reserve(self, connection: HttpConnection, address: str) -> int:
+        """Count the connection against the limit of the client at an IP address, and return the excess over it."""
+
+    def release(self, connection: HttpConnection) -> None:
+        """Stop counting the connection against its client's limit. Idempotent."""
+
+
 class HttpConnection(asyncio.BufferedProtocol):
     """The asyncio protocol that parses one connection's requests and runs them in order."""
 
@@ -52,7 +88,7 @@ class HttpConnection(asyncio.BufferedProtocol):
     writer: SocketWriter
     app: AsgiApp
 
-    def __init__(self, server: HttpServer, loop: asyncio.AbstractEventLoop, accepted: socket) -> None:
+    def __init__(self, server: ConnectionServer, loop: asyncio.AbstractEventLoop, accepted: socket) -> None:
         self._socket = accepted
         self.server = server
         self.loop = loop

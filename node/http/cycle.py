@@ -10,13 +10,10 @@ import asyncio
 import http
 import logging
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import Protocol
 
-from node.http.request import SEND_FILE, Message, Scope
-from node.http.writer import read_file
-
-if TYPE_CHECKING:
-    from node.http.connection import HttpConnection
+from node.http.request import SEND_FILE, AsgiApp, Message, Scope
+from node.http.writer import SocketWriter, read_file
 
 READ_AHEAD_BYTES = 512 * 1024
 MAX_UNREAD_BYTES = 256 * 1024  # Up to this much of an unused request body is read to keep the connection alive.
@@ -33,6 +30,45 @@ log = logging.getLogger(__name__)
 
 class ClientDisconnected(OSError):
     """The client has disconnected, so the response cannot be sent."""
+
+
+class CycleServer(Protocol):
+    """The part of `HttpServer` that a request uses."""
+
+    cycles: set[RequestCycle]
+    date_line: bytes
+
+    @property
+    def draining(self) -> bool:
+        """Whether the server is shutting down."""
+
+
+class CycleConnection(Protocol):
+    """The part of `HttpConnection` that a request uses."""
+
+    app: AsgiApp
+    loop: asyncio.AbstractEventLoop
+    transport: asyncio.Transport
+    writer: SocketWriter
+
+    @property
+    def server(self) -> CycleServer:
+        """The server that accepted the connection."""
+
+    def maybe_resume_reading(self) -> None:
+        """Resume reading if the limits allow it. Called when the application can take more of the body."""
+
+    def write_continue(self) -> None:
+        """Send 100 (Continue), so that the client starts sending the body."""
+
+    def abort(self) -> None:
+        """Close the connection immediately and drop any unsent data."""
+
+    def on_application_error(self, cycle: RequestCycle) -> None:
+        """Send a 500, or abort the connection if the response has started so that the client sees the failure."""
+
+    def on_response_complete(self, cycle: RequestCycle) -> None:
+        """Move on after the response to the first queued request has been written."""
 
 
 class RequestCycle:
@@ -65,7 +101,7 @@ class RequestCycle:
 
     def __init__(
         self,
-        connection: HttpConnection,
+        connection: CycleConnection,
         scope: Scope,
         *,
         keep_alive: bool,

@@ -22,6 +22,7 @@ Message = MutableMapping[str, Any]
 Scope = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
+AsgiApp = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 SEND_FILE = "http.response.zerocopysend"  # An ASGI extension in which the server sends part of an open file.
 PEER_CONNECTION = "meridian.connection"  # The key in the ASGI scope of a connection that has a client certificate.

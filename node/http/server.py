@@ -6,62 +6,23 @@ import asyncio
 import logging
 import ssl
 import struct
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from email.utils import formatdate
 from socket import AF_INET, AF_INET6, IPPROTO_TCP, TCP_INFO, TCP_NODELAY, socket
-from typing import Any, Protocol
+from typing import Any
 
 from consensus.system import clock
 from node.config.addresses import client_key
 from node.config.schema import HttpConfig, LimitsConfig
+from node.http.backlog import InputBacklog
 from node.http.batch import Batch
-from node.http.connection import HttpConnection
+from node.http.connection import FastPath, HttpConnection
 from node.http.cycle import RequestCycle
 from node.http.forwarded import TrustedProxies
-from node.http.head import RequestHead
 from node.http.proxy_protocol import read_proxy_header
-from node.http.request import SEND_FILE, Receive, Scope, Send
-from node.http.writer import SocketWriter
+from node.http.request import SEND_FILE, AsgiApp
 from node.runtime.fair_share import PerClientUsage
 
-MAX_WAITING_BYTES = 32 * 1024 * 1024  # Buffered input of all clients of a process.
-MAX_CLIENT_BYTES = MAX_WAITING_BYTES // 4
-SMALL_READ_BYTES = 4096  # A connection that buffers no more than this is never throttled.
-_READ_BYTES = 256 * 1024
-
-
-class InputBacklog:
-    """A server's shared read buffer, and its accounting of buffered input.
-
-    Buffered input consists of incomplete request heads and of body data that the application has not consumed. Each
-    connection reports its amount and learns whether a limit is exceeded.
-    """
-
-    __slots__ = ("_bytes", "_small_buffer", "_usage", "read_buffer")
-
-    def __init__(self) -> None:
-        self._bytes = 0
-        self._usage = PerClientUsage()
-        self.read_buffer = memoryview(bytearray(_READ_BYTES))
-        self._small_buffer = self.read_buffer[:SMALL_READ_BYTES]
-
-    def buffer_for(self, client: str) -> memoryview:
-        """Return the buffer for the client's next read: a prefix of `read_buffer`, which is parsed immediately.
-
-        Once half of the total or per-client limit is used, reads become small. Otherwise a thousand uploads could each
-        send a burst and then stall.
-        """
-        is_under_pressure = 2 * self._bytes > MAX_WAITING_BYTES or 2 * self._usage.get(client) > MAX_CLIENT_BYTES
-        return self._small_buffer if is_under_pressure else self.read_buffer
-
-    def update(self, client: str, before: int, after: int) -> bool:
-        """Record a change in one connection's buffered input, and return whether it is within the limits."""
-        self._bytes += after - before
-        client_bytes = self._usage.add(client, after - before)
-        return after <= SMALL_READ_BYTES or (self._bytes <= MAX_WAITING_BYTES and client_bytes <= MAX_CLIENT_BYTES)
-
-
-AsgiApp = Callable[[Scope, Receive, Send], Awaitable[None]]
 VerifyPeer = Callable[[Mapping[str, Any]], bool]
 
 SPARE_CONNECTIONS = 512  # Allowed above the limit, to receive an error response or to finish a TLS handshake.
@@ -82,15 +43,6 @@ ACCEPT_BATCH_DIVISOR = 8  # Each wake-up accepts this fraction (1/n) of the queu
 _ACCEPT_QUEUE_LENGTH = struct.Struct("24xI")
 
 log = logging.getLogger(__name__)
-
-
-class FastPath(Protocol):
-    """A handler that is tried before the application, for a bodyless request with no others queued before it."""
-
-    def try_respond(
-        self, method: bytes, head: RequestHead, writer: SocketWriter, client: str, date_line: bytes
-    ) -> bool:
-        """Write the whole response and return True, or write nothing and return False. Must not block."""
 
 
 class HttpServer:

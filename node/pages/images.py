@@ -17,8 +17,8 @@ from node.features.lifecycle.promotion.api import ImagePair, PromotionRequest, p
 from node.features.lifecycle.retention.pins import PinQuery, list_pins
 from node.features.lifecycle.rules.api import RulesQuery, get_repository_rules
 from node.features.placement.replication import api as replication
-from node.features.placement.replication.api import ImageQuery
 from node.pages.repositories import copies_by_region
+from node.schemas.images import ImageQuery
 from node.units import format_count
 
 HISTORY_LENGTH = 5

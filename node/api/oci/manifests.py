@@ -21,7 +21,6 @@ from node.api.oci.mirrors import has_mirror_header
 from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, require_match
 from node.api.oci.upstreams import may_be_pushing, precedes_push, skips_existing_images, upstreams_for
 from node.errors import ContentTooLarge, ImageRefused, ManifestUnknown, UpgradeUnfinished, UpstreamUnavailable
-from node.features.registries.distribution.tag_times import TAG_TIME_HEADER, parse_time
 from node.http.errors import (
     BodyTimeout,
     ClientClosedRequest,
@@ -32,6 +31,7 @@ from node.http.errors import (
 from node.http.request import Request
 from node.http.response import IMMUTABLE, Header, Response
 from node.registry.checks import record_read
+from node.registry.headers import TAG_TIME_HEADER, parse_time
 from node.registry.manifest_push import ManifestPush
 from node.registry.purposes import Exemption, Purpose
 from node.registry.rules import Addition

@@ -8,8 +8,8 @@ from consensus.model import globs
 from consensus.state.view import ResourceRows
 from node.access import Forbidden
 from node.api.oci.context import Context
-from node.features.registries.distribution.spec import MIRROR_HEADER, MIRROR_KIND
 from node.http.request import Request
+from node.registry.headers import MIRROR_HEADER, MIRROR_KIND
 
 _HEADER = MIRROR_HEADER.lower().encode()
 

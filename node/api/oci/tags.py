@@ -20,9 +20,9 @@ from node.api.oci.context import Context
 from node.api.oci.pagination import PIECE_BYTES, PageRequest, next_link, parse_page
 from node.api.oci.upstreams import upstreams_for
 from node.errors import RepositoryUnknown, UpstreamUnavailable
-from node.features.registries.distribution.listing import INCOMPLETE_HEADER
 from node.http.request import Request
 from node.http.response import JSON, Response, json_response
+from node.registry.headers import INCOMPLETE_HEADER
 
 Listing = Callable[[str | None, int], Awaitable[list[str]]]  # Returns up to a number of the names that follow a name.
 

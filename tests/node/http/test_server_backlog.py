@@ -4,14 +4,13 @@ import asyncio
 
 import pytest
 
-from node.http import server
 from tests.support.http_server import CLOSE_SECONDS, GET, RawHttpClient, on_uvloop, post_request, running_http_server
 from tests.support.waiting import until
 
 
 @on_uvloop
 async def test_unfinished_heads_beyond_client_limit_get_429(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "MAX_CLIENT_BYTES", 50_000)
+    monkeypatch.setattr("node.http.backlog.MAX_CLIENT_BYTES", 50_000)
     async with running_http_server() as service:
         clients = [RawHttpClient(*await asyncio.open_connection(*service.address)) for _ in range(20)]
         for client in clients:
@@ -29,7 +28,7 @@ async def test_unfinished_heads_beyond_client_limit_get_429(monkeypatch: pytest.
 
 @on_uvloop
 async def test_full_backlog_reads_body_only_as_application_consumes_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "MAX_WAITING_BYTES", 0)
+    monkeypatch.setattr("node.http.backlog.MAX_WAITING_BYTES", 0)
     async with running_http_server() as service:
         assert (await service.request(post_request(b"/x", b"b" * 3_000_000))).json["length"] == 3_000_000
         async with service.client() as client:  # A body that is discarded does not count.
@@ -48,7 +47,7 @@ async def test_body_data_in_use_counts_until_application_reads_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Regression test: a thousand uploads used 200 MB for data that was still being written to disk."""
-    monkeypatch.setattr(server, "MAX_CLIENT_BYTES", 0)
+    monkeypatch.setattr("node.http.backlog.MAX_CLIENT_BYTES", 0)
     async with running_http_server() as service, service.client() as client:
         await client.send(b"POST /hold HTTP/1.1\r\nHost: here\r\nContent-Length: 100001\r\n\r\n" + b"x" * 100_000)
         await until(lambda: bool(service.server.cycles))

@@ -7,7 +7,6 @@ import logging
 import pytest
 
 from node.config.schema import HttpConfig, LimitsConfig
-from node.http import server
 from tests.support.http_server import ServerUnderTest, on_uvloop, post_request, running_http_server
 from tests.support.waiting import until
 
@@ -83,7 +82,7 @@ async def test_connection_counts_against_a_client_while_its_request_is_served(fi
 
 @on_uvloop
 async def test_buffered_input_counts_against_the_client(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "MAX_CLIENT_BYTES", 50_000)
+    monkeypatch.setattr("node.http.backlog.MAX_CLIENT_BYTES", 50_000)
     async with running_http_server(http=HTTP) as service:
         usage = service.server.backlog._usage
         async with service.client() as alice, service.client() as bob:

@@ -22,7 +22,6 @@ from node.errors import Conflict, NotFound
 from node.features.content.catalog import queries
 from node.features.content.catalog.api import require_repository
 from node.features.content.catalog.search import SortedQuery
-from node.features.placement.replication.api import ImageQuery
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
@@ -32,6 +31,7 @@ from node.registry.images.description import ImageKind, ImageLayer, JsonValue
 from node.registry.purposes import Exemption, Purpose
 from node.schemas.api import Page, Repository, Time
 from node.schemas.base import Schema
+from node.schemas.images import ImageQuery
 from node.schemas.replication import DigestText
 from node.telemetry.logs import timestamp
 from replication.stores import StoreError

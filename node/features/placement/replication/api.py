@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from consensus.model.names import Digest, Reference, RepositoryName, parse_reference
+from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import ReplicationPolicy
 from node.access import Action
 from node.errors import NotFound, TooLarge
@@ -23,6 +23,7 @@ from node.features.placement.replication.status import ReplicationStatus
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Page, Repository
+from node.schemas.images import ImageQuery
 from node.schemas.replication import MAX_MEMBERS, DigestText, MemberStatus
 
 _IMAGE = "images/{repository}/manifests/{reference}"
@@ -32,19 +33,6 @@ class BlobQuery(ApiRequest, frozen=True):
     """A request about one blob."""
 
     digest: Annotated[DigestText, Meta(description="The digest of the blob, as sha256:<64 hexadecimal digits>.")]
-
-
-class ImageQuery(ApiRequest, frozen=True):
-    """A request about one image."""
-
-    repository: Repository
-    reference: Annotated[
-        DigestText, Meta(description="A tag or a manifest digest. A digest is looked up in the node's own state first.")
-    ]
-
-    def parse(self) -> tuple[RepositoryName, Reference]:
-        """Return the repository and the reference. Raises InvalidName if either is malformed."""
-        return RepositoryName.parse(self.repository), parse_reference(self.reference)
 
 
 class FetchImageRequest(ImageQuery, frozen=True):

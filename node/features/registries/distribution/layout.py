@@ -27,7 +27,8 @@ from consensus.system import atomic_file, disk
 from consensus.system.directories import make_directory
 from node.features.registries.distribution.client import RemoteManifest
 from node.features.registries.distribution.session import RemoteError
-from node.features.registries.distribution.tag_times import RecordedTag, format_time, parse_time
+from node.features.registries.distribution.tag_times import RecordedTag, format_time
+from node.registry.headers import parse_time
 
 MAX_INDEX_BYTES = 256 * 1024 * 1024
 CHUNK_BYTES = 1024 * 1024

@@ -17,6 +17,7 @@ from yarl import URL
 
 from consensus.errors import DECODE_ERRORS
 from node.features.registries.distribution.session import RegistrySession, RemoteError, ResponseTooLarge
+from node.registry.headers import INCOMPLETE_HEADER
 
 if TYPE_CHECKING:
     import aiohttp
@@ -26,7 +27,6 @@ MAX_LIST_BYTES = 256 * 1024 * 1024
 MAX_LIST_ITEMS = 1_000_000
 MAX_LIST_PAGES = 20_000
 PAGE_SIZE = 1000  # Amazon ECR and distribution refuse larger pages.
-INCOMPLETE_HEADER = "Meridian-Incomplete"  # Marks a list that lacks the tags of an unavailable upstream.
 
 _UNSUPPORTED_PARAMETER = (400, 405, 422, 501)
 _LIST_PATH = re.compile("/tags/list|/_catalog|/referrers/")

@@ -14,7 +14,8 @@ from consensus.model.manifest import OCI_INDEX
 from consensus.model.names import Digest, RepositoryName, Tag
 from node.features.registries.distribution.client import RegistryClient, RemoteManifest, pull_scope
 from node.features.registries.distribution.session import RegistrySession, RemoteError
-from node.features.registries.distribution.tag_times import TAG_TIME_HEADER, format_time
+from node.features.registries.distribution.tag_times import format_time
+from node.registry.headers import TAG_TIME_HEADER
 
 MAX_BUFFERED_BYTES = 1024 * 1024  # A larger blob is streamed.
 

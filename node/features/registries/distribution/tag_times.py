@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
-from datetime import datetime
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
@@ -18,18 +17,14 @@ import msgspec
 from consensus.errors import DECODE_ERRORS, InvalidName
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.tag_order import UNDATED, TagAge, rank_tags
-from consensus.state.commands import MAX_TIME_MS
 from consensus.system import clock
 from node.features.registries.distribution.listing import MAX_LIST_ITEMS, MAX_PAGE_BYTES, PAGE_SIZE
 from node.features.registries.distribution.session import RegistrySession, RemoteError
 from node.features.registries.distribution.spec import UPSTREAM_ACTOR
+from node.registry.headers import UNKNOWN, parse_time
 from node.telemetry.logs import timestamp
 
-TAG_TIME_HEADER = "Meridian-Tag-Time"
-UNKNOWN = "unknown"
 MAX_CONFIG_BYTES = 8 * 1024 * 1024
-# The start of 2013, before which there were no container images. Reproducible builds claim 1970, 1980, 2000 or 2010.
-EARLIEST_MS = 1_356_998_400_000
 
 _API_SCOPE = "registry:api:*"
 _CREATED = "org.opencontainers.image.created"
@@ -65,20 +60,6 @@ class _TagPage(msgspec.Struct):
 def format_time(time_ms: int) -> str:
     """Return a source time as the value of a header or an annotation."""
     return UNKNOWN if time_ms == UNDATED else timestamp(time_ms)
-
-
-def parse_time(text: object) -> int | None:
-    """Parse an RFC 3339 time or "unknown". Return UNDATED for an impossible time, and None for any other value."""
-    if text == UNKNOWN:
-        return UNDATED
-    try:
-        parsed = msgspec.convert(text, datetime)
-    except DECODE_ERRORS:
-        return None
-    if parsed.tzinfo is None:
-        return None
-    time_ms = round(1000 * parsed.timestamp())
-    return time_ms if EARLIEST_MS <= time_ms <= MAX_TIME_MS else UNDATED
 
 
 def annotated_time(manifest: bytes) -> int:

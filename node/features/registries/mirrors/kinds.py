@@ -9,13 +9,9 @@ from msgspec import Meta, convert
 from consensus.model import globs
 from consensus.model.globs import Glob, RepositoryGlob
 from consensus.model.names import RepositoryName
-from node.features.registries.distribution.spec import (
-    MIRROR_KIND,
-    SECRET_SCOPE,
-    NamePrefix,
-    RemoteRegistry,
-)
+from node.features.registries.distribution.spec import SECRET_SCOPE, NamePrefix, RemoteRegistry
 from node.features.security.advisories.feeds import REPOSITORY as ADVISORY_REPOSITORY
+from node.registry.headers import MIRROR_KIND
 from node.resources.kinds import ResourceKind, Review
 
 

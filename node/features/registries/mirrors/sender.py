@@ -24,13 +24,13 @@ from consensus.system.tasks import run_all
 from node.errors import ImageRefused, MemberUnreachable, RegionDenied, RegistryError, TooLarge
 from node.features.registries.distribution.copy import CopyError
 from node.features.registries.distribution.session import RegistrySession, RemoteError
-from node.features.registries.distribution.spec import MIRROR_HEADER
 from node.features.registries.mirrors.kinds import MIRROR, Mirror
 from node.features.registries.mirrors.plan import ImageSkipped, MirroredTag, changed_tags, tag_page
 from node.features.registries.mirrors.status import MAX_LISTED, MirrorProblem, MirrorStatus
 from node.features.registries.mirrors.transfer import MirrorTarget
 from node.management.controllers import ControllerContext
 from node.outbound import Outbound
+from node.registry.headers import MIRROR_HEADER
 from node.telemetry.logs import timestamp
 
 CONCURRENT_IMAGES = 4

@@ -9,10 +9,11 @@ from node.client.api import NOT_READY, ApiClient
 from node.client.connection import pass_client
 from node.client.options import parse_image
 from node.client.output import json_option, show_json, show_table, warn
-from node.features.placement.replication.api import ImageQuery, explain_replication_policy, get_replication_policy
+from node.features.placement.replication.api import explain_replication_policy, get_replication_policy
 from node.features.placement.replication.placement import warning_lines
 from node.features.placement.replication.schemas import PolicyExplanation, PolicyStatus, RegionPlacement
 from node.schemas.api import ApiRequest
+from node.schemas.images import ImageQuery
 from node.telemetry.logs import timestamp
 from node.units import format_duration, format_size
 from replication.reports import PullStatsReport

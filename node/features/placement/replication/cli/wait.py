@@ -12,9 +12,10 @@ import click
 from consensus.model.names import Digest, Reference, RepositoryName
 from consensus.system import clock
 from node.client.api import REQUEST_TIMEOUT_SECONDS, ApiClient, ApiUnavailable, RequestFailed
-from node.features.placement.replication.api import FetchImageRequest, ImageQuery, fetch_image, get_image
+from node.features.placement.replication.api import FetchImageRequest, fetch_image, get_image
 from node.features.placement.replication.cli.progress import image_progress, member_label
 from node.features.placement.replication.schemas import ImageStatus, MemberImageStatus
+from node.schemas.images import ImageQuery
 from node.units import format_size
 
 POLL_SECONDS = 0.5

@@ -22,7 +22,7 @@ from consensus.errors import InvalidName
 from consensus.model.names import RepositoryName
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, RequestFailed
 from node.client.connection import ca_option, open_client
-from node.client.logins import is_local_url
+from node.client.logins import is_loopback_url
 from node.client.output import json_option, show_json, show_table
 from node.config.addresses import parse_ip
 from node.config.loader import environment
@@ -158,7 +158,7 @@ def _open_target(kind: str | None, work: Path | None, server: str | None, ca: st
         return LocalTarget(cluster) if kind == "local" else LabTarget(LabDirectory(work or DEFAULT_LAB_DIR))
     client = open_client(server, ca)
     client.timeout, host = SLOW_TIMEOUT_SECONDS / 4, urlsplit(client.server).hostname
-    uses_dns = not (live.pop("no_dns") or not host or parse_ip(host) or is_local_url(client.server))
+    uses_dns = not (live.pop("no_dns") or not host or parse_ip(host) or is_loopback_url(client.server))
     if not uses_dns and (live["nameserver"] or live["subnets"]):
         raise click.UsageError("--nameserver and --subnet need a --server with the cluster's global DNS name")
     return Target(client, LiveOptions(client.server if uses_dns else "", **live))

@@ -25,7 +25,7 @@ from chaos.drills.spec import ClusterNotReady, DrillAborted, InvalidDrill
 from chaos.harness import procfs
 from chaos.lab.directory import LabDirectory
 from chaos.lab.process import send_command
-from node.client.api import ApiClient, ApiUnavailable, RequestFailed
+from node.client.api import ApiClient, ApiUnavailable, Password, RequestFailed
 from node.client.local_cluster import ADMIN
 from node.config.loader import load
 from node.features.operations.faults.api import FaultRegion, FaultRequest, FaultType, clear_fault, inject_fault
@@ -149,7 +149,8 @@ class LocalTarget(Target):
         running = [each.directory for each in cluster.regions if each.directory.supervisor_pid()]
         if not running:
             raise ClusterNotReady(f"no local cluster is running in {cluster.data}. Start one with `make up`.")
-        password = (ADMIN, secret) if (secret := cluster.admin_password()) else None
+        secret = cluster.admin_password()
+        password = Password(ADMIN, secret) if secret else None
         super().__init__(ApiClient(running[0].url(), password=password))
         self.name = str(cluster.data)
         self._cluster = cluster

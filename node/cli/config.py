@@ -59,11 +59,16 @@ def check(path: Path | None, as_json: bool) -> None:
     traced = load_with_origins(config_file, environment())
     if not os.path.exists(traced.config.data / "state"):  # noqa: PTH110 - Path.exists raises if access is denied.
         read_initial_password(traced.config)  # A node that has data starts without the file.
-    if problems := [*map(". ".join, unreachable_listeners(traced.config)), *check_credentials(traced.config)]:
+
+    problems = [f"{problem}. {fix}" for problem, fix in unreachable_listeners(traced.config)]
+    problems += check_credentials(traced.config)
+    if problems:
         raise ConfigError("; ".join(problems))
+
     if as_json:
-        show_json([{key: row[key] for key in row} for row in _rows(traced)])
+        show_json(list(_rows(traced)))
         return
+
     no_file = "no configuration file: using defaults and environment variables"
     click.echo(f"# {config_file.absolute() if config_file else no_file}")
     section = ""
@@ -91,10 +96,11 @@ def show(path: Path | None, as_json: bool) -> None:
     if as_json:
         show_json(msgspec.to_builtins(values))
         return
-    for name in section_types():
+    for name, section_type in section_types().items():
         click.echo(f"[{name}]")
-        for key in key_types(section_types()[name]):
-            click.echo(f"{key} = {format_toml(getattr(getattr(values, name), key))}")
+        section = getattr(values, name)
+        for key in key_types(section_type):
+            click.echo(f"{key} = {format_toml(getattr(section, key))}")
         click.echo()
 
 
@@ -118,6 +124,7 @@ def init(file: Path, listen: str | None) -> None:
     if file == Path("-"):
         click.echo(text)
         return
+
     try:
         with file.open("x", encoding="utf-8") as output:
             output.write(text + "\n")
@@ -125,6 +132,7 @@ def init(file: Path, listen: str | None) -> None:
         raise click.ClickException(f"{file} already exists; remove it or choose another path") from error
     except FileNotFoundError as error:
         raise click.ClickException(f"the directory {file.parent} does not exist; create it first") from error
+
     click.echo(f"wrote {file}")
     if "auth.mode" in settings:
         click.echo(_NEXT_STEPS.format(file=file, directory=file.absolute().parent))
@@ -135,8 +143,11 @@ def _listen_settings(address: str) -> dict[str, str]:
         msgspec.convert(address, key_types(ListenConfig)["address"])
     except msgspec.ValidationError:
         raise click.BadParameter("expected HOST:PORT", param_hint="'--listen'") from None
-    secure = {"auth.mode": "rbac", "listen.tls_certificate": "registry.crt", "listen.tls_key": "registry.key"}
-    return {"listen.address": address} | ({} if is_loopback(address) else secure)
+
+    settings = {"listen.address": address}
+    if not is_loopback(address):
+        settings |= {"auth.mode": "rbac", "listen.tls_certificate": "registry.crt", "listen.tls_key": "registry.key"}
+    return settings
 
 
 def _rows(traced: ConfigWithOrigins) -> Iterator[dict[str, Any]]:
@@ -162,7 +173,11 @@ def _template(settings: dict[str, str]) -> Iterator[str]:
         for key, key_type in key_types(section_type).items():
             yield f"# {key_description(key_type)} Accepts {describe_accepted_values(key, key_type)}."
             value = settings.get(f"{section}.{key}")
-            yield f"{'' if value else '#'}{key} = {format_toml(value or getattr(getattr(defaults, section), key))}"
+            if value:
+                yield f"{key} = {format_toml(value)}"
+            else:
+                default = getattr(getattr(defaults, section), key)
+                yield f"#{key} = {format_toml(default)}"
 
 
 def key_description(key_type: Any) -> str:

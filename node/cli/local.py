@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 import click
@@ -75,7 +75,7 @@ def up() -> None:
     import node.local.up
 
     with _local_cluster() as cluster:
-        node.local.up.up(cluster, environment(), print_line)
+        node.local.up.up(cluster, environment(), click.echo)
 
 
 @local.command("down")
@@ -88,7 +88,7 @@ def down() -> None:
 
     with _local_cluster() as cluster:
         for name in node.local.up.down(cluster):
-            print_line(f"region {name}: stopped")
+            click.echo(f"region {name}: stopped")
 
 
 @local.command("demo")
@@ -105,7 +105,7 @@ def demo() -> None:
     from node.local.demo import run_demo
 
     with _local_cluster() as cluster:
-        run_demo(cluster, environment(), print_line)
+        run_demo(cluster, environment(), click.echo)
 
 
 @local.command("start")
@@ -130,22 +130,23 @@ def start(region: str) -> None:
         login_required = access.is_login_required(environment())
         members = LocalMembership.load_or_create(cluster)
         target = cluster.region(region)
-        if (first := members.standalone_region) and first != target:
+        first = members.standalone_region
+        if first and first != target:
             members.start(first, environment())
-            print_line(f"region {first.name}: started as the first member of the cluster, with its data")
+            click.echo(f"region {first.name}: started as the first member of the cluster, with its data")
         log_start = target.directory.log_bytes()
         if members.start(target, environment()) is None:
             target.require_no_alarm()
-            print_line(f"region {region}: already running, pid {target.directory.supervisor_pid()}")
+            click.echo(f"region {region}: already running, pid {target.directory.supervisor_pid()}")
             return
-        others = [each for each in cluster.regions if each != target]
+        others = [other for other in cluster.regions if other != target]
         ready = wait_started(target, clock.monotonic() + START_SECONDS, log_start=log_start, others=others)
         is_first = ready and not access.is_set_up(cluster, target)
         summary = access.set_up(cluster, [target], login_required=login_required) if is_first else ""
         state = "ready" if ready else "running, but waiting for a majority of the regions to form a quorum"
-        print_line(f"region {region}: {state}, pid {target.directory.supervisor_pid()}, http://{target.address}")
+        click.echo(f"region {region}: {state}, pid {target.directory.supervisor_pid()}, http://{target.address}")
         if summary:
-            print_line(summary)
+            click.echo(summary)
 
 
 @local.command("stop")
@@ -158,7 +159,7 @@ def stop_region(region: str) -> None:
     with _local_cluster() as cluster:
         target = cluster.region(region).directory
         stopped = stop([target]) if target.path.is_dir() else []
-        print_line(f"region {region}: " + ("stopped" if stopped else "was not running"))
+        click.echo(f"region {region}: " + ("stopped" if stopped else "was not running"))
 
 
 @local.command("status")
@@ -191,9 +192,8 @@ def _row(region: LocalRegion, *, is_removed: bool) -> dict[str, object]:
     if pid is not None:
         code, checks = region.probe()
         ready = code == 200
-        waiting = checks.get("cluster", "ok") != "ok"
-        state = "running" if ready else "waiting" if waiting else "starting"
-        state = "halted" if checks.get("metadata") == "halted" else state
+        state = _running_state(checks, is_ready=ready)
+
     return {
         "region": region.name,
         "state": "removed" if is_removed else state,
@@ -205,6 +205,9 @@ def _row(region: LocalRegion, *, is_removed: bool) -> dict[str, object]:
     }
 
 
-def print_line(line: str) -> None:
-    """Print a line and flush it immediately, because scripts wait for it on a pipe."""
-    click.echo(line)
+def _running_state(checks: Mapping[str, str], *, is_ready: bool) -> str:
+    if checks.get("metadata") == "halted":
+        return "halted"
+    if is_ready:
+        return "running"
+    return "starting" if checks.get("cluster", "ok") == "ok" else "waiting"

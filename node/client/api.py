@@ -9,7 +9,7 @@ import os
 import ssl
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from urllib.parse import quote
 
 import click
@@ -19,9 +19,8 @@ from consensus.errors import DECODE_ERRORS
 from consensus.system import clock
 from consensus.system.tls import verifying_context
 from node.access import Action
-from node.client.logins import SavedLogin, edit_logins, is_local_url, server_url
+from node.client.logins import SavedLogin, edit_logins, require_encryption, server_url
 from node.client.output import warn
-from node.config.loader import environment
 from node.config.schema import Config
 from node.schemas.api import MAX_PAGE_SIZE, ErrorDetail, ErrorResponse, Page
 
@@ -50,7 +49,7 @@ class ApiError(click.ClickException):
     """An error response from the management API."""
 
     def __init__(self, *problems: ErrorDetail) -> None:
-        super().__init__("; ".join(f"{each.field}: {each.message}".removeprefix(": ") for each in problems))
+        super().__init__("; ".join(f"{problem.field}: {problem.message}".removeprefix(": ") for problem in problems))
         self.problems = problems
 
 
@@ -62,6 +61,13 @@ class ApiUnavailable(ApiError):
 
 class NotLoggedIn(ApiError):
     """A 401 response: the credentials are missing, wrong or no longer valid."""
+
+
+class Password(NamedTuple):
+    """A user name with its password, key or token."""
+
+    username: str
+    secret: str
 
 
 class _Tokens(msgspec.Struct):
@@ -89,7 +95,7 @@ class ApiClient:
         ca: str | None = None,
         config: Config | None = None,
         *,
-        password: tuple[str, str] | None = None,
+        password: Password | None = None,
         login: SavedLogin | None = None,
         socket: ApiClient | None = None,
     ) -> None:
@@ -104,9 +110,11 @@ class ApiClient:
         self.timeout = REQUEST_TIMEOUT_SECONDS
         self.linearizable = False
         self._is_stale = False
+
         scheme, _, location = self.server.partition("://")
         if scheme not in ("http", "https", "unix") or not location:
             raise click.UsageError(f"invalid server {server!r}: expected an http, https or unix URL, or HOST:PORT")
+
         try:
             # Loading the system's CAs takes tens of milliseconds, so it is done only when they are needed.
             self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -124,24 +132,19 @@ class ApiClient:
         if self.socket:
             self.socket.close()
 
-    def require_encryption(self) -> None:
-        """Raise UsageError if a secret would cross the network in the clear, unless the user has allowed that."""
-        is_allowed = environment().get("MERIDIAN_ALLOW_PLAINTEXT") in ("1", "true")
-        if self.server.startswith("http:") and not is_local_url(self.server) and not is_allowed:
-            raise click.UsageError(
-                f"refusing to send credentials to {self.server} without TLS; use https, or set "
-                "MERIDIAN_ALLOW_PLAINTEXT=1"
-            )
-
     def credentials(self) -> dict[str, str]:
         """Return the Authorization header, if there is one. An access token that is about to expire is renewed."""
         if self.password:
             if not self.login:  # A saved login to an http URL was made with --allow-plaintext.
-                self.require_encryption()
-            return {"authorization": f"Basic {base64.b64encode(os.fsencode(':'.join(self.password))).decode()}"}
-        if self.login and clock.wall_ms() >= self.login.refresh_ms:
+                require_encryption(self.server)
+            encoded = base64.b64encode(os.fsencode(":".join(self.password))).decode()
+            return {"authorization": f"Basic {encoded}"}
+        if not self.login:
+            return {}
+
+        if clock.wall_ms() >= self.login.refresh_ms:
             self._renew(self.login)
-        return {"authorization": f"Bearer {self.login.access_token}"} if self.login else {}
+        return {"authorization": f"Bearer {self.login.access_token}"}
 
     def request_tokens(self, grant_type: str, **fields: str) -> None:
         """Get tokens with an OAuth 2.0 grant, and put them in `login` without saving it."""
@@ -151,7 +154,9 @@ class ApiClient:
             response = self._http.post("/token", data=form, timeout=self.timeout)
         if response.status_code == 404:
             raise ApiError(ErrorDetail(code="UNKNOWN", message=f'{self.server} has no logins: its auth.mode is "none"'))
+
         self._check(response, is_login=grant_type != "refresh_token")
+
         tokens = self.decode(response.content, _Tokens)
         self.login.access_token = tokens.access_token
         self.login.refresh_token = tokens.refresh_token
@@ -161,16 +166,18 @@ class ApiClient:
         """Renew the tokens under the file's lock, because a provider may accept a refresh token only once."""
         with edit_logins() as logins:
             saved = logins.named(login.name)
-            is_saved = saved is not None and (saved.server, saved.username) == (login.server, login.username)
+            if saved and (saved.server, saved.username) != (login.server, login.username):
+                saved = None  # Another login has taken the name.
+
             if login.token_file:
                 token = Path(login.token_file).read_text().strip()
                 self.request_tokens("password", username=login.username, password=token)
             else:
-                self.request_tokens(
-                    "refresh_token", refresh_token=(saved if saved and is_saved else login).refresh_token
-                )
-            if is_saved:
-                logins.logins = [login if each is saved else each for each in logins.logins]
+                newest = saved or login
+                self.request_tokens("refresh_token", refresh_token=newest.refresh_token)
+
+            if saved:
+                logins.logins[logins.logins.index(saved)] = login
 
     def call(self, operation: Operation[Q, R], request: Q) -> R:
         """Send a request and return the decoded response."""
@@ -188,7 +195,8 @@ class ApiClient:
 
     def items(self, operation: Operation[Q, Page[T]], request: Q) -> Iterator[T]:
         """Yield the items of every page of a list."""
-        return (item for page in self.pages(operation, request) for item in page.items)
+        for page in self.pages(operation, request):
+            yield from page.items
 
     def stream(self, operation: Operation[Q, Any], request: Q) -> Iterator[dict[bytes, bytes]]:
         """Yield the fields of each complete server-sent event, until the server ends the stream."""
@@ -197,7 +205,8 @@ class ApiClient:
             for chunk in response.iter_bytes():
                 *messages, pending = (pending + chunk).split(b"\n\n")
                 for message in messages:
-                    yield dict(line.partition(b": ")[::2] for line in message.split(b"\n"))
+                    fields = (line.partition(b": ") for line in message.split(b"\n"))
+                    yield {name: value for name, _, value in fields}
 
     def decode(self, content: bytes, response_type: type[T]) -> T:
         """Decode JSON that the server sent. Raises ClickException if it does not have the expected type."""
@@ -211,18 +220,23 @@ class ApiClient:
     @contextlib.contextmanager
     def _send(self, operation: Operation[Q, Any], request: Q, accept: str) -> Iterator[httpx.Response]:
         fields = msgspec.to_builtins(request)
-        needs_user = operation.method != "GET" or operation.permission is Action.CONNECT
-        sender = self.socket if self.socket and not (needs_user and self._is_admin_accepted) else self
-        headers = {"accept": accept} | (_LINEARIZABLE if self.linearizable else {})
+        sender = self._sender_of(operation)
+        headers = {"accept": accept}
+        if self.linearizable:
+            headers |= _LINEARIZABLE
+
         with self._translate_errors(operation.method):
-            path = operation.path.format_map({key: quote(fields.pop(key), "/:") for key in operation.path_parameters})
+            path_values = {name: quote(fields.pop(name), "/:") for name in operation.path_parameters}
+            path = operation.path.format_map(path_values)
             for is_retry in (False, True):
+                if operation.permission is not Action.PUBLIC:
+                    headers |= sender.credentials()
                 with sender._http.stream(
                     operation.method,
                     path,
                     params=None if operation.has_body else fields,
                     json=fields if operation.has_body else None,
-                    headers=headers | ({} if operation.permission is Action.PUBLIC else sender.credentials()),
+                    headers=headers,
                     timeout=self.timeout,
                 ) as response:
                     if response.status_code == 401 and self.login and not self.password and not is_retry:
@@ -231,6 +245,13 @@ class ApiClient:
                     self._check(response)
                     yield response
                     return
+
+    def _sender_of(self, operation: Operation[Q, Any]) -> ApiClient:
+        """Return the local cluster's socket, unless the request should be made as `admin` and that is possible."""
+        if self.socket is None:
+            return self
+        needs_user = operation.method != "GET" or operation.permission is Action.CONNECT
+        return self if needs_user and self._is_admin_accepted else self.socket
 
     @functools.cached_property
     def _is_admin_accepted(self) -> bool:
@@ -251,8 +272,11 @@ class ApiClient:
             yield
         except (httpx.HTTPError, httpx.InvalidURL, UnicodeError) as error:
             was_sent = isinstance(error, httpx.ReadError | httpx.ReadTimeout | httpx.RemoteProtocolError)
-            hint = "; a change may or may not have taken effect" if was_sent and method != "GET" else ""
-            hint = "; give the server's CA with --ca" if "CERTIFICATE_VERIFY_FAILED" in str(error) else hint
+            hint = ""
+            if "CERTIFICATE_VERIFY_FAILED" in str(error):
+                hint = "; give the server's CA with --ca"
+            elif was_sent and method != "GET":
+                hint = "; a change may or may not have taken effect"
             if was_sent and self.server.startswith("http:") and not isinstance(error, httpx.ReadTimeout):
                 hint += "; if the server uses TLS, start its address with https://"
             message = f"{self.server}: request failed: {error}{hint}"
@@ -263,33 +287,46 @@ class ApiClient:
         age = response.headers.get("meridian-stale")
         if age is not None and not self._is_stale:
             warn(f"the node cannot confirm that it is up to date, so changes of the last {age} s may be missing")
+
         self._is_stale = age is not None
         if response.is_success:
             return
-        status = f"{self.server}: {response.url.path} returned {response.status_code} {response.reason_phrase}"
-        status += "; check that this is a node's registry address" if response.status_code == 404 else ""
-        problems: tuple[ErrorDetail, ...] = (ErrorDetail(code="UNKNOWN", message=status),)
-        with contextlib.suppress(*DECODE_ERRORS):  # The format of OAuth 2.0.
-            code = msgspec.json.decode(response.read(), type=dict[str, str]).get("error", "UNKNOWN")
-            problems = (ErrorDetail(code=code, message=status),)
-        with contextlib.suppress(*DECODE_ERRORS):
-            problems = msgspec.json.decode(response.read(), type=ErrorResponse).errors or problems
-        code = problems[0].code
+
+        problems = self._problems_in(response)
         message = problems[0].message.partition(". Log in")[0].rstrip(".")
-        if response.status_code == 401 and not is_login:
-            advice = f"Run `meridian login {self.login.name if self.login else self.server}`"
-            advice = "Check the password, or $MERIDIAN_PASSWORD" if self.password else advice
-            problems = (ErrorDetail(code=code, message=f"{message}. {advice}."),)
-        elif (
-            response.status_code == 403
-            and (self.login or self.password)
-            and response.url.path != "/api/v1/auth/permission"
-            and " is blocked by AdmissionPolicy " not in message
-        ):
-            problems = (
-                ErrorDetail(code=code, message=f"{message}. See `meridian auth whoami` and `meridian auth can-i`."),
-            )
+        advice = self._advice_for(response, message, is_login=is_login)
+        if advice:
+            problems = (ErrorDetail(code=problems[0].code, message=f"{message}. {advice}."),)
         raise _ERROR_TYPES.get(response.status_code, ApiError)(*problems)
+
+    def _problems_in(self, response: httpx.Response) -> tuple[ErrorDetail, ...]:
+        """Return the errors in the body, or else one that describes the status."""
+        with contextlib.suppress(*DECODE_ERRORS):
+            problems = msgspec.json.decode(response.read(), type=ErrorResponse).errors
+            if problems:
+                return problems
+
+        code = "UNKNOWN"
+        with contextlib.suppress(*DECODE_ERRORS):  # The format of OAuth 2.0.
+            code = msgspec.json.decode(response.read(), type=dict[str, str]).get("error", code)
+
+        message = f"{self.server}: {response.url.path} returned {response.status_code} {response.reason_phrase}"
+        if response.status_code == 404:
+            message += "; check that this is a node's registry address"
+        return (ErrorDetail(code=code, message=message),)
+
+    def _advice_for(self, response: httpx.Response, message: str, *, is_login: bool) -> str:
+        """Return the next step after refused credentials or a missing permission, or "" for other errors."""
+        if response.status_code == 401 and not is_login:
+            if self.password:
+                return "Check the password, or $MERIDIAN_PASSWORD"
+            return f"Run `meridian login {self.login.name if self.login else self.server}`"
+
+        lacks_permission = response.status_code == 403 and " is blocked by AdmissionPolicy " not in message
+        is_permission_check = response.url.path == "/api/v1/auth/permission"
+        if lacks_permission and not is_permission_check and (self.login or self.password):
+            return "See `meridian auth whoami` and `meridian auth can-i`"
+        return ""
 
 
 _ERROR_TYPES = {401: NotLoggedIn, 429: ApiUnavailable, 503: ApiUnavailable}

@@ -7,13 +7,13 @@ import functools
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Concatenate, ParamSpec
+from typing import Any, Concatenate, NamedTuple, ParamSpec
 
 import click
 
-from node.client.api import ApiClient
+from node.client.api import ApiClient, Password
 from node.client.local_cluster import ADMIN, ClusterDirectory, LocalClusterError, RegionDirectory, find_local_cluster
-from node.client.logins import is_local_url, read_logins, server_url
+from node.client.logins import is_loopback_url, read_logins, server_url
 from node.client.options import config_option, find_config
 from node.config.addresses import split_address
 from node.config.loader import ConfigError, environment, load
@@ -21,6 +21,11 @@ from node.config.schema import Config
 from node.runtime.alarm import read_alarm
 
 P = ParamSpec("P")
+
+
+class _LocalAdmin(NamedTuple):
+    password: Password
+    socket_url: str
 
 
 def _remember(ctx: click.Context, parameter: click.Parameter, value: object) -> None:
@@ -66,21 +71,27 @@ def open_client(server: str | None = None, ca: str | None = None, path: Path | N
     """Create a client with the server and the credentials that `meridian auth --help` lists, in that order."""
     password = _password_from_environment()
     config = None
-    server = _chosen_server(path) if server is None else server
+    if server is None:
+        server = _chosen_server(path)
+
     if server is None:
         config = load_config(path)
         server = _registry_url(config)
-        is_local = not find_config(path) and _local_admin(server)
-        if (socket := _socket_url(config)) and (path or not (password or is_local)):
-            return ApiClient(socket, ca, config)
-        login = None if is_local else read_logins().find(server)
+        is_local_cluster = not find_config(path) and _local_admin(server)
+        has_user = password or is_local_cluster
+        socket_url = _socket_url(config)
+        if socket_url and (path or not has_user):
+            return ApiClient(socket_url, ca, config)
+        login = None if is_local_cluster else read_logins().find(server)
     elif server.startswith("unix:"):
         return ApiClient(server, ca)
     else:
         login = read_logins().find(server)
+
     url = login.server if login else server_url(server, ca)
-    if not (password or login) and (local := _local_admin(url)):
-        return ApiClient(_as_address(url), ca, config, password=local[0], socket=ApiClient(local[1]))
+    admin = None if password or login else _local_admin(url)
+    if admin:
+        return ApiClient(_as_address(url), ca, config, password=admin.password, socket=ApiClient(admin.socket_url))
     return ApiClient(url, ca, config, password=password, login=login)
 
 
@@ -98,21 +109,29 @@ def default_server() -> str:
     return _chosen_server(None) or _registry_url(load_config(None))
 
 
-def _password_from_environment() -> tuple[str, str] | None:
-    username, password = (environment().get(f"MERIDIAN_{name}", "") for name in ("USERNAME", "PASSWORD"))
+def _password_from_environment() -> Password | None:
+    username = environment().get("MERIDIAN_USERNAME", "")
+    password = environment().get("MERIDIAN_PASSWORD", "")
     if bool(username) != bool(password):
         raise ConfigError("MERIDIAN_USERNAME and MERIDIAN_PASSWORD: expected both or neither")
-    return (username, password) if username else None
+    return Password(username, password) if username else None
 
 
 def _chosen_server(path: Path | None) -> str | None:
     """Return $MERIDIAN_SERVER or the name of the current login, unless a node on this machine takes precedence."""
-    if not path and (server := environment().get("MERIDIAN_SERVER")):
+    server = environment().get("MERIDIAN_SERVER")
+    if server and not path:
         return server
-    if find_config(path) or not (current := (logins := read_logins()).named(logins.current)):
+    if find_config(path):
         return None
+
+    logins = read_logins()
+    current = logins.named(logins.current)
+    if current is None:
+        return None
+
     regions = _local_regions()
-    is_running = any(each.supervisor_pid() for each in regions.values())
+    is_running = any(region.supervisor_pid() for region in regions.values())
     return current.name if _as_address(current.server) in regions or not is_running else None
 
 
@@ -123,15 +142,15 @@ def _local_regions() -> dict[str, RegionDirectory]:
     return {}
 
 
-def _local_admin(url: str) -> tuple[tuple[str, str], str] | None:
+def _local_admin(url: str) -> _LocalAdmin | None:
     """Return the credentials of `admin` and the URL of the socket, if a running local region serves `url`."""
 
-    region = _local_regions().get(_as_address(url)) if is_local_url(url) else None
+    region = _local_regions().get(_as_address(url)) if is_loopback_url(url) else None
     if not (region and region.supervisor_pid()):
         return None
     password = ClusterDirectory(region.path.parent).admin_password()
     socket = _socket_url(load(region.config_file, {}))
-    return ((ADMIN, password), socket) if password and socket else None
+    return _LocalAdmin(Password(ADMIN, password), socket) if password and socket else None
 
 
 def _as_address(url: str) -> str:
@@ -146,15 +165,20 @@ def _socket_url(config: Config) -> str | None:
 
     socket = runtime_directory(config) / API_SOCKET
     with contextlib.suppress(OSError):  # The directory may be under /tmp, where another user could have created it.
-        if os.access(socket, os.W_OK) and socket.parent.lstat().st_uid in (os.geteuid(), config.data.stat().st_uid):
+        trusted_owners = (os.geteuid(), config.data.stat().st_uid)
+        if os.access(socket, os.W_OK) and socket.parent.lstat().st_uid in trusted_owners:
             return f"unix://{socket}"
     return None
 
 
 def _registry_url(config: Config) -> str:
     host, port = split_address(config.listen.address)
-    host = "localhost" if host in ("0.0.0.0", "::") else f"[{host}]" if ":" in host else host  # noqa: S104
-    return f"{'https' if config.listen.tls_certificate else 'http'}://{host}:{port}"
+    if host in ("0.0.0.0", "::"):  # noqa: S104
+        host = "localhost"
+    elif ":" in host:
+        host = f"[{host}]"
+    scheme = "https" if config.listen.tls_certificate else "http"
+    return f"{scheme}://{host}:{port}"
 
 
 def load_config(path: Path | None) -> Config:

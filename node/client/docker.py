@@ -16,7 +16,7 @@ import msgspec
 
 from consensus.errors import DECODE_ERRORS
 from consensus.system import atomic_file, clock
-from node.client.logins import DOCKER_PREFIX, SavedLogin, edit_logins, read_logins, server_url
+from node.client.logins import DOCKER_PREFIX, SavedLogin, edit_logins, read_logins, require_encryption, server_url
 from node.config.loader import environment
 
 NOT_FOUND = "credentials not found in native keychain"  # Clients compare this text, and then continue anonymously.
@@ -38,7 +38,7 @@ def main(arguments: list[str] | None = None) -> None:
             case ["list"]:
                 logins = read_logins()
                 used = filter(None, map(logins.for_docker, logins.docker))
-                click.echo(json.dumps({each.host: each.username for each in used}))
+                click.echo(json.dumps({login.host: login.username for login in used}))
             case ["store"]:
                 _store(msgspec.json.decode(sys.stdin.read(), type=_Entry))
             case ["erase"]:
@@ -72,17 +72,18 @@ def _get(server: str) -> _Entry:
 
 def _store(entry: _Entry) -> None:
     """Save the login of `docker login` under a name of its own. A password is exchanged for a refresh token first."""
-    earlier = read_logins().for_server(_host(entry.server))
     host = _host(entry.server)
     url = f"https://{host}" if entry.server.startswith("https://") else server_url(host)
-    login = SavedLogin(DOCKER_PREFIX + host, earlier.server if earlier else url, ca=earlier.ca if earlier else "")
-    login.username = entry.username
-    login.refresh_token = entry.secret
+    login = SavedLogin(DOCKER_PREFIX + host, url, username=entry.username, refresh_token=entry.secret)
+    if earlier := read_logins().for_server(host):
+        login.server = earlier.server
+        login.ca = earlier.ca
+
     if entry.username != IDENTITY_TOKEN:
         from node.client.api import ApiClient
 
         with closing(ApiClient(login.server, environment().get("MERIDIAN_CA"), login=login)) as client:
-            client.require_encryption()
+            require_encryption(client.server)
             client.request_tokens("password", username=entry.username, password=entry.secret)
     with edit_logins() as logins:
         logins.add(login, docker=True)
@@ -90,7 +91,8 @@ def _store(entry: _Entry) -> None:
 
 def docker_config_file() -> Path:
     """Return the path of Docker's configuration file, which need not exist."""
-    return (Path(environment().get("DOCKER_CONFIG") or Path("~/.docker").expanduser()) / "config.json").resolve()
+    directory = environment().get("DOCKER_CONFIG") or Path("~/.docker").expanduser()
+    return Path(directory, "config.json").resolve()
 
 
 def register_helper(host: str) -> Path:

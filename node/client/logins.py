@@ -57,16 +57,17 @@ class SavedLogins(msgspec.Struct):
 
     def named(self, name: str) -> SavedLogin | None:
         """Return the login with a name."""
-        return next((each for each in self.logins if each.name == name), None)
+        return next((login for login in self.logins if login.name == name), None)
 
     def for_server(self, server: str) -> SavedLogin | None:
         """Return a login for a URL or a host: the current one, or else the newest. Docker's own comes last."""
-        matching = [each for each in reversed(self.logins) if server.rstrip("/") in (each.server, each.host)]
-        return min(matching, key=lambda each: (each.name != self.current, each.is_from_docker), default=None)
+        matching = [login for login in reversed(self.logins) if server.rstrip("/") in (login.server, login.host)]
+        return min(matching, key=lambda login: (login.name != self.current, login.is_from_docker), default=None)
 
     def for_docker(self, host: str) -> SavedLogin | None:
         """Return the login that container tools use for a host."""
-        return next((each for each in self.logins if (each.host, each.name) == (host, self.docker.get(host))), None)
+        name = self.docker.get(host)
+        return next((login for login in self.logins if login.host == host and login.name == name), None)
 
     def detach_docker(self, host: str) -> None:
         """Leave container tools without a login for a host. Only a login that they have saved is removed."""
@@ -79,16 +80,18 @@ class SavedLogins(msgspec.Struct):
 
     def remove(self, name: str) -> None:
         """Remove a login. If it was the current one, no other takes its place."""
-        self.logins = [each for each in self.logins if each.name != name]
-        self.current = "" if self.current == name else self.current
-        self.docker = {host: each for host, each in self.docker.items() if each != name}
+        self.logins = [login for login in self.logins if login.name != name]
+        self.docker = {host: login_name for host, login_name in self.docker.items() if login_name != name}
+        if self.current == name:
+            self.current = ""
 
     def add(self, login: SavedLogin, *, docker: bool = False) -> None:
         """Add a login, in place of any that has its name. With `docker`, container tools use it from now on."""
         if docker:
             self.detach_docker(login.host)
             self.docker[login.host] = login.name
-        self.logins = [*(each for each in self.logins if each.name != login.name), login]
+        self.logins = [saved for saved in self.logins if saved.name != login.name]
+        self.logins.append(login)
 
 
 def logins_file() -> Path:
@@ -120,13 +123,26 @@ def edit_logins() -> Iterator[SavedLogins]:
 
 def server_url(text: str, ca: str | None = None) -> str:
     """Return a server as a URL. Without a scheme, it gets https, unless it is on loopback and has no CA file."""
-    scheme = "http" if is_local_url(f"//{text}") and not ca else "https"
-    return (text if "://" in text else f"{scheme}://{text}").rstrip("/")
+    if "://" in text:
+        return text.rstrip("/")
+    scheme = "http" if is_loopback_url(f"//{text}") and not ca else "https"
+    return f"{scheme}://{text}".rstrip("/")
 
 
-def is_local_url(url: str) -> bool:
+def require_encryption(url: str) -> None:
+    """Raise UsageError if a secret for `url` would cross the network in the clear, unless the user has allowed that."""
+    is_exposed = url.startswith("http:") and not is_loopback_url(url)
+    is_allowed = environment().get("MERIDIAN_ALLOW_PLAINTEXT") in ("1", "true")
+    if is_exposed and not is_allowed:
+        raise click.UsageError(
+            f"refusing to send credentials to {url} without TLS; use https, or set MERIDIAN_ALLOW_PLAINTEXT=1"
+        )
+
+
+def is_loopback_url(url: str) -> bool:
     """Return whether the host of a URL is a loopback address."""
     with contextlib.suppress(ValueError):
         host = urlsplit(url).hostname or ""
-        return host == "localhost" or ((address := parse_ip(host)) is not None and address.is_loopback)
+        address = parse_ip(host)
+        return host == "localhost" or (address is not None and address.is_loopback)
     return False

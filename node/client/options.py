@@ -152,6 +152,7 @@ def parse_time(ctx: click.Context | None, param: click.Parameter | None, value: 
         with contextlib.suppress(ValueError):
             unix_seconds = clock.wall_ms() / 1000 - parse_duration(value)
             return datetime.fromtimestamp(max(0, unix_seconds), UTC)
+
     with contextlib.suppress(ValueError):
         parsed = datetime.fromisoformat(value.upper())
         if parsed.tzinfo:

@@ -25,7 +25,23 @@ def warn(message: str) -> None:
 
 def printable(text: str) -> str:
     """Escape control characters, so that text that other users have chosen cannot control the terminal."""
-    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
+    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
+
+
+def short_digest(digest: str) -> str:
+    """Abbreviate a digest to its algorithm and twelve hex digits."""
+    return digest[: len("sha256:") + 12]
+
+
+def format_subject(*, resource: str, repository: str, tag: str, digest: str, detail: str) -> str:
+    """Describe the subject of an event as `RESOURCE REPOSITORY:TAG@DIGEST (DETAIL)`, without the empty parts."""
+    image = repository
+    if tag:
+        image += f":{tag}"
+    if digest:
+        image += f"@{digest}"
+    parts = (resource, image, f"({detail})" if detail else "")
+    return " ".join(filter(None, parts))
 
 
 def row_of(item: msgspec.Struct, **cells: object) -> dict[str, object]:
@@ -35,13 +51,20 @@ def row_of(item: msgspec.Struct, **cells: object) -> dict[str, object]:
 
 def show_table(columns: Sequence[str], rows: Sequence[Mapping[str, object]]) -> None:
     """Print a table with a header row. If standard output is not a terminal, print aligned plain text."""
-    cells = [[_format_cell(row.get(column)) for column in columns] for row in rows]
+    cells = [_format_row(columns, row) for row in rows]
     if sys.stdout.isatty():
         _show_rich(columns, cells)
         return
-    widths = [max(len(line[index]) for line in [list(columns), *cells]) for index in range(len(columns))]
-    for line in [[column.upper() for column in columns], *cells]:
-        click.echo("  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip())
+
+    header = [column.upper() for column in columns]
+    widths = [max(map(len, column)) for column in zip(header, *cells, strict=True)]
+    for line in [header, *cells]:
+        padded = [cell.ljust(width) for cell, width in zip(line, widths, strict=True)]
+        click.echo("  ".join(padded).rstrip())
+
+
+def _format_row(columns: Sequence[str], row: Mapping[str, object]) -> list[str]:
+    return [_format_cell(row.get(column)) for column in columns]
 
 
 def _format_cell(value: object) -> str:
@@ -61,6 +84,7 @@ def _show_rich(columns: Sequence[str], cells: Sequence[Sequence[str]]) -> None:
     table = Table(box=SIMPLE_HEAD, pad_edge=False)
     for column in columns:
         table.add_column(column.upper(), overflow="fold")
+
     for line in cells:
         table.add_row(*[Text(cell) for cell in line])
     Console().print(table)

@@ -74,12 +74,13 @@ def set_up(
         new_client(base_url="http://localhost/api/v1", transport=transport(uds=str(socket))) as api,
         new_client(transport=transport()) as registry,
     ):
-        _wait_for_version(partial(_send, api, pause), pause)
+        send = partial(_send, api, pause)
+        _wait_for_version(send, pause)
         with cluster_lock(cluster.data):
-            _create_resources(cluster, partial(_send, api, pause), login_required=login_required)
+            _create_resources(cluster, send, login_required=login_required)
         statuses = [
-            _send(registry, pause, "GET", f"http://{each.address}/token", any_status=True).status_code
-            for each in regions
+            _send(registry, pause, "GET", f"http://{region.address}/token", any_status=True).status_code
+            for region in regions
         ]
     if 404 in statuses:
         problem = 'a region runs with auth.mode "none"; run `meridian local down`, and unset MERIDIAN_AUTH_MODE'
@@ -112,8 +113,10 @@ def _create_resources(cluster: LocalCluster, send: Callable[..., httpx.Response]
         send("POST", "/apply", json={"resources": missing, "owner": "local"})
     if login_required:
         send("DELETE", f"/resources/RoleBinding/{ANONYMOUS_BINDING}", missing_ok=True)
+
     users = send("GET", "/users", params={"after": ADMIN[:-1]}).json()["items"]
-    if not (cluster.admin_password() and any(each["name"] == ADMIN and each["has_password"] for each in users)):
+    has_password = any(user["name"] == ADMIN and user["has_password"] for user in users)
+    if not (has_password and cluster.admin_password()):
         # The file is written last, so an interrupted attempt is repeated.
         password = cluster.admin_password() or entropy.token_bytes(16).hex()
         send("PUT", f"/users/{ADMIN}/password", json={"password": password})

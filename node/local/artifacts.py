@@ -71,14 +71,14 @@ def build_layer(files: Files, media_type: str = LAYER_TYPE) -> BuiltBlob:
 def build_manifest(config: BuiltBlob, layers: Sequence[BuiltBlob], **fields: object) -> BuiltManifest:
     """Build an image manifest. `fields` are further fields of its JSON, such as `subject`."""
     document = {"schemaVersion": 2, "mediaType": MANIFEST_TYPE, "config": config.descriptor}
-    content = json.dumps(document | {"layers": [each.descriptor for each in layers]} | fields).encode()
+    content = json.dumps(document | {"layers": [layer.descriptor for layer in layers]} | fields).encode()
     return BuiltManifest(MANIFEST_TYPE, content, blobs=(config, *layers))
 
 
 def build_config(layers: Sequence[BuiltBlob], **fields: object) -> BuiltBlob:
     """Build the image config of `layers`. `fields` add to or replace the fields of its JSON."""
-    contents = (gzip.decompress(each.content) if each.media_type == LAYER_TYPE else each.content for each in layers)
-    rootfs = {"type": "layers", "diff_ids": [digest_of(each) for each in contents]}
+    contents = (gzip.decompress(layer.content) if layer.media_type == LAYER_TYPE else layer.content for layer in layers)
+    rootfs = {"type": "layers", "diff_ids": [digest_of(content) for content in contents]}
     return json_blob(CONFIG_TYPE, {"architecture": "amd64", "os": "linux", "config": {}, "rootfs": rootfs} | fields)
 
 

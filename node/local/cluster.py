@@ -126,12 +126,14 @@ class LocalRegion:
         """Raise LocalClusterError if the region has halted."""
         if alarm := read_alarm(self.data):
             config = f"--config {shlex.quote(str(self.directory.config_file))}"
-            rejoin = f"meridian cluster rejoin {config} && "
+            steps = [f"meridian local stop {self.name}"]
             if alarm.kind in ("diverged", "state_mismatch"):
-                rejoin = f"meridian cluster salvage {config} --replay && {rejoin}"
+                steps.append(f"meridian cluster salvage {config} --replay")
+            if alarm.kind != "removed":
+                steps.append(f"meridian cluster rejoin {config}")
+            steps.append(f"meridian local start {self.name}")
             raise LocalClusterError(
-                f"region {self.name}: {alarm.message} To let it join again, run:\n  meridian local stop {self.name} && "
-                f"{'' if alarm.kind == 'removed' else rejoin}meridian local start {self.name}"
+                f"region {self.name}: {alarm.message} To let it join again, run:\n  {' && '.join(steps)}"
             )
 
     def start(self, environ: Mapping[str, str], membership: str = "") -> subprocess.Popen[bytes] | None:
@@ -148,9 +150,12 @@ class LocalRegion:
             if self.directory.supervisor_pid() is not None:
                 self._require_same_ports()
                 return None
-            _wait_until_free(
-                self.address, self.admin, *((self.raft_address, self.peer_api_address) if membership else ())
-            )
+
+            addresses = [self.address, self.admin]
+            if membership:
+                addresses += [self.raft_address, self.peer_api_address]
+            _wait_until_free(*addresses)
+
             self.configure(membership)
             if self.directory.log_bytes() > MAX_LOG_BYTES:
                 self.directory.log_file.replace(self.directory.log_file.with_suffix(".log.1"))
@@ -162,7 +167,8 @@ class LocalRegion:
 
     def ready(self) -> bool:
         """Return whether `/readyz` responds with 200."""
-        return self.probe()[0] == http.HTTPStatus.OK
+        status, _ = self.probe()
+        return status == http.HTTPStatus.OK
 
     def probe(self) -> tuple[int, dict[str, str]]:
         """Return the HTTP status and the check results of `/readyz`, or `(0, {})` if there is no response."""
@@ -276,23 +282,11 @@ class LocalCluster(ClusterDirectory):
         data = find_local_cluster(environ).data
         record = ClusterRecord.load(data)
         recorded = record.regions if record else ()
-        names = [name.strip() for name in environ.get("REGIONS", ",".join(recorded) or DEFAULT_REGIONS).split(",")]
-        if len(set(names)) != len(names):
-            raise LocalClusterError("REGIONS: a region is listed more than once")
-        try:
-            regions = [*map(Region.parse, dict.fromkeys([*recorded, *names, *(() if add is None else (add,))]))]
-        except InvalidName as error:
-            source = "REGIONS" if error.text in names else "REGION"
-            raise LocalClusterError(f"{source}: {error.text!r}: {error.reason}") from error
-        if len(regions) > MAX_REGIONS:
-            raise LocalClusterError(f"a local cluster can have at most {MAX_REGIONS} regions")
-        text = environ.get("BASE_PORT", DEFAULT_BASE_PORT)
-        if not (text.isascii() and text.isdecimal()) or int(text[:6]) + LAST_PORT_OFFSET + len(regions) > 65535:
-            max_port = 65535 - LAST_PORT_OFFSET - len(regions)
-            raise LocalClusterError(f"BASE_PORT: expected a whole number of at most {max_port}, got {text!r}")
-        directories = [RegionDirectory(data / str(region)) for region in regions]
-        local_regions = tuple(LocalRegion(directory, i, int(text)) for i, directory in enumerate(directories, 1))
-        return cls(data, local_regions, _etcd_endpoints(environ.get("ETCD", "")))
+        names = _region_names(recorded, environ.get("REGIONS"), add)
+        base_port = _base_port(environ.get("BASE_PORT", DEFAULT_BASE_PORT), len(names))
+
+        regions = [LocalRegion(RegionDirectory(data / name), index, base_port) for index, name in enumerate(names, 1)]
+        return cls(data, tuple(regions), _etcd_endpoints(environ.get("ETCD", "")))
 
     def require_etcd(self) -> None:
         """Raise LocalClusterError if ETCD is set, and none of its endpoints accepts a connection."""
@@ -316,8 +310,38 @@ class LocalCluster(ClusterDirectory):
         raise LocalClusterError(f"unknown region {name!r}; the regions are {known}")
 
 
+def _region_names(recorded: Sequence[str], variable: str | None, add: str | None) -> list[str]:
+    """Return the recorded regions, followed by the new ones in the value of REGIONS and by `add`."""
+    if variable is None:
+        variable = ",".join(recorded) or DEFAULT_REGIONS
+    listed = [name.strip() for name in variable.split(",")]
+    if len(set(listed)) != len(listed):
+        raise LocalClusterError("REGIONS: a region is listed more than once")
+
+    candidates = [*recorded, *listed]
+    if add is not None:
+        candidates.append(add)
+
+    try:
+        names = [str(Region.parse(name)) for name in dict.fromkeys(candidates)]
+    except InvalidName as error:
+        source = "REGIONS" if error.text in listed else "REGION"
+        raise LocalClusterError(f"{source}: {error.text!r}: {error.reason}") from error
+
+    if len(names) > MAX_REGIONS:
+        raise LocalClusterError(f"a local cluster can have at most {MAX_REGIONS} regions")
+    return names
+
+
+def _base_port(text: str, region_count: int) -> int:
+    max_port = 65535 - LAST_PORT_OFFSET - region_count
+    if not re.fullmatch(r"[0-9]{1,6}", text) or int(text) > max_port:
+        raise LocalClusterError(f"BASE_PORT: expected a whole number of at most {max_port}, got {text!r}")
+    return int(text)
+
+
 def _etcd_endpoints(text: str) -> tuple[str, ...]:
-    urls = [each.strip().rstrip("/") for each in text.split(",") if each.strip()]
+    urls = [url.strip().rstrip("/") for url in text.split(",") if url.strip()]
     try:
         return msgspec.convert({"endpoints": urls}, EtcdConfig).endpoints
     except msgspec.ValidationError as error:

@@ -46,8 +46,9 @@ def run_demo(cluster: LocalCluster, environ: Mapping[str, str], echo: Echo) -> N
         raise LocalClusterError("the demo needs at least two regions, but REGIONS lists only one")
     with contextlib.ExitStack() as stack:
         removed = removed_regions(cluster)
-        regions = [each for each in cluster.regions if each.directory.supervisor_pid() and each not in removed]
-        if is_temporary := not regions:
+        regions = [region for region in cluster.regions if region.directory.supervisor_pid() and region not in removed]
+        is_temporary = not regions
+        if is_temporary:
             echo("No local cluster is running, so the demo starts a temporary one.")
             cluster = stack.enter_context(_temporary_cluster(environ))
             regions = list(cluster.regions)
@@ -58,7 +59,8 @@ def run_demo(cluster: LocalCluster, environ: Mapping[str, str], echo: Echo) -> N
             echo("Run `make up` before `make demo` to get a cluster with sample content to look at in the console.")
             return
         _push_samples(regions, cluster.admin_password(), echo)
-        _apply_samples(cluster, regions[0], [each.name for each in cluster.regions if each not in removed], echo)
+        region_names = [region.name for region in cluster.regions if region not in removed]
+        _apply_samples(cluster, regions[0], region_names, echo)
         echo(f"Console: {regions[0].console_url} (log in as {ADMIN}, with the password in {cluster.password_file})")
 
 
@@ -83,10 +85,11 @@ def _push_samples(regions: Sequence[LocalRegion], password: str, echo: Echo) -> 
     added = 0
     for (name, pushes), region in zip(repositories.items(), itertools.cycle(regions)):
         with _connect(region, name, password) as client:
-            last = pushes[-1][0]
-            uploaded = set[str]()
+            last, _ = pushes[-1]
             if client.head(f"manifests/{last.digest}", headers={"Accept": last.media_type}).is_success:
                 continue
+
+            uploaded: set[str] = set()
             for manifest, tags in pushes:
                 _push(client, manifest, tags, uploaded)
             added += 1
@@ -105,7 +108,8 @@ def _apply_samples(cluster: LocalCluster, region: LocalRegion, region_names: Seq
     except LocalClusterError as error:
         echo(f"warning: the sample resources were not applied: {error}")
     else:
-        echo(f"Sample resources: {', '.join('{kind}/{name}'.format_map(each) for each in resources)}")
+        names = [f"{resource['kind']}/{resource['name']}" for resource in resources]
+        echo(f"Sample resources: {', '.join(names)}")
 
 
 def _import_advisories(client: httpx.Client, url: str, password: str) -> None:
@@ -113,7 +117,8 @@ def _import_advisories(client: httpx.Client, url: str, password: str) -> None:
     from node.features.security.inspection.advisories.feed import convert_feed
 
     with tempfile.TemporaryDirectory() as directory:
-        (path := Path(directory, "demo.jsonl")).write_text("\n".join(map(json.dumps, sample_advisories())))
+        path = Path(directory, "demo.jsonl")
+        path.write_text("\n".join(map(json.dumps, sample_advisories())))
         records = convert_feed(ConvertRequest(str(path), directory)).records
         part = {"content": base64.b64encode(Path(directory, "0").read_bytes()).decode()}
     digest = client.post(f"{url}/parts", json=part, auth=(ADMIN, password)).json()["digest"]
@@ -142,7 +147,8 @@ def _temporary_cluster(environ: Mapping[str, str]) -> Iterator[LocalCluster]:
 def _on_stop_signal(handler: Callable[[int, FrameType | None], object] | signal.Handlers) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for signum in STOP_SIGNALS:
-            stack.callback(signal.signal, signum, signal.signal(signum, handler))
+            previous = signal.signal(signum, handler)
+            stack.callback(signal.signal, signum, previous)
         yield
 
 

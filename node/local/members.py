@@ -65,11 +65,17 @@ class LocalMembership:
             names = tuple(region.name for region in cluster.regions)
             if names[: len(old.regions)] != old.regions[: len(names)]:
                 raise LocalClusterError("another command has just added a region; try again")
-            if len(names) <= len(old.regions) and (old.id or not cluster.etcd):
+            has_new_regions = len(names) > len(old.regions)
+            needs_id = not old.id and (len(names) > 1 or cluster.etcd)
+            if not (has_new_regions or needs_id):
                 return cls(cluster, old.id)
-            if not old.id:
+
+            cluster_id = old.id
+            if needs_id:
                 cluster.require_etcd()
-            record = ClusterRecord(names, old.id or (_create_ca(cluster) if len(names) > 1 or cluster.etcd else ""))
+                cluster_id = _create_ca(cluster)
+
+            record = ClusterRecord(names, cluster_id)
             content = msgspec.json.format(msgspec.json.encode(record), indent=2) + b"\n"
             atomic_file.put(cluster.data / RECORD_FILE, content, mode=0o644)
             return cls(cluster, record.id)
@@ -105,13 +111,20 @@ class LocalMembership:
         if was_member:
             for directory in (region.directory.path, region.data):
                 shutil.rmtree(directory / TLS_DIRECTORY, ignore_errors=True)
-        self._ensure_certificate(region, membership.revoked.get(region.member, 0) if membership else 0)
+
+        revoked_until = membership.revoked.get(region.member, 0) if membership else 0
+        self._ensure_certificate(region, revoked_until)
+
         section = self._cluster_section(region, membership)
         if was_member and _has_log(region):
             _replace_log(region, section, create_cluster=False)
-        elif is_standalone or not (region.directory.supervisor_pid() or any(map(_has_log, self.cluster.regions))):
+        elif is_standalone or self._is_first_start(region):
             _replace_log(region, section, create_cluster=True)
         return section
+
+    def _is_first_start(self, region: LocalRegion) -> bool:
+        """Return whether the region is stopped and no region has a log, so that the cluster has yet to be created."""
+        return not region.directory.supervisor_pid() and not any(map(_has_log, self.cluster.regions))
 
     def _cluster_section(self, region: LocalRegion, membership: Membership | None) -> str:
         addresses = [f'"{other.member}={other.raft_address}"' for other in self.cluster.regions]
@@ -128,23 +141,26 @@ key = "{TLS_DIRECTORY}/node.key"
 
     def _role(self, region: LocalRegion, membership: Membership | None) -> str:
         """Return the role to ask for. Earlier regions that have yet to join count as voters."""
-        voters = {each.member for each in self.cluster.regions[: region.index - 1]}
+        voters = {earlier.member for earlier in self.cluster.regions[: region.index - 1]}
         if membership:
             voters = {name for name in voters if not membership.get(name) and not membership.last_removed(name)}
-            voters |= {each.name for each in membership.members if each.voter or each.promote}
+            voters |= {member.name for member in membership.members if member.voter or member.promote}
         return "voter" if len(voters - {region.member}) < VOTERS else "learner"
 
     def _ensure_certificate(self, region: LocalRegion, revoked_until: int) -> None:
         directory = region.directory.path / TLS_DIRECTORY
         if directory.is_dir() and (_has_log(region) or region.directory.supervisor_pid()):
             return
+
         from node.pki.ca import CertificateAuthority, CertificateAuthorityError, create_directory_atomically, valid_from
 
         try:
             signer, trusted = self._rotated_ca() or (None, b"")
             if directory.is_dir() and signer is None:
                 return
-            time.sleep(min(max(revoked_until - clock.wall_ms() / 1000, 0), 2))  # A revocation covers the next second.
+
+            revoked_seconds = max(revoked_until - clock.wall_ms() / 1000, 0)  # A revocation covers the next second.
+            time.sleep(min(revoked_seconds, 2))
             signer = signer or CertificateAuthority.load(self.cluster.data)
             issued = signer.issue(region.member, CERTIFICATE_DAYS, valid_from(revoked_until))
             shutil.rmtree(directory, ignore_errors=True)
@@ -154,32 +170,40 @@ key = "{TLS_DIRECTORY}/node.key"
 
     def _rotated_ca(self) -> tuple[CertificateAuthority, bytes] | None:
         """Return the CA that signs and the trusted certificates, if the cluster has ever started a rotation."""
-        rotated = [each for each in self.cluster.regions if (each.data / TLS_DIRECTORY / "ca.crt").exists()]
+        rotated = [region for region in self.cluster.regions if (region.data / TLS_DIRECTORY / "ca.crt").exists()]
         if not rotated:
             return None
+
         from node.features.operations.enrollment.authority import get_authority
         from node.resources.keys import KeyFiles
 
         query = partial(get_authority, cluster_id=self.cluster_id)
-        found = [(authority, region) for region in rotated if (authority := region.read_state(query))]
-        if not found:
+        authorities = {region: authority for region in rotated if (authority := region.read_state(query))}
+        if not authorities:
             return None
-        authority, region = max(found, key=lambda each: each[0].version)
-        return authority.signer.decrypt_locally(KeyFiles(load(region.directory.config_file, {}))), authority.trusted_pem
+
+        newest = max(authorities, key=lambda region: authorities[region].version)
+        keys = KeyFiles(load(newest.directory.config_file, {}))
+        return authorities[newest].signer.decrypt_locally(keys), authorities[newest].trusted_pem
 
 
 def latest_membership(cluster: LocalCluster) -> Membership | None:
     """Return the newest membership that any region has applied, whether or not that region is running."""
     known = [membership for region in cluster.regions if (membership := region.read_state(get_membership))]
-    return max(known, key=lambda each: (each.time_ms, each.version), default=None)
+    return max(known, key=lambda membership: (membership.time_ms, membership.version), default=None)
 
 
 def removed_regions(cluster: LocalCluster) -> list[LocalRegion]:
     """Return the regions that an operator has removed from the cluster."""
     if (membership := latest_membership(cluster)) is None:
         return []
-    former = {each: membership.last_removed(each.member) for each in cluster.regions if not membership.get(each.member)}
-    return [region for region, removed in former.items() if removed and not removed.replaced]
+
+    regions = []
+    for region in cluster.regions:
+        removal = membership.last_removed(region.member)
+        if removal and not removal.replaced and not membership.get(region.member):
+            regions.append(region)
+    return regions
 
 
 def _has_log(region: LocalRegion) -> bool:

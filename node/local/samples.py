@@ -39,13 +39,15 @@ def sample_repositories() -> dict[str, list[Push]]:
     web = _releases("web", "The storefront of the sample shop.", "1.8.0", "1.9.0", "1.9.1", "2.0.0")
     worker = _releases("worker", "Processes the orders of the sample shop.", "0.4.0", "0.5.0", "0.5.1")
     api: list[Push] = [(_multi_platform(version), (version, "latest")) for version in ("3.1.0", "3.2.0", "3.2.1")]
+    latest_web, _ = web[-1]
+    latest_api, _ = api[-1]
     debian = _image(_debian("amd64"), {"Env": [_PATH], "Cmd": ["bash"]}, _annotations("debian", "A base image.", "12"))
     python = _image(_python("amd64"), {"Env": [_PATH], "Cmd": ["python3"]}, _annotations("python", "Python.", "3.12"))
     return {
         "demo/base/debian": [(debian, ("12", "bookworm", "latest"))],
         "demo/base/python": [(python, ("3.12", "3", "latest"))],
-        "demo/shop/web": [*web, (_sbom(web[-1][0], "web"), ()), _cosign_signature(web[-1][0], "demo/shop/web")],
-        "demo/shop/api": [*api, (_sbom(api[-1][0], "api"), ()), (_signature(api[-1][0]), ())],
+        "demo/shop/web": [*web, (_sbom(latest_web, "web"), ()), _cosign_signature(latest_web, "demo/shop/web")],
+        "demo/shop/api": [*api, (_sbom(latest_api, "api"), ()), (_signature(latest_api), ())],
         "demo/shop/worker": [*worker, (_service("worker", "A build that was never released.", "0.6.0-dev"), ())],
         "demo/tools/migrate": _releases("migrate", "Migrates the database of the sample shop.", "1.0.0", "1.1.0"),
         "demo/charts/shop": [(_chart(version), (version,)) for version in ("0.2.0", "0.3.0")],
@@ -124,7 +126,10 @@ def _service(name: str, description: str, version: str, architecture: str = "amd
     arguments = ["--port", "8080"]
     dependencies = {"usr/lib/python3/dist-packages/native.so": _filler(f"{name} {architecture}", 300)}
     packages = {"demo-http": "2.1.0", "demo-templates": "1.4.0" if name == "web" else "1.4.2"}
-    status = "".join(f"Package: {n}\nStatus: install ok installed\nVersion: {v}\n\n" for n, v in packages.items())
+    status = "".join(
+        f"Package: {package}\nStatus: install ok installed\nVersion: {installed}\n\n"
+        for package, installed in packages.items()
+    )
     dependencies["var/lib/dpkg/status"] = status.encode()
     dependencies["etc/os-release"] = f"ID=debian\nVERSION_ID={_DEBIAN_RELEASE}\n".encode()
     source = {f"app/{name}.py": f'print("{name} {version}")\n'.encode(), "app/assets.bin": _filler(name + version, 80)}
@@ -158,7 +163,7 @@ def _multi_platform(version: str) -> BuiltManifest:
     """Build an index as BuildKit does: the images, followed by an attestation manifest for each of them."""
     description = "The order API of the sample shop."
     unknown = {"architecture": "unknown", "os": "unknown"}
-    images = {each: _service("api", description, version, each) for each in ("amd64", "arm64")}
+    images = {architecture: _service("api", description, version, architecture) for architecture in ("amd64", "arm64")}
     children: list[tuple[BuiltManifest, Mapping[str, object]]] = [
         (image, {"platform": {"architecture": architecture, "os": "linux"}}) for architecture, image in images.items()
     ]
@@ -255,7 +260,7 @@ def _model(version: str) -> BuiltManifest:
     config = {
         "descriptor": descriptor | {"description": description, "createdAt": _CREATED},
         "config": {"architecture": "transformer", "format": "safetensors", "paramSize": "2m", "quantization": "int8"},
-        "modelfs": {"type": "layers", "diffIds": [each.digest for each in layers]},
+        "modelfs": {"type": "layers", "diffIds": [layer.digest for layer in layers]},
     }
     return build_manifest(
         json_blob("application/vnd.cncf.model.config.v1+json", config),

@@ -106,6 +106,7 @@ class _Foreground:
         except BaseException:
             stop([region.directory for region in started])
             raise
+
         self._echo("stopping")
         stop(self._cluster.directories())
         self._echo("stopped")
@@ -124,10 +125,12 @@ class _Foreground:
             verb = "already running" if child is None else "starting"
             pid = region.directory.supervisor_pid()
             self._echo(f"region {region.name}: {verb}, pid {pid}, http://{region.address}, admin http://{region.admin}")
+
         for region in self._removed:
             self._echo(
                 f"region {region.name}: removed from the cluster; add it with `meridian local start {region.name}`"
             )
+
         wait_ready(log_starts, started_at + READY_SECONDS, pause=self._pause)
         self._echo(access.set_up(self._cluster, self._regions, login_required=login_required, pause=self._pause))
         if self._cluster.etcd and (membership := latest_membership(self._cluster)):

@@ -30,11 +30,14 @@ def list_repositories(client: ApiClient, as_json: bool) -> None:
       meridian repo list
       meridian repo list --server http://127.0.0.1:5101 --json
     """
-    items = [*client.items(api.list_repositories, api.RepositoryQuery())]
+    repositories = list(client.items(api.list_repositories, api.RepositoryQuery()))
     if as_json:
-        show_json({"repositories": [each.name for each in items], "items": items})
+        show_json({"repositories": [repository.name for repository in repositories], "items": repositories})
     else:
-        rows = [row_of(each, repository=each.name, size=format_size(each.size_bytes)) for each in items]
+        rows = [
+            row_of(repository, repository=repository.name, size=format_size(repository.size_bytes))
+            for repository in repositories
+        ]
         show_table(["repository", "tags", "manifests", "size", "updated"], rows)
 
 
@@ -60,11 +63,17 @@ def list_manifests(client: ApiClient, repository: str, untagged: bool, as_json: 
       meridian image list team/app --untagged --json
     """
     query = api.ManifestQuery(repository=str(RepositoryName.parse(repository)))
-    items = [each for each in client.items(api.list_manifests, query) if not (untagged and each.tags)]
+    manifests = list(client.items(api.list_manifests, query))
+    if untagged:
+        manifests = [manifest for manifest in manifests if not manifest.tags]
+
     if as_json:
-        show_json({"name": repository, "items": items})
+        show_json({"name": repository, "items": manifests})
     else:
-        rows = [row_of(each, tags=",".join(each.tags) or None, size=format_size(each.size_bytes)) for each in items]
+        rows = [
+            row_of(manifest, tags=",".join(manifest.tags), size=format_size(manifest.size_bytes))
+            for manifest in manifests
+        ]
         show_table(["digest", "tags", "size", "pushed", "pushed by"], rows)
 
 
@@ -88,12 +97,14 @@ def list_tags(client: ApiClient, repository: str, as_json: bool) -> None:
     Example:
       meridian tag list team/app
     """
-    items = [*client.items(api.list_tags, api.TagQuery(repository=str(RepositoryName.parse(repository))))]
+    query = api.TagQuery(repository=str(RepositoryName.parse(repository)))
+    tags = list(client.items(api.list_tags, query))
     if as_json:
-        show_json({"name": repository, "tags": [each.name for each in items], "items": items})
-    else:
-        rows = []
-        for item in items:
-            updated = f"{item.updated} (undated)" if item.undated else item.updated
-            rows.append(row_of(item, tag=item.name, size=format_size(item.size_bytes), updated=updated))
-        show_table(["tag", "digest", "size", "updated", "updated by"], rows)
+        show_json({"name": repository, "tags": [tag.name for tag in tags], "items": tags})
+        return
+
+    rows = []
+    for tag in tags:
+        updated = f"{tag.updated} (undated)" if tag.undated else tag.updated
+        rows.append(row_of(tag, tag=tag.name, size=format_size(tag.size_bytes), updated=updated))
+    show_table(["tag", "digest", "size", "updated", "updated by"], rows)

@@ -65,7 +65,7 @@ def apply(client: ApiClient, *, paths: Sequence[Path], dry_run: bool, prune: boo
         documents = read_documents(paths)
         if prune and not documents:  # The program that produces the input may have failed.
             raise click.ClickException("the input has no documents, so --prune is refused; use `meridian delete`")
-        resources = tuple(each.resource for each in documents)
+        resources = tuple(document.resource for document in documents)
         result = _apply(client, ApplyRequest(resources=resources, owner=owner, prune=prune, dry_run=dry_run), documents)
     except InvalidDocuments as error:
         click.echo("\n".join(error.args), err=True)
@@ -83,9 +83,11 @@ def _apply(client: ApiClient, request: ApplyRequest, documents: Sequence[SourceD
     except ApiError as error:
         lines = []
         for problem in error.problems:
-            if not (match := re.fullmatch(r"resources\[([0-9]+)\]\.?(.*)", problem.field, re.DOTALL)):
+            match = re.fullmatch(r"resources\[([0-9]+)\]\.?(.*)", problem.field, re.DOTALL)
+            if not match:
                 raise
-            lines.append(documents[int(match[1])].error(match[2], problem.message))
+            position, field = match.groups()
+            lines.append(documents[int(position)].error(field, problem.message))
         raise InvalidDocuments(*lines) from error
 
 
@@ -113,16 +115,18 @@ def get(client: ApiClient, kind: str | None, name: str | None, output: str, as_j
     items: Sequence[msgspec.Struct]
     kind, name = _split_reference(kind, name) if kind else (None, None)
     if kind is None:
-        items = kinds = client.call(api.list_kinds, ApiRequest()).items
+        kinds = client.call(api.list_kinds, ApiRequest()).items
+        items = kinds
         columns = ["kind", "description"]
-        rows = [row_of(each, kind=each.name, description=_first_sentence(each.schema)) for each in kinds]
+        rows = [row_of(known, kind=known.name, description=_first_sentence(known.schema)) for known in kinds]
     else:
         if name is None:
-            items = [*client.items(api.list_resources, api.ResourcesQuery(kind=kind))]
+            items = list(client.items(api.list_resources, api.ResourcesQuery(kind=kind)))
         else:
             items = [client.call(api.get_resource, api.ResourceQuery(kind=kind, name=name))]
         columns = ["kind", "name", "owner", "version", "updated", "updated by"]
-        rows = [*map(row_of, items)]
+        rows = list(map(row_of, items))
+
     if as_json or output == "json":
         show_json(items if name is None else items[0])
     elif output == "yaml":
@@ -175,9 +179,13 @@ def export(client: ApiClient, kinds: Sequence[str], output: str) -> None:
       meridian export ReplicationRule ResidencyRule -o json
     """
     client.linearizable = True
-    lists = [client.items(api.list_resources, api.ResourcesQuery(kind=kind)) for kind in kinds]
-    lists = lists or [client.items(api.list_all_resources, api.AllResourcesQuery())]
-    found = {(each.kind, each.name): _without_metadata(each) for items in lists for each in items}
+    resources: list[ResourceDocument] = []
+    for kind in kinds:
+        resources += client.items(api.list_resources, api.ResourcesQuery(kind=kind))
+    if not kinds:
+        resources += client.items(api.list_all_resources, api.AllResourcesQuery())
+
+    found = {(resource.kind, resource.name): _without_metadata(resource) for resource in resources}
     documents = [found[key] for key in sorted(found)]
     if output == "json":
         show_json(documents)
@@ -187,10 +195,11 @@ def export(client: ApiClient, kinds: Sequence[str], output: str) -> None:
 
 def _split_reference(kind: str, name: str | None) -> tuple[str, str | None]:
     """Accept KIND/NAME, which is how `apply` and `events` print a resource."""
-    parts = [*kind.split("/"), *([] if name is None else name.split("/"))]
-    if len(parts) > 2 or not all(parts):
+    reference = kind if name is None else f"{kind}/{name}"
+    match = re.fullmatch(r"(?P<kind>[^/]+)(/(?P<name>[^/]+))?", reference)
+    if not match:
         raise click.UsageError("expected KIND NAME or KIND/NAME")
-    return parts[0], parts[1] if len(parts) == 2 else None
+    return match["kind"], match["name"]
 
 
 def _show_result(result: ApplyResult, *, as_json: bool) -> None:
@@ -208,7 +217,8 @@ def _show_result(result: ApplyResult, *, as_json: bool) -> None:
 
 
 def _show_diff(change: ResourceChange) -> None:
-    old, new = (_to_yaml([_without_metadata(each)] if each else []) for each in (change.before, change.after))
+    old = _to_yaml([_without_metadata(change.before)]) if change.before else ""
+    new = _to_yaml([_without_metadata(change.after)]) if change.after else ""
     name = f"{change.kind}/{change.name}"
     for line in difflib.unified_diff(old.splitlines(), new.splitlines(), f"current/{name}", f"new/{name}", lineterm=""):
         click.secho(line, fg=_DIFF_COLORS.get(line[0]))  # click removes the colors unless it writes to a terminal.
@@ -225,4 +235,5 @@ def _to_yaml(documents: Iterable[msgspec.Struct]) -> str:
 
 
 def _first_sentence(schema: dict[str, Any]) -> str:
-    return " ".join(schema.get("description", "").split()).partition(". ")[0].rstrip(".")
+    description = " ".join(schema.get("description", "").split())
+    return description.partition(". ")[0].rstrip(".")

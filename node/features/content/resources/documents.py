@@ -10,10 +10,10 @@ import math
 import re
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import yaml
@@ -58,9 +58,14 @@ def read_documents(paths: Sequence[Path]) -> list[SourceDocument]:
         OSError: a file or directory cannot be read.
     """
     reader = _Reader()
-    for file in (file for path in paths for file in _files(path, ())):
-        with nullcontext(sys.stdin.buffer) if file == Path("-") else file.open("rb") as stream:
-            reader.read("<stdin>" if file == Path("-") else str(file), stream.read(MAX_FILE_BYTES + 1))
+    for path in paths:
+        for file in _files(path, ()):
+            if file == Path("-"):
+                reader.read("<stdin>", sys.stdin.buffer.read(MAX_FILE_BYTES + 1))
+            else:
+                with file.open("rb") as stream:
+                    reader.read(str(file), stream.read(MAX_FILE_BYTES + 1))
+
     if reader.errors:
         raise InvalidDocuments(*reader.errors)
     return reader.documents
@@ -104,7 +109,8 @@ class _Reader:
         self._file = file
         try:
             for root in self._compose(self._decode(content)):
-                for node in root.value if isinstance(root, yaml.SequenceNode) else [root]:
+                nodes = root.value if isinstance(root, yaml.SequenceNode) else [root]
+                for node in nodes:
                     self._add(node)
         except InvalidDocuments as error:
             self.errors += error.args
@@ -157,8 +163,10 @@ class _Reader:
         self._size_bytes += 3 + (len(node.value) if isinstance(node, yaml.ScalarNode) else 0)
         if self._size_bytes > MAX_EXPANDED_BYTES:
             problem = f"the input exceeds {MAX_EXPANDED_BYTES} bytes, with its aliases expanded"
-        elif node in parents or len(parents) >= MAX_DEPTH:
-            problem = "an alias refers to a node that contains it" if node in parents else _TOO_DEEP
+        elif node in parents:
+            problem = "an alias refers to a node that contains it"
+        elif len(parents) >= MAX_DEPTH:
+            problem = _TOO_DEEP
         elif isinstance(node, yaml.MappingNode) and tag == "map":
             return self._mapping(node, field, (*parents, node))
         elif isinstance(node, yaml.SequenceNode) and tag == "seq":
@@ -208,6 +216,7 @@ def _scalar(node: yaml.Node, tag: str, *, is_json: bool) -> object:
         tag = "float"  # YAML 1.1 does not recognize numbers such as 1e-3.
     if tag in ("int", "float") and re.match(r"[-+]?0[0-9]|.*:", node.value):  # YAML 1.1 reads 010 as 8, and 1:30 as 90.
         raise ValueError("ambiguous number; remove the leading zero or the colon, or put the value in quotes")
+
     with suppress(ValueError, LookupError):
         if tag in text_tags:  # This joins the surrogate pairs of JSON escapes, and rejects unpaired ones.
             return node.value.encode("utf-16", "surrogatepass").decode("utf-16")
@@ -215,27 +224,45 @@ def _scalar(node: yaml.Node, tag: str, *, is_json: bool) -> object:
             value = getattr(_CONSTRUCTOR, f"construct_yaml_{tag}")(node)
             if value is None or math.isfinite(value):
                 return value
-    expected = "valid Unicode" if tag in text_tags else "a finite number" if tag in ("int", "float") else f"a {tag}"
-    raise ValueError(f"expected {expected}")
+
+    if tag in text_tags:
+        raise ValueError("expected valid Unicode")
+    raise ValueError("expected a finite number" if tag in ("int", "float") else f"expected a {tag}")
+
+
+class _Step(NamedTuple):
+    """One part of a field's path, such as `.name` or `[0]`, with the line on which it starts and its value."""
+
+    text: str
+    line: int
+    value: yaml.Node
+
+
+def _steps_from(node: yaml.Node) -> Iterator[_Step]:
+    if isinstance(node, yaml.MappingNode):
+        for key, child in node.value:
+            if isinstance(key, yaml.ScalarNode):
+                yield _Step(f".{key.value}", key.start_mark.line, child)
+    elif isinstance(node, yaml.SequenceNode):
+        for position, child in enumerate(node.value):
+            yield _Step(f"[{position}]", child.start_mark.line, child)
 
 
 def _line_of(node: yaml.Node, field: str) -> int:
     """Return the line of the key or list item at `field`, or of the nearest enclosing one that exists."""
     line = node.start_mark.line
     rest = field if field.startswith("[") else f".{field}"
-    while not isinstance(node, yaml.ScalarNode):
-        if isinstance(node, yaml.MappingNode):
-            steps = [(f".{key.value}", key, child) for key, child in node.value if isinstance(key, yaml.ScalarNode)]
-        else:
-            steps = [(f"[{position}]", item, item) for position, item in enumerate(node.value)]
-        matching = [step for step in steps if f"{rest}.".startswith((f"{step[0]}.", f"{step[0]}["))]
+    while True:
+        matching = [step for step in _steps_from(node) if f"{rest}.".startswith((f"{step.text}.", f"{step.text}["))]
         if not matching:
-            break
-        text, start, node = max(matching, key=lambda step: len(step[0]))  # A key may contain a dot.
-        line = start.start_mark.line
-        rest = rest.removeprefix(text)
-    return line + 1
+            return line + 1
+
+        longest = max(matching, key=lambda step: len(step.text))  # A key may contain a dot.
+        node = longest.value
+        line = longest.line
+        rest = rest.removeprefix(longest.text)
 
 
 def _error(file: str, line: int, field: str, message: str) -> str:
-    return re.sub(r"[\x00-\x1f\x7f]", "?", f"{file}:{line}: {field and f'{field}: '}{message}")
+    location = f"{file}:{line}: {field}" if field else f"{file}:{line}"
+    return re.sub(r"[\x00-\x1f\x7f]", "?", f"{location}: {message}")

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator, Sequence
 
 import click
 
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
-from node.client.output import json_option, row_of, show_json, show_table, warn
+from node.client.output import json_option, row_of, short_digest, show_json, show_table, warn
 from node.features.lifecycle.promotion.api import ImagePair, PromotionRequest, promote_images
+from node.units import format_count
 
 
 @click.command("promote")
@@ -34,24 +36,41 @@ def promote(
       meridian promote staging/api:v2 staging/web:v2 --to prod/
       meridian promote team/app:ci-481 --to team/app --tag v1.2.0 --tag stable
     """
-    target, has_tag, tag = to.partition(":")
-    suffixes = [f":{each}" for each in dict.fromkeys((tag, *tags) if has_tag else tags)] or [""]
-    pairs = []
-    for source in sources:
-        segment = re.split("[:@]", source)[0].rpartition("/")[2] if target.endswith("/") else ""
-        pairs += [ImagePair(source, f"{target}{segment}{suffix}") for suffix in suffixes]
     client.timeout = SLOW_TIMEOUT_SECONDS
-    result = client.call(promote_images, PromotionRequest(tuple(pairs), dry_run))
-    for warning in (warning for image in result.images for warning in image.warnings):
-        warn(warning)
+    result = client.call(promote_images, PromotionRequest(tuple(_pairs(sources, to, tags)), dry_run))
+    for image in result.images:
+        for warning in image.warnings:
+            warn(warning)
     if as_json:
         show_json(result)
         return
-    rows = [
-        row_of(image, tag=each and each.name, digest=image.digest[:19], previous=each and (each.previous or "")[:19])
-        for image in result.images
-        for each in image.tags or (None,)
-    ]
+
+    rows = []
+    for image in result.images:
+        row = row_of(image, digest=short_digest(image.digest))
+        rows += [row | {"tag": tag.name, "previous": short_digest(tag.previous or "")} for tag in image.tags]
+        if not image.tags:
+            rows.append(row)
+
     show_table(["source", "target", "tag", "digest", "previous", "manifests", "attachments"], rows)
-    count = "1 image" if len(result.images) == 1 else f"{len(result.images)} images"
+
+    count = format_count(len(result.images), "image")
     click.echo(f"would promote {count} (dry run)" if dry_run else f"promoted {count}")
+
+
+def _pairs(sources: Sequence[str], to: str, tags: Sequence[str]) -> Iterator[ImagePair]:
+    """Yield each source with each of its targets."""
+    target, has_tag, target_tag = to.partition(":")
+    if has_tag:
+        tags = (target_tag, *tags)
+
+    for source in sources:
+        repository = target
+        if target.endswith("/"):
+            source_repository = re.split("[:@]", source)[0]
+            repository += source_repository.rpartition("/")[2]
+
+        for tag in dict.fromkeys(tags):
+            yield ImagePair(source, f"{repository}:{tag}")
+        if not tags:
+            yield ImagePair(source, repository)

@@ -13,7 +13,7 @@ from node.access import ALL_REPOSITORIES
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiError
 from node.client.connection import pass_client
 from node.client.options import Duration, parse_image, yes_option
-from node.client.output import json_option, row_of, show_json, show_table, spinner, warn
+from node.client.output import json_option, row_of, short_digest, show_json, show_table, spinner, warn
 from node.features.lifecycle.retention import api, pins
 from node.features.lifecycle.retention.planner import RepositoryRemovals
 from node.features.lifecycle.retention.purge import PurgeRequest, PurgeResult, purge_digest
@@ -58,13 +58,15 @@ def preview(client: ApiClient, repositories: str, removed_only: bool, limit: int
         show_json(result)
         return
     if result.items:
-        rows = [row_of(each, digest=each.digest[:19]) for each in result.items]
+        rows = [row_of(decision, digest=short_digest(decision.digest)) for decision in result.items]
         show_table(["repository", "tag", "digest", "action", "reason"], rows)
     if result.total_items > len(result.items):
         click.echo(f"{format_count(result.total_items - len(result.items), 'more row')} not shown")
     if not result.repositories:
-        click.echo("nothing to remove" + ("" if result.total_items or removed_only else ": no policy covers any image"))
+        may_be_covered = result.total_items or removed_only
+        click.echo("nothing to remove" if may_be_covered else "nothing to remove: no policy covers any image")
         return
+
     option = "" if repositories == ALL_REPOSITORIES else f" --repository '{repositories}'"
     click.echo(f"would remove {_describe(result.repositories)}")
     click.echo(f"to remove no more than this: meridian retention run{option} --plan {result.plan}")
@@ -89,13 +91,15 @@ def run(client: ApiClient, repositories: str, plan: str, yes: bool, as_json: boo
     """
     if not yes and sys.stdin.isatty():
         shown = _preview(client, repositories, "remove", 0)
-        if any(each.unusual for each in shown.repositories):
+        if any(removals.unusual for removals in shown.repositories):
             _confirm(f"Remove {_describe(shown.repositories)}?")
             plan = plan or shown.plan
             yes = True
+
     client.timeout = RUN_TIMEOUT_SECONDS
     with spinner("Removing images"):
         result = client.call(api.run_retention, api.RetentionRequest(repositories, plan, confirm=yes))
+
     _warn_of(result.unknown_regions)
     if as_json:
         show_json(result)
@@ -121,12 +125,16 @@ def history(client: ApiClient, as_json: bool) -> None:
     Example:
       meridian retention history
     """
-    items = client.call(api.list_retention_runs, ApiRequest()).items
+    runs = client.call(api.list_retention_runs, ApiRequest()).items
     if as_json:
-        show_json({"items": items})
-    else:
-        rows = [row_of(each, held=", ".join(held.repository for held in each.held)) for each in items]
-        show_table(["id", "started", "actor", "tags", "manifests", "finished", "undone", "held"], rows)
+        show_json({"items": runs})
+        return
+
+    rows = []
+    for past_run in runs:
+        held = ", ".join(removals.repository for removals in past_run.held)
+        rows.append(row_of(past_run, held=held))
+    show_table(["id", "started", "actor", "tags", "manifests", "finished", "undone", "held"], rows)
 
 
 @retention.command("undo")
@@ -183,19 +191,23 @@ def create_pins(client: ApiClient, images: tuple[str, ...], seconds: float, reas
     Example:
       meridian retention pin create team/app:ci-118 --ttl 7d --reason "runs in production"
     """
-    parsed = [pins.PinnedImage(*map(str, parse_image(each))) for each in images]
-    client.timeout, items, problems = SLOW_TIMEOUT_SECONDS, list[pins.PinRecord](), list[str]()
+    parsed = [pins.PinnedImage(str(repository), str(reference)) for repository, reference in map(parse_image, images)]
+
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    created: list[pins.PinRecord] = []
+    problems: list[str] = []
     for start in range(0, len(parsed), MAX_IMAGES_PER_REQUEST):
-        request = pins.PinRequest(tuple(parsed[start : start + MAX_IMAGES_PER_REQUEST]), round(seconds), reason)
+        batch = tuple(parsed[start : start + MAX_IMAGES_PER_REQUEST])
         try:
-            result = client.call(pins.pin_images, request)
-            items = [*items, *result.items]
-            problems = [*problems, *result.problems]
+            result = client.call(pins.pin_images, pins.PinRequest(batch, round(seconds), reason))
+            created += result.items
+            problems += result.problems
         except ApiError as error:
             if len(parsed) <= MAX_IMAGES_PER_REQUEST:
                 raise
             problems.append(error.message)
-    _show_pins(items, as_json=as_json)
+
+    _show_pins(created, as_json=as_json)
     for problem in problems:
         warn(problem)
     if problems:
@@ -237,7 +249,7 @@ def delete_pin(client: ApiClient, name: str) -> None:
 @yes_option
 @pass_client
 @json_option
-def purge(client: ApiClient, /, digest: str, dry_run: bool, yes: bool, as_json: bool, **options: bool) -> None:
+def purge(client: ApiClient, *, digest: str, force: bool, dry_run: bool, yes: bool, as_json: bool) -> None:
     """Permanently delete an image or a layer from all regions.
 
     Use this after a secret has leaked. Every image that contains the digest is deleted too, in all repositories unless
@@ -251,14 +263,16 @@ def purge(client: ApiClient, /, digest: str, dry_run: bool, yes: bool, as_json: 
       meridian purge team/app@sha256:... --force --yes
     """
     repositories, _, digest = digest.rpartition("@")
-    client.timeout, fields = RUN_TIMEOUT_SECONDS, (digest, repositories or ALL_REPOSITORIES, options["force"])
+    repositories = repositories or ALL_REPOSITORIES
+    client.timeout = RUN_TIMEOUT_SECONDS
     if not (dry_run or yes):
         if not sys.stdin.isatty():
             raise click.UsageError("a purge cannot be undone; check it with --dry-run, and then add --yes")
         with contextlib.redirect_stdout(sys.stderr):
-            _show_purge(client.call(purge_digest, PurgeRequest(*fields, dry_run=True)))
+            _show_purge(client.call(purge_digest, PurgeRequest(digest, repositories, force, dry_run=True)))
         _confirm("Delete this permanently?")
-    result = client.call(purge_digest, PurgeRequest(*fields, dry_run=dry_run))
+
+    result = client.call(purge_digest, PurgeRequest(digest, repositories, force, dry_run=dry_run))
     if as_json:
         show_json(result)
     else:
@@ -270,15 +284,17 @@ def _preview(client: ApiClient, glob: str, show: Literal["all", "remove"], limit
     client.timeout = RUN_TIMEOUT_SECONDS
     with spinner("Evaluating the policies"):
         result = client.call(api.preview_retention, api.RetentionQuery(glob, show, limit))
+
     _warn_of(result.unknown_regions)
     if result.undated_tags:
         warn(
             f"keeping {format_count(result.undated_tags, 'imported tag')} without a usable time. To let a policy "
             "remove such tags, set `undated_tags: oldest` in it"
         )
-    for each in result.repositories:
-        if each.unusual:
-            warn(f"a run needs confirmation: in {each.repository}, {each.unusual}")
+
+    for removals in result.repositories:
+        if removals.unusual:
+            warn(f"a run needs confirmation: in {removals.repository}, {removals.unusual}")
     return result
 
 
@@ -291,20 +307,16 @@ def _show_pins(items: Sequence[pins.PinRecord], *, as_json: bool) -> None:
     if as_json:
         show_json({"items": items})
     else:
-        rows = [row_of(each, digest=each.digest[:19]) for each in items]
+        rows = [row_of(record, digest=short_digest(record.digest)) for record in items]
         show_table(["name", "repository", "digest", "expires", "actor", "reason"], rows)
 
 
 def _show_purge(result: PurgeResult) -> None:
-    rows = [
-        {
-            "repository": each.repository,
-            "tags": ", ".join(tag + " (immutable)" * (tag in each.immutable_tags) for tag in each.tags),
-            "manifests": len(each.manifests),
-            "blobs": len(each.blobs),
-        }
-        for each in result.repositories
-    ]
+    rows = []
+    for content in result.repositories:
+        tags = [f"{tag} (immutable)" if tag in content.immutable_tags else tag for tag in content.tags]
+        rows.append(row_of(content, tags=", ".join(tags), manifests=len(content.manifests), blobs=len(content.blobs)))
+
     show_table(["repository", "tags", "manifests", "blobs"], rows)
     if result.dry_run:
         click.echo("this would be deleted permanently (dry run)")
@@ -312,6 +324,7 @@ def _show_purge(result: PurgeResult) -> None:
         click.echo("this can no longer be pulled, but the deletion of its bytes is pending; repeat the purge to check")
     else:
         click.echo("this was deleted permanently from these repositories and the current members' stores; however:")
+
     for pending in result.pending:
         warn(f"{pending.member} may still have the bytes: {pending.reason}")
     for description in result.other_copies:
@@ -321,8 +334,10 @@ def _show_purge(result: PurgeResult) -> None:
 
 
 def _describe(repositories: Sequence[RepositoryRemovals]) -> str:
-    counts = _counts(sum(each.tags for each in repositories), sum(each.manifests for each in repositories))
-    return f"{counts}, with up to {format_size(sum(each.size_bytes for each in repositories))} of blobs"
+    tags = sum(removals.tags for removals in repositories)
+    manifests = sum(removals.manifests for removals in repositories)
+    size_bytes = sum(removals.size_bytes for removals in repositories)
+    return f"{_counts(tags, manifests)}, with up to {format_size(size_bytes)} of blobs"
 
 
 def _counts(tags: int, manifests: int) -> str:

@@ -27,19 +27,20 @@ def list_quotas(client: ApiClient, as_json: bool) -> None:
     Example:
       meridian repo quotas
     """
-    items = [*client.items(api.list_quotas, api.QuotaQuery())]
+    items = list(client.items(api.list_quotas, api.QuotaQuery()))
     if as_json:
         show_json({"items": items})
         return
+
     rows = [
         {
-            "quota": each.name,
-            "repositories": ",".join(each.repositories),
-            "size": _usage(each.size_bytes, each.max_bytes, format_size),
-            "tags": _usage(each.tags, each.max_tags, str),
-            "saved": format_size(each.saved_bytes),
+            "quota": quota.name,
+            "repositories": ",".join(quota.repositories),
+            "size": _usage(quota.size_bytes, quota.max_bytes, format_size),
+            "tags": _usage(quota.tags, quota.max_tags, str),
+            "saved": format_size(quota.saved_bytes),
         }
-        for each in items
+        for quota in items
     ]
     show_table(["quota", "repositories", "size", "tags", "saved"], rows)
 
@@ -64,7 +65,7 @@ def show_rules(client: ApiClient, image: str, as_json: bool) -> None:
     if as_json:
         show_json(result)
         return
-    show_table(["kind", "name", "effect"], [*map(row_of, result.rules)])
+    show_table(["kind", "name", "effect"], list(map(row_of, result.rules)))
     if has_tag:
         click.echo(f"forbidden changes to {image}: {', '.join(result.forbidden) or 'none'}")
 

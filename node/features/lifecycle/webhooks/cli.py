@@ -34,7 +34,10 @@ def list_webhooks(client: ApiClient, as_json: bool) -> None:
       meridian webhook list
     """
     page = client.call(api.list_webhooks, ApiRequest())
-    (show_json if as_json else _show_statuses)(page.items)
+    if as_json:
+        show_json(page.items)
+    else:
+        _show_statuses(page.items)
 
 
 @webhook.command("deliveries")
@@ -52,7 +55,10 @@ def deliveries(client: ApiClient, name: str, as_json: bool) -> None:
     if as_json:
         show_json(attempts)
         return
-    rows = [row_of(each, result=each.error or each.status, duration=f"{each.duration_ms} ms") for each in attempts]
+    rows = [
+        row_of(attempt, result=attempt.error or attempt.status, duration=f"{attempt.duration_ms} ms")
+        for attempt in attempts
+    ]
     show_table(["time", "cursor", "type", "subject", "member", "duration", "result"], rows)
 
 
@@ -102,5 +108,7 @@ def replay(client: ApiClient, name: str, after: str, as_json: bool) -> None:
 
 
 def _show_statuses(statuses: Sequence[api.WebhookStatus]) -> None:
-    rows = [row_of(each, pending=f"{each.pending}{'+' * each.more_pending}") for each in statuses]
+    rows = [
+        row_of(status, pending=f"{status.pending}+" if status.more_pending else status.pending) for status in statuses
+    ]
     show_table(["name", "host", "state", "cursor", "pending", "failing since", "error"], rows)

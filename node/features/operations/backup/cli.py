@@ -104,11 +104,13 @@ def create(destination: str, region: str, passphrase: str, path: Path | None, as
         result = _run(run(show))
     manifest = result.manifest
     if as_json:
-        show_json(_describe(manifest) | {name: getattr(result, name) for name in result._fields[1:]})
+        outcome = {name: value for name, value in result._asdict().items() if name != "manifest"}
+        show_json(_describe(manifest) | outcome)
     else:
         click.echo(f"created {_summary(manifest)}, of which {format_size(result.copied_bytes)} were new")
         _show_each("denied by a residency rule", result.denied_images)
         _show_each("unavailable", result.unavailable_images)
+
     _warn_about_secrets(manifest, "cannot be restored from this backup")
     if result.denied_images:
         warn(
@@ -152,7 +154,9 @@ def list_backups(client: ApiClient, destination: str | None, passphrase: str, as
     if as_json:
         show_json({"backups": backups})
     else:
-        rows = [each | {"cluster": each["cluster_id"], "size": format_size(each["size_bytes"])} for each in backups]
+        rows = [
+            fields | {"cluster": fields["cluster_id"], "size": format_size(fields["size_bytes"])} for fields in backups
+        ]
         show_table(["id", "cluster", "schedule", "index", "blobs", "size", "complete"], rows)
 
 
@@ -293,9 +297,10 @@ def _show_schedules(client: ApiClient, as_json: bool) -> None:
     if not result.schedules:
         click.echo("there are no backup schedules; to list backups, run `meridian backup list DESTINATION`")
         return
+
     rows = [
-        row_of(each) | {"last success": _time(each.last_success_ms), "next run": _time(each.next_run_ms)}
-        for each in result.schedules
+        row_of(schedule) | {"last success": _time(schedule.last_success_ms), "next run": _time(schedule.next_run_ms)}
+        for schedule in result.schedules
     ]
     show_table(["name", "last success", "next run", "member", "backup", "denied images", "error"], rows)
 

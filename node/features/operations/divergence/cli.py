@@ -6,6 +6,7 @@ import asyncio
 import sqlite3
 import tempfile
 import time
+from collections.abc import Sequence
 from contextlib import AsyncExitStack, closing
 from functools import partial
 from pathlib import Path
@@ -58,16 +59,18 @@ def check(client: ApiClient, timeout: float, as_json: bool) -> None:
     report = client.call(start_check, ApiRequest())
     previous = None
     # A member that has only just reached the index can appear to have skipped it, so a report must be seen twice.
-    while clock.monotonic() < deadline and (
-        (statuses := [each.status for each in report.members]) != previous or "pending" in statuses
-    ):
+    while clock.monotonic() < deadline:
+        statuses = [member.status for member in report.members]
+        if statuses == previous and "pending" not in statuses:
+            break
         time.sleep(POLL_SECONDS)
         report = client.call(get_check, CheckIndex(index=report.index))
         previous = statuses
+
     if as_json:
         show_json(report)
     else:
-        rows = [row_of(each, hash=each.hash[:16]) for each in report.members]
+        rows = [row_of(member, hash=member.hash[:16]) for member in report.members]
         show_table(["member", "region", "status", "hash", "reason"], rows)
         advice = "; see docs/how-to/recover-a-node.md" if report.result == "mismatch" else ""
         click.echo(f"state at log index {report.index}: {report.result}{advice}")
@@ -115,23 +118,31 @@ def salvage(path: Path | None, source: Path | None, server: str | None, replay: 
         raise click.ClickException("this node is not configured as a cluster member: give its file with --config")
     if not ((source or config.data) / "state").is_dir():
         raise click.ClickException(f"{source or config.data} has no state: use --from with a directory in previous/")
+
     try:
         writes = asyncio.run(_salvage(config, source or config.data, server, replay=replay))
     except (SalvageError, IdentityError, StoreError, httpx.HTTPError, httpx.InvalidURL, sqlite3.Error) as error:
         raise click.ClickException(str(error) or repr(error)) from error
+
     if as_json:
         show_json({"writes": writes})
-    elif not writes and not source and (earlier := sorted((config.data / PREVIOUS_DIRECTORY).glob("*/state"))):
+    elif writes:
+        _show_writes(writes)
+    elif not source and (earlier := sorted((config.data / PREVIOUS_DIRECTORY).glob("*/state"))):
         click.echo("the cluster has all writes in this member's current log")
         click.echo(f"its log from before the last rejoin was not checked: add --from {earlier[-1].parent}")
-    elif not writes:
-        click.echo("the cluster has all of this member's writes")
     else:
-        rows = [row_of(each, digest="" if "@" in each.name else each.digest) for each in writes]
-        show_table(["status", "type", "name", "digest", "time", "actor", "reason"], rows)
-        if any(each.status == "missing" for each in writes):
-            click.echo("run this command again with --replay to make the missing writes on the cluster")
-    click.get_current_context().exit(int(any(each.status in ("conflict", "failed") for each in writes)))
+        click.echo("the cluster has all of this member's writes")
+
+    has_failed = any(write.status in ("conflict", "failed") for write in writes)
+    click.get_current_context().exit(1 if has_failed else 0)
+
+
+def _show_writes(writes: Sequence[Write]) -> None:
+    rows = [row_of(write, digest="" if "@" in write.name else write.digest) for write in writes]
+    show_table(["status", "type", "name", "digest", "time", "actor", "reason"], rows)
+    if any(write.status == "missing" for write in writes):
+        click.echo("run this command again with --replay to make the missing writes on the cluster")
 
 
 async def _salvage(config: Config, source: Path, server: str | None, *, replay: bool) -> list[Write]:
@@ -147,7 +158,9 @@ async def _salvage(config: Config, source: Path, server: str | None, *, replay: 
         copy = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="salvage-", dir=config.data)))
         if problem := offline.copy_history(source, copy, identity):
             warn(f"the newest writes may be missing, because the log cannot be applied: {problem}")
-        txn = stack.enter_context(stack.enter_context(closing(StateReader(copy / "state"))).snapshot())
+
+        reader = stack.enter_context(closing(StateReader(copy / "state")))
+        txn = stack.enter_context(reader.snapshot())
         http = await _connect(config, get_membership(txn), server, stack)
         return await Salvage(txn, await open_store(config, identity, stack), http, replay=replay).run()
 
@@ -171,9 +184,11 @@ async def _connect(
         with closing(open_client(server)) as api:
             headers |= api.credentials()
         return await stack.enter_async_context(new_client(base_url=api.server, verify=api.tls))
+
     client = await stack.enter_async_context(new_client(verify=client_context(config)()))
     problems = []
-    for name in [server] if server else sorted(addresses.keys() - {config.node.name}):
+    candidates = [server] if server else sorted(addresses.keys() - {config.node.name})
+    for name in candidates:
 
         async def set_host_name(request: httpx.Request, name: str = name) -> None:
             request.extensions["sni_hostname"] = f"{name}.{config.cluster.id}.meridian"
@@ -188,6 +203,7 @@ async def _connect(
         if response.is_success:
             return client
         problems.append(f"{name}: HTTP status {response.status_code}")
+
     raise click.ClickException(
         f"cannot reach a member that has a quorum ({'; '.join(problems)}). Retry, or use --server"
     )

@@ -55,12 +55,17 @@ class Checker:
     def _resolve(self, subnet: Network | None) -> Iterator[tuple[str, int]]:
         resolver = dns.resolver.Resolver(configure=self.nameserver is None)
         if self.nameserver:
-            resolver.port, resolver.nameservers = self.nameserver[1], [self.nameserver[0]]
+            address, port = self.nameserver
+            resolver.port = port
+            resolver.nameservers = [address]
         if subnet:
             resolver.use_edns(0, options=[dns.edns.ECSOption(str(subnet.network_address), subnet.prefixlen)])
+
         for kind in ("A", "AAAA"):
             records = resolver.resolve(f"{self.name}.", kind, raise_on_no_answer=False, lifetime=_TIMEOUT_SECONDS).rrset
-            yield from ((str(each), records.ttl) for each in records) if records else ()
+            if records:
+                for record in records:
+                    yield str(record), records.ttl
 
     def _probe(self, address: str) -> tuple[str, str]:
         """Request /healthz from an address under the global name. Return the region and the problem, if any."""
@@ -71,6 +76,7 @@ class Checker:
                 response = client.get(url, headers=headers, extensions={"sni_hostname": self.name})
         except httpx.HTTPError as error:
             return "", f"{url} failed: {error}"
+
         region = response.headers.get("meridian-region", "")
         if region not in self.regions:
             return region, f"the response ({response.status_code}) does not come from a region of this cluster"
@@ -81,5 +87,5 @@ class Checker:
     def _routing_problem(self, region: str, home: str) -> str:
         if home in {"", region} or self.regions[home].drained:
             return ""
-        is_healthy = any(each.healthy for each in self.regions[home].members)
+        is_healthy = any(member.healthy for member in self.regions[home].members)
         return f"expected region {home}, which is healthy" if is_healthy else ""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from ipaddress import ip_address, ip_network
+from itertools import chain
 from pathlib import Path, PurePath
 from typing import Any
 from urllib.parse import urlsplit
@@ -97,16 +98,17 @@ def generate(client: ApiClient, /, *, name: str, output: Path, **options: Any) -
     scheme, port = _scheme_and_port(regions, options["url"])
     zone = powerdns.Zone(
         name=name.lower().removesuffix("."),
-        nameservers=[each.lower().removesuffix(".") for each in options["ns"]],
+        nameservers=[host.lower().removesuffix(".") for host in options["ns"]],
         scheme=scheme,
         port=port,
-        addresses={region: _addresses(each, options["addresses"]) for region, each in regions.items()},
+        addresses={region: _addresses(status, options["addresses"]) for region, status in regions.items()},
         subnets={subnet: region for region, subnet in options["subnets"]},
         round_trips=_round_trips(client),
         ttl_seconds=options["ttl"],
     )
     if conflicts := [subnet for region, subnet in options["subnets"] if zone.subnets[subnet] != region]:
         raise click.UsageError(f"the subnet {conflicts[0]} is given for two regions")
+
     try:
         files = powerdns.generate(
             zone,
@@ -117,13 +119,15 @@ def generate(client: ApiClient, /, *, name: str, output: Path, **options: Any) -
         )
     except ValueError as error:
         raise click.UsageError(str(error)) from error
+
     output.mkdir(parents=True, exist_ok=True)
     for file, text in files.items():
         (output / file).write_text(text)
+
     for region, addresses in zone.addresses.items():
         own, *others = zone.order(region)
         click.echo(f"{own} ({', '.join(map(str, addresses))}) fails over to: {', '.join(others) or 'no other region'}")
-        if unknown := [each for each in others if (region, each) not in zone.round_trips]:
+        if unknown := [other for other in others if (region, other) not in zone.round_trips]:
             warn(f"{region} has no round-trip time to {', '.join(unknown)}, so its order may be wrong")
     click.echo(f"wrote {', '.join(files)} to {output}")
 
@@ -152,61 +156,78 @@ def check(
     regions = _regions(client, subnets)
     scheme, port = _scheme_and_port(regions, options["url"])
     tls = verifying_context()
-    if client.ca or (client.login and client.login.ca):
-        tls.load_verify_locations(client.ca, cadata=(client.login and client.login.ca) or None)
+    saved_ca = client.login.ca if client.login else ""
+    if client.ca or saved_ca:
+        tls.load_verify_locations(client.ca, cadata=saved_ca or None)
+
     checker = Checker(name.removesuffix("."), scheme, port, tls, regions, options["nameserver"])
-    answers = [*checker.check(), *(each for region, subnet in subnets for each in checker.check(subnet, region))]
-    is_ok = not any(each.problem for each in answers)
+    answers = checker.check()
+    for region, subnet in subnets:
+        answers += checker.check(subnet, region)
+
+    is_ok = not any(answer.problem for answer in answers)
     if as_json:
         show_json({"name": name, "ok": is_ok, "answers": answers})
     else:
-        show_table(["subnet", "address", "ttl seconds", "region", "problem"], [row_of(each) for each in answers])
+        show_table(["subnet", "address", "ttl seconds", "region", "problem"], [row_of(answer) for answer in answers])
     click.get_current_context().exit(0 if is_ok else 1)
 
 
 def _regions(client: ApiClient, named: Iterable[tuple[str, object]]) -> dict[str, RegionStatus]:
     """Return the regions that have members, by name. The regions that the options name must be among them."""
     client.timeout = SLOW_TIMEOUT_SECONDS
-    listed = client.call(list_regions, ApiRequest()).regions
-    regions = {
-        each.region: each for each in sorted(listed, key=lambda each: each.region) if each.region and each.members
-    }
+    statuses = sorted(client.call(list_regions, ApiRequest()).regions, key=lambda status: status.region)
+    regions = {status.region: status for status in statuses if status.region and status.members}
     if unknown := {region for region, _ in named} - regions.keys():
         raise click.UsageError(f"no region {min(unknown)!r}: expected one of {', '.join(regions)}")
     return regions
 
 
 def _scheme_and_port(regions: Mapping[str, RegionStatus], url: str | None) -> tuple[str, int]:
-    urls = [url] if url else [member.url for each in regions.values() for member in each.members]
+    members = chain.from_iterable(status.members for status in regions.values())
+    urls = [url] if url else [member.url for member in members]
+    found = set()
     try:
-        found = {(each.scheme, each.port or (80 if each.scheme == "http" else 443)) for each in map(urlsplit, urls)}
+        for parts in map(urlsplit, urls):
+            default_port = 80 if parts.scheme == "http" else 443
+            found.add((parts.scheme, parts.port or default_port))
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="'--url'") from error
     if len(found) != 1:
         raise click.UsageError("the members differ in their scheme or port; give the URL that clients use with --url")
-    if min(found)[0] not in {"http", "https"}:
+
+    scheme, port = found.pop()
+    if scheme not in {"http", "https"}:
         raise click.BadParameter("expected an http or https URL", param_hint="'--url'")
-    return min(found)
+    return scheme, port
 
 
 def _addresses(region: RegionStatus, public: Iterable[tuple[str, Address]]) -> list[Address]:
     """Return the region's public addresses, or else those to which its members' hosts resolve now."""
     addresses = {address for name, address in public if name == region.region}
-    for member in () if addresses else region.members:
-        try:
-            addresses |= {ip_address(each[4][0]) for each in socket.getaddrinfo(urlsplit(member.url).hostname, None)}
-        except OSError as error:
-            raise click.ClickException(f"cannot resolve {member.url}: {error}; give --address instead") from error
+    if not addresses:
+        for member in region.members:
+            addresses |= _resolve(member.url)
     return sorted(addresses, key=str)
+
+
+def _resolve(url: str) -> set[Address]:
+    try:
+        results = socket.getaddrinfo(urlsplit(url).hostname, None)
+    except OSError as error:
+        raise click.ClickException(f"cannot resolve {url}: {error}; give --address instead") from error
+    return {ip_address(socket_address[0]) for *_, socket_address in results}
 
 
 def _round_trips(client: ApiClient) -> dict[tuple[str, str], float]:
     """Return the shortest round-trip time that has been measured between each pair of regions, in either direction."""
-    measured = [
-        (other.network_round_trip_seconds or other.round_trip_seconds, pair)
-        for each in client.call(get_cluster_replication, ApiRequest()).members
-        for other in (each.replication.members if each.replication else ())
-        for pair in ((each.region, other.region), (other.region, each.region))
-        if other.round_trip_seconds is not None
-    ]
-    return {pair: seconds for seconds, pair in sorted(measured, reverse=True)}
+    shortest: dict[tuple[str, str], float] = {}
+    for member in client.call(get_cluster_replication, ApiRequest()).members:
+        peers = member.replication.members if member.replication else ()
+        for peer in peers:
+            if peer.round_trip_seconds is None:
+                continue
+            seconds = peer.network_round_trip_seconds or peer.round_trip_seconds
+            for pair in ((member.region, peer.region), (peer.region, member.region)):
+                shortest[pair] = min(seconds, shortest.get(pair, seconds))
+    return shortest

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING
 
 import click
 
@@ -12,10 +11,8 @@ from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.options import Duration
 from node.client.output import json_option, show_json, show_table, warn
+from node.features.operations.etcd import api
 from node.schemas.api import ApiRequest
-
-if TYPE_CHECKING:
-    from node.features.operations.etcd.api import MigrationStatus
 
 _POLL_SECONDS = 0.25
 _SUMMARIES = {
@@ -70,7 +67,6 @@ def migrate(
       meridian cluster migrate --hold
       meridian cluster migrate --abort
     """
-    from node.features.operations.etcd import api
 
     if action and (endpoints or prefix or hold):
         raise click.UsageError(f"--{action} cannot be combined with --etcd, --prefix or --hold")
@@ -79,9 +75,11 @@ def migrate(
         status = client.call(api.abort_migration if action == "abort" else api.get_migration, ApiRequest())
         _show(status, as_json)
         return
-    urls = tuple(each.strip().rstrip("/") for each in endpoints.split(",") if each.strip())
+
+    urls = tuple(url.strip().rstrip("/") for url in endpoints.split(",") if url.strip())
     if wrong := [url for url in urls if not url.startswith(("http://", "https://"))]:
         raise click.BadParameter(f"expected http://HOST:PORT or https://HOST:PORT, got {wrong[0]}", param_hint="--etcd")
+
     status = client.call(api.start_migration, api.MigrationRequest(endpoints=urls, prefix=prefix, hold=hold))
     status = _wait(client, status, clock.monotonic() + timeout)
     _show(status, as_json)
@@ -89,38 +87,43 @@ def migrate(
         click.get_current_context().exit(NOT_READY)
 
 
-def _is_finished(status: MigrationStatus) -> bool:
-    return status.phase in {"held", "done"} and not any(each.problem for each in status.members)
+def _is_finished(status: api.MigrationStatus) -> bool:
+    return status.phase in {"held", "done"} and not any(member.problem for member in status.members)
 
 
-def _wait(client: ApiClient, status: MigrationStatus, deadline: float) -> MigrationStatus:
-    from node.features.operations.etcd.api import get_migration
+def _wait(client: ApiClient, status: api.MigrationStatus, deadline: float) -> api.MigrationStatus:
 
     reported: set[str] = set()
     quiet_until = clock.monotonic() + 2.0  # A migration without problems ends before this.
     while not _is_finished(status) and clock.monotonic() < deadline:
-        problems = {f"waiting for {each.member}: {each.problem}" for each in status.members if each.problem}
-        for problem in sorted(problems - reported) if clock.monotonic() > quiet_until else ():
-            reported.add(problem)
-            warn(problem)
+        problems = {f"waiting for {member.member}: {member.problem}" for member in status.members if member.problem}
+        if clock.monotonic() > quiet_until:
+            for problem in sorted(problems - reported):
+                warn(problem)
+            reported |= problems
+
         time.sleep(_POLL_SECONDS)
-        status = client.call(get_migration, ApiRequest())
+        status = client.call(api.get_migration, ApiRequest())
         if status.phase == "none":
             raise click.ClickException("the migration was abandoned by another command")
     return status
 
 
-def _show(status: MigrationStatus, as_json: bool) -> None:
+def _show(status: api.MigrationStatus, as_json: bool) -> None:
     if as_json:
         show_json(status)
         return
     if status.members:
         click.echo(f"etcd {','.join(status.endpoints)}, keys under {status.keys}\n")
-        rows = [
-            {"member": each.member, "log": "etcd" if each.uses_etcd else "raft" if each.log_id else None}
-            | {"state": each.problem or "ready"}
-            for each in status.members
-        ]
+        rows = []
+        for member in status.members:
+            row = {"member": member.member, "state": member.problem or "ready"}
+            if member.uses_etcd:
+                row["log"] = "etcd"
+            elif member.log_id:
+                row["log"] = "raft"
+            rows.append(row)
         show_table(["member", "log", "state"], rows)
         click.echo()
-    click.echo(_SUMMARIES["holding" if status.hold and status.phase == "preparing" else status.phase])
+    is_holding = status.hold and status.phase == "preparing"
+    click.echo(_SUMMARIES["holding" if is_holding else status.phase])

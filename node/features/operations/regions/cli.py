@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING
 
 import click
 from msgspec.structs import replace
@@ -13,10 +12,8 @@ from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiUnava
 from node.client.connection import pass_client
 from node.client.options import Duration
 from node.client.output import json_option, row_of, show_json, show_table
+from node.features.operations.regions import api
 from node.schemas.api import ApiRequest
-
-if TYPE_CHECKING:
-    from node.features.operations.regions.api import DrainStatus
 
 POLL_SECONDS = 0.25
 
@@ -38,13 +35,17 @@ def list_regions(client: ApiClient, as_json: bool) -> None:
     Example:
       meridian region list
     """
-    from node.features.operations.regions import api
 
     result = client.call(api.list_regions, ApiRequest())
     if as_json:
         show_json(result)
         return
-    rows = [row_of(each) | member for each in result.regions for member in [*map(row_of, each.members)] or [{}]]
+
+    rows = []
+    for status in result.regions:
+        rows += [row_of(status) | row_of(member) for member in status.members]
+        if not status.members:
+            rows.append(row_of(status))
     show_table(["region", "drained", "member", "url", "healthy", "reason"], rows)
 
 
@@ -66,35 +67,41 @@ def drain(client: ApiClient, name: str, timeout: float, no_wait: bool, as_json: 
     Example:
       meridian region drain eu --timeout 30m
     """
-    from node.features.operations.regions import api
 
     client.timeout = SLOW_TIMEOUT_SECONDS
     deadline = clock.monotonic() + timeout
     status = client.call(api.drain_region, api.DrainRequest(region=name))
-    status = status if no_wait else _wait(client, status, deadline)
+    if not no_wait:
+        status = _wait(client, status, deadline)
+
     if as_json:
         show_json(status)
     elif status.safe_to_stop:
         click.echo(f"region {name} is drained, and it is safe to stop its members")
     else:
         click.echo(f"region {name} stays drained, but do not stop it yet. It is waiting for:")
-        click.echo("\n".join(f"  {each}" for each in status.waiting_for))
+        click.echo("\n".join(f"  {condition}" for condition in status.waiting_for))
     click.get_current_context().exit(0 if status.safe_to_stop or no_wait else NOT_READY)
 
 
-def _wait(client: ApiClient, status: DrainStatus, deadline: float) -> DrainStatus:
+def _wait(client: ApiClient, status: api.DrainStatus, deadline: float) -> api.DrainStatus:
     """Poll until it is safe to stop the region or the deadline has passed. Print each change on standard error."""
-    from node.features.operations.regions import api
 
     shown: tuple[str, ...] = ()
-    while status.drained and not status.safe_to_stop and (started_at := clock.monotonic()) < deadline:
+    while status.drained and not status.safe_to_stop and clock.monotonic() < deadline:
         if status.waiting_for != shown:
-            click.echo(f"waiting for {'; '.join(shown := status.waiting_for)}", err=True)
+            shown = status.waiting_for
+            click.echo(f"waiting for {'; '.join(shown)}", err=True)
+
+        started_at = clock.monotonic()
         try:
             status = client.call(api.get_drain, api.RegionRequest(region=status.region))
         except (ApiUnavailable, RequestFailed) as error:
             status = replace(status, waiting_for=(f"a response from {client.server}: {error.message}",))
-        time.sleep(0 if status.safe_to_stop else POLL_SECONDS + min(5.0, clock.monotonic() - started_at))
+        if not status.safe_to_stop:
+            request_seconds = clock.monotonic() - started_at  # A busy node is asked less often.
+            time.sleep(POLL_SECONDS + min(5.0, request_seconds))
+
     if not status.drained:
         raise click.ClickException(f"another client has undrained region {status.region}")
     return status
@@ -113,7 +120,6 @@ def undrain(client: ApiClient, name: str, as_json: bool) -> None:
     Example:
       meridian region undrain eu
     """
-    from node.features.operations.regions import api
 
     client.timeout = SLOW_TIMEOUT_SECONDS
     status = client.call(api.undrain_region, api.RegionRequest(region=name))

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import click
 
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.output import json_option, row_of, show_json, show_table, warn
+from node.features.placement.copies.api import AffectedImage, get_blob_safety
 from node.schemas.api import ApiRequest
 from node.units import format_duration, format_size
-
-if TYPE_CHECKING:
-    from node.features.placement.copies.api import AffectedImage
 
 
 @click.command("blobs")
@@ -31,7 +28,6 @@ def blobs(client: ApiClient, as_json: bool) -> None:
     Example:
       meridian cluster blobs
     """
-    from node.features.placement.copies.api import get_blob_safety
 
     client.timeout = SLOW_TIMEOUT_SECONDS
     safety = client.call(get_blob_safety, ApiRequest())
@@ -39,8 +35,8 @@ def blobs(client: ApiClient, as_json: bool) -> None:
         show_json(safety)
     else:
         rows = [
-            row_of(each, size=format_size(each.single_copy_bytes), oldest=format_duration(each.oldest_seconds))
-            for each in safety.members
+            row_of(member, size=format_size(member.single_copy_bytes), oldest=format_duration(member.oldest_seconds))
+            for member in safety.members
         ]
         show_table(["member", "region", "reachable", "leaving", "single copy blobs", "size", "oldest"], rows)
         show_images(safety.images, truncated=safety.truncated)
@@ -53,7 +49,7 @@ def show_images(images: Sequence[AffectedImage], *, truncated: bool) -> None:
         click.echo("no image has a lost or unreachable blob")
         return
     click.echo("\nThese images cannot be pulled. Push them again to repair them.")
-    rows = [row_of(each, tags=",".join(each.tags), members=",".join(each.members)) for each in images]
+    rows = [row_of(image, tags=",".join(image.tags), members=",".join(image.members)) for image in images]
     show_table(["repository", "tags", "digest", "state", "members"], rows)
     if truncated:
         warn("the list is incomplete: run `meridian cluster blobs` again after repairing these images")

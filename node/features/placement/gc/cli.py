@@ -50,6 +50,7 @@ def status(client: ApiClient, as_json: bool) -> None:
     if as_json:
         show_json(result)
         return
+
     suffix = "" if result.complete else " or more"
     click.echo(f"unreferenced blobs: {result.blobs}{suffix}, {format_size(result.size_bytes)}{suffix}")
     if not result.grace_seconds:
@@ -57,7 +58,7 @@ def status(client: ApiClient, as_json: bool) -> None:
     elif result.blobs:
         click.echo(f"grace period: {format_duration(result.grace_seconds)}; marked for deletion: {result.marked}")
     if result.repositories:
-        rows = [row_of(each, bytes=format_size(each.size_bytes)) for each in result.repositories]
+        rows = [row_of(repository, bytes=format_size(repository.size_bytes)) for repository in result.repositories]
         show_table(["repository", "blobs", "bytes"], rows)
 
 

@@ -27,9 +27,17 @@ def list_mirrors(client: ApiClient, as_json: bool) -> None:
     if as_json:
         show_json(mirrors)
         return
-    show_table(["name", "target", "state", "member", "backlog", "failed", "skipped", "error"], [*map(row_of, mirrors)])
-    rows = [row_of(image, mirror=each.name, result="failed") for each in mirrors for image in each.failed_images]
-    rows += [row_of(image, mirror=each.name, result="skipped") for each in mirrors for image in each.skipped_images]
+
+    show_table(
+        ["name", "target", "state", "member", "backlog", "failed", "skipped", "error"], list(map(row_of, mirrors))
+    )
+
+    rows = []
+    for mirror in mirrors:
+        rows += [row_of(image, mirror=mirror.name, result="failed") for image in mirror.failed_images]
+
+    for mirror in mirrors:
+        rows += [row_of(image, mirror=mirror.name, result="skipped") for image in mirror.skipped_images]
     if rows:
         click.echo()
         show_table(["mirror", "image", "result", "reason"], rows)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 import sys
-from collections.abc import AsyncIterator, Coroutine, Iterator
+from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -20,7 +20,7 @@ from consensus.system.tasks import task_group
 from consensus.system.tls import verifying_context
 from node.client.api import NOT_READY, ApiClient, ApiUnavailable, RequestFailed
 from node.client.connection import open_registry_client
-from node.client.output import row_of, show_json, show_table, warn
+from node.client.output import row_of, short_digest, show_json, show_table, warn
 from node.features.registries.distribution.bulk import BulkCopy, CopyFailure, CopyReport
 from node.features.registries.distribution.client import RegistryClient
 from node.features.registries.distribution.copy import CopyError, ImageCopier, ImageTarget
@@ -73,7 +73,8 @@ class _MeridianSession(RegistrySession):
         self._client = client
 
     async def _authorize(self, scope: str, rejected: str | None) -> str:
-        if (login := self._client.login) and rejected == f"Bearer {login.access_token}":
+        login = self._client.login
+        if login and rejected == f"Bearer {login.access_token}":
             login.refresh_ms = 0
         try:
             return self._client.credentials().get("authorization") or await super()._authorize(scope, rejected)
@@ -103,7 +104,9 @@ def run_import(client: ApiClient, source: RemoteRegistry | Path, options: CopyOp
                         on_unconfirmed_list=unconfirmed.__setitem__,
                     )
                     await _check_login(reader)
-            report = await _copy(reader, await stack.enter_async_context(_meridian(client)), options)
+            target = await stack.enter_async_context(_meridian(client))
+            report = await _copy(reader, target, options)
+
         report.unconfirmed_lists.update(sorted(unconfirmed.items()))
         for name in sorted(invalid_names):
             if _is_selected(name, options):
@@ -168,28 +171,40 @@ def _naming(subject: str) -> Iterator[None]:
 
 
 def _failure(message: str, statuses: list[int]) -> click.ClickException:
-    return (_TryAgain if all(status in (429, 503) for status in statuses) else click.ClickException)(message)
+    is_temporary = all(status in (429, 503) for status in statuses)
+    return _TryAgain(message) if is_temporary else click.ClickException(message)
 
 
 async def _copy(source: LayoutReader | RegistryClient, target: ImageTarget, options: CopyOptions) -> CopyReport:
-    keep_tags = options.keep_existing_tags
-    workers = options.concurrency
     copier = ImageCopier(
-        source, target, concurrency=workers, attempts=ATTEMPTS, keep_tags=keep_tags, dry_run=options.dry_run
+        source,
+        target,
+        concurrency=options.concurrency,
+        attempts=ATTEMPTS,
+        keep_tags=options.keep_existing_tags,
+        dry_run=options.dry_run,
     )
+
     patterns = options.repositories
-    named = {RepositoryName.parse(each) for each in patterns if globs.literal_prefix(each) == each}
+    named = {RepositoryName.parse(pattern) for pattern in patterns if globs.literal_prefix(pattern) == pattern}
     listed: list[RepositoryName] = []
-    if not patterns or len(named) < len({*patterns}):
+    has_globs = len(named) < len(set(patterns))
+    if has_globs or not patterns:
         try:
             listed = await copier.call("source", source.repositories) or []
         except CopyError as error:
             advice = "If the source has no catalog, name each repository with --repository."
             raise _failure(f"cannot list the repositories: {error}. {advice}", [error.status]) from None
-    selected = named | {each for each in listed if not patterns or globs.matches(patterns, each.value)}
+
+    selected = named | {
+        repository for repository in listed if not patterns or globs.matches(patterns, repository.value)
+    }
     if UNNAMED in selected and not options.prefix:
         raise click.UsageError("the layout has images without a repository name; give them one with --prefix")
-    bulk = BulkCopy(copier, prefix=options.prefix, tags=options.tags, workers=workers, reset_times=options.reset_times)
+
+    bulk = BulkCopy(
+        copier, prefix=options.prefix, tags=options.tags, workers=options.concurrency, reset_times=options.reset_times
+    )
     async with task_group() as group:
         display = group.create_task(_show_bars(bulk) if sys.stderr.isatty() else _show_lines(bulk))
         report = await bulk.run(sorted(selected), named)
@@ -226,7 +241,7 @@ def _finish(run: Coroutine[Any, Any, CopyReport], options: CopyOptions) -> None:
         _show_report(report)
     if report.failures:
         stopped = ", and the run stopped early because a registry is unavailable" if report.not_attempted else ""
-        statuses = [each.status for each in report.failures]
+        statuses = [failure.status for failure in report.failures]
         advice = "check the logins and permissions, and " if 401 in statuses or 403 in statuses else ""
         message = f"{format_count(len(statuses), 'failure')}{stopped}; {advice}run the command again to copy the rest"
         raise _failure(message, statuses)
@@ -249,15 +264,22 @@ def _warn_of_unconfirmed_lists(lengths: dict[str, int]) -> None:
     )
 
 
+def _show_first_rows(columns: Sequence[str], rows: Sequence[Mapping[str, object]]) -> None:
+    if not rows:
+        return
+    show_table(columns, rows[:MAX_ROWS])
+    if len(rows) > MAX_ROWS:
+        click.echo(f"and {len(rows) - MAX_ROWS} more, which --json lists")
+    click.echo()
+
+
 def _show_report(report: CopyReport) -> None:
-    differences = [row_of(each, previous=each.previous[:19], digest=each.digest[:19]) for each in report.differences]
-    for columns, rows in (
-        (["name", "action", "previous", "digest"], differences),
-        (["name", "phase", "reason"], [*map(row_of, report.failures)]),
-    ):
-        if rows:
-            show_table(columns, rows[:MAX_ROWS])
-            click.echo(f"and {len(rows) - MAX_ROWS} more, which --json lists\n" if rows[MAX_ROWS:] else "")
+    differences = [
+        row_of(tag, previous=short_digest(tag.previous), digest=short_digest(tag.digest)) for tag in report.differences
+    ]
+    _show_first_rows(["name", "action", "previous", "digest"], differences)
+    _show_first_rows(["name", "phase", "reason"], [row_of(failure) for failure in report.failures])
+
     tags = format_count(report.verified_tags, "tag")
     manifests = format_count(report.verified_manifests, "manifest")
     if report.failures:
@@ -268,6 +290,7 @@ def _show_report(report: CopyReport) -> None:
         outcome = f"unconfirmed:  {tags} and {manifests} have the source's digests, but the source may have more"
     else:
         outcome = f"verified:     {tags} and {manifests} have the source's digests"
+
     size = format_size(report.copied_bytes)
     click.echo(
         f"repositories: {report.repositories}\n"

@@ -13,7 +13,7 @@ import click
 import msgspec
 
 from node.client.docker import docker_config_file
-from node.client.logins import is_local_url, server_url
+from node.client.logins import require_encryption, server_url
 from node.client.output import warn
 from node.config.loader import environment
 from node.features.registries.distribution.spec import RemoteRegistry
@@ -30,23 +30,24 @@ def source_registry(
     url = server_url(text, str(ca) if ca else None).removesuffix("/v2")
     if not re.fullmatch(r"https?://[^/]+", url):
         raise click.UsageError("URL must be a registry without a path, or oci:DIRECTORY; select with --repository")
+
     password = sys.stdin.read(65536).rstrip("\r\n") if has_stdin else environment().get("MERIDIAN_SOURCE_PASSWORD", "")
     if bool(username) != bool(password):
         raise click.UsageError("give both --source-username and --source-password-stdin or $MERIDIAN_SOURCE_PASSWORD")
+
     fields = {"url": url, "token_hosts": token_hosts, "ca_certificate": ca.read_text("ascii", "replace") if ca else ""}
     try:
         spec = msgspec.convert(fields | {"timeout_seconds": TIMEOUT_SECONDS}, RemoteRegistry)
         if not username and (ecr := _ECR_REGION.fullmatch(url)):
             return msgspec.structs.replace(spec, ecr_region=ecr[1])
-        username, password = (username, password) if username else _docker_login(spec.host_names)
+        if not username:
+            username, password = _docker_login(spec.host_names)
         spec = msgspec.structs.replace(spec, username=username, password=password)
     except (msgspec.ValidationError, ValueError) as error:
         raise click.UsageError(f"invalid source: {error}") from None
-    is_allowed = environment().get("MERIDIAN_ALLOW_PLAINTEXT") in ("1", "true")
-    if username and url.startswith("http:") and not is_local_url(url) and not is_allowed:
-        raise click.UsageError(
-            f"refusing to send credentials to {url} without TLS; use https, or set MERIDIAN_ALLOW_PLAINTEXT=1"
-        )
+
+    if username:
+        require_encryption(url)
     return spec
 
 
@@ -55,14 +56,16 @@ def _docker_login(hosts: tuple[str, ...]) -> tuple[str, str]:
     path = docker_config_file()
     try:
         settings = json.loads(path.read_bytes() or b"{}") if path.exists() else {}
-        auths, helpers = settings.get("auths") or {}, settings.get("credHelpers") or {}
+        auths = settings.get("auths") or {}
+        helpers = settings.get("credHelpers") or {}
         for server in (*helpers, *auths):
             if re.sub("^https?://", "", server).partition("/")[0] not in hosts:
                 continue
             if helper := helpers.get(server) or settings.get("credsStore"):
                 command = [f"docker-credential-{helper}", "get"]
                 output = subprocess.check_output(command, input=server.encode(), timeout=TIMEOUT_SECONDS)
-                return str((login := json.loads(output))["Username"]), str(login["Secret"])
+                login = json.loads(output)
+                return str(login["Username"]), str(login["Secret"])
             username, _, password = base64.b64decode(auths[server].get("auth", "")).decode().partition(":")
             return username, password
     except (OSError, ValueError, LookupError, TypeError, AttributeError, subprocess.SubprocessError) as error:

@@ -30,4 +30,4 @@ def upstreams(client: ApiClient, as_json: bool) -> None:
     if as_json:
         show_json(items)
     else:
-        show_table(["name", "url", "prefix", "state", "member", "error"], [*map(row_of, items)])
+        show_table(["name", "url", "prefix", "state", "member", "error"], list(map(row_of, items)))

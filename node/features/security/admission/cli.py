@@ -1,5 +1,7 @@
 """The `meridian admission` commands, which explain and preview the verdicts of admission policies."""
 
+from collections.abc import Iterator, Sequence
+from itertools import chain
 from pathlib import Path
 
 import click
@@ -17,7 +19,10 @@ from node.units import format_count
 
 @click.group("admission")
 def admission() -> None:
-    """Check images against the admission policies, which are resources of the kind AdmissionPolicy."""
+    """Check images against the admission policies.
+
+    A policy is a resource of the kind AdmissionPolicy, which you create with `meridian apply`.
+    """
 
 
 @admission.command("check")
@@ -33,18 +38,36 @@ def check(client: ApiClient, image: str, as_json: bool) -> None:
     Examples:
       meridian admission check prod/app:v1.2.0
     """
-    status = client.call(api.get_admission, ImageSelector(*map(str, parse_image(image))))
-    verdict = "blocked" if not status.admitted else "admitted with warnings" if status.violations else "admitted"
-    lines = [("image", f"{status.repository}@{status.digest}"), ("verdict", verdict)]
-    lines += [("policies", ", ".join(status.policies) or "none selects this repository")]
-    lines += [("violation", f"{each.policy} ({each.mode}): {each.reason}") for each in status.violations]
-    for each in status.verified:
-        lines += [("verified", f"{each.type} by {each.identity} ({each.format})")]
-        lines += [(f"  {name}", getattr(each, name)) for name in ("source", "revision", "builder")]
-    lines += [("rejected", each) for each in status.rejected]
-    text = "\n".join(printable(f"{name + ':':<12}{value}") for name, value in lines if value)
-    show_json(status) if as_json else click.echo(text)
+    repository, reference = parse_image(image)
+    status = client.call(api.get_admission, ImageSelector(str(repository), str(reference)))
+    if as_json:
+        show_json(status)
+    else:
+        for label, value in _describe(status):
+            if value:
+                click.echo(printable(f"{label + ':':<12}{value}"))
     click.get_current_context().exit(0 if status.admitted else 1)
+
+
+def _describe(status: api.AdmissionStatus) -> Iterator[tuple[str, str]]:
+    """Yield the label and the value of each line."""
+    yield "image", f"{status.repository}@{status.digest}"
+    if status.admitted:
+        yield "verdict", "admitted with warnings" if status.violations else "admitted"
+    else:
+        yield "verdict", "blocked"
+
+    yield "policies", ", ".join(status.policies) or "none selects this repository"
+
+    for violation in status.violations:
+        yield "violation", f"{violation.policy} ({violation.mode}): {violation.reason}"
+    for signature in status.verified:
+        yield "verified", f"{signature.type} by {signature.identity} ({signature.format})"
+        yield "  source", signature.source
+        yield "  revision", signature.revision
+        yield "  builder", signature.builder
+    for reason in status.rejected:
+        yield "rejected", reason
 
 
 @admission.command("preview")
@@ -66,30 +89,53 @@ def preview(client: ApiClient, policy: str, file: Path | None, as_json: bool) ->
       meridian admission preview
       meridian admission preview -f policy.yaml
     """
-    client.timeout, pages = SLOW_TIMEOUT_SECONDS, list[api.AdmissionPreview]()
-    for draft in _drafts(file, policy) if file else ():
-        pages += client.pages(api.preview_admission_draft, draft)
-    if not file:
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    pages: list[api.AdmissionPreview] = []
+    if file:
+        for draft in _drafts(file, policy):
+            pages += client.pages(api.preview_admission_draft, draft)
+    else:
         pages += client.pages(api.preview_admission, api.AdmissionPreviewQuery(policy))
-    items = tuple(each for page in pages for each in page.items)
-    checked = sum(page.checked for page in pages)
-    for warning in (warnings := tuple(dict.fromkeys(each for page in pages for each in page.warnings))):
+
+    result = _merge(pages)
+    for warning in result.warnings:
         warn(warning)
+
     if as_json:
-        return show_json(api.AdmissionPreview(checked, items, warnings, None))
-    rows = [row_of(broken, image=f"{each.repository}:{each.tag}") for each in items for broken in each.violations]
-    if not checked:
-        return click.echo("No tag was checked, because no policy selects a repository that has tags.")
+        show_json(result)
+    elif result.checked:
+        _show_preview(result)
+    else:
+        click.echo("No tag was checked, because no policy selects a repository that has tags.")
+
+
+def _merge(pages: Sequence[api.AdmissionPreview]) -> api.AdmissionPreview:
+    checked = sum(page.checked for page in pages)
+    tags = chain.from_iterable(page.items for page in pages)
+    warnings = chain.from_iterable(page.warnings for page in pages)
+    return api.AdmissionPreview(checked, tuple(tags), tuple(dict.fromkeys(warnings)), None)
+
+
+def _show_preview(result: api.AdmissionPreview) -> None:
+    rows = []
+    for image in result.items:
+        rows += [row_of(violation, image=f"{image.repository}:{image.tag}") for violation in image.violations]
     show_table(("image", "policy", "mode", "reason"), rows)
-    blocked = format_count(len({each["image"] for each in rows}), "tag")
-    return click.echo(f"{blocked} would be blocked, after {format_count(checked, 'check')}")
+
+    blocked = {row["image"] for row in rows}
+    click.echo(f"{format_count(len(blocked), 'tag')} would be blocked, after {format_count(result.checked, 'check')}")
 
 
 def _drafts(path: Path, name: str) -> list[api.AdmissionDraft]:
     try:
-        policies = [each.resource for each in read_documents([path]) if each.resource.kind == ADMISSION_POLICY.name]
+        resources = [document.resource for document in read_documents([path])]
     except InvalidDocuments as error:
         raise click.ClickException("\n".join(error.args)) from error
-    if drafts := [api.AdmissionDraft(each.name, spec=each.spec) for each in policies if name in ("", each.name)]:
-        return drafts
-    raise click.ClickException(f"{path} has no AdmissionPolicy{name and ' named '}{name}")
+
+    policies = [resource for resource in resources if resource.kind == ADMISSION_POLICY.name]
+    if name:
+        policies = [policy for policy in policies if policy.name == name]
+    if not policies:
+        wanted = f"AdmissionPolicy named {name}" if name else "AdmissionPolicy"
+        raise click.ClickException(f"{path} has no {wanted}")
+    return [api.AdmissionDraft(policy.name, spec=policy.spec) for policy in policies]

@@ -22,7 +22,7 @@ FEATURE = Feature(
         Command(
             "admission",
             f"{__package__}.cli:admission",
-            "Check images against the admission policies, which are resources of the kind AdmissionPolicy.",
+            "Check images against the admission policies.",
             "Security",
         ),
     ),

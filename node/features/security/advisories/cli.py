@@ -3,6 +3,7 @@
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 import click
@@ -14,6 +15,9 @@ from node.features.security.advisories import api, feeds
 from node.features.security.inspection.model import ConvertRequest
 from node.features.security.inspection.sandbox import InspectionFailed
 from node.schemas.api import ApiRequest
+
+POLL_SECONDS = 0.25
+MAX_ORIGIN_CHARACTERS = 200
 
 
 @click.group("advisories")
@@ -36,31 +40,48 @@ def import_files(client: ApiClient, files: tuple[Path, ...], no_wait: bool, as_j
     Examples:
       meridian advisories import PyPI/all.zip Debian/all.zip epss_scores-current.csv.gz
     """
-    from node.features.security.inspection.advisories.feed import convert_feed
-
     client.timeout = SLOW_TIMEOUT_SECONDS
-    summaries = []
-    contents = []
     with tempfile.TemporaryDirectory() as work:
-        with click.progressbar(files, label="Converting", file=sys.stderr) as bar:
-            for path in bar:
-                try:
-                    summary = convert_feed(ConvertRequest(str(path), directory := tempfile.mkdtemp(dir=work)))
-                    summaries.append((click.format_filename(path)[-200:], feeds.part_files(directory), summary))
-                except InspectionFailed as error:
-                    raise click.ClickException(f"{path}: {error}. Nothing was imported.") from error
-        with click.progressbar(summaries, label="Uploading", file=sys.stderr) as uploads:
-            for origin, parts, summary in uploads:
-                digests = tuple(client.call(api.upload_feed_part, api.FeedPart(p.read_bytes())).digest for p in parts)
-                contents.append(feeds.FeedContent(origin, digests, summary.records, summary.skipped))
+        contents = _upload(client, files, work)
+
     names = client.call(api.publish_feeds, api.PublishFeedsRequest(tuple(contents))).items
-    while (current := client.call(api.get_advisory_status, ApiRequest())).matching == "running" and not no_wait:
-        time.sleep(0.25)
-    for path in (path for path, name in zip(files, names, strict=True) if name not in {f.name for f in current.feeds}):
-        warn(f"{path} was not kept, because other feeds have the same or newer versions of all its records")
+
+    current = client.call(api.get_advisory_status, ApiRequest())
+    while current.matching == "running" and not no_wait:
+        time.sleep(POLL_SECONDS)
+        current = client.call(api.get_advisory_status, ApiRequest())
+
+    kept = {feed.name for feed in current.feeds}
+    for path, name in zip(files, names, strict=True):
+        if name not in kept:
+            warn(f"{path} was not kept, because other feeds have the same or newer versions of all its records")
+
     _show(current, as_json)
     if current.error and not no_wait:
         raise click.ClickException(f"the files were imported, but packages cannot be matched: {current.error}")
+
+
+def _upload(client: ApiClient, files: Sequence[Path], work: str) -> list[feeds.FeedContent]:
+    """Convert all files in the directory `work`, and upload their parts only if every file is valid."""
+    from node.features.security.inspection.advisories.feed import convert_feed
+
+    converted = []
+    with click.progressbar(files, label="Converting", file=sys.stderr) as paths:
+        for path in paths:
+            directory = tempfile.mkdtemp(dir=work)
+            try:
+                summary = convert_feed(ConvertRequest(str(path), directory))
+                converted.append((path, feeds.part_files(directory), summary))
+            except InspectionFailed as error:
+                raise click.ClickException(f"{path}: {error}. Nothing was imported.") from error
+
+    contents = []
+    with click.progressbar(converted, label="Uploading", file=sys.stderr) as uploads:
+        for path, parts, summary in uploads:
+            digests = [client.call(api.upload_feed_part, api.FeedPart(part.read_bytes())).digest for part in parts]
+            origin = click.format_filename(path)[-MAX_ORIGIN_CHARACTERS:]
+            contents.append(feeds.FeedContent(origin, tuple(digests), summary.records, summary.skipped))
+    return contents
 
 
 @advisories.command("status")
@@ -88,12 +109,18 @@ def delete(client: ApiClient, name: str, as_json: bool) -> None:
       meridian advisories delete import-89d03e972b545b9f
     """
     feed = client.call(api.remove_feed, api.FeedRequest(name))
-    show_json(feed) if as_json else click.echo(f"deleted the feed {name}, which was imported from {feed.origin!r}")
+    if as_json:
+        show_json(feed)
+    else:
+        click.echo(f"deleted the feed {name}, which was imported from {feed.origin!r}")
 
 
 def _show(current: api.AdvisoryStatus, as_json: bool) -> None:
     if as_json:
-        return show_json(current)
-    rows = [row_of(each, records=sum(each.records.values())) for each in current.feeds]
+        show_json(current)
+        return
+
+    rows = [row_of(feed, records=sum(feed.records.values())) for feed in current.feeds]
     show_table(["name", "origin", "records", "skipped", "updated", "checked", "problem"], rows)
-    return click.echo(f"matching: {current.matching}{': ' * bool(current.error)}{current.error}")
+    reason = f": {current.error}" if current.error else ""
+    click.echo(f"matching: {current.matching}{reason}")

@@ -9,7 +9,7 @@ from consensus.system import clock
 from node.client.api import NOT_READY, ApiClient, ApiError, ApiUnavailable, RequestFailed
 from node.client.connection import pass_client
 from node.client.options import Duration, parse_image
-from node.client.output import json_option, printable, row_of, show_json, show_table, spinner, warn
+from node.client.output import json_option, printable, row_of, short_digest, show_json, show_table, spinner, warn
 from node.features.security.inspection.model import SEVERITIES, Severity
 from node.features.security.scanning import api
 from node.features.security.scanning.report import ScanReport
@@ -48,21 +48,38 @@ def scan(
     Examples:
       meridian scan team/app:v1.2.0 --wait --fail-on high
     """
-    selector = api.ImageSelector(*map(str, parse_image(image)))
+    repository, reference = parse_image(image)
+    selector = api.ImageSelector(str(repository), str(reference))
+    deadline = clock.monotonic() + (timeout if wait else 0)
     with spinner("Waiting for the scan") if wait else contextlib.nullcontext():
-        report, is_finished = _poll(client, selector, clock.monotonic() + timeout * wait, rescan=rescan)
-    show_json(report) if as_json else _show(report, SEVERITIES[SEVERITIES.index(severity) :])
+        report, is_finished = _poll(client, selector, deadline, rescan=rescan)
+
+    if as_json:
+        show_json(report)
+    else:
+        _show(report, _levels_from(severity))
+
     if report.status == "pending" or (wait and not is_finished):
         advice = f"within {timeout:g} s. Raise --timeout" if wait else "yet. Add --wait"
         click.echo(f"meridian: the scan of {image} has not finished {advice}, or try again later.", err=True)
         click.get_current_context().exit(NOT_READY)
     if report.status == "failed":
         raise click.ClickException(f"the scan of {image} failed: {printable(report.reason)}")
-    if fail_on and any(report.counts[each] for each in SEVERITIES[SEVERITIES.index(fail_on) :]):
+    if fail_on:
+        _check_threshold(report, image, fail_on)
+
+
+def _levels_from(lowest: Severity) -> tuple[Severity, ...]:
+    return SEVERITIES[SEVERITIES.index(lowest) :]
+
+
+def _check_threshold(report: ScanReport, image: str, fail_on: Severity) -> None:
+    """Raise ClickException if a finding reaches `fail_on`, and otherwise warn about what that check cannot see."""
+    if any(report.counts[level] for level in _levels_from(fail_on)):
         raise click.ClickException(f"{image} has findings of severity {fail_on} or higher")
-    if fail_on and (unknown := report.counts["unknown"]):
+    if unknown := report.counts["unknown"]:
         warn(f"--fail-on {fail_on} ignores {format_count(unknown, 'finding')} of unknown severity")
-    if fail_on and report.not_covered:
+    if report.not_covered:
         warn("--fail-on ignores the content that is not covered")
 
 
@@ -80,7 +97,8 @@ def _poll(client: ApiClient, image: api.ImageSelector, deadline: float, *, resca
             if report.status != "pending" and not report.in_progress:
                 return report, True
         except (ApiUnavailable, RequestFailed) as error:
-            if clock.monotonic() >= deadline or (report is None and isinstance(error, RequestFailed)):
+            has_never_responded = report is None and isinstance(error, RequestFailed)
+            if has_never_responded or clock.monotonic() >= deadline:
                 raise
         if report and clock.monotonic() >= deadline:
             return report, False
@@ -106,7 +124,7 @@ def _show(report: ScanReport, levels: tuple[Severity, ...]) -> None:
     is_covered = report.status == "completed" and not report.not_covered
     header = {
         "image": f"{report.repository}@{report.digest}",
-        "status": report.status + ", a scan is in progress" * report.in_progress,
+        "status": f"{report.status}, a scan is in progress" if report.in_progress else report.status,
         "os": report.os or "-",
         "packages": report.packages,
         "findings": counts or ("none" if is_covered else "unknown, because the image has not been fully checked"),
@@ -117,14 +135,18 @@ def _show(report: ScanReport, levels: tuple[Severity, ...]) -> None:
         ("Findings", report.findings, ("fixed in", "score", "epss", "known exploited")),
         ("Suppressed", report.suppressed, ("suppressed by",)),
     ):
-        listed = (each for each in findings if each.severity in levels)  # Without the catalog, "no" would mislead.
-        if rows := [row_of(each) | {"known exploited": each.known_exploited or None} for each in listed]:
+        listed = [finding for finding in findings if finding.severity in levels]
+        if listed:
+            # Without the catalog, "no" would mislead.
+            rows = [row_of(finding) | {"known exploited": finding.known_exploited or None} for finding in listed]
             click.echo(f"\n{title}:")
             show_table(("id", "severity", "package", "version", *columns), rows)
     if report.not_covered:
-        click.echo("\n  ".join(("\nNot covered:", *map(printable, report.not_covered))))
-    for each in report.warnings:
-        warn(printable(each))
+        click.echo("\nNot covered:")
+        for content in report.not_covered:
+            click.echo(f"  {printable(content)}")
+    for warning in report.warnings:
+        warn(printable(warning))
 
 
 @click.command("search")
@@ -145,12 +167,13 @@ def search(client: ApiClient, *, vulnerability: str, package: str, severity: Sev
     """
     if not (vulnerability or package or severity):
         raise click.UsageError("give an ID, --package or --severity")
-    images = [*client.items(api.search_contents, api.ContentQuery(vulnerability, package, severity or ""))]
-    rows = [
-        row_of(match, repository=each.repository, tags=" ".join(each.tags), digest=each.digest[:19])
-        for each in images
-        for match in each.matches
-    ]
+
+    images = list(client.items(api.search_contents, api.ContentQuery(vulnerability, package, severity or "")))
+    rows = []
+    for image in images:
+        cells = {"repository": image.repository, "tags": " ".join(image.tags), "digest": short_digest(image.digest)}
+        rows += [row_of(match) | cells for match in image.matches]
+
     findings = ("id", "severity", "fixed in") if vulnerability or severity else ()
     if as_json:
         show_json(images)

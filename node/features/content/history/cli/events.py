@@ -14,7 +14,7 @@ import msgspec
 from consensus.system.backoff import Backoff
 from node.client.api import ApiClient, ApiUnavailable, RequestFailed
 from node.client.connection import pass_client
-from node.client.output import warn
+from node.client.output import format_subject, warn
 from node.features.content.history.events import HEARTBEAT_SECONDS, EventQuery, EventRecord, list_events
 from node.schemas.api import MAX_PAGE_SIZE
 
@@ -47,8 +47,10 @@ def events(client: ApiClient, *, follow: bool, after: str, repository: str, type
     query = EventQuery(after=after, repositories=repository, types=types, limit=MAX_PAGE_SIZE)
     closed_output = select.poll()
     closed_output.register(sys.stdout, select.POLLERR)
+
+    read_events = follow_events if follow else _past_events
     try:
-        for event in follow_events(client, query) if follow else _past_events(client, query):
+        for event in read_events(client, query):
             if event:
                 click.echo(msgspec.json.encode(event) if as_json else _format(event))  # This also flushes the line.
             elif closed_output.poll(0):  # Without this check, `| head` would not end until the next event.
@@ -58,7 +60,8 @@ def events(client: ApiClient, *, follow: bool, after: str, repository: str, type
 
 
 def _past_events(client: ApiClient, query: EventQuery) -> Iterator[EventRecord]:
-    return (event for page in client.pages(list_events, query) for event in page.items)
+    for page in client.pages(list_events, query):
+        yield from page.items
 
 
 def follow_events(client: ApiClient, query: EventQuery) -> Iterator[EventRecord | None]:
@@ -91,6 +94,7 @@ def follow_events(client: ApiClient, query: EventQuery) -> Iterator[EventRecord 
 
 
 def _format(event: EventRecord) -> str:
-    image = event.repository + (f":{event.tag}" if event.tag else "") + (f"@{event.digest}" if event.digest else "")
-    subject = " ".join(filter(None, (event.resource, image, event.detail and f"({event.detail})")))
+    subject = format_subject(
+        resource=event.resource, repository=event.repository, tag=event.tag, digest=event.digest, detail=event.detail
+    )
     return f"{event.cursor:<6}  {event.time}  {event.type:<18}  {event.region or '-':<4}  {event.actor}  {subject}"

@@ -6,9 +6,10 @@ import contextlib
 import re
 import sys
 from collections.abc import Sequence
-from typing import Any
+from datetime import datetime
 
 import click
+import msgspec
 
 from consensus.model.names import RepositoryName
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
@@ -38,12 +39,13 @@ def history(client: ApiClient, image: tuple[str, str], as_json: bool) -> None:
     Example:
       meridian tag history team/app:latest
     """
-    query = TagHistoryQuery(repository=str(RepositoryName.parse(image[0])), tag=image[1])
-    items = [*client.items(list_tag_history, query)]
+    repository, tag = image
+    query = TagHistoryQuery(repository=str(RepositoryName.parse(repository)), tag=tag)
+    items = list(client.items(list_tag_history, query))
     if as_json:
         show_json({"name": query.repository, "tag": query.tag, "items": items})
     else:
-        show_table(["time", "type", "digest", "actor", "region", "detail"], [*map(row_of, items)])
+        show_table(["time", "type", "digest", "actor", "region", "detail"], list(map(row_of, items)))
 
 
 @click.command("rollback")
@@ -61,7 +63,15 @@ def history(client: ApiClient, image: tuple[str, str], as_json: bool) -> None:
 @pass_client
 @json_option
 def rollback(
-    client: ApiClient, /, image: tuple[str, str], dry_run: bool, yes: bool, as_json: bool, **target: Any
+    client: ApiClient,
+    *,
+    image: tuple[str, str],
+    to: str | None,
+    at: datetime | None,
+    keep_new: bool,
+    dry_run: bool,
+    yes: bool,
+    as_json: bool,
 ) -> None:
     """Move tags back to earlier manifests.
 
@@ -79,40 +89,54 @@ def rollback(
       meridian tag rollback 'team/**:*' --at 2h --dry-run
       meridian tag rollback 'team/**:v*' --at 2026-01-31T12:00:00Z --keep-new --yes
     """
-    is_glob = any(character in "*?" for character in "".join(image))
-    if target["at"] and target["to"] is not None:
+    repositories, tags = image
+    if at and to is not None:
         raise click.UsageError("--to and --at cannot be combined")
-    if not target["at"] and (is_glob or target["keep_new"]):
+    is_glob = any(character in "*?" for character in repositories + tags)
+    if not at and (is_glob or keep_new):
         raise click.UsageError(f"{'a glob' if is_glob else '--keep-new'} needs --at")
-    client.timeout, fields = SLOW_TIMEOUT_SECONDS, {"repositories": image[0], "tags": image[1], **target}
-    result = client.call(roll_back_tags, RollbackRequest(**fields, dry_run=True))
-    problems = [f"{each.repository}:{each.tag}: {each.problem}" for each in result.changes if each.problem]
-    commit = bool(result.changes) and not problems and not dry_run
-    deleted = sum(each.target is None for each in result.changes)
-    count = _count(result.changes) + (f", deleting {deleted}" if deleted else "")
-    ask = commit and (is_glob or deleted) and not yes and sys.stdin.isatty()
+
+    request = RollbackRequest(repositories=repositories, tags=tags, to=to, at=at, keep_new=keep_new, dry_run=dry_run)
+    _roll_back(client, request, is_glob=is_glob, may_ask=not yes and sys.stdin.isatty(), as_json=as_json)
+
+
+def _roll_back(client: ApiClient, request: RollbackRequest, *, is_glob: bool, may_ask: bool, as_json: bool) -> None:
+    """Preview the rollback, ask for confirmation if it is risky, and then make exactly the previewed changes."""
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    result = client.call(roll_back_tags, msgspec.structs.replace(request, dry_run=True))
+    problems = [f"{change.repository}:{change.tag}: {change.problem}" for change in result.changes if change.problem]
+    deleted = sum(change.target is None for change in result.changes)
+    count = _count(result.changes)
+    if deleted:
+        count += f", deleting {deleted}"
+
+    will_commit = bool(result.changes) and not problems and not request.dry_run
+    must_ask = will_commit and may_ask and (is_glob or deleted)
     with contextlib.redirect_stdout(sys.stderr if as_json else sys.stdout):
-        if result.changes and (ask or not as_json):
+        if result.changes and (must_ask or not as_json):
             _show_changes(result)
-        if ask and not click.confirm(f"Roll back {count}?", err=True):
+        if must_ask and not click.confirm(f"Roll back {count}?", err=True):
             raise click.ClickException("nothing was rolled back")
-    if commit:
-        result = client.call(roll_back_tags, RollbackRequest(**fields, plan=result.plan))
+    if will_commit:
+        result = client.call(roll_back_tags, msgspec.structs.replace(request, plan=result.plan))
+
     if as_json:
         show_json(result)
     elif not result.changes:
         click.echo("nothing to roll back")
     elif not problems:
-        click.echo(f"rolled back {count}" if commit else f"would roll back {count} (dry run)")
+        click.echo(f"rolled back {count}" if will_commit else f"would roll back {count} (dry run)")
     if problems:
         raise click.ClickException(f"cannot roll back {_count(problems)}, so nothing was changed; {problems[0]}")
 
 
 def _show_changes(result: RollbackResult) -> None:
     columns = ["repository", "tag", "current", "target"]
-    columns += ["restored manifests"] if any(each.restored_manifests for each in result.changes) else []
-    columns += ["problem"] if any(each.problem for each in result.changes) else []
-    show_table(columns, [row_of(each, target=each.target or "(deleted)") for each in result.changes])
+    if any(change.restored_manifests for change in result.changes):
+        columns.append("restored manifests")
+    if any(change.problem for change in result.changes):
+        columns.append("problem")
+    show_table(columns, [row_of(change, target=change.target or "(deleted)") for change in result.changes])
 
 
 def _count(tags: Sequence[object]) -> str:

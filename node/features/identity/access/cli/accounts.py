@@ -12,10 +12,10 @@ import msgspec
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES
 from node.auth.kinds import ActionName
-from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError
+from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, Password
 from node.client.connection import pass_client
 from node.client.local_cluster import ADMIN, find_local_cluster
-from node.client.logins import edit_logins
+from node.client.logins import edit_logins, require_encryption
 from node.client.options import Duration
 from node.client.output import json_option, row_of, show_json, show_table, warn
 from node.config.loader import environment
@@ -47,24 +47,31 @@ def _new_account(
     client: ApiClient, account: ResourceDocument, role: str | None, globs: Sequence[str]
 ) -> Iterator[None]:
     """Create a user or robot and its role binding atomically, and delete them again if the block fails."""
-    client.timeout, kind, name = SLOW_TIMEOUT_SECONDS, account.kind.lower(), account.name
-    spec = {"subjects": [f"{kind}:{name}"], "role": role, "repositories": [*globs] or [ALL_REPOSITORIES]}
-    documents = [account, *([ResourceDocument(kind="RoleBinding", name=f"{kind}-{name}", spec=spec)] if role else [])]
-    request = ApplyRequest(resources=tuple(msgspec.structs.replace(each, version=0) for each in documents), owner=OWNER)
+    kind = account.kind.lower()
+    name = account.name
+    documents = [account]
+    if role:
+        spec = {"subjects": [f"{kind}:{name}"], "role": role, "repositories": list(globs) or [ALL_REPOSITORIES]}
+        documents.append(ResourceDocument(kind="RoleBinding", name=f"{kind}-{name}", spec=spec))
+
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    only_if_new = tuple(msgspec.structs.replace(document, version=0) for document in documents)
+    request = ApplyRequest(resources=only_if_new, owner=OWNER)
     try:
         result = client.call(api.apply_resources, request)
     except ApiError as error:
         problem = error.problems[0]
         if problem.code == Conflict.code and problem.field.endswith("].version"):
-            taken = documents[problem.field.startswith("resources[1]")]
+            taken = documents[1] if problem.field.startswith("resources[1]") else account
             raise click.ClickException(f"{taken.kind} {taken.name} exists already; delete it first") from error
         raise
+
     try:
         yield
     except BaseException:
         try:
-            for each in reversed(documents):
-                client.call(api.delete_resource, api.ResourceDeletion(kind=each.kind, name=each.name))
+            for document in reversed(documents):
+                client.call(api.delete_resource, api.ResourceDeletion(kind=document.kind, name=document.name))
         except click.ClickException:
             warn(f"the {kind} is incomplete; remove it with `meridian {kind} delete {name}`")
         raise
@@ -91,8 +98,13 @@ def _show_list(columns: Sequence[str], items: Sequence[Any], as_json: bool) -> N
     if as_json:
         show_json(items)
         return
-    rows = [each if isinstance(each, dict) else row_of(each) for each in items]
-    show_table(columns, [{k: ", ".join(v) if isinstance(v, tuple | list) else v for k, v in r.items()} for r in rows])
+
+    rows = []
+    for record in items:
+        fields = record if isinstance(record, dict) else row_of(record)
+        joined = {name: ", ".join(value) for name, value in fields.items() if isinstance(value, tuple | list)}
+        rows.append(fields | joined)
+    show_table(columns, rows)
 
 
 def _show_key(key: keys.NewKey, as_json: bool) -> None:
@@ -105,7 +117,7 @@ def _show_key(key: keys.NewKey, as_json: bool) -> None:
 
 def _new_password(client: ApiClient, *, from_stdin: bool) -> str:
     if not client.login:  # A saved login to an http URL was made with --allow-plaintext.
-        client.require_encryption()
+        require_encryption(client.server)
     password = read_password("New password", from_stdin=from_stdin, confirm=True)
     if len(password) < MIN_PASSWORD_CHARACTERS:
         raise click.UsageError(f"a password must have at least {MIN_PASSWORD_CHARACTERS} characters")
@@ -149,7 +161,7 @@ def create_user(
 @json_option
 def list_users(client: ApiClient, as_json: bool) -> None:
     """List the local users, and the users of identity providers who have logged in."""
-    users = [*client.items(accounts.list_users, accounts.UsersQuery())]
+    users = list(client.items(accounts.list_users, accounts.UsersQuery()))
     _show_list(["name", "provider", "groups", "disabled", "has password", "tokens"], users, as_json)
 
 
@@ -168,16 +180,24 @@ def set_password(client: ApiClient, name: str | None, password_stdin: bool) -> N
       meridian user set-password
       meridian user set-password bob --password-stdin < file
     """
-    client.timeout, own = SLOW_TIMEOUT_SECONDS, client.call(sessions.get_identity, ApiRequest())
-    if not (name := name or own.username):
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    caller = client.call(sessions.get_identity, ApiRequest())
+    name = name or caller.username
+    if not name:
         raise click.UsageError("Missing argument 'NAME'.")
+
     password = _new_password(client, from_stdin=password_stdin)
-    login = client.login if own.principal == f"user:{name}" and not client.password else None
-    if login and not client.call(sessions.check_permission, sessions.PermissionQuery(action="manage")).allowed:
-        client.password = name, read_password("Current password", from_stdin=password_stdin)
+    is_own_password = caller.principal == f"user:{name}"
+    login = client.login if is_own_password and not client.password else None  # The change ends this session.
+    if login:
+        is_admin = client.call(sessions.check_permission, sessions.PermissionQuery(action="manage")).allowed
+        if not is_admin:
+            client.password = Password(name, read_password("Current password", from_stdin=password_stdin))
+
     client.call(accounts.set_password, accounts.PasswordChange(name=name, password=password))
     if client.socket and name == ADMIN:
         find_local_cluster(environment()).save_admin_password(password)
+
     click.echo(f"the password of user:{name} is set")
     if login:
         client.request_tokens("password", username=name, password=password)
@@ -248,7 +268,8 @@ def list_robots(client: ApiClient, as_json: bool) -> None:
     """List the robots that you may see."""
     defaults = {"repositories": [ALL_REPOSITORIES], "expires": None, "disabled": False, "description": ""}
     robots = client.items(api.list_resources, api.ResourcesQuery(kind="Robot"))
-    _show_list(["name", *defaults], [{"name": each.name, **defaults, **each.spec} for each in robots], as_json)
+    rows = [{"name": document.name, **defaults, **document.spec} for document in robots]
+    _show_list(["name", *defaults], rows, as_json)
 
 
 @robot.command("rotate")
@@ -270,7 +291,8 @@ def rotate_robot(client: ApiClient, name: str, overlap: int, as_json: bool) -> N
       meridian robot rotate ci --overlap 7d
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
-    _show_key(client.call(keys.create_robot_key, keys.RobotKeyRequest(name=name, overlap_seconds=overlap)), as_json)
+    key = client.call(keys.create_robot_key, keys.RobotKeyRequest(name=name, overlap_seconds=overlap))
+    _show_key(key, as_json)
 
 
 @robot.command("keys")

@@ -16,7 +16,7 @@ from node.auth.kinds import ActionName
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, NotLoggedIn, RequestFailed
 from node.client.connection import ca_option, default_server, open_client, pass_client
 from node.client.docker import register_helper
-from node.client.logins import SavedLogin, SavedLogins, edit_logins, read_logins, server_url
+from node.client.logins import SavedLogin, SavedLogins, edit_logins, read_logins, require_encryption, server_url
 from node.client.options import parse_principal
 from node.client.output import json_option, row_of, show_json, show_table, warn
 from node.config.loader import ConfigError, environment
@@ -83,28 +83,42 @@ def login(
       meridian login registry.example.com --username robot+ci --password-stdin < key
       meridian login registry.example.com --username workload+builds --token-file /run/token
     """
-    server = server or default_server()
-    earlier = read_logins().find(server)
-    url = earlier.server if earlier and not (ca and server == earlier.host) else server_url(server, ca)
-    new = SavedLogin("", url, ca=earlier.ca if earlier else "")
-    if new.server.startswith("unix:"):
-        raise click.UsageError("a node's socket needs no login; give the registry's address")
-    new.name = name or (earlier.name if earlier and not earlier.is_from_docker else new.host)
-    new.ca = Path(ca).read_text() if ca else new.ca
+    new = _new_login(server or default_server(), name, ca)
     with closing(ApiClient(new.server, login=new)) as client:
         client.timeout = SLOW_TIMEOUT_SECONDS
         if not allow_plaintext:
-            client.require_encryption()
+            require_encryption(client.server)
         _get_tokens(client, new, **method)
         identity = client.call(sessions.get_identity, ApiRequest())
+
     new.username = identity.username
     with edit_logins() as logins:
         logins.add(new, docker=docker)
         logins.current = new.name
+
     click.echo(f"logged in to {new.server} as {identity.principal}")
     if docker:
         click.echo(f"registered the credential helper for {new.host} in {register_helper(new.host)}")
     _note_other_default(new)
+
+
+def _new_login(server: str, name: str | None, ca: str | None) -> SavedLogin:
+    """Return a login without tokens. An earlier login to the server provides the defaults."""
+    new = SavedLogin("", server_url(server, ca))
+    if earlier := read_logins().find(server):
+        new.ca = earlier.ca
+        asks_for_tls = ca and server == earlier.host
+        if not asks_for_tls:
+            new.server = earlier.server
+        if not earlier.is_from_docker:
+            new.name = earlier.name
+    if new.server.startswith("unix:"):
+        raise click.UsageError("a node's socket needs no login; give the registry's address")
+
+    new.name = name or new.name or new.host
+    if ca:
+        new.ca = Path(ca).read_text()
+    return new
 
 
 def _get_tokens(
@@ -121,11 +135,15 @@ def _get_tokens(
     if token_file:
         if not (username and username.startswith("workload+")):
             raise click.UsageError("--token-file needs --username workload+NAME")
-        new.username, new.token_file = username, str(token_file.absolute())
+        new.username = username
+        new.token_file = str(token_file.absolute())
         return  # The client reads the file when it needs a token.
     if password_stdin and not username:
         raise click.UsageError("--password-stdin needs --username")
-    if (device or not username) and (oidc := _oidc_provider(client, provider)):
+
+    prefers_single_sign_on = device or not username
+    oidc = _oidc_provider(client, provider) if prefers_single_sign_on else None
+    if oidc:
         from node.features.identity.access.cli import sso
 
         if device:
@@ -135,18 +153,20 @@ def _get_tokens(
         return
     if device:
         raise click.ClickException(f"--device needs an OIDC provider; log in to {client.server} with --username")
+
     username = username or _ask("User name", "--username and --password-stdin")
-    password = "" if password_stdin else environment().get("MERIDIAN_PASSWORD")
-    client.request_tokens(
-        "password",
-        username=f"{provider}/{username}" if provider and "/" not in username else username,
-        password=password or read_password("Password", from_stdin=password_stdin),
-    )
+    if provider and "/" not in username:
+        username = f"{provider}/{username}"
+
+    password = environment().get("MERIDIAN_PASSWORD")
+    if password_stdin or not password:
+        password = read_password("Password", from_stdin=password_stdin)
+    client.request_tokens("password", username=username, password=password)
 
 
 def _oidc_provider(client: ApiClient, wanted: str | None) -> str | None:
     """Return the name of the OIDC provider to use, or None for a login with a password."""
-    types = {each.name: each.type for each in client.call(sessions.list_providers, ApiRequest()).items}
+    types = {provider.name: provider.type for provider in client.call(sessions.list_providers, ApiRequest()).items}
     if wanted and wanted not in types:
         raise click.UsageError(f"unknown provider {wanted!r}; the providers are: {', '.join(types) or 'none'}")
     names = [name for name, type_ in types.items() if type_ == "oidc" and wanted in (None, name)]
@@ -189,6 +209,7 @@ def logout(server: str | None, everywhere: bool) -> None:
             raise
         if not isinstance(error, NotLoggedIn):
             warn(f"the session was not ended at the server, so copies of its tokens stay valid: {error}")
+
     with edit_logins() as logins:
         logins.remove(saved.name)
     click.echo(f"logged out of {saved.server}")
@@ -259,8 +280,13 @@ def list_logins(as_json: bool) -> None:
     """List the saved logins."""
     logins = read_logins()
     rows = [
-        {"name": each.name, "server": each.server, "username": each.username, "current": each.name == logins.current}
-        for each in logins.logins
+        {
+            "name": saved.name,
+            "server": saved.server,
+            "username": saved.username,
+            "current": saved.name == logins.current,
+        }
+        for saved in logins.logins
     ]
     if as_json:
         show_json(rows)

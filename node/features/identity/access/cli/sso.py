@@ -24,7 +24,7 @@ DEVICE_GRANT = "urn:ietf:params:oauth:grant-type:device_code"
 
 def log_in_with_browser(client: ApiClient, provider: str, *, port: int, open_browser: bool) -> None:
     """Run the code flow with PKCE (RFC 7636), and receive the code on a loopback port (RFC 8252)."""
-    (verifier, challenge) = _new_verifier()
+    verifier, challenge = _new_verifier()
     state = entropy.token_bytes(16).hex()
     redirects = queue.SimpleQueue[dict[str, str]]()
 
@@ -34,6 +34,7 @@ def log_in_with_browser(client: ApiClient, provider: str, *, port: int, open_bro
             if query.get("state") != state:
                 self.send_error(400, "This request does not belong to the login that is in progress")
                 return
+
             try:
                 self.send_response(200)
                 self.send_header("content-type", "text/plain")
@@ -64,6 +65,7 @@ def log_in_with_browser(client: ApiClient, provider: str, *, port: int, open_bro
     if "code" not in query:
         reason = query.get("error_description") or query.get("error")
         raise click.ClickException(f"the provider {provider} refused the login: {reason!r}")
+
     client.request_tokens(
         "authorization_code", provider=provider, code=query["code"], code_verifier=verifier, redirect_uri=redirect_uri
     )
@@ -98,4 +100,6 @@ def log_in_with_device_code(client: ApiClient, provider: str) -> None:
 def _new_verifier() -> tuple[str, str]:
     """Return a PKCE verifier and its S256 challenge."""
     verifier = entropy.token_bytes(32).hex()
-    return verifier, base64.urlsafe_b64encode(hashlib.sha256(verifier.encode()).digest()).decode().rstrip("=")
+    digest = hashlib.sha256(verifier.encode()).digest()
+    challenge = base64.urlsafe_b64encode(digest).decode().rstrip("=")
+    return verifier, challenge

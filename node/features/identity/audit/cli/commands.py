@@ -15,7 +15,7 @@ from consensus.state.events import EventType
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.options import parse_principal, parse_time
-from node.client.output import warn
+from node.client.output import format_subject, warn
 from node.features.identity.audit.checkpoints import create_checkpoint, list_checkpoints
 from node.features.identity.audit.cli.members import MemberCopy
 from node.features.identity.audit.cli.verify import export_header, verify
@@ -55,8 +55,8 @@ def list_records(client: ApiClient, /, *, principal: str, types: str, as_json: b
       meridian audit list --repository 'team/**' --type '*.pulled' --json
     """
     known = sorted(map(str, [*AuditType, *EventType]))
-    if types and not any(globs.matches((types,), each) for each in known):
-        similar = [each for each in known if types in each] or known
+    if types and not any(globs.matches((types,), name) for name in known):
+        similar = [name for name in known if types in name] or known
         raise click.BadParameter(f"{types!r} matches no type; try {', '.join(similar)}", param_hint="'--type'")
     for record in _records(client, filters | {"principal": parse_principal(principal), "types": types}):
         click.echo(msgspec.json.encode(record) if as_json else _format(record))
@@ -107,7 +107,8 @@ def checkpoint(client: ApiClient) -> None:
 def _records(client: ApiClient, filters: dict[str, object]) -> Iterator[AuditRecord]:
     """Yield the matching records, and then exit if those of a member are missing."""
     client.timeout = SLOW_TIMEOUT_SECONDS
-    query = AuditQuery(**{name: value for name, value in msgspec.to_builtins(filters).items() if value})
+    given = {name: value for name, value in msgspec.to_builtins(filters).items() if value}
+    query = AuditQuery(**given)
     for page in client.pages(list_audit_records, query):
         yield from page.items
     for member, reason in page.unreachable.items():
@@ -117,8 +118,13 @@ def _records(client: ApiClient, filters: dict[str, object]) -> Iterator[AuditRec
 
 
 def _format(record: AuditRecord) -> str:
-    image = record.repository + (record.tag and f":{record.tag}") + (record.digest and f"@{record.digest}")
-    subject = " ".join(filter(None, (record.resource, image, record.detail and f"({record.detail})")))
+    subject = format_subject(
+        resource=record.resource,
+        repository=record.repository,
+        tag=record.tag,
+        digest=record.digest,
+        detail=record.detail,
+    )
     origin = f"{record.region or '-':<4}  {record.principal or '-'}  {record.address or '-'}"
     line = f"{record.time}  {record.type:<17}  {origin}  {subject}".rstrip()
     # Clients choose some of the text, which must not forge a line or control the terminal.

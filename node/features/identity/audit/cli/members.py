@@ -32,7 +32,8 @@ class MemberCopy:
     def __init__(self, client: ApiClient, member: str, index: int) -> None:
         self._client = client
         deadline = clock.monotonic() + CATCH_UP_SECONDS
-        while (page := client.call(list_audit_chain, ChainQuery(member=member, limit=MAX_PAGE_SIZE))).applied < index:
+        query = ChainQuery(member=member, limit=MAX_PAGE_SIZE)
+        while (page := client.call(list_audit_chain, query)).applied < index:
             if clock.monotonic() > deadline:
                 raise ApiUnavailable(ErrorDetail(code="UNAVAILABLE", message="the member lacks the latest changes"))
             time.sleep(POLL_SECONDS)
@@ -67,14 +68,20 @@ def compare_hashes(copies: Mapping[str, MemberCopy]) -> Iterator[str]:
     differing = []
     for one, other in combinations(copies.values(), 2):
         common = range(max(one.cursors.start, other.cursors.start), min(one.cursors.stop, other.cursors.stop))
-        differing.append(next((each for each in common if one.hash_at(each) != other.hash_at(each)), None))
-    if (cursor := min((each for each in differing if each is not None), default=None)) is not None:
-        sides = defaultdict(list)
-        for name, copy in copies.items():
-            if cursor in copy.cursors:
-                sides[copy.hash_at(cursor)].append(name)
-        versions = " and another on ".join(", ".join(names) for names in sides.values())
-        yield f"event {cursor} differs between the members: it has one hash on {versions}"
+        for cursor in common:
+            if one.hash_at(cursor) != other.hash_at(cursor):
+                differing.append(cursor)
+                break
+    if not differing:
+        return
+
+    first = min(differing)
+    members_by_hash = defaultdict(list)
+    for name, copy in copies.items():
+        if first in copy.cursors:
+            members_by_hash[copy.hash_at(first)].append(name)
+    versions = " and another on ".join(", ".join(names) for names in members_by_hash.values())
+    yield f"event {first} differs between the members: it has one hash on {versions}"
 
 
 def compare_ends(client: ApiClient, name: str, copies: Mapping[str, MemberCopy]) -> Iterator[str]:
@@ -84,9 +91,9 @@ def compare_ends(client: ApiClient, name: str, copies: Mapping[str, MemberCopy])
     trimmed and added at least the same events. Raises ApiUnavailable if the member does not catch up.
     """
     page = copies[name].first
-    others = [each.first for each in copies.values()]
-    trimmed = max(others, key=lambda each: each.anchor)
-    longest = max(others, key=lambda each: each.latest)
+    others = [copy.first for copy in copies.values()]
+    trimmed = max(others, key=lambda other: other.anchor)
+    longest = max(others, key=lambda other: other.latest)
     if page.anchor < trimmed.anchor or page.latest < longest.latest:
         page = MemberCopy(client, name, max(trimmed.applied, longest.applied)).first
     if page.anchor < trimmed.anchor:

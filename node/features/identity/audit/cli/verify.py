@@ -68,9 +68,12 @@ def verify(client: ApiClient, export: BinaryIO | None, saved: BinaryIO | None, k
       meridian audit verify
       meridian audit verify audit.jsonl --checkpoint checkpoints.jsonl
     """
-    outside = [_decode(line, AuditCheckpoint, saved.name) for line in saved if line.strip()] if saved else []
-    if saved and not outside:
-        raise click.ClickException(f"{saved.name} contains no checkpoint")
+    outside = []
+    if saved:
+        outside = [_decode(line, AuditCheckpoint, saved.name) for line in saved if line.strip()]
+        if not outside:
+            raise click.ClickException(f"{saved.name} contains no checkpoint")
+
     if export:
         header = _decode(export.readline(), ExportHeader, f"{export.name}: line 1")
         try:
@@ -92,9 +95,11 @@ def _verify_members(client: ApiClient, outside: list[AuditCheckpoint], keys: Seq
         for _ in range(ATTEMPTS):
             skipped.pop(name, None)
             try:
-                copy = copies[name] = MemberCopy(client, name, checkpoints.index)
+                copy = MemberCopy(client, name, checkpoints.index)
+                copies[name] = copy
                 header = export_header(checkpoints, copy)
-                click.echo(f"{name}: {_verify_copy(name, header, copy.records(), outside, keys, is_export=False)}")
+                summary = _verify_copy(name, header, copy.records(), outside, keys, is_export=False)
+                click.echo(f"{name}: {summary}")
                 intact[name] = copy
             except ChainBroken as error:
                 failures.append(f"{name}: {error}")
@@ -105,12 +110,14 @@ def _verify_members(client: ApiClient, outside: list[AuditCheckpoint], keys: Seq
                 if not isinstance(error, ApiUnavailable):
                     raise
             break
+
     failures += compare_hashes(copies)
     for name in intact:
         try:
             failures += compare_ends(client, name, intact)
         except ApiUnavailable as error:
             skipped[name] = error.message
+
     for name, reason in skipped.items():
         warn(f"{name} was not verified: {reason}")
     if failures:
@@ -135,14 +142,7 @@ def _verify_copy(
 ) -> str:
     """Verify one copy of the chain, and return a summary. Raises ChainBroken on failure."""
     signed = signed_hashes([*header.checkpoints, *outside], keys or header.keys)
-    if header.trimmed < 0:
-        raise ChainBroken(f"events were inserted before the start of the chain, from cursor {header.trimmed}")
-    if (anchor := next(records, None)) is None:
-        raise ChainBroken("all events are missing")
-    if anchor.cursor != header.trimmed:
-        raise ChainBroken(f"the start of the chain is missing: the events before {anchor.cursor} were not trimmed")
-    if anchor != as_anchor(anchor):
-        raise ChainBroken(f"event {anchor.cursor}, with which the chain starts, was altered: it must have no content")
+    anchor = _read_anchor(header, records)
     covered = max(signed, default=-1)
     unsigned = 0
     policy_change = 0
@@ -151,11 +151,13 @@ def _verify_copy(
     def counted() -> Iterator[AuditRecord]:
         nonlocal unsigned, policy_change, stored
         for record in records:
-            unsigned += record.cursor > covered and not _stores_checkpoint(record)
+            if record.cursor > covered and not _stores_checkpoint(record):
+                unsigned += 1
             # A member may have newer events than the header. In a file, anyone can append events that are not signed.
             if _stores_checkpoint(record) and (is_export or record.cursor <= header.latest):
                 stored = record.cursor
-            if record.resource.startswith(f"{HISTORY_POLICY_KIND}/") and (record.cursor <= covered or not is_export):
+            changes_policy = record.resource.startswith(f"{HISTORY_POLICY_KIND}/")
+            if changes_policy and (record.cursor <= covered or not is_export):
                 policy_change = record.cursor
             yield record
 
@@ -165,8 +167,11 @@ def _verify_copy(
         raise ChainBroken(f"event {last + 1} is missing: the chain ends at event {last}, but must reach event {latest}")
     if stored and not header.checkpoints:
         raise ChainBroken(f"the checkpoints were removed: event {stored} stored one, but none exists")
+
     verify_trimming([*header.checkpoints, *outside], anchor.cursor, last, policy_change)
-    newest = max([each.cursor for each in outside] or signed, default=-1)
+
+    trusted_cursors = [checkpoint.cursor for checkpoint in outside] or list(signed)
+    newest = max(trusted_cursors, default=-1)
     if (outside or keys) and newest < anchor.cursor:
         raise ChainBroken(f"no trusted checkpoint covers the events after {anchor.cursor}, which are the ones kept")
     if unsigned:
@@ -174,9 +179,25 @@ def _verify_copy(
             f"{name}: no checkpoint covers {unsigned} of the changes, so they could have been rewritten, and later "
             "ones removed. `meridian audit checkpoint` signs the cluster's changes."
         )
+
     coverage = f"are signed up to event {covered}" if covered > anchor.cursor else "no checkpoint covers them"
     trimmed = f"; the events up to {anchor.cursor} have been trimmed" if anchor.cursor else ""
     return f"{last - anchor.cursor} events are intact, and {coverage}{trimmed}"
+
+
+def _read_anchor(header: ExportHeader, records: Iterator[AuditRecord]) -> AuditRecord:
+    """Consume the first record. Raises ChainBroken unless it is the anchor that the header names."""
+    if header.trimmed < 0:
+        raise ChainBroken(f"events were inserted before the start of the chain, from cursor {header.trimmed}")
+
+    anchor = next(records, None)
+    if anchor is None:
+        raise ChainBroken("all events are missing")
+    if anchor.cursor != header.trimmed:
+        raise ChainBroken(f"the start of the chain is missing: the events before {anchor.cursor} were not trimmed")
+    if anchor != as_anchor(anchor):
+        raise ChainBroken(f"event {anchor.cursor}, with which the chain starts, was altered: it must have no content")
+    return anchor
 
 
 def _stores_checkpoint(record: AuditRecord) -> bool:

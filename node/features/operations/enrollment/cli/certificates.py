@@ -6,8 +6,8 @@ import re
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -18,11 +18,18 @@ from node.client.options import Duration
 from node.client.output import json_option, show_json, show_table
 from node.config.addresses import member_addresses
 from node.config.editing import format_toml
-from node.pki.ca import MEMBER_VALIDITY_DAYS
+from node.features.operations.enrollment import authority
+from node.pki.ca import (
+    CA_CERTIFICATE,
+    CA_KEY,
+    MEMBER_VALIDITY_DAYS,
+    CertificateAuthority,
+    CertificateAuthorityError,
+    IssuedCertificate,
+    check_member_name,
+    create_directory_atomically,
+)
 from node.schemas.api import ApiRequest
-
-if TYPE_CHECKING:
-    from node.pki.ca import CertificateAuthority, IssuedCertificate
 
 SNIPPET = "meridian.toml"
 DAY_SECONDS = 86_400
@@ -37,7 +44,6 @@ _ROTATION_STEPS = {
 
 @contextmanager
 def _translate_errors() -> Iterator[None]:
-    from node.pki.ca import CertificateAuthorityError
 
     try:
         yield
@@ -68,7 +74,6 @@ def ca(directory: Path, as_json: bool) -> None:
     Example:
       meridian cluster ca ./authority
     """
-    from node.pki.ca import CA_KEY, CertificateAuthority, create_directory_atomically
 
     with _translate_errors():
         authority = CertificateAuthority.create()
@@ -117,20 +122,16 @@ def cert(members: Sequence[str], ca_directory: Path, out: Path, ttl: int, as_jso
       meridian cluster cert --ca-dir ./authority eu-1 us-1 ap-1
       meridian cluster cert --ca-dir ./authority --output-dir ./renewed --ttl 365d eu-1
     """
-    from node.pki.ca import (
-        CertificateAuthority,
-        CertificateAuthorityError,
-        check_member_name,
-        create_directory_atomically,
-    )
 
     with _translate_errors():
         authority = CertificateAuthority.load(ca_directory)
         directories = [out / check_member_name(name) for name in members]
-        if existing := next((directory for directory in directories if directory.exists()), None):
-            raise CertificateAuthorityError(
-                f"{existing} already exists, so no certificates were issued; choose another --output-dir"
-            )
+        for directory in directories:
+            if directory.exists():
+                raise CertificateAuthorityError(
+                    f"{directory} already exists, so no certificates were issued; choose another --output-dir"
+                )
+
         rows = []
         for member in dict.fromkeys(members):
             issued = authority.issue(member, ttl // DAY_SECONDS)
@@ -161,22 +162,24 @@ def init(directory: Path, members: Sequence[str], ttl: int, as_json: bool) -> No
       meridian cluster init ./cluster eu-1=10.0.0.1:5200 us-1=10.1.0.1:5200 ap-1=10.2.0.1:5200
       scp -r cluster/nodes/eu-1 eu-1.example.org:/etc/meridian
     """
-    from node.pki.ca import CertificateAuthority, create_directory_atomically
 
     with _translate_errors():
         addresses = dict(_parse_member(text) for text in members)
         if len(addresses) != len(members):
             raise click.UsageError("two members have the same name")
-        if len({each for address in addresses.values() for each in member_addresses(address)}) != 2 * len(addresses):
+        listeners = list(chain.from_iterable(map(member_addresses, addresses.values())))
+        if len(set(listeners)) != len(listeners):
             raise click.UsageError("two members have the same address")
         authority = CertificateAuthority.create()
         issued = [authority.issue(name, ttl // DAY_SECONDS) for name in addresses]
         files = {f"authority/{name}": content for name, content in authority.files.items()}
-        for each in issued:
-            snippet = {SNIPPET: _config_snippet(each.member, authority.cluster_id, addresses).encode()}
-            files |= {f"nodes/{each.member}/{name}": content for name, content in (each.files | snippet).items()}
+        for certificate in issued:
+            directory_name = f"nodes/{certificate.member}"
+            files |= {f"{directory_name}/{name}": content for name, content in certificate.files.items()}
+            snippet = _config_snippet(certificate.member, authority.cluster_id, addresses)
+            files[f"{directory_name}/{SNIPPET}"] = snippet.encode()
         create_directory_atomically(directory, files)
-    rows = [_row(each, directory / "nodes" / each.member) for each in issued]
+    rows = [_row(certificate, directory / "nodes" / certificate.member) for certificate in issued]
     _show(authority, directory / "authority", rows, as_json=as_json)
 
 
@@ -202,8 +205,6 @@ def rotate_ca(client: ApiClient, directory: Path | None) -> None:
       meridian cluster rotate-ca
       meridian cluster rotate-ca --import ./cluster/authority
     """
-    from node.features.operations.enrollment import authority
-    from node.pki.ca import CA_CERTIFICATE, CA_KEY, CertificateAuthority
 
     client.timeout = SLOW_TIMEOUT_SECONDS
     if directory:
@@ -213,6 +214,7 @@ def rotate_ca(client: ApiClient, directory: Path | None) -> None:
         client.call(authority.import_ca, request)
         click.echo("the cluster now keeps its CA: certificates renew themselves, and nodes can join with tokens")
         return
+
     status = client.call(authority.rotate_ca, ApiRequest())
     shown = set()
     while True:
@@ -230,7 +232,6 @@ def rotate_ca(client: ApiClient, directory: Path | None) -> None:
 
 
 def _parse_member(text: str) -> tuple[str, str]:
-    from node.pki.ca import check_member_name
 
     name, _, address = text.partition("=")
     try:
@@ -242,8 +243,9 @@ def _parse_member(text: str) -> tuple[str, str]:
 
 def _config_snippet(member: str, cluster_id: str, addresses: dict[str, str]) -> str:
     names = list(addresses)
-    (raft, peer_api) = member_addresses(addresses[member])
-    region = re.match(r"[a-z][a-z0-9-]{0,31}", re.sub(r"-[0-9]+\Z", "", member))
+    raft, peer_api = member_addresses(addresses[member])
+    without_number = re.sub(r"-[0-9]+\Z", "", member)
+    region = re.match(r"[a-z][a-z0-9-]{0,31}", without_number)
     is_voter = len(names) <= MAX_VOTERS or member in names[:5]
     return "\n".join(
         [

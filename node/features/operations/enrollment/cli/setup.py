@@ -90,15 +90,18 @@ def create(path: Path | None, region: str | None, address: str, name: str | None
             identity = NodeIdentity.load_or_create(config.data)
             config = update_file(path, settings | {"cluster.id": identity.cluster_id})
             with offline.new_cluster(config, identity) as (staging, state):
-                revoked = former.revoked.get(config.node.name, 0) if (former := state.membership()) else 0
+                former = state.membership()
+                revoked = former.revoked.get(config.node.name, 0) if former else 0
                 if not config.cluster.ca_key:
                     create_credentials(staging, identity.cluster_id, config.node.name, revoked)
         NodeIdentity.from_config(config)
+
     click.echo(f"{config.node.name} is a member of the cluster; its configuration is in {path}")
     if config.cluster.ca_key:
         click.echo(f'to add members, start nodes with the same cluster.ca_key and cluster.id = "{config.cluster.id}"')
     else:
         click.echo("to add members, run `meridian cluster token` while this node is running")
+
     if config.auth.mode == "none":
         click.echo(f'the registry has no authentication; to turn it on, set auth.mode = "rbac" in {path}')
     else:
@@ -167,7 +170,7 @@ def replace(client: ApiClient, member: str, ttl: int, as_json: bool) -> None:
 @click.command("join")
 @click.argument("text", metavar="TOKEN")
 @_node_options
-def join(text: str, path: Path | None, no_start: bool, **node: Any) -> None:
+def join(*, text: str, path: Path | None, region: str | None, address: str, name: str | None, no_start: bool) -> None:
     """Join a cluster with a token, and run the node.
 
     TOKEN is from `meridian cluster token` or `meridian cluster replace`. The node gets its certificate and settings
@@ -188,13 +191,16 @@ def join(text: str, path: Path | None, no_start: bool, **node: Any) -> None:
         parsed = Token.decode(text)
     except ValueError as error:
         raise click.UsageError(str(error)) from error
+
     path, traced = _load(path)
     config = traced.config
     joined = token_id(parsed.secret).encode()
-    settings = _node_settings(traced, node["name"] or parsed.name, node["region"] or parsed.region, node["address"])
+    settings = _node_settings(traced, name or parsed.name, region or parsed.region, address)
     directory = config.data / TLS_DIRECTORY
     with stopped_node(config):
-        if not (directory / JOINED_FILE).exists() or (directory / JOINED_FILE).read_bytes() != joined:
+        marker = directory / JOINED_FILE
+        has_joined = marker.exists() and marker.read_bytes() == joined
+        if not has_joined:
             try:
                 config = _join(parsed, path, config.data, settings)
             except JoinFailed as error:
@@ -224,25 +230,34 @@ def _join(parsed: Token, path: Path, data_dir: Path, settings: dict[str, Any]) -
             f"{data_dir} belongs to a standalone node, whose data cannot be merged into a cluster: set node.data_dir "
             "to an empty directory, or make this node the first member with `meridian cluster create`"
         )
+
     ca = fetch_ca(parsed)
     if identity:  # This fails if the directory belongs to another member or cluster.
         NodeIdentity.load_or_create(data_dir, cluster_id=cluster_id_of(ca), member=name)
+
     settings |= {"cluster.id": cluster_id_of(ca)}
     update_file(path, settings, dry_run=True)
+
     key_file = data_dir / TLS_DIRECTORY / JOIN_KEY_FILE
     if not key_file.exists():
         store_file(data_dir, JOIN_KEY_FILE, encode_key(generate_key()))
+
     key: Any = load_pem_private_key(key_file.read_bytes(), None)
     address = entry.partition("=")[2]
     region = settings["node.region"]
     request = JoinRequest(secret=parsed.secret, name=name, region=region, address=address, csr=signing_request(key))
     reply = request_certificate(parsed, ca, request)
+
     settings |= {"cluster.members": [entry, *reply.voters], "cluster.role": reply.role}
-    config = update_file(path, settings | ({} if reply.auth_mode == "none" else {"auth.mode": reply.auth_mode}))
+    if reply.auth_mode != "none":
+        settings["auth.mode"] = reply.auth_mode
+
+    config = update_file(path, settings)
     if config.auth.mode != reply.auth_mode:
         warn(f'this node has auth.mode "{config.auth.mode}", but the cluster has "{reply.auth_mode}"')
     if identity:
         offline.rejoin(config)
+
     (data_dir / TLS_DIRECTORY / NEW_CA_FILE).unlink(missing_ok=True)
     store_file(data_dir, TRUSTED_FILE, reply.trusted)
     store_file(data_dir, MEMBER_FILE, reply.certificate + encode_key(key))
@@ -273,10 +288,17 @@ def _node_settings(traced: ConfigWithOrigins, name: str | None, region: str | No
     listen = traced.config.listen
     if not region and traced.origins["node.region"] == "default":
         raise click.UsageError("Missing option '--region'.")
+
     region = region or node.region
-    name = name or (f"{region}-1" if traced.origins["node.name"] == "default" else node.name)
-    if ":" not in address.rpartition("]")[2]:
-        address += f":{split_address(listen.raft)[1]}/{split_address(listen.peer_api)[1]}"
+    if not name:
+        name = f"{region}-1" if traced.origins["node.name"] == "default" else node.name
+
+    has_port = ":" in address.rpartition("]")[2]  # An IPv6 address is in brackets.
+    if not has_port:
+        _, raft_port = split_address(listen.raft)
+        _, peer_api_port = split_address(listen.peer_api)
+        address += f":{raft_port}/{peer_api_port}"
+
     try:
         raft, peer_api = member_addresses(address)
         check_member_name(name)

@@ -32,6 +32,7 @@ from node.runtime.identity import STORE_REFUSAL_FILE
 from node.schemas.api import ApiRequest
 
 SYNC_SAMPLES = 5
+_SEVERITIES = ("error", "warning", "hint")
 
 
 @click.command("doctor")
@@ -53,14 +54,17 @@ def doctor(client: ApiClient, as_json: bool) -> None:
       meridian doctor --config /etc/meridian/meridian.toml
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
-    findings = [*(_check_node(client.config) if client.config else ()), *_check_cluster(client)]
-    findings = sorted(dict.fromkeys(findings), key=lambda each: ("error", "warning", "hint").index(each.severity))
-    errors, warnings = (sum(each.severity == severity for each in findings) for severity in ("error", "warning"))
+    findings = list(_check_node(client.config)) if client.config else []
+    findings += _check_cluster(client)
+    findings = sorted(dict.fromkeys(findings), key=lambda finding: _SEVERITIES.index(finding.severity))
+
+    errors = sum(finding.severity == "error" for finding in findings)
+    warnings = sum(finding.severity == "warning" for finding in findings)
     if as_json:
         show_json({"errors": errors, "warnings": warnings, "findings": findings})
     else:
-        for each in findings:
-            click.echo(f"{each.severity}: {each.check}: {each.problem}\n  {each.fix}")
+        for finding in findings:
+            click.echo(f"{finding.severity}: {finding.check}: {finding.problem}\n  {finding.fix}")
         click.echo(f"errors: {errors}, warnings: {warnings}")
     click.get_current_context().exit(1 if errors else 0)
 
@@ -75,6 +79,7 @@ def _check_cluster(client: ApiClient) -> Iterator[Finding]:
         yield Finding("warning", "node", problem, "Start it with `meridian serve`. If that fails, read its log.")
         yield from _check_stopped_member(client.config)
         return
+
     yield from diagnosis.check_cluster(status, clock.wall_ms())
     if client.config is None:
         yield Finding("hint", "node", "no disk or settings were checked", "Run this on each node, with --config.")
@@ -107,10 +112,12 @@ def _check_node(config: Config) -> Iterator[Finding]:
     except OSError as error:
         fix = "Run this as the user that runs the node. Check the directory's owner, and that the disk is not full."
         yield Finding("error", "disk", f"cannot write to {config.data}: {error.strerror}", fix)
+
     with suppress(OSError):
         yield diagnosis.error_from_message("store", (config.data / STORE_REFUSAL_FILE).read_text("utf-8"))
     if alarm := read_alarm(config.data):
         yield diagnosis.alarm_finding(config.node.name, alarm.message)
+
     with closing(MemberView(config)) as members:
         if membership := members.membership:
             yield from diagnosis.check_member_list(config, membership)
@@ -121,7 +128,8 @@ def _check_certificates(config: Config) -> Iterator[Finding]:
     try:
         if load_tls_context(config.listen):
             chain = x509.load_pem_x509_certificates(Path(config.listen.tls_certificate).read_bytes())
-            seconds = min(each.not_valid_after_utc for each in chain).timestamp() - clock.wall_ms() / 1000
+            expires = min(certificate.not_valid_after_utc for certificate in chain)
+            seconds = expires.timestamp() - clock.wall_ms() / 1000
             yield from diagnosis.check_expiry("the registry's certificate", seconds / 86_400, fix)
     except (TlsConfigError, ValueError) as error:
         yield Finding("error", "certificate", str(error), fix)
@@ -131,7 +139,7 @@ def _check_certificates(config: Config) -> Iterator[Finding]:
 
 def _measure_disk(data: Path) -> DiskFacts:
     """Measure the file system of `data`, or of the directory in which it would be created."""
-    directory = next(each for each in (data.resolve(), *data.resolve().parents) if each.exists())
+    directory = next(path for path in (data.resolve(), *data.resolve().parents) if path.exists())
     samples = []
     with tempfile.TemporaryFile(dir=directory) as file:
         for number in range(SYNC_SAMPLES):
@@ -139,6 +147,13 @@ def _measure_disk(data: Path) -> DiskFacts:
             started_at = clock.monotonic()
             disk.sync_data(file.fileno())
             samples.append(clock.monotonic() - started_at)
-    mounts = {Path(fields[1]): fields[2] for fields in map(str.split, Path("/proc/mounts").read_text().splitlines())}
-    file_system = next((mounts[each] for each in (directory, *directory.parents) if each in mounts), "")
-    return DiskFacts(file_system, disk.free_bytes(directory), statistics.median(samples))
+    return DiskFacts(_file_system_of(directory), disk.free_bytes(directory), statistics.median(samples))
+
+
+def _file_system_of(directory: Path) -> str:
+    """Return the type of the file system that holds a directory, or "" if it is unknown."""
+    types = {}
+    for line in Path("/proc/mounts").read_text().splitlines():
+        _, mount_point, file_system, *_ = line.split()
+        types[Path(mount_point)] = file_system
+    return next((types[path] for path in (directory, *directory.parents) if path in types), "")

@@ -11,6 +11,7 @@ from node.client.connection import pass_client
 from node.client.output import json_option, show_json, show_table
 from node.features.operations.members.api import get_leases
 from node.schemas.api import ApiRequest
+from node.schemas.leases import LeadershipReport
 from node.schemas.replication import MemberLeases
 from node.units import format_duration
 
@@ -44,7 +45,7 @@ def leases(client: ApiClient, as_json: bool) -> None:
         show_json(result)
     else:
         _show(result.members)
-    is_healthy = all(_is_healthy(each, result.ineligible) for each in result.members)
+    is_healthy = all(_is_healthy(member, result.ineligible) for member in result.members)
     click.get_current_context().exit(0 if is_healthy else NOT_READY)
 
 
@@ -70,7 +71,7 @@ def _show(members: Sequence[MemberLeases]) -> None:
                 holder.member for holder in leadership.holders if holder.last_request_seconds_ago is None
             )
             click.echo(f"new leader: writes wait until any old leases of {pending or 'all members'} have expired")
-        show_table(_HOLDER_COLUMNS, list(_holder_rows(member)))
+        show_table(_HOLDER_COLUMNS, list(_holder_rows(leadership)))
 
 
 def _member_row(member: MemberLeases) -> dict[str, object]:
@@ -78,33 +79,35 @@ def _member_row(member: MemberLeases) -> dict[str, object]:
     report = member.leases
     if report is None:
         return {**row, "reason": member.reason}
+
+    if report.partitioned:
+        row["state"] = "partitioned"
+    elif report.draining:
+        row["state"] = "draining"
     return {
         **row,
-        "state": "partitioned" if report.partitioned else "draining" if report.draining else member.state,
         "leader": report.leader,
         "lease": format_duration(report.lease_seconds or None),
-        "confirmed": f"{format_duration(report.confirmed_seconds_ago)} ago"
-        if report.confirmed_seconds_ago is not None
-        else "never",
+        "confirmed": _ago(report.confirmed_seconds_ago),
         "applied": report.applied,
         "stable": report.stable,
         "reason": report.reason,
     }
 
 
-def _holder_rows(leader: MemberLeases) -> Iterator[dict[str, object]]:
-    leadership = leader.leases.leadership if leader.leases else None
-    for holder in leadership.holders if leadership else ():
+def _ago(seconds: float | None) -> str:
+    return "never" if seconds is None else f"{format_duration(seconds)} ago"
+
+
+def _holder_rows(leadership: LeadershipReport) -> Iterator[dict[str, object]]:
+    for holder in leadership.holders:
+        has_reported = holder.last_request_seconds_ago is not None
         yield {
             "holder": holder.member,
-            "last request": f"{format_duration(holder.last_request_seconds_ago)} ago"
-            if holder.last_request_seconds_ago is not None
-            else "never",
+            "last request": _ago(holder.last_request_seconds_ago),
             "lease": format_duration(holder.lease_seconds or None),
             "applied": holder.applied,
-            "behind": max(0, leadership.commit - holder.applied)
-            if leadership and holder.last_request_seconds_ago is not None
-            else None,
+            "behind": max(0, leadership.commit - holder.applied) if has_reported else None,
             "delays writes": holder.delays_writes,
             "suspended": format_duration(holder.suspended_seconds or None),
             "reason": holder.reason,

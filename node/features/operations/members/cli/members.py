@@ -9,7 +9,9 @@ import click
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.output import json_option, row_of, show_json, show_table, warn
+from node.features.operations.members import api
 from node.features.operations.members.members import MemberUpdate, update_member
+from node.features.operations.members.upgrade import get_cluster_version
 from node.schemas.api import ApiRequest
 
 
@@ -83,7 +85,6 @@ def move_leader(client: ApiClient, member: str, as_json: bool) -> None:
     Example:
       meridian cluster move-leader us-1
     """
-    from node.features.operations.members import api
 
     client.timeout = SLOW_TIMEOUT_SECONDS
     result = client.call(api.move_leader, api.LeaderName(member=member))
@@ -108,12 +109,11 @@ def version(client: ApiClient, as_json: bool) -> None:
     Example:
       meridian cluster version
     """
-    from node.features.operations.members.upgrade import get_cluster_version
 
     result = client.call(get_cluster_version, ApiRequest())
     if as_json:
         show_json(result)
     else:
         click.echo(f"cluster version {result.cluster_version}{', held by the UpgradePolicy' if result.held else ''}")
-        show_table(["member", "region", "release", "max cluster version", "reason"], [*map(row_of, result.members)])
-    click.get_current_context().exit(0 if all(each.max_cluster_version for each in result.members) else NOT_READY)
+        show_table(["member", "region", "release", "max cluster version", "reason"], list(map(row_of, result.members)))
+    click.get_current_context().exit(0 if all(member.max_cluster_version for member in result.members) else NOT_READY)

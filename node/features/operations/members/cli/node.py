@@ -41,13 +41,11 @@ def hash_state(path: Path | None, as_json: bool) -> None:
     from consensus.state.view import StateReader
 
     try:
-        reader = StateReader(load_config(path).data / "state")
-        try:
+        with closing(StateReader(load_config(path).data / "state")) as reader:
             applied, digest = reader.hash()
-        finally:
-            reader.close()
     except sqlite3.Error as error:
         raise click.ClickException(f"cannot read the state database: {error}") from error
+
     if as_json:
         show_json({"applied": applied, "hash": digest})
     else:
@@ -75,6 +73,7 @@ def status(client: ApiClient, as_json: bool) -> None:
             report = admin.call(dataclasses.replace(get_status, path="/status"), ApiRequest())
     else:
         report = client.call(get_status, ApiRequest())
+
     address = client.config.listen.address if client.config else client.server
     summary = {"ready": report.ready, "address": address, **msgspec.structs.asdict(report)}
     if as_json:

@@ -8,27 +8,25 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
+from consensus.model.members import Member
+from consensus.state.machine import StateMachine
+from consensus.system import atomic_file
 from node.client.node import stopped_node
 from node.client.options import config_option, find_config, yes_option
 from node.config.addresses import reachable_address, split_address
 from node.config.loader import environment, load
 from node.config.schema import Config
-
-if TYPE_CHECKING:
-    from consensus.model.members import Member
-    from consensus.state.machine import StateMachine
-    from node.runtime.identity import NodeIdentity
+from node.runtime.alarm import read_alarm
+from node.runtime.identity import ADOPT_STORE_FILE, STORE_REFUSAL_FILE, NodeIdentity
 
 PROBE_SECONDS = 3.0
 
 
 @contextmanager
 def _stopped_member(path: Path | None) -> Iterator[tuple[Config, NodeIdentity]]:
-    from node.runtime.identity import NodeIdentity
 
     config = load(find_config(path), environment())
     if not config.cluster.members:
@@ -58,7 +56,6 @@ def rejoin(path: Path | None, yes: bool) -> None:
       meridian cluster rejoin --config /etc/meridian/meridian.toml
     """
     from node.metadata import offline
-    from node.runtime.alarm import read_alarm
 
     with _stopped_member(path) as (config, _):
         alarm = read_alarm(config.data)
@@ -66,11 +63,13 @@ def rejoin(path: Path | None, yes: bool) -> None:
         if not yes:
             click.confirm(question, abort=True)
         offline.rejoin(config)
+
     click.echo(f"the log and the state are now in {config.data / 'previous'}; start the node to rejoin the cluster")
     if alarm and alarm.kind in ("diverged", "state_mismatch"):
         source = max((config.data / "previous").glob("*/alarm")).parent
         click.echo("The cluster may lack writes that this member had. List and replay them with:")
-        click.echo(f"  meridian cluster salvage{f' --config {path}' if path else ''} --from {source}")
+        config_argument = f" --config {path}" if path else ""
+        click.echo(f"  meridian cluster salvage{config_argument} --from {source}")
 
 
 @click.command("adopt-store")
@@ -87,8 +86,6 @@ def adopt_store(path: Path | None, yes: bool) -> None:
     Example:
       meridian cluster adopt-store --config /etc/meridian/meridian.toml
     """
-    from consensus.system import atomic_file
-    from node.runtime.identity import ADOPT_STORE_FILE, STORE_REFUSAL_FILE
 
     config = load(find_config(path), environment())
     if not (config.data / STORE_REFUSAL_FILE).exists():
@@ -114,7 +111,6 @@ def clear_alarm(path: Path | None, yes: bool) -> None:
       meridian cluster clear-alarm --config /etc/meridian/meridian.toml
     """
     from node.metadata import offline
-    from node.runtime.alarm import read_alarm
 
     with _stopped_member(path) as (config, _):
         if alarm := read_alarm(config.data):
@@ -151,6 +147,7 @@ def recover(path: Path | None, yes: bool) -> None:
         _describe_loss(config, state, others)
         if not yes and click.prompt("To continue, type this node's name") != config.node.name:
             raise click.ClickException("the name does not match; nothing was changed")
+
     click.echo(f"{config.node.name} is now the only member of a new cluster. Start it, then:")
     if config.cluster.ca_key:
         click.echo("  meridian cluster rejoin    on each of the other nodes lets it join again")
@@ -160,7 +157,6 @@ def recover(path: Path | None, yes: bool) -> None:
 
 
 def _other_members(config: Config, state: StateMachine) -> list[Member]:
-    from consensus.model.members import Member
 
     membership = state.membership()
     members = membership.members if membership else [Member(name, "", voter=True) for name in config.cluster.addresses]
@@ -190,12 +186,16 @@ def _describe_loss(config: Config, state: StateMachine, others: list[Member]) ->
     names = ", ".join(f"{member.name} ({member.region or 'unknown region'})" for member in others) or "none"
     click.echo(f"{config.node.name} has the log up to index {state.applied}. Its last change is from {time:%F %T} UTC.")
     click.echo(f"Members that will be removed: {names}")
-    if (membership := state.membership()) and membership.etcd:
+
+    membership = state.membership()
+    if membership and membership.etcd:
         click.echo(f"The old cluster's keys in etcd are under {membership.etcd.root}. Delete them afterwards.")
+
     if config.etcd.endpoints:
         click.echo(f"The new cluster will start a new log in etcd at {','.join(config.etcd.endpoints)}.")
     elif membership and membership.etcd:
         click.echo("The new cluster will use the embedded Raft, because etcd.endpoints is not set.")
+
     click.echo("These may be lost:")
     click.echo("  - pushes, deletions and other changes that the cluster acknowledged after that time")
     click.echo("  - layers that are stored only on the removed members, unless they join again with their disks")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import click
 
@@ -13,10 +12,8 @@ from consensus.system import clock
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiUnavailable
 from node.client.connection import pass_client
 from node.client.output import json_option, show_json, warn
+from node.features.operations.members import removal
 from node.features.placement.copies.cli import show_images
-
-if TYPE_CHECKING:
-    from node.features.operations.members.removal import Removal
 
 POLL_SECONDS = 0.25
 PATIENCE_SECONDS = 20.0  # How long a removal may be blocked, or its progress unknown, before the command gives up.
@@ -42,7 +39,6 @@ def remove(client: ApiClient, member: str, force: bool, cancel: bool, as_json: b
       meridian cluster remove sa-1
       meridian cluster remove eu-1 --force
     """
-    from node.features.operations.members import removal
 
     if force and cancel:
         raise click.UsageError("--force and --cancel cannot be combined")
@@ -50,10 +46,12 @@ def remove(client: ApiClient, member: str, force: bool, cancel: bool, as_json: b
     if cancel:
         result = client.call(removal.cancel_removal, removal.MemberRequest(member=member))
     else:
-        result = _wait(client, client.call(removal.remove_member, removal.RemovalRequest(member=member, force=force)))
+        started = client.call(removal.remove_member, removal.RemovalRequest(member=member, force=force))
+        result = _wait(client, started)
     if as_json:
         show_json(result)
         return
+
     click.echo(f"{member} has been removed" if result.removed else f"{member} stays in the cluster")
     if force:
         show_images(result.images, truncated=result.truncated)
@@ -61,12 +59,10 @@ def remove(client: ApiClient, member: str, force: bool, cancel: bool, as_json: b
         warn(warning)
 
 
-def _wait(client: ApiClient, state: Removal) -> Removal:
+def _wait(client: ApiClient, state: removal.Removal) -> removal.Removal:
     """Poll until the member has been removed, with a progress bar on a terminal."""
     from rich.console import Console
     from rich.progress import DownloadColumn, Progress
-
-    from node.features.operations.members.removal import MemberRequest, get_removal
 
     name = state.member
     total = state.remaining_bytes
@@ -78,18 +74,28 @@ def _wait(client: ApiClient, state: Removal) -> Removal:
         while not state.removed:
             started_at = clock.monotonic()
             with suppress(ApiUnavailable):  # The leader changes if it is the member.
-                state = client.call(get_removal, MemberRequest(member=name))
-                healthy_at = healthy_at if state.blocked else clock.monotonic()
+                state = client.call(removal.get_removal, removal.MemberRequest(member=name))
+                if not state.blocked:
+                    healthy_at = clock.monotonic()
             if not (state.leaving or state.removed):
                 raise click.ClickException(f"the removal of {name} has been cancelled")
             if clock.monotonic() - healthy_at > PATIENCE_SECONDS:
-                raise click.ClickException(
-                    f"{name} has not been removed yet: {state.blocked}. "
-                    "The removal continues when it can, unless you cancel it with --cancel"
-                    if state.blocked
-                    else f"the node at {client.server} is unavailable, so the removal of {name} cannot be confirmed. "
-                    "Run `meridian cluster status` on another member"
-                )
+                raise click.ClickException(_describe_delay(state, client.server))
+
             progress.update(task, completed=max(0, total - state.remaining_bytes))
-            time.sleep(0 if state.removed else POLL_SECONDS + min(5.0, clock.monotonic() - started_at))
+            if not state.removed:
+                request_seconds = clock.monotonic() - started_at  # A busy node is asked less often.
+                time.sleep(POLL_SECONDS + min(5.0, request_seconds))
     return state
+
+
+def _describe_delay(state: removal.Removal, server: str) -> str:
+    if state.blocked:
+        return (
+            f"{state.member} has not been removed yet: {state.blocked}. "
+            "The removal continues when it can, unless you cancel it with --cancel"
+        )
+    return (
+        f"the node at {server} is unavailable, so the removal of {state.member} cannot be confirmed. "
+        "Run `meridian cluster status` on another member"
+    )

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -13,12 +12,11 @@ import msgspec
 from node.client.api import NOT_READY, REQUEST_TIMEOUT_SECONDS, SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, RequestFailed
 from node.client.connection import pass_client
 from node.client.output import json_option, row_of, show_json, show_table
+from node.features.operations.members.diagnosis import check_access
+from node.features.operations.members.status import ClusterStatus, MemberRow, get_cluster_status
+from node.features.placement.copies.api import BlobSafety, get_blob_safety
 from node.schemas.api import ApiRequest
-from node.units import format_duration, format_size
-
-if TYPE_CHECKING:
-    from node.features.operations.members.status import ClusterStatus, MemberRow
-    from node.features.placement.copies.api import BlobSafety
+from node.units import format_count, format_duration, format_size
 
 _COLUMNS = ["member", "region", "role", "state", "release", "applied", "lag", "lease", "blobs", "certificate"]
 _DETAILS = """
@@ -48,8 +46,6 @@ def status(client: ApiClient, as_json: bool) -> None:
     Example:
       meridian cluster status
     """
-    from node.features.operations.members.status import get_cluster_status
-    from node.features.placement.copies.api import get_blob_safety
 
     client.timeout = SLOW_TIMEOUT_SECONDS
     result = client.call(get_cluster_status, ApiRequest())
@@ -57,6 +53,7 @@ def status(client: ApiClient, as_json: bool) -> None:
     blobs = None
     with suppress(ApiError, RequestFailed):
         blobs = client.call(get_blob_safety, ApiRequest()) if result.has_quorum else None
+
     if as_json:
         show_json(msgspec.structs.asdict(result) | {"blobs": blobs})
     elif result.removed:
@@ -65,14 +62,20 @@ def status(client: ApiClient, as_json: bool) -> None:
         name = f"cluster {result.cluster_id}" if result.cluster_id else "standalone node"
         name += " on etcd" if result.engine == "etcd" else ""
         click.echo(f"{name}, cluster version {result.cluster_version}, as seen from {result.reported_by}\n")
-        show_table(_COLUMNS, [*map(_row, result.members)])
-        click.echo("\n".join(["", *_summary_lines(result), _blob_line(blobs)]))
+        show_table(_COLUMNS, list(map(_row, result.members)))
+        click.echo()
+        for line in (*_problem_lines(result), *_quorum_lines(result), _blob_line(blobs)):
+            click.echo(line)
         click.echo(_DETAILS)
     click.get_current_context().exit(0 if result.has_quorum else NOT_READY)
 
 
 def _state(member: MemberRow) -> str:
-    return "halted" if member.alarm else "up" if member.up else "waiting" if member.release else "unreachable"
+    if member.alarm:
+        return "halted"
+    if member.up:
+        return "up"
+    return "waiting" if member.release else "unreachable"
 
 
 def _row(member: MemberRow) -> dict[str, object]:
@@ -95,9 +98,8 @@ def _blob_line(blobs: BlobSafety | None) -> str:
     return f"blobs: {single}, {blobs.unreachable_blobs} unreachable, {blobs.lost_blobs} lost{hint}"
 
 
-def _summary_lines(result: ClusterStatus) -> Iterator[str]:
-    """Yield the lines below the table: the members' problems, then the failures that the cluster can tolerate."""
-    from node.features.operations.members.diagnosis import check_access
+def _problem_lines(result: ClusterStatus) -> Iterator[str]:
+    """Yield a line for each problem of the members, their connections and their settings."""
 
     for member in result.members:
         if member.alarm or member.reason:
@@ -106,13 +108,18 @@ def _summary_lines(result: ClusterStatus) -> Iterator[str]:
         yield f"{result.reported_by}: {result.engine_problem}"
     if result.engine == "migrating":
         yield "a migration to etcd is in progress: see `meridian cluster migrate --status`"
+
     for region in result.drained_regions:
         yield f"region {region} is drained: end that with `meridian region undrain {region}`"
     up = {member.member for member in result.members if member.up}
     if failed := [link for link in result.links if link.problem and {link.source, link.target} <= up]:
         yield f"warning: connections between running members fail ({len(failed)}): run `meridian doctor`"
     yield from (f"warning: {warning}" for warning in result.warnings)
-    yield from (f"warning: {each.problem}. {each.fix}" for each in check_access(result))
+    yield from (f"warning: {finding.problem}. {finding.fix}" for finding in check_access(result))
+
+
+def _quorum_lines(result: ClusterStatus) -> Iterator[str]:
+    """Yield the lines about the failures that the cluster can tolerate."""
     voters = [member for member in result.members if member.voter]
     if not result.has_quorum and result.engine == "etcd":
         yield f"{result.reported_by} cannot use the log in etcd, so its writes fail: see {_ETCD_GUIDE}"
@@ -121,9 +128,10 @@ def _summary_lines(result: ClusterStatus) -> Iterator[str]:
         running = sum(_state(member) in {"up", "waiting"} for member in voters)
         yield f"voters running: {running} of {len(voters)}. There is no quorum, so writes fail: see {_GUIDE}"
         return
+
     count = f"voters up: {sum(member.up for member in voters)} of {len(voters)}"
-    failures = result.tolerated_failures
-    yield f"{count}. The cluster can tolerate {failures} more voter failure{'' if failures == 1 else 's'}"
+    yield f"{count}. The cluster can tolerate {format_count(result.tolerated_failures, 'more voter failure')}"
+
     critical = [region for region, survives in result.survives_region_loss.items() if not survives]
     if critical:
         yield f"writes stop if any of these regions is lost: {', '.join(critical)}"

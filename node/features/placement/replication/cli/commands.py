@@ -15,7 +15,7 @@ from consensus.system import clock
 from node.client.api import NOT_READY, ApiClient
 from node.client.connection import connect, pass_client
 from node.client.options import Duration, parse_image
-from node.client.output import json_option, show_json, show_table
+from node.client.output import json_option, row_of, show_json, show_table
 from node.features.placement.replication.api import BlobQuery, get_blob, get_cluster_replication, get_replication
 from node.features.placement.replication.cli.policy import policy
 from node.features.placement.replication.cli.progress import (
@@ -68,12 +68,12 @@ def complete_regions(ctx: click.Context, param: click.Parameter, incomplete: str
     from click.shell_completion import CompletionItem
 
     prefix, comma, last = incomplete.rpartition(",")
-    names: list[str] = []
+    names: set[str] = set()
     with suppress(Exception), closing(connect(ctx)) as client:
         client.timeout = COMPLETION_TIMEOUT_SECONDS
-        result = client.call(get_cluster_replication, ApiRequest()).members
-        names = sorted({name for each in result for name in (each.region, each.member) if name})
-    return [CompletionItem(f"{prefix}{comma}{name}") for name in names if name.startswith(last)]
+        for member in client.call(get_cluster_replication, ApiRequest()).members:
+            names |= {member.region, member.member}
+    return [CompletionItem(f"{prefix}{comma}{name}") for name in sorted(names) if name and name.startswith(last)]
 
 
 _region_option = click.option(
@@ -113,7 +113,8 @@ def status(client: ApiClient, all_members: bool, region: str | None, as_json: bo
         show_json(MemberStatuses(members=tuple(statuses)))
     else:
         _show_statuses(statuses)
-    click.get_current_context().exit(0 if all(each.state in {"ok", "standalone"} for each in statuses) else NOT_READY)
+    all_respond = all(member.state in {"ok", "standalone"} for member in statuses)
+    click.get_current_context().exit(0 if all_respond else NOT_READY)
 
 
 @replication.command("watch")
@@ -158,25 +159,18 @@ def explain(client: ApiClient, digest: str, as_json: bool) -> None:
     Example:
       meridian replication explain sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855
     """
-    blob = _parse_digest(Digest, digest)
+    blob = _parse_digest(digest)
     result = client.call(get_blob, BlobQuery(digest=str(blob)))
     if as_json:
         show_json(result)
         return
+
     click.echo(f"{result.digest}: {format_size(result.size_bytes)}, pushed {timestamp(result.pushed_ms)}")
     click.echo(f"repositories: {', '.join(result.repositories) or 'none'}")
     for manifest in result.manifests:
         click.echo(f"referenced by: {manifest.repository}@{manifest.digest}")
-    rows = [
-        {
-            "member": each.member,
-            "region": each.region or None,
-            "state": each.state,
-            "recorded": each.recorded,
-            "reason": each.reason,
-        }
-        for each in result.members
-    ]
+
+    rows = [row_of(member) for member in result.members]
     click.echo()
     show_table(["member", "region", "state", "recorded", "reason"], rows)
     for store in result.lost_stores:
@@ -225,10 +219,10 @@ def wait(client: ApiClient, *, image: str, regions: str | None, timeout: float, 
     if as_json:
         show_json(waiter.status)
     elif done:
-        for each in waiter.selected:
+        for member in waiter.selected:
             click.echo(
-                f"{member_label(each)}: {image} is complete: {each.present_blobs} blobs, "
-                f"{format_size(each.present_bytes)}"
+                f"{member_label(member)}: {image} is complete: {member.present_blobs} blobs, "
+                f"{format_size(member.present_bytes)}"
             )
         for member in waiter.skipped:
             click.echo(f"{member_label(member)}: skipped, because a residency rule denies {repository} there")
@@ -238,28 +232,26 @@ def wait(client: ApiClient, *, image: str, regions: str | None, timeout: float, 
 
 
 def _show_statuses(statuses: Sequence[MemberStatus]) -> None:
-    show_table([*_MEMBER_COLUMNS, *_LAG_COLUMNS], [member_row(each) for each in statuses])
-    for each in statuses:
-        if each.reason:
-            click.echo(f"{member_label(each)}: {each.reason}")
-        for line in (*policy_lines(each), *store_lines(each)):
+    show_table([*_MEMBER_COLUMNS, *_LAG_COLUMNS], [member_row(member) for member in statuses])
+    for member in statuses:
+        if member.reason:
+            click.echo(f"{member_label(member)}: {member.reason}")
+        for line in (*policy_lines(member), *store_lines(member)):
             click.echo(line)
-    reports = [(each.member, each.replication) for each in statuses if each.replication]
-    if transfers := [transfer_row(member, each) for member, report in reports for each in report.transfers]:
+
+    transfers = []
+    failures = []
+    for member in statuses:
+        if report := member.replication:
+            transfers += [transfer_row(member.member, transfer) for transfer in report.transfers]
+            failures += [
+                row_of(failure, member=member.member) | {"last failure": timestamp(failure.at_ms)}
+                for failure in report.failures
+            ]
+
+    if transfers:
         click.echo()
         show_table(_TRANSFER_COLUMNS, transfers)
-    failures = [
-        {
-            "member": member,
-            "last failure": timestamp(each.at_ms),
-            "attempts": each.attempts,
-            "digest": each.digest,
-            "cause": each.cause,
-            "reason": each.reason,
-        }
-        for member, report in reports
-        for each in report.failures
-    ]
     if failures:
         click.echo()
         show_table(_FAILURE_COLUMNS, failures)
@@ -275,14 +267,14 @@ def _get_statuses(client: ApiClient, *, all_members: bool, region: str | None) -
     if not all_members and region is None:
         return [client.call(get_replication, ApiRequest())]
     result = client.call(get_cluster_replication, ApiRequest()).members
-    statuses = [each for each in result if region in (None, each.region, each.member)]
-    not_reached = [each.member for each in result if not each.region]
+    statuses = [member for member in result if region in (None, member.region, member.member)]
+    not_reached = [member.member for member in result if not member.region]
     if not statuses and not_reached:
         raise RegionNotKnownYet(
             f"no known member is in region {region}; members not reached yet: {', '.join(not_reached)}"
         )
     if not statuses:
-        known = sorted({each.region or each.member for each in result})
+        known = sorted({member.region or member.member for member in result})
         raise click.BadParameter(
             f"unknown region or member {region}; choose from {', '.join(known)}", param_hint="'--region'"
         )
@@ -313,14 +305,14 @@ def _render_next_frame(client: ApiClient, region: str | None) -> Any:
 def _parse_names(regions: str | None) -> list[str] | None:
     if regions is None:
         return None
-    names = [name for each in regions.split(",") if (name := each.strip())]
+    names = [name.strip() for name in regions.split(",") if name.strip()]
     if not names:
         raise click.BadParameter("specify at least one region or member", param_hint="'--region'")
     return names
 
 
-def _parse_digest(digest_type: type[Digest], text: str) -> Digest:
+def _parse_digest(text: str) -> Digest:
     try:
-        return digest_type.parse(text)
+        return Digest.parse(text)
     except InvalidName as error:
         raise click.BadParameter(str(error), param_hint="'DIGEST'") from error

@@ -77,7 +77,7 @@ def explain(client: ApiClient, image: str, as_json: bool) -> None:
         show_json(result)
     else:
         click.echo(f"{result.repository}@{result.digest}: {result.blobs} blobs, {format_size(result.size_bytes)}")
-        show_table(_PLACEMENT_COLUMNS, [*map(_placement_row, result.regions)])
+        show_table(_PLACEMENT_COLUMNS, list(map(_placement_row, result.regions)))
         if result.durability:
             regions = ", ".join(result.durable_regions) or "none"
             click.echo(f"{_durability_line(result.durability)}; this image is complete in: {regions}")
@@ -86,8 +86,9 @@ def explain(client: ApiClient, image: str, as_json: bool) -> None:
                 click.echo(f"{placement.region}: {_prefetch_line(stats)}")
         for rule in result.unsatisfiable_rules:
             click.echo(f"rule {rule!r} requires more copies than there are regions that may store the image")
+
     _warn_unconfirmed(result)
-    incomplete = any(each.role == "required" and each.state != "complete" for each in result.regions)
+    incomplete = any(placement.role == "required" and placement.state != "complete" for placement in result.regions)
     click.get_current_context().exit(NOT_READY if incomplete or result.unsatisfiable_rules else 0)
 
 
@@ -95,13 +96,16 @@ def _show_policy(result: PolicyStatus) -> None:
     if result.policy == ReplicationPolicy():
         click.echo("no replication policy is set: regions fetch blobs when they are pulled")
         return
+
     click.echo(f"version {result.version}, set {timestamp(result.set_ms)}")
     if result.policy.rules:
-        show_table(_RULE_COLUMNS, [*map(_rule_row, result.policy.rules)])
+        show_table(_RULE_COLUMNS, list(map(_rule_row, result.policy.rules)))
+
     for rule in result.policy.residency:
         click.echo(f"denied in {', '.join(rule.regions)}: {' '.join(rule.repositories)}")
     for limit in result.policy.limits:
         click.echo(_limit_line(limit))
+
     for durability in result.policy.durability:
         click.echo(_durability_line(durability))
     if result.policy.pull_only:
@@ -114,9 +118,12 @@ def _show_policy(result: PolicyStatus) -> None:
 
 def _prefetch_line(stats: PullStatsReport) -> str:
     """Describe whether the next image with a similar tag will be prefetched, and why."""
-    similar = f"like {stats.tags}{f' for {stats.platform}' if stats.platform else ''}"
+    similar = f"like {stats.tags}"
+    if stats.platform:
+        similar += f" for {stats.platform}"
     if not stats.pushes:
         return f"not prefetched: no image {similar} has been replaced since tracking began"
+
     pulled = f"{stats.pulled} of the last {stats.pushes} pushes {similar} were pulled in this region"
     usual = f", half of them within {format_duration(stats.median_delay_seconds)}" if stats.pulled else ""
     if stats.wait_seconds is None:
@@ -154,6 +161,7 @@ def _rule_row(rule: ReplicationRule) -> dict[str, object]:
 
 
 def _placement_row(placement: RegionPlacement) -> dict[str, object]:
+    missing = f"{placement.missing_blobs} blobs, {format_size(placement.missing_bytes)}"
     return {
         "region": placement.region,
         "role": placement.role.replace("_", "-"),
@@ -161,9 +169,7 @@ def _placement_row(placement: RegionPlacement) -> dict[str, object]:
         "priority": placement.priority if placement.role == "required" else None,
         "deadline": format_duration(placement.deadline_seconds),
         "state": placement.state,
-        "missing": f"{placement.missing_blobs} blobs, {format_size(placement.missing_bytes)}"
-        if placement.missing_blobs
-        else None,
+        "missing": missing if placement.missing_blobs else None,
     }
 
 

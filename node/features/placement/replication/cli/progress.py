@@ -5,11 +5,13 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 import click
 
 from consensus.system import clock
+from node.client.output import short_digest
 from node.features.placement.replication.schemas import MemberImageStatus
 from node.schemas.replication import MemberStatus
 from node.telemetry.logs import timestamp
@@ -18,8 +20,7 @@ from replication.reports import ReplicatorReport, TransferReport
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
-
-SHORT_DIGEST_LENGTH = 19  # The length of an abbreviated digest: the algorithm and twelve hex digits.
+    from rich.progress import Progress, TaskID
 
 
 def member_label(member: MemberStatus | MemberImageStatus) -> str:
@@ -33,13 +34,13 @@ def member_row(status: MemberStatus) -> dict[str, object]:
     report = status.replication
     if report is None:
         return row
+
+    if report.backlog and report.backlog.policy:
+        row["backlog"] = format_size(report.backlog.remaining_bytes or report.backlog.size_bytes)
     return row | {
         "in flight": len(report.transfers),
-        "rate": f"{format_size(sum(each.bytes_per_second for each in report.transfers))}/s",
+        "rate": f"{format_size(sum(transfer.bytes_per_second for transfer in report.transfers))}/s",
         "waiting": len(report.waiting),
-        "backlog": format_size(report.backlog.remaining_bytes or report.backlog.size_bytes)
-        if report.backlog and report.backlog.policy
-        else None,
         "misses": report.totals.misses,
         "stored": report.totals.stored,
         "failed": sum(report.totals.failed.values()),
@@ -75,19 +76,23 @@ def store_lines(status: MemberStatus) -> Iterator[str]:
 def policy_lines(status: MemberStatus) -> Iterator[str]:
     """Yield lines that describe a member's policy backlog and the rules that missed their deadlines."""
     backlog = status.replication.backlog if status.replication else None
-    if backlog and backlog.blobs:
+    if backlog is None:
+        return
+
+    if backlog.blobs:
         remaining_bytes = backlog.size_bytes if backlog.remaining_bytes is None else backlog.remaining_bytes
         more = "" if backlog.complete or backlog.remaining_bytes is not None else " or more"
         eta = f", about {format_duration(backlog.eta_seconds)} at the recent rate" if backlog.eta_seconds else ""
         age = f"the oldest blob has been missing for {format_duration(backlog.age_seconds)}"
         yield f"{member_label(status)}: {format_size(remaining_bytes)}{more} left to fetch for the policy{eta}; {age}"
-    for each in backlog.slos if backlog else ():
-        if each.day.late:
-            burn = "" if each.hour.burn_rate is None else f", {each.hour.burn_rate:g} times what its SLO allows"
+
+    for slo in backlog.slos:
+        if slo.day.late:
+            burn = "" if slo.hour.burn_rate is None else f", {slo.hour.burn_rate:g} times what its SLO allows"
             yield (
-                f"{member_label(status)}: rule {each.rule!r}: {each.hour.late} of {each.hour.images} images missed the "
-                f"{format_duration(each.deadline_seconds)} deadline in the last hour{burn}; {each.day.late} of "
-                f"{each.day.images} in the last day"
+                f"{member_label(status)}: rule {slo.rule!r}: {slo.hour.late} of {slo.hour.images} images missed the "
+                f"{format_duration(slo.deadline_seconds)} deadline in the last hour{burn}; {slo.day.late} of "
+                f"{slo.day.images} in the last day"
             )
 
 
@@ -131,13 +136,10 @@ def show_lines(statuses: Sequence[MemberStatus], previous: dict[str, str]) -> No
         if previous.get(status.member) != line:
             previous[status.member] = line
             click.echo(f"{now} {line}")
-        for each in _transfers(status.replication):
-            received = (
-                f"{format_size(each.received_bytes)} of {format_size(each.size_bytes)} ({_fraction_received(each):.0%})"
-            )
-            click.echo(
-                f"{now} {member_label(status)}: {each.digest}: {received}, {format_size(each.bytes_per_second)}/s"
-            )
+        for transfer in _transfers(status.replication):
+            received = f"{format_size(transfer.received_bytes)} of {format_size(transfer.size_bytes)}"
+            progress = f"{received} ({_fraction_received(transfer):.0%}), {format_size(transfer.bytes_per_second)}/s"
+            click.echo(f"{now} {member_label(status)}: {transfer.digest}: {progress}")
 
 
 def render_statuses(statuses: Sequence[MemberStatus]) -> RenderableType:
@@ -152,15 +154,15 @@ def render_statuses(statuses: Sequence[MemberStatus]) -> RenderableType:
         style = "bold" if status.replication else "bold red"
         parts.append(Text(summary(status), style=style))
         bars = Table.grid(padding=(0, 2))
-        for each in _transfers(status.replication):
-            total = max(1, each.size_bytes)
-            done = each.received_bytes if each.size_bytes else 1
+        for transfer in _transfers(status.replication):
+            total = max(1, transfer.size_bytes)
+            done = transfer.received_bytes if transfer.size_bytes else 1
             bars.add_row(
-                Text(f"  {each.digest[:SHORT_DIGEST_LENGTH]}"),
+                Text(f"  {short_digest(transfer.digest)}"),
                 ProgressBar(total=total, completed=done, width=30),
-                Text(f"{format_size(each.received_bytes)} of {format_size(each.size_bytes)}"),
-                Text(f"{format_size(each.bytes_per_second)}/s"),
-                Text(" ".join(source.member or source.store[:8] for source in each.sources)),
+                Text(f"{format_size(transfer.received_bytes)} of {format_size(transfer.size_bytes)}"),
+                Text(f"{format_size(transfer.bytes_per_second)}/s"),
+                Text(" ".join(source.member or source.store[:8] for source in transfer.sources)),
             )
         if bars.row_count:
             parts.append(bars)
@@ -184,6 +186,7 @@ def image_progress(size_bytes: int, names: Mapping[str, str]) -> Iterator[ImageP
     if not sys.stderr.isatty():
         yield _LineDisplay()
         return
+
     from rich.console import Console
     from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn
 
@@ -191,22 +194,28 @@ def image_progress(size_bytes: int, names: Mapping[str, str]) -> Iterator[ImageP
     with Progress(*columns, TextColumn("{task.fields[rate]}"), console=Console(stderr=True)) as progress:
         tasks = {member: progress.add_task(name, total=max(1, size_bytes), rate="") for member, name in names.items()}
 
-        class Bars:
-            def update(self, members: Sequence[MemberImageStatus]) -> None:
-                for each in members:
-                    if each.member in tasks:
-                        done = each.present_bytes + each.in_flight_bytes
-                        rate = (
-                            "unreachable" if each.state == "unreachable" else f"{format_size(each.bytes_per_second)}/s"
-                        )
-                        complete = each.state == "complete"
-                        progress.update(
-                            tasks[each.member],
-                            completed=max(1, size_bytes) if complete else done,
-                            rate="" if complete else rate,
-                        )
+        yield _BarDisplay(progress, tasks, max(1, size_bytes))
 
-        yield Bars()
+
+@dataclass(frozen=True, slots=True)
+class _BarDisplay:
+    """A progress display with one bar for each member in `tasks`."""
+
+    progress: Progress
+    tasks: Mapping[str, TaskID]
+    total_bytes: int
+
+    def update(self, members: Sequence[MemberImageStatus]) -> None:
+        for member in members:
+            task = self.tasks.get(member.member)
+            if task is None:
+                continue
+
+            if member.state == "complete":
+                self.progress.update(task, completed=self.total_bytes, rate="")
+            else:
+                rate = "unreachable" if member.state == "unreachable" else f"{format_size(member.bytes_per_second)}/s"
+                self.progress.update(task, completed=member.present_bytes + member.in_flight_bytes, rate=rate)
 
 
 class _LineDisplay:
@@ -216,11 +225,11 @@ class _LineDisplay:
         self._previous: dict[str, str] = {}
 
     def update(self, members: Sequence[MemberImageStatus]) -> None:
-        for each in members:
-            noun = "blob" if each.present_blobs == 1 else "blobs"
-            line = f"{member_label(each)}: {each.state}, {each.present_blobs} {noun} present"
-            if self._previous.get(each.member) != line:
-                self._previous[each.member] = line
+        for member in members:
+            noun = "blob" if member.present_blobs == 1 else "blobs"
+            line = f"{member_label(member)}: {member.state}, {member.present_blobs} {noun} present"
+            if self._previous.get(member.member) != line:
+                self._previous[member.member] = line
                 click.echo(line, err=True)
 
 

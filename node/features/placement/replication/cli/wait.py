@@ -55,7 +55,7 @@ class ImageWaiter:
     def unknown_names(self) -> list[str]:
         """The entries of `names` that match no known member or region."""
         members = self.status.members if self.status else ()
-        known = {name for each in members for name in (each.member, each.region)}
+        known = {member.member for member in members} | {member.region for member in members}
         return [name for name in self.names or () if name not in known]
 
     def run(self, deadline: float, *, fetch: bool) -> bool:
@@ -70,16 +70,17 @@ class ImageWaiter:
             if clock.monotonic() >= deadline:
                 return False
             self._poll(deadline)
+
         self._check_names(self.status)
         self.reference = Digest.parse(self.status.digest)  # Pin the digest, because the tag may move while waiting.
+
         requested_at = float("-inf")
-        with image_progress(
-            self.status.size_bytes, {each.member: member_label(each) for each in self.selected}
-        ) as display:
+        labels = {member.member: member_label(member) for member in self.selected}
+        with image_progress(self.status.size_bytes, labels) as display:
             while True:
                 self._check_residency()
                 display.update(self.selected)
-                incomplete = [each.member for each in self.selected if each.state != "complete"]
+                incomplete = [member.member for member in self.selected if member.state != "complete"]
                 if not incomplete and not self.unknown_names and not self.last_error:
                     return True
                 if clock.monotonic() >= deadline:
@@ -121,8 +122,8 @@ class ImageWaiter:
 
     def _check_names(self, status: ImageStatus) -> None:
         """Reject unknown names, unless a member that has not been reached yet could be in such a region."""
-        if self.unknown_names and all(each.region for each in status.members):
-            known = sorted({each.region for each in status.members})
+        if self.unknown_names and all(member.region for member in status.members):
+            known = sorted({member.region for member in status.members})
             raise click.BadParameter(
                 f"unknown region or member {', '.join(self.unknown_names)}; the regions are {', '.join(known)}",
                 param_hint="'--region'",
@@ -138,13 +139,16 @@ def print_timeout_report(waiter: ImageWaiter, image: str, timeout: float) -> Non
     click.echo(f"meridian: timed out after {timeout:g} s waiting for {image} to replicate", err=True)
     if waiter.last_error:
         click.echo(f"  cannot get the current progress from the node: {waiter.last_error}", err=True)
-    for name in waiter.unknown_names if waiter.status else ():
+    if waiter.status is None:
+        return
+
+    for name in waiter.unknown_names:
         click.echo(f"  {name}: no reachable member is in this region", err=True)
-    for each in waiter.selected:
-        if each.state == "unreachable":
-            click.echo(f"  {member_label(each)}: unreachable: {each.reason}", err=True)
-        elif each.state == "incomplete":
-            missing_count = (waiter.status.blobs if waiter.status else 0) - each.present_blobs
-            click.echo(f"  {member_label(each)}: missing {missing_count} blobs", err=True)
-            for missing in each.missing:
+    for member in waiter.selected:
+        if member.state == "unreachable":
+            click.echo(f"  {member_label(member)}: unreachable: {member.reason}", err=True)
+        elif member.state == "incomplete":
+            missing_count = waiter.status.blobs - member.present_blobs
+            click.echo(f"  {member_label(member)}: missing {missing_count} blobs", err=True)
+            for missing in member.missing:
                 click.echo(f"    {missing.digest} ({format_size(missing.size_bytes)}): {missing.reason}", err=True)

@@ -21,8 +21,10 @@ class Refusal(Exception):
 
     def __init__(self, status: int, *problems: ErrorDetail | str) -> None:
         self.status = status
-        self.problems = [ErrorDetail("INVALID", each) if isinstance(each, str) else each for each in problems]
-        super().__init__("; ".join(each.message for each in self.problems))
+        self.problems = [
+            ErrorDetail("INVALID", problem) if isinstance(problem, str) else problem for problem in problems
+        ]
+        super().__init__("; ".join(problem.message for problem in self.problems))
 
 
 class SessionTokens(msgspec.Struct, frozen=True):
@@ -46,7 +48,7 @@ class ConsoleClient:
         self.stale_seconds: int | None = None
         self._app = app
         self._scope = scope
-        self._headers = [each for each in scope["headers"] if each[0].startswith(_PASSED_HEADERS)]
+        self._headers = [(name, value) for name, value in scope["headers"] if name.startswith(_PASSED_HEADERS)]
         self._headers.append((b"x-request-id", request_id.encode()))
 
     async def call(self, operation: Operation[Q, R], request: Q) -> R:
@@ -64,24 +66,29 @@ class ConsoleClient:
             elif not value or "/" in value or not value.isprintable():  # The path could match another operation.
                 raise Refusal(400, f"the {name} is missing or malformed")
             path = path.replace(f"{{{name}}}", value, 1)
-        body, query = (msgspec.json.encode(fields), "") if operation.has_body else (b"", urlencode(fields))
-        return msgspec.json.decode(await self._send(operation.method, path, query, body), type=operation.response_type)
+
+        if operation.has_body:
+            content = await self._send(operation.method, path, body=msgspec.json.encode(fields))
+        else:
+            content = await self._send(operation.method, path, query=urlencode(fields))
+        return msgspec.json.decode(content, type=operation.response_type)
 
     async def request_tokens(self, grant_type: str, **fields: str) -> SessionTokens:
         """Log in or renew a login, and use the new access token from now on."""
         form = {"grant_type": grant_type, "scope": "registry:api:*", "access_type": "offline", **fields}
-        tokens = msgspec.json.decode(
-            await self._send("POST", "/token", "", urlencode(form).encode()), type=SessionTokens
-        )
+        content = await self._send("POST", "/token", body=urlencode(form).encode())
+        tokens = msgspec.json.decode(content, type=SessionTokens)
         self.authorization = f"Bearer {tokens.access_token}"
         return tokens
 
-    async def _send(self, method: str, path: str, query: str, body: bytes) -> bytes:
+    async def _send(self, method: str, path: str, *, query: str = "", body: bytes = b"") -> bytes:
         content_type = b"application/x-www-form-urlencoded" if path == "/token" else b"application/json"
         headers = [*self._headers, (b"content-type", content_type)]
-        headers += [(b"authorization", self.authorization.encode())] if self.authorization else []
+        if self.authorization:
+            headers.append((b"authorization", self.authorization.encode()))
         target = {"path": path, "raw_path": quote(path).encode(), "query_string": query.encode()}
         scope = {**self._scope, **target, "method": method, "headers": headers}
+
         incoming = asyncio.Queue[Message]()
         sent = list[Message]()
         incoming.put_nowait({"type": "http.request", "body": body})
@@ -91,8 +98,9 @@ class ConsoleClient:
 
         # A task of its own keeps the context variables of this request apart from those of the others.
         await asyncio.ensure_future(self._app(scope, incoming.get, send))
-        start = sent[0]
-        content = b"".join(each.get("body", b"") for each in sent[1:])
+        start, *body_parts = sent
+        content = b"".join(part.get("body", b"") for part in body_parts)
+
         if age := dict(start["headers"]).get(b"meridian-stale"):
             self.stale_seconds = max(int(age), self.stale_seconds or 0)
         if start["status"] >= 400:

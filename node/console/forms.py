@@ -34,31 +34,32 @@ class FormField:
 
 def fields_of(schema: Mapping[str, Any], spec: Mapping[str, Any]) -> list[FormField]:
     """Return the fields of a kind with the values of a spec. A field without a control of its own is edited as JSON."""
-    fields = []
-    for name, outer in schema["properties"].items():
-        variants = [each for each in outer.get("anyOf", [outer]) if each.get("type") != "null"]
-        inner = {**outer, **(variants[0] if len(variants) == 1 else {})}
-        if "x-unit" in outer:
-            number, with_unit = variants
-            inner = {**outer, **number, "examples": with_unit["examples"]}
-        items = inner.get("items") or {}
-        value = spec.get(name, inner.get("default"))
-        control = _control(inner, items, value)
-        fields.append(
-            FormField(
-                name=name,
-                key=f"spec.{name}",
-                control=control,
-                text=_format(control, value),
-                description=inner.get("description", ""),
-                is_required=name in schema.get("required", ()),
-                is_nullable=len(variants) < len(outer.get("anyOf", ())),
-                choices=tuple(inner.get("enum", ())),
-                examples=tuple(map(str, items.get("enum") or items.get("examples") or inner.get("examples", ()))),
-                nested=tuple(_nested_fields(inner, schema.get("$defs", {}))),
-            )
-        )
-    return fields
+    return [_field(name, schema, spec) for name in schema["properties"]]
+
+
+def _field(name: str, kind_schema: Mapping[str, Any], spec: Mapping[str, Any]) -> FormField:
+    schema = kind_schema["properties"][name]
+    variants = schema.get("anyOf", [])
+    non_null = [variant for variant in variants if variant.get("type") != "null"]
+    if len(non_null) == 1:
+        schema = {**schema, **non_null[0]}
+
+    items = schema.get("items") or {}
+    value = spec.get(name, schema.get("default"))
+    control = _control(schema, items, value)
+    examples = items.get("enum") or items.get("examples") or schema.get("examples", ())
+    return FormField(
+        name=name,
+        key=f"spec.{name}",
+        control=control,
+        text=_format(control, value),
+        description=schema.get("description", ""),
+        is_required=name in kind_schema.get("required", ()),
+        is_nullable=len(non_null) < len(variants),
+        choices=tuple(schema.get("enum", ())),
+        examples=tuple(map(str, examples)),
+        nested=tuple(_nested_fields(schema, kind_schema.get("$defs", {}))),
+    )
 
 
 def spec_from(fields: list[FormField], form: Mapping[str, str], current: Mapping[str, Any]) -> dict[str, Any]:
@@ -71,7 +72,8 @@ def spec_from(fields: list[FormField], form: Mapping[str, str], current: Mapping
     for field in fields:
         text = form.get(field.key, "")
         if field.control == "secret":
-            spec |= {field.name: text} if text or form.get(f"clear.{field.name}") else {}
+            if text or form.get(f"clear.{field.name}"):
+                spec[field.name] = text
         elif text != field.text or (field.is_required and field.name not in spec):
             spec.pop(field.name, None)
             if field.control == "switch":
@@ -82,12 +84,19 @@ def spec_from(fields: list[FormField], form: Mapping[str, str], current: Mapping
 
 
 def _nested_fields(schema: Mapping[str, Any], types: Mapping[str, Any], path: str = "") -> Iterator[tuple[str, str]]:
-    target = types.get((schema.get("items") or schema).get("$ref", "").rpartition("/")[2], {})
-    for name, each in target.get("properties", {}).items() if path.count(".") < 2 else ():
-        key = path + name + "[]" * (each.get("type") == "array")
-        choices = ", ".join(map(str, each.get("enum", ())))
-        yield key, each.get("description", "") + (choices and f" One of: {choices}.")
-        yield from _nested_fields(each, types, f"{key}.")
+    """Yield the path and the description of each field inside a field, down to two levels."""
+    if path.count(".") >= 2:
+        return
+
+    reference = (schema.get("items") or schema).get("$ref", "")
+    definition = types.get(reference.rpartition("/")[2], {})
+    for name, field in definition.get("properties", {}).items():
+        key = f"{path}{name}[]" if field.get("type") == "array" else path + name
+        description = field.get("description", "")
+        if choices := ", ".join(map(str, field.get("enum", ()))):
+            description += f" One of: {choices}."
+        yield key, description
+        yield from _nested_fields(field, types, f"{key}.")
 
 
 def _control(schema: Mapping[str, Any], items: Mapping[str, Any], value: object) -> Control:
@@ -96,8 +105,10 @@ def _control(schema: Mapping[str, Any], items: Mapping[str, Any], value: object)
     if "x-unit" in schema:
         return "quantity"
     if _is_text(schema):
+        if "enum" in schema:
+            return "choice"
         is_long = schema.get("maxLength", 0) > 1024 or "\n" in _format("text", value)
-        return "choice" if "enum" in schema else "long_text" if is_long else "text"
+        return "long_text" if is_long else "text"
     if schema.get("type") == "array" and _is_text(items):
         return "lines"
     controls: dict[object, Control] = {"boolean": "switch", "integer": "number", "number": "number"}
@@ -105,7 +116,7 @@ def _control(schema: Mapping[str, Any], items: Mapping[str, Any], value: object)
 
 
 def _is_text(schema: Mapping[str, Any]) -> bool:
-    return schema.get("type") == "string" or all(isinstance(each, str) for each in schema.get("enum", [None]))
+    return schema.get("type") == "string" or all(isinstance(choice, str) for choice in schema.get("enum", [None]))
 
 
 def _format(control: Control, value: Any) -> str:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hmac
 import re
+from typing import NamedTuple
 from urllib.parse import quote, unquote
 
 from starlette.requests import Request
@@ -22,6 +23,11 @@ _REFRESH_PARTS = ("refresh", "refresh2", "refresh3", "refresh4")  # A refresh to
 _TOKEN = re.compile(r"[A-Za-z0-9._-]+")
 
 
+class _Cookie(NamedTuple):
+    value: str
+    seconds: int | None
+
+
 class BrowserSession:
     """The cookies of one request, and the changes to them. `origin` is the scheme and host that the browser uses."""
 
@@ -31,18 +37,18 @@ class BrowserSession:
         self._is_secure = origin.startswith("https:")
         # Browsers accept this prefix only from the host itself, so another subdomain cannot plant such a cookie.
         self._prefix = "__Host-meridian_" if self._is_secure else "meridian_"
-        self._changes: dict[str, tuple[str, int | None]] = {}
+        self._changes: dict[str, _Cookie] = {}
 
     def get(self, name: str) -> str:
         """Return the value of a cookie, or ""."""
         if name in self._changes:
-            return self._changes[name][0]
+            return self._changes[name].value
         return unquote(self._request.cookies.get(self._prefix + name, ""))
 
     def set(self, name: str, value: str, seconds: int | None = None) -> None:
         """Set a cookie, or delete it if the value is "". Without `seconds`, it lasts until the browser is closed."""
         if value or self.get(name):
-            self._changes[name] = value, seconds if value else 0
+            self._changes[name] = _Cookie(value, seconds if value else 0)
 
     def take(self, name: str) -> str:
         """Return the value of a cookie, and delete it."""
@@ -53,7 +59,8 @@ class BrowserSession:
     @property
     def access_token(self) -> str:
         """The access token, or ""."""
-        return token if _TOKEN.fullmatch(token := self.get("access")) else ""
+        token = self.get("access")
+        return token if _TOKEN.fullmatch(token) else ""
 
     @property
     def refresh_token(self) -> str:
@@ -62,9 +69,12 @@ class BrowserSession:
 
     def store(self, tokens: SessionTokens) -> None:
         """Keep the tokens in cookies."""
-        self.set("access", tokens.access_token, max(tokens.expires_in - RENEWAL_SECONDS, tokens.expires_in // 2, 1))
+        lifetime_seconds = max(tokens.expires_in - RENEWAL_SECONDS, tokens.expires_in // 2, 1)
+        self.set("access", tokens.access_token, lifetime_seconds)
+
         for number, name in enumerate(_REFRESH_PARTS):
-            self.set(name, tokens.refresh_token[number * _PART_CHARACTERS :][:_PART_CHARACTERS])
+            start = number * _PART_CHARACTERS
+            self.set(name, tokens.refresh_token[start : start + _PART_CHARACTERS])
 
     def end(self) -> None:
         """Delete the tokens from this browser."""
@@ -79,9 +89,11 @@ class BrowserSession:
 
     def check_form(self, token: str) -> None:
         """Raise Refusal unless a form comes from one of the console's own pages, and has the CSRF cookie's value."""
-        site, origin = (self._request.headers.get(name) for name in ("sec-fetch-site", "origin"))
+        site = self._request.headers.get("sec-fetch-site")
+        origin = self._request.headers.get("origin")
         is_own_host = origin is None or origin.partition("://")[2] == self._origin.partition("://")[2]
         is_same_origin = site == "same-origin" if site else is_own_host
+
         if not (is_same_origin and token and hmac.compare_digest(token.encode(), self.get("csrf").encode())):
             raise Refusal(403, "the form has expired or was sent by another site. Reload the page and try again.")
 

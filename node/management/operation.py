@@ -82,7 +82,17 @@ def operation(
     def declare(handler: Callable[[Services, Q], Awaitable[R]]) -> Operation[Q, R]:
         types = get_type_hints(handler)
         _, request = inspect.signature(handler).parameters
-        signature = (types[request], types["return"])
-        return Operation(method, f"{PREFIX}{path}", handler, *signature, permission, errors, status, stream, delegated)
+        return Operation(
+            method=method,
+            path=PREFIX + path,
+            handler=handler,
+            request_type=types[request],
+            response_type=types["return"],
+            permission=permission,
+            errors=errors,
+            status=status,
+            stream=stream,
+            delegated=delegated,
+        )
 
     return declare

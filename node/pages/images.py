@@ -30,31 +30,44 @@ PAGES = PageGroup(__file__)
 async def show_image(view: View) -> Response:
     """Show a tag or manifest. For an index, the layers are those of the selected platform."""
     repository, _, reference = view["name"].partition("@" if "@" in view["name"] else ":")
-    call = view.api.call
-    history = None
     may_push, may_delete = await asyncio.gather(
-        *(has_permission(view, each, repository) for each in ("push", "delete"))
+        has_permission(view, "push", repository), has_permission(view, "delete", repository)
     )
-    values = {"repository": repository, "reference": reference, "may_push": may_push, "may_delete": may_delete}
-    values["rules"] = None
-    if ":" not in reference:
+
+    history = None
+    rules = None
+    is_tag = ":" not in reference
+    if is_tag:
         query = events.TagHistoryQuery(repository, reference, view["after"], HISTORY_LENGTH)
-        history = await call(events.list_tag_history, query)
-        values["rules"] = await call(get_repository_rules, RulesQuery(repository, reference))
+        history = await view.api.call(events.list_tag_history, query)
+        rules = await view.api.call(get_repository_rules, RulesQuery(repository, reference))
+    values = {
+        "repository": repository,
+        "reference": reference,
+        "may_push": may_push,
+        "may_delete": may_delete,
+        "history": history,
+        "rules": rules,
+    }
+
     try:
-        image = shown = await call(images.describe_image, ImageQuery(repository, reference))
+        image = await view.api.call(images.describe_image, ImageQuery(repository, reference))
     except Refusal as refusal:
-        if refusal.status != 404 or history is None:
-            raise
-        return view.render("image", image=None, history=history, **values)  # A deleted tag can be restored.
+        if refusal.status == 404 and is_tag:
+            return view.render("image", image=None, **values)  # A deleted tag can be restored.
+        raise
+
+    shown = image
     if image.children:
-        child = next((each for each in image.children if each.digest == view["platform"]), image.children[0])
-        shown = await call(images.describe_image, ImageQuery(repository, child.digest))
-    status = await view.soon(call(replication.get_image, ImageQuery(repository, image.summary.digest)))
+        platforms = [child.digest for child in image.children]
+        selected = view["platform"] if view["platform"] in platforms else platforms[0]
+        shown = await view.api.call(images.describe_image, ImageQuery(repository, selected))
+
+    status = await view.soon(view.api.call(replication.get_image, ImageQuery(repository, image.summary.digest)))
     copies = copies_by_region(status) if status else None
-    pins = (await call(list_pins, PinQuery(repository))).items
-    values["pins"] = [each for each in pins if each.digest == image.summary.digest][:HISTORY_LENGTH]
-    return view.render("image", image=image, shown=shown, history=history, copies=copies, **values)
+    repository_pins = await view.api.call(list_pins, PinQuery(repository))
+    pins = [pin for pin in repository_pins.items if pin.digest == image.summary.digest]
+    return view.render("image", image=image, shown=shown, copies=copies, pins=pins[:HISTORY_LENGTH], **values)
 
 
 @PAGES.post("/replicate")
@@ -63,39 +76,41 @@ async def replicate(view: View) -> Response:
     repository = view["repository"]
     reference = view["reference"]
     request = replication.FetchImageRequest(repository, reference, (view["member"],) if view["member"] else None)
-    results = []
-    for each in (await view.api.call(replication.fetch_image, request)).members:
-        if each.state == "unreachable":
-            results.append(f"Member {each.member} is unreachable.")
-        elif each.denied:
-            results.append(f"A residency rule keeps the image out of {each.region}.")
-        elif each.queued:
-            results.append(f"Region {each.region} is fetching {format_count(each.queued, 'blob')}.")
-    return view.redirect(image_path(repository, reference), " ".join(results) or "No blob was queued for fetching.")
+    response = await view.api.call(replication.fetch_image, request)
+
+    messages = []
+    for result in response.members:
+        if result.state == "unreachable":
+            messages.append(f"Member {result.member} is unreachable.")
+        elif result.denied:
+            messages.append(f"A residency rule keeps the image out of {result.region}.")
+        elif result.queued:
+            messages.append(f"Region {result.region} is fetching {format_count(result.queued, 'blob')}.")
+    return view.redirect(image_path(repository, reference), " ".join(messages) or "No blob was queued for fetching.")
 
 
 @PAGES.post("/promote")
 async def promote(view: View) -> Response:
     """Promote the image that the user saw. Ask first if that moves a tag or leaves an attachment behind."""
     repository = view["repository"]
-    tag = view["tag"]
-    is_preview = not view.form.get("confirmed")
-    pairs = (ImagePair(f"{repository}{tag and ':'}{tag}@{view['digest']}", view["target"].strip()),)
-    if is_preview:
-        (image,) = (await view.api.call(promote_images, PromotionRequest(pairs, dry_run=True))).images
-        moved = [each for each in image.tags if each.previous not in (None, image.digest)]
-        effects = [f"The tag {each.name} now points to {short_digest(each.previous or '')}." for each in moved]
-        back = image_path(repository, tag or image.digest)
-        title = f"Promote to {pairs[0].target}?"
-        if (moved or image.warnings) and (
-            question := view.confirm(title, "Promote", back, [*effects, *image.warnings])
-        ):
+    source = f"{repository}:{view['tag']}" if view["tag"] else repository
+    pair = ImagePair(f"{source}@{view['digest']}", view["target"].strip())
+
+    if not view.form.get("confirmed"):
+        preview = await view.api.call(promote_images, PromotionRequest((pair,), dry_run=True))
+        image = preview.images[0]
+        moved = [tag for tag in image.tags if tag.previous not in (None, image.digest)]
+        effects = [f"The tag {tag.name} now points to {short_digest(tag.previous or '')}." for tag in moved]
+        effects += image.warnings
+        back = image_path(repository, view["tag"] or image.digest)
+        if effects and (question := view.confirm(f"Promote to {pair.target}?", "Promote", back, effects)):
             return question
-    (image,) = (await view.api.call(promote_images, PromotionRequest(pairs))).images
+
+    result = await view.api.call(promote_images, PromotionRequest((pair,)))
+    image = result.images[0]
     path = image_path(image.target, image.tags[0].name if image.tags else image.digest)
-    return view.redirect(
-        path, f"Promoted the image from {repository}, with {format_count(image.attachments, 'attachment')}."
-    )
+    attachments = format_count(image.attachments, "attachment")
+    return view.redirect(path, f"Promoted the image from {repository}, with {attachments}.")
 
 
 @PAGES.post("/delete-image")
@@ -107,12 +122,14 @@ async def delete_image(view: View) -> Response:
         tags = (await view.api.call(images.describe_image, ImageQuery(repository, reference))).summary.tags
         subject = f"the manifest {repository}@{short_digest(reference)}"
         effects = ["Clients in every region can no longer pull it."]
-        effects += [f"All of its tags are deleted too, including {', '.join(tags)}."] if tags else []
+        if tags:
+            effects.append(f"All of its tags are deleted too, including {', '.join(tags)}.")
     else:
         subject = f"the tag {repository}:{reference}"
         effects = ["Clients in every region can no longer pull this tag.", "The image stays available by its digest."]
     if question := view.confirm(f"Delete {subject}?", "Delete", image_path(repository, reference), effects):
         return question
+
     await view.api.call(images.delete_image, images.ImageDeletion(repository, reference, view["digest"]))
     return view.redirect(f"/repositories/{repository}", f"Deleted {subject}.")
 
@@ -125,17 +142,20 @@ async def roll_back(view: View) -> Response:
     is_preview = not view.form.get("confirmed")
     request = rollback.RollbackRequest(repository, tag, view["digest"], dry_run=is_preview, plan=view["plan"])
     result = await view.api.call(rollback.roll_back_tags, request)
+
     back = image_path(repository, tag)
     target = short_digest(view["digest"])
     if not result.changes:
         return view.redirect(back, f"The tag already points to {target}.")
-    if (change := result.changes[0]).problem:
+    change = result.changes[0]
+    if change.problem:
         raise Refusal(409, f"cannot roll back {repository}:{tag}: {change.problem}")
+
     view.form["plan"] = result.plan
     effects = [f"Clients in every region get {target} the next time that they pull this tag."]
-    effects += [f"The tag now points to {short_digest(change.current)}."] if change.current else []
-    effects += (
-        [f"This restores {format_count(change.restored_manifests, 'manifest')}."] if change.restored_manifests else []
-    )
+    if change.current:
+        effects.append(f"The tag now points to {short_digest(change.current)}.")
+    if change.restored_manifests:
+        effects.append(f"This restores {format_count(change.restored_manifests, 'manifest')}.")
     question = view.confirm(f"Roll back {repository}:{tag}?", "Roll back", back, effects)
     return question or view.redirect(back, f"Rolled back {repository}:{tag} to {target}.")

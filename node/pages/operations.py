@@ -22,8 +22,9 @@ async def show_members(view: View) -> Response:
 
     async def query() -> tuple[ClusterStatus, dict[str, regions.DrainStatus]]:
         status = await view.api.call(get_cluster_status, ApiRequest())
-        calls = (view.api.call(regions.get_drain, regions.RegionRequest(each)) for each in status.drained_regions)
-        return status, {each.region: each for each in await asyncio.gather(*calls)}
+        requests = [regions.RegionRequest(region) for region in status.drained_regions]
+        drains = await asyncio.gather(*(view.api.call(regions.get_drain, request) for request in requests))
+        return status, {drain.region: drain for drain in drains}
 
     status, drains = await view.soon(query()) or (None, {})
     return view.render("members", status=status, drains=drains)
@@ -40,6 +41,7 @@ async def drain(view: View) -> Response:
     ]
     if question := view.confirm(f"Drain the region {region}?", "Drain", "/operations", effects):
         return question
+
     await view.api.call(regions.drain_region, regions.DrainRequest(region))
     return view.redirect("/operations", f"The region {region} is being drained.")
 

@@ -21,8 +21,10 @@ from node.schemas.api import ApiRequest
 from node.schemas.replication import MemberLeases, MemberStatus
 from replication.reports import ReplicatorReport
 
-WIDTH, HEIGHT = 480, 360  # The size of the diagram in SVG units.
+WIDTH = 480  # The size of the diagram in SVG units.
+HEIGHT = 360
 MAX_FULL_MESH = 5  # With more regions, the diagram shows only the links of the region that serves the page.
+_TONES = {"Healthy": "good", "Drained": "warn", "Degraded": "warn", "Unhealthy": "bad", "Unreachable": "bad"}
 
 PAGES = PageGroup(__file__, Tab("Overview", "/", position=10))
 
@@ -47,26 +49,28 @@ class RegionFigures:
     @property
     def lag_seconds(self) -> float | None:
         """The highest 99th percentile of the time from a push to the copy in this region."""
-        return max((each.lag.p99_seconds for each in self.reports if each.lag.p99_seconds is not None), default=None)
+        lags = [report.lag.p99_seconds for report in self.reports if report.lag.p99_seconds is not None]
+        return max(lags, default=None)
 
     @property
     def backlog_bytes(self) -> int:
         """The bytes that the policy requires here and that are still missing."""
-        return sum(each.backlog.remaining_bytes or each.backlog.size_bytes for each in self.reports if each.backlog)
+        backlogs = [report.backlog for report in self.reports if report.backlog]
+        return sum(backlog.remaining_bytes or backlog.size_bytes for backlog in backlogs)
 
     @property
     def transfer_count(self) -> int:
         """The number of blobs that are being fetched."""
-        return sum(len(each.transfers) for each in self.reports)
+        return sum(len(report.transfers) for report in self.reports)
 
     def round_trips_to(self, other: RegionFigures) -> list[float]:
         """Return the recent round-trip times, in seconds, to the members of another region."""
-        peers = (peer for each in self.reports for peer in each.members if peer.member in other.members)
+        peers = (peer for report in self.reports for peer in report.members if peer.member in other.members)
         return [peer.round_trip_seconds for peer in peers if peer.round_trip_seconds is not None]
 
     def fetches_from(self, other: RegionFigures) -> bool:
         """Return whether a blob is on its way from another region."""
-        transfers = (transfer for each in self.reports for transfer in each.transfers)
+        transfers = (transfer for report in self.reports for transfer in report.transfers)
         return any(source.member in other.members for transfer in transfers for source in transfer.sources)
 
 
@@ -86,30 +90,34 @@ async def show_overview(view: View) -> Response:
     """Show the cluster as this member sees it. A user who may not inspect the cluster starts at the repositories."""
     if not view.can("inspect"):
         return view.redirect("/repositories")
-    call = view.api.call
-    request = ApiRequest()
+
     replies = await view.soon(
-        asyncio.gather(call(list_regions, request), call(get_leases, request), call(get_cluster_replication, request))
+        asyncio.gather(
+            view.api.call(list_regions, ApiRequest()),
+            view.api.call(get_leases, ApiRequest()),
+            view.api.call(get_cluster_replication, ApiRequest()),
+        )
     )
     if replies is None:
         return view.render("overview", regions=None)
-    statuses = replies[0].regions
-    leases = replies[1].members
-    members = replies[2].members
-    own = leases[0].leases
-    if own and own.partitioned and view.api.stale_seconds is None:
-        view.api.stale_seconds = math.ceil(own.confirmed_seconds_ago or 0)
-    leader = own.leader if own and not own.partitioned else None
+    health, leases, replication = replies
+
+    this_member = leases.members[0]
+    own_lease = this_member.leases
+    if own_lease and own_lease.partitioned and view.api.stale_seconds is None:
+        view.api.stale_seconds = math.ceil(own_lease.confirmed_seconds_ago or 0)
+    leader = own_lease.leader if own_lease and not own_lease.partitioned else None
+
     regions = [
-        _figures(each, leases, members, leader, _position(number, len(statuses)))
-        for number, each in enumerate(statuses)
+        _figures(region, leases.members, replication.members, leader, _position(number, len(health.regions)))
+        for number, region in enumerate(health.regions)
     ]
     links = [
-        _link(*pair)
-        for pair in itertools.combinations(regions, 2)
-        if len(regions) <= MAX_FULL_MESH or view.config.node.region in (pair[0].name, pair[1].name)
+        _link(first, second)
+        for first, second in itertools.combinations(regions, 2)
+        if len(regions) <= MAX_FULL_MESH or view.config.node.region in (first.name, second.name)
     ]
-    is_standalone = leases[0].state == "standalone"
+    is_standalone = this_member.state == "standalone"
     return view.render("overview", regions=regions, links=links, leader=leader, is_standalone=is_standalone)
 
 
@@ -126,41 +134,42 @@ def _figures(
     leader: str | None,
     position: tuple[float, float],
 ) -> RegionFigures:
-    names = tuple(each.member for each in region.members)
-    healthy = sum(each.healthy for each in region.members)
-    if all(each.state == "unreachable" for each in leases if each.member in names):
+    names = tuple(status.member for status in region.members)
+    healthy = sum(status.healthy for status in region.members)
+    if all(lease.state == "unreachable" for lease in leases if lease.member in names):
         state = "Unreachable"
-        tone = "bad"
     elif region.drained:
         state = "Drained"
-        tone = "warn"
     elif healthy < len(names):
-        state, tone = ("Degraded", "warn") if healthy else ("Unhealthy", "bad")
+        state = "Degraded" if healthy else "Unhealthy"
     else:
         state = "Healthy"
-        tone = "good"
+
+    x, y = position
     return RegionFigures(
         name=region.region or "unknown",
         state=state,
-        tone=tone,
+        tone=_TONES[state],
         members=names,
-        reasons=tuple(f"{each.member}: {each.reason}" for each in region.members if each.reason),
+        reasons=tuple(f"{status.member}: {status.reason}" for status in region.members if status.reason),
         is_leader=leader in names,
-        reports=tuple(each.replication for each in statuses if each.member in names and each.replication),
-        x=position[0],
-        y=position[1],
+        reports=tuple(status.replication for status in statuses if status.member in names and status.replication),
+        x=x,
+        y=y,
     )
 
 
 def _position(number: int, count: int) -> tuple[float, float]:
     """Spread the regions evenly around an ellipse that fills the diagram."""
-    angles = [2 * math.pi * each / count + (math.pi / 2 if count == 2 else 0) for each in range(count)]
-    xs = [round(math.sin(each), 3) for each in angles]
-    ys = [round(-math.cos(each), 3) for each in angles]
+    rotation = math.pi / 2 if count == 2 else 0  # Two regions stand side by side.
+    angles = [rotation + 2 * math.pi * step / count for step in range(count)]
+    xs = [round(math.sin(angle), 3) for angle in angles]
+    ys = [round(-math.cos(angle), 3) for angle in angles]
 
     def scale(values: list[float], length: int, margin: int) -> float:
         spread = max(values) - min(values)
-        return round(margin + (length - 2 * margin) * ((values[number] - min(values)) / spread if spread else 0.5), 1)
+        fraction = (values[number] - min(values)) / spread if spread else 0.5
+        return round(margin + (length - 2 * margin) * fraction, 1)
 
     return scale(xs, WIDTH, 75), scale(ys, HEIGHT, 50)
 
@@ -169,5 +178,10 @@ def _link(first: RegionFigures, second: RegionFigures) -> RegionLink:
     source, target = (second, first) if first.fetches_from(second) else (first, second)
     seconds = min([*first.round_trips_to(second), *second.round_trips_to(first)], default=None)
     is_down = "Unreachable" in (first.state, second.state)
-    label = "no contact" if is_down else "not measured" if seconds is None else f"{max(1000 * seconds, 1):.0f} ms"
+    if is_down:
+        label = "no contact"
+    elif seconds is None:
+        label = "not measured"
+    else:
+        label = f"{max(1000 * seconds, 1):.0f} ms"
     return RegionLink(source, target, label, is_down, target.fetches_from(source))

@@ -46,12 +46,14 @@ class RegionCopy(NamedTuple):
 
 def copies_by_region(image: ImageStatus) -> list[RegionCopy]:
     """Return the state of an image in each region, sorted by region."""
-    members = sorted(image.members, key=lambda each: (each.state != "unreachable", each.present_bytes))
-    best = {each.region or each.member: each for each in members}
-    return [
-        RegionCopy(region, each, 100 * (each.present_bytes + each.in_flight_bytes) // max(image.size_bytes, 1))
-        for region, each in sorted(best.items())
-    ]
+    worst_first = sorted(image.members, key=lambda member: (member.state != "unreachable", member.present_bytes))
+    best_by_region = {member.region or member.member: member for member in worst_first}
+
+    copies = []
+    for region, member in sorted(best_by_region.items()):
+        percent = 100 * (member.present_bytes + member.in_flight_bytes) // max(image.size_bytes, 1)
+        copies.append(RegionCopy(region, member, percent))
+    return copies
 
 
 @PAGES.get("/repositories")
@@ -76,11 +78,12 @@ async def show_repository(view: View) -> Response:
     listed: Any = view["view"] or "tags"
     query = images.ImagesQuery(view["q"].strip(), view["after"], repository=repository, view=listed, **order)
     found = await view.api.call(images.list_images, query)
+
     copies = None
     if found.items:
-        locations = LocationsQuery(repository, ",".join(each.digest for each in found.items))
+        locations = LocationsQuery(repository, ",".join(image.digest for image in found.items))
         if located := await view.soon(view.api.call(locate_images, locations)):
-            copies = {each.digest: copies_by_region(each) for each in located.items}
+            copies = {image.digest: copies_by_region(image) for image in located.items}
     return view.render("repository", repository=repository, listed=listed, images=found, copies=copies, order=order)
 
 

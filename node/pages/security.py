@@ -26,6 +26,7 @@ async def show_report(view: View) -> Response:
         if not view["summary"] or refusal.status not in (409, 413):
             raise
         return view.render("scan", image=image, report=None, reason=str(refusal))
+
     may_push = await has_permission(view, "push", image.repository)
     rows = slice(start, start + PAGE_SIZE)
     return view.render("scan", image=image, report=report, verdict=verdict, may_push=may_push, rows=rows)
@@ -34,7 +35,8 @@ async def show_report(view: View) -> Response:
 @PAGES.post("/scan")
 async def scan_now(view: View) -> Response:
     """Scan an image again."""
-    report = await view.api.call(scanning.request_scan, scanning.ScanRequest(view["repository"], view["digest"], True))
+    request = scanning.ScanRequest(view["repository"], view["digest"], force=True)
+    report = await view.api.call(scanning.request_scan, request)
     return view.redirect(f"/security/images/{report.repository}@{report.digest}", "The scan has been requested.")
 
 

@@ -28,7 +28,7 @@ async def show_kinds(view: View) -> Response:
     """List the kinds. A maintainer can manage only two of them."""
     kinds = (await view.api.call(api.list_kinds, ApiRequest())).items
     delegated = ("Robot", "RoleBinding") if view.can("grant") else ()
-    return view.render("kinds", kinds=[each for each in kinds if view.can("inspect") or each.name in delegated])
+    return view.render("kinds", kinds=[kind for kind in kinds if view.can("inspect") or kind.name in delegated])
 
 
 @PAGES.get("/settings/{kind}")
@@ -60,9 +60,11 @@ async def save(view: View) -> Response:
     if current and current.version != version:
         message = f"{current.updated_by} has changed this resource since you opened it, so nothing was saved"
         raise Refusal(409, f"{message}. Open it again to see the change.")
+
     stored = current.spec if current else {}
     spec = forms.spec_from(forms.fields_of(kind.schema, stored), view.form, stored)
     name = SINGLETON_NAME if kind.singleton else view["name"].strip()
+
     is_preview = not view["apply"]
     request = api.ResourcePut(kind.name, name, spec, version, current.owner if current else "", dry_run=is_preview)
     result = await view.api.call(api.put_resource, request)
@@ -78,6 +80,7 @@ async def delete(view: View) -> Response:
     name = view["name"]
     deletion = api.ResourceDeletion(kind, name, view.number("version"), dry_run=not view.form.get("confirmed"))
     result = await view.api.call(api.delete_resource, deletion)
+
     effects = ["The change takes effect in every region at once.", *result.warnings, *result.notes]
     question = view.confirm(f"Delete {kind} {name}?", "Delete", f"/settings/{kind}/resources/{name}", effects)
     return question or view.redirect(f"/settings/{kind}", f"{kind} {name} was deleted.")
@@ -99,11 +102,13 @@ async def _find_resource(view: View) -> ResourceDocument | None:
 def _diff(result: ApplyResult) -> list[str]:
     """Return the lines of the change as YAML, each of which starts with "+", "-" or a space."""
     change = result.changes[0]
-    before, after = (
-        msgspec.yaml.encode({"kind": each.kind, "name": each.name, "spec": each.spec}).decode().splitlines()
-        if each
-        else []
-        for each in (change.before, change.after)
-    )
-    lines = [line for line in [*difflib.unified_diff(before, after, n=20)][2:] if not line.startswith("@@")]
+    diff = list(difflib.unified_diff(_yaml_lines(change.before), _yaml_lines(change.after), n=20))
+    lines = [line for line in diff[2:] if not line.startswith("@@")]  # The first two lines name the files.
     return lines + [f"+  {name}: (the secret changes)" for name in change.changed_secrets]
+
+
+def _yaml_lines(document: ResourceDocument | None) -> list[str]:
+    if document is None:
+        return []
+    fields = {"kind": document.kind, "name": document.name, "spec": document.spec}
+    return msgspec.yaml.encode(fields).decode().splitlines()

@@ -33,7 +33,7 @@ async def show_login(view: View) -> Response:
     if view.config.auth.mode == "none":
         return view.redirect("/")
     providers = await view.api.call(sessions.list_providers, ApiRequest())
-    return view.render("login", providers=[each.name for each in providers.items if each.type == "oidc"])
+    return view.render("login", providers=[provider.name for provider in providers.items if provider.type == "oidc"])
 
 
 @PAGES.post("/login", is_public=True)
@@ -52,8 +52,10 @@ async def start_single_sign_on(view: View) -> Response:
     state = entropy.token_bytes(16).hex()
     verifier = entropy.token_bytes(32).hex()
     challenge = base64.urlsafe_b64encode(hashlib.sha256(verifier.encode()).digest()).decode().rstrip("=")
+
     request = sessions.AuthorizationRequest(view["provider"], challenge, view.origin + PREFIX + CALLBACK, state)
     url = (await view.api.call(sessions.start_authorization, request)).url
+
     pending = {"state": state, "verifier": verifier, "provider": view["provider"], "next": view["next"][:500]}
     view.session.set("sso", urlencode(pending), SSO_SECONDS)
     return RedirectResponse(url, 303)
@@ -67,6 +69,7 @@ async def finish_single_sign_on(view: View) -> Response:
         raise Refusal(403, "this login has expired or was started in another browser. Log in again.")
     if not view["code"]:
         raise Refusal(403, f"the provider refused the login: {view['error_description'] or view['error']}")
+
     try:
         tokens = await view.api.request_tokens(
             "authorization_code",
@@ -86,6 +89,7 @@ async def log_out(view: View) -> Response:
     session = view.session
     message = "You are logged out."
     view.api.authorization = f"Bearer {session.access_token}"
+
     try:
         with suppress(Refusal):
             if session.refresh_token and not session.access_token:
@@ -94,6 +98,7 @@ async def log_out(view: View) -> Response:
     except Refusal as refusal:
         if refusal.status != 401:
             message = f"You are logged out in this browser, but the session could not be revoked: {refusal}"
+
     session.end()
     return view.redirect("/login", message)
 

@@ -60,6 +60,7 @@ async def revoke_token(view: View) -> Response:
     name = view["name"]
     if question := view.confirm(f"Revoke the token {name}?", "Revoke", "/access", ["Every region refuses it at once."]):
         return question
+
     await view.api.call(keys.delete_personal_token, keys.PersonalTokenDeletion(name=name))
     return view.redirect("/access", f"Revoked the token {name}.")
 
@@ -68,11 +69,16 @@ async def revoke_token(view: View) -> Response:
 async def change_password(view: View) -> Response:
     """Change the user's own password, for which the API needs the current one."""
     name = view.identity.username if view.identity else ""
-    view.api.authorization = f"Basic {base64.b64encode((name + ':' + view['current']).encode()).decode()}"
+    credentials = base64.b64encode(f"{name}:{view['current']}".encode()).decode()
+    view.api.authorization = f"Basic {credentials}"
+
     try:
         await view.api.call(accounts.set_password, accounts.PasswordChange(name, view["password"]))
     except Refusal as refusal:
-        raise Refusal(403, "the current password is wrong") if refusal.status == 401 else refusal from None
+        if refusal.status == 401:
+            raise Refusal(403, "the current password is wrong") from None
+        raise
+
     view.session.end()
     return view.redirect("/login", "Your password was changed. Log in with the new one.")
 
@@ -93,6 +99,7 @@ async def create_robot(view: View) -> Response:
         if not 1 <= view.number("days") <= MAX_DAYS:
             raise Refusal(400, f"a robot can be valid for 1 to {MAX_DAYS} days, or for ever if the field is empty")
         spec["expires"] = timestamp(clock.cluster_ms() + 1000 * DAY_SECONDS * view.number("days"))
+
     warnings = await _create_account(view, "Robot", name, spec)
     key = await view.api.call(keys.create_robot_key, keys.RobotKeyRequest(name))
     return view.render("secret", key=key, title=f"Robot {name}", back="/access/robots", warnings=warnings)
@@ -103,10 +110,10 @@ async def rotate_robot(view: View) -> Response:
     """Create a new key for a robot, and show it once."""
     name = view["name"]
     back = "/access/robots"
-    if question := view.confirm(
-        f"Replace the secret of {name}?", "Replace", back, ["The old one expires in 24 hours."]
-    ):
+    effects = ["The old one expires in 24 hours."]
+    if question := view.confirm(f"Replace the secret of {name}?", "Replace", back, effects):
         return question
+
     key = await view.api.call(keys.create_robot_key, keys.RobotKeyRequest(name))
     return view.render("secret", key=key, title=f"Robot {name}", back=back, warnings=())
 
@@ -116,10 +123,10 @@ async def delete_robot(view: View) -> Response:
     """Delete a robot and the role binding that was created with it."""
     name = view["name"]
     back = "/access/robots"
-    if question := view.confirm(
-        f"Delete the robot {name}?", "Delete", back, ["Every region refuses its keys at once."]
-    ):
+    effects = ["Every region refuses its keys at once."]
+    if question := view.confirm(f"Delete the robot {name}?", "Delete", back, effects):
         return question
+
     await view.api.call(resources.delete_resource, resources.ResourceDeletion("Robot", name))
     await _delete_binding(view, "robot", name)
     return view.redirect(back, f"Deleted the robot {name}.")
@@ -145,6 +152,7 @@ async def save_user(view: View) -> Response:
         raise Refusal(400, f"a password must have {MIN_PASSWORD_CHARACTERS} to {MAX_PASSWORD_CHARACTERS} characters")
     if not is_new and not view.form.get("confirmed"):
         raise Refusal(400, f"confirm that the sessions of {name} may end")
+
     warnings = await _create_account(view, "User", name, {}) if is_new else ()
     await view.api.call(accounts.set_password, accounts.PasswordChange(name, password))
     message = f"Created the user {name}." if is_new else f"Set the password of {name}, and ended that user's sessions."
@@ -157,10 +165,13 @@ async def delete_user(view: View) -> Response:
     name = view["name"]
     back = "/access/users"
     effects = ["Every region refuses the user's sessions and tokens at once."]
-    effects += ["The user can log in again if the identity provider allows it."] if "/" in name else []
-    effects += ["This is your own account."] if view.identity and view.identity.username == name else []
+    if "/" in name:
+        effects.append("The user can log in again if the identity provider allows it.")
+    if view.identity and view.identity.username == name:
+        effects.append("This is your own account.")
     if question := view.confirm(f"Delete the user {name}?", "Delete", back, effects):
         return question
+
     await view.api.call(accounts.delete_user, accounts.UserDeletion(name))
     await _delete_binding(view, "user", name)
     return view.redirect(back, f"Deleted the user {name}.")
@@ -178,7 +189,7 @@ async def _list(view: View, kind: str) -> Page[ResourceDocument]:
 
 async def _roles(view: View) -> list[str]:
     custom = await view.api.call(resources.list_resources, resources.ResourcesQuery(kind="Role"))
-    return [*BUILT_IN_ROLES, *(each.name for each in custom.items)]
+    return [*BUILT_IN_ROLES, *(role.name for role in custom.items)]
 
 
 def _globs(view: View) -> list[str]:
@@ -193,12 +204,13 @@ async def _create_account(view: View, kind: str, name: str, spec: dict[str, Any]
         globs = _globs(view) or [ALL_REPOSITORIES]
         binding = {"subjects": subjects, "role": view["role"], "repositories": globs}
         documents.append(ResourceDocument("RoleBinding", f"{kind.lower()}-{name}", binding, version=0))
+
     try:
         return (await view.api.call(resources.apply_resources, ApplyRequest(tuple(documents), OWNER))).warnings
     except Refusal as refusal:
-        if (field := refusal.problems[0].field).endswith("].version"):
-            taken = documents[field.startswith("resources[1]")]
-            raise Refusal(409, f"{taken.kind} {taken.name} exists already. Choose another name.") from refusal
+        for position, document in enumerate(documents):
+            if refusal.problems[0].field == f"resources[{position}].version":
+                raise Refusal(409, f"{document.kind} {document.name} exists already. Choose another name.") from refusal
         raise
 
 

@@ -49,6 +49,7 @@ async def run_retention(view: View) -> Response:
     effects = [*view["effects"].splitlines(), "The run can be undone within the rollback window."]
     if question := view.confirm("Run the retention policies?", "Remove", "/policies/preview", effects):
         return question
+
     request = api.RetentionRequest(view["repositories"], view["plan"], confirm=True)
     run = await view.api.call(api.run_retention, request)
     return _back(view, f"Removed {format_count(run.tags, 'tag')} and {format_count(run.manifests, 'manifest')}.")
@@ -60,6 +61,7 @@ async def undo_run(view: View) -> Response:
     effects = ["Its tags and images come back with their old age, so an unchanged policy removes them again."]
     if question := view.confirm(f"Undo run {view.number('run')}?", "Undo", "/policies", effects):
         return question
+
     done = await view.api.call(api.undo_retention_run, api.UndoRequest(view.number("run")))
     return _back(view, f"Restored {format_count(done.tags, 'tag')} and {format_count(done.manifests, 'manifest')}.")
 
@@ -79,6 +81,7 @@ async def remove_pin(view: View) -> Response:
     """Remove a pin."""
     if question := view.confirm("Remove the pin?", "Remove", "/policies", ["Policies can then remove the image."]):
         return question
+
     await view.api.call(pins.remove_pin, pins.UnpinRequest(view["name"]))
     return _back(view, "The pin was removed.")
 
@@ -88,16 +91,20 @@ async def purge(view: View) -> Response:
     """Purge a digest from all repositories."""
     digest = view["digest"].strip()
     plan = await view.api.call(purge_digest, PurgeRequest(digest, dry_run=True))
-    effects = [
-        f"From {each.repository}: {format_count(len(each.manifests), 'manifest')}, "
-        f"{format_count(len(each.blobs), 'blob')} and {format_count(len(each.tags), 'tag')}"
-        + (f" ({', '.join(each.tags[:MAX_LISTED])})" if each.tags else "")
-        for each in plan.repositories[:MAX_LISTED]
-    ]
-    effects += [f"The blob {each.digest} stays in {each.repository}" for each in plan.shared_blobs[:MAX_LISTED]]
+    effects = []
+    for content in plan.repositories[:MAX_LISTED]:
+        manifests = format_count(len(content.manifests), "manifest")
+        blobs = format_count(len(content.blobs), "blob")
+        tags = format_count(len(content.tags), "tag")
+        if content.tags:
+            tags += f" ({', '.join(content.tags[:MAX_LISTED])})"
+        effects.append(f"From {content.repository}: {manifests}, {blobs} and {tags}")
+    effects += [f"The blob {blob.digest} stays in {blob.repository}" for blob in plan.shared_blobs[:MAX_LISTED]]
+
     question = f"Permanently delete this from {format_count(len(plan.repositories), 'repository', 'repositories')}?"
     if confirmation := view.confirm(question, "Purge", "/policies", [*effects, "A purge cannot be undone."]):
         return confirmation
+
     result = await view.api.call(purge_digest, PurgeRequest(digest))
     outcome = f"{digest} was purged."
     if result.pending:

@@ -8,7 +8,7 @@ from consensus.model.rules import IMMUTABILITY_KIND, NAMING_KIND
 from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
-from node.features.content.resources import api as resources
+from node.features.content.resources.api import ResourcesQuery, list_resources
 from node.features.lifecycle.rules.api import QuotaQuery, list_quotas
 from node.features.lifecycle.rules.kinds import MAX_RULES
 
@@ -22,11 +22,9 @@ PAGES = PageGroup(
 @PAGES.get("/policies/tags")
 async def show_tag_rules(view: View) -> Response:
     """List the immutability rules and the tag naming rules."""
-    immutability, naming = [
-        (await view.api.call(resources.list_resources, resources.ResourcesQuery(kind=kind, limit=MAX_RULES))).items
-        for kind in (IMMUTABILITY_KIND, NAMING_KIND)
-    ]
-    return view.render("tag_rules", immutability=immutability, naming=naming)
+    immutability = await view.api.call(list_resources, ResourcesQuery(kind=IMMUTABILITY_KIND, limit=MAX_RULES))
+    naming = await view.api.call(list_resources, ResourcesQuery(kind=NAMING_KIND, limit=MAX_RULES))
+    return view.render("tag_rules", immutability=immutability.items, naming=naming.items)
 
 
 @PAGES.get("/policies/quotas")

@@ -20,7 +20,8 @@ PAGES = PageGroup(__file__, Tab("Webhooks", "/policies/webhooks", position=40, a
 @PAGES.get(_PATH)
 async def show_webhooks(view: View) -> Response:
     """List the webhooks."""
-    return view.render("webhooks", webhooks=(await view.api.call(api.list_webhooks, ApiRequest())).items, attempts=None)
+    listing = await view.api.call(api.list_webhooks, ApiRequest())
+    return view.render("webhooks", webhooks=listing.items, attempts=None)
 
 
 @PAGES.get(_PATH + "/{webhook}")
@@ -28,7 +29,7 @@ async def show_webhook(view: View) -> Response:
     """Show one webhook with its delivery log."""
     attempts = (await view.api.call(api.list_webhook_deliveries, api.WebhookRequest(view["webhook"]))).items
     statuses = (await view.api.call(api.list_webhooks, ApiRequest())).items
-    webhooks = [each for each in statuses if each.name == view["webhook"]]
+    webhooks = [status for status in statuses if status.name == view["webhook"]]
     return view.render("webhooks", webhooks=webhooks, attempts=attempts)
 
 
@@ -53,5 +54,6 @@ async def replay(view: View) -> Response:
     ]
     if question := view.confirm(f"Continue {name} after {position}?", "Continue", f"{_PATH}/{name}", effects):
         return question
+
     await view.api.call(api.replay_webhook, api.ReplayRequest(name, after))
     return view.redirect(f"{_PATH}/{name}", f"The webhook {name} continues after {position}.")

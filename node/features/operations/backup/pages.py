@@ -16,4 +16,5 @@ PAGES = PageGroup(__file__, Tab("Backups", "/operations/backups", position=20))
 @PAGES.get("/operations/backups")
 async def show_backups(view: View) -> Response:
     """Show the last run of each backup schedule."""
-    return view.render("backups", schedules=(await view.api.call(list_backup_schedules, ApiRequest())).schedules)
+    listing = await view.api.call(list_backup_schedules, ApiRequest())
+    return view.render("backups", schedules=listing.schedules)

@@ -17,7 +17,8 @@ PAGES = PageGroup(__file__, Tab("Drills", "/operations/drills", position=30))
 @PAGES.get("/operations/drills")
 async def show_drills(view: View) -> Response:
     """List the past drills."""
-    return view.render("drills", records=(await view.api.call(list_drill_reports, ApiRequest())).items)
+    listing = await view.api.call(list_drill_reports, ApiRequest())
+    return view.render("drills", records=listing.items)
 
 
 @PAGES.get("/operations/drills/{id}")

@@ -18,9 +18,8 @@ PAGES = PageGroup(__file__, Tab("Admission", "/security/admission", position=20,
 @PAGES.get("/security/admission")
 async def show_admission(view: View) -> Response:
     """List the policies and the exceptions, and on request one page of the tags that break the policies."""
-    call = view.api.call
     request = admission.AdmissionPreviewQuery(after=view["after"])
-    policies = await call(list_resources, ResourcesQuery(kind="AdmissionPolicy", limit=PAGE_SIZE))
-    exceptions = await call(list_resources, ResourcesQuery(kind="VulnerabilityException", limit=PAGE_SIZE))
-    preview = await call(admission.preview_admission, request) if view["preview"] else None
+    policies = await view.api.call(list_resources, ResourcesQuery(kind="AdmissionPolicy", limit=PAGE_SIZE))
+    exceptions = await view.api.call(list_resources, ResourcesQuery(kind="VulnerabilityException", limit=PAGE_SIZE))
+    preview = await view.api.call(admission.preview_admission, request) if view["preview"] else None
     return view.render("admission", policies=policies, exceptions=exceptions, preview=preview)

@@ -18,7 +18,7 @@ async def search_vulnerabilities(view: View) -> Response:
     """List the images that have a vulnerability, a package or a severity, or else those with a critical finding."""
     vulnerability = view["vulnerability"].strip()
     package = view["package"].strip()
-    severity = next((each for each in SEVERITIES if each == view["severity"]), None)
+    severity = next((level for level in SEVERITIES if level == view["severity"]), None)
     is_search = bool(vulnerability or package or severity)
     query = scanning.ContentQuery(vulnerability, package, severity or ("" if is_search else "critical"), view["after"])
     images = await view.api.call(scanning.search_contents, query) if view.can("pull") else None

@@ -35,7 +35,7 @@ async def show_report(view: View) -> Response:
 @PAGES.post("/scan")
 async def scan_now(view: View) -> Response:
     """Scan an image again."""
-    request = scanning.ScanRequest(view["repository"], view["digest"], force=True)
+    request = scanning.ScanRequest(view["repository"], view["digest"], rescan=True)
     report = await view.api.call(scanning.request_scan, request)
     return view.redirect(f"/security/images/{report.repository}@{report.digest}", "The scan has been requested.")
 

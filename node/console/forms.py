@@ -41,7 +41,10 @@ def _field(name: str, kind_schema: Mapping[str, Any], spec: Mapping[str, Any]) -
     schema = kind_schema["properties"][name]
     variants = schema.get("anyOf", [])
     non_null = [variant for variant in variants if variant.get("type") != "null"]
-    if len(non_null) == 1:
+    if "x-unit" in schema:
+        number, with_unit = non_null
+        schema = {**schema, **number, "examples": with_unit["examples"]}
+    elif len(non_null) == 1:
         schema = {**schema, **non_null[0]}
 
     items = schema.get("items") or {}

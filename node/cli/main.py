@@ -9,7 +9,6 @@ This module imports only the declarations of the commands, so that `meridian --h
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
 
 import click
 
@@ -30,11 +29,11 @@ def _print_version(ctx: click.Context, _: click.Parameter, requested: bool) -> N
         ctx.exit()
 
 
-def _load_kinds() -> Sequence[object]:
+def _load_kinds() -> object:
     """Return the kinds of all features. Commands call this through `node.client.options.resource_kinds`."""
-    from node.features.loaded import KINDS
+    from node.features.loaded import KIND_CATALOG
 
-    return KINDS
+    return KIND_CATALOG
 
 
 @click.group(

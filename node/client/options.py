@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -19,7 +19,7 @@ from node.config.loader import environment
 from node.units import parse_duration, parse_size
 
 if TYPE_CHECKING:
-    from node.resources.kinds import ResourceKind
+    from node.resources.kinds import KindCatalog
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -82,9 +82,9 @@ class Size(click.ParamType[int]):
         return size_bytes
 
 
-def resource_kinds() -> Sequence[ResourceKind[Any]]:
+def resource_kinds() -> KindCatalog:
     """Return the resource kinds of all features, which the root command provides. This loads the server's code."""
-    load_kinds: Callable[[], Sequence[ResourceKind[Any]]] = click.get_current_context().obj
+    load_kinds: Callable[[], KindCatalog] = click.get_current_context().obj
     return load_kinds()
 
 

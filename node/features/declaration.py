@@ -16,15 +16,25 @@ if TYPE_CHECKING:
     from node.management.hooks import GatewayHooks, HookContext
     from node.management.operation import Operation
     from node.management.services import Services
-    from node.resources.kinds import ResourceKind
+    from node.resources.kinds import InternalKind, ResourceKind
     from node.telemetry.feature_metrics import Counter, Gauge
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerParts:
-    """The resource kinds, controllers, API operations and calls between members that a package provides."""
+    """What a feature adds to a running node.
+
+    Attributes:
+        kinds, internal_kinds: The kinds of resource that users apply, and those that only the cluster writes.
+        controllers: Background jobs, which the maintenance process runs.
+        operations, pages: The routes of the management API, and the console pages that call them.
+        metrics: Each gateway creates these at start-up, and the reference documentation lists them.
+        peer_calls: The calls that this member answers for other members.
+        gateway_hooks: Creates the feature's hooks. Each gateway calls it once at start-up.
+    """
 
     kinds: tuple[ResourceKind[Any], ...] = ()
+    internal_kinds: tuple[InternalKind, ...] = ()
     controllers: tuple[Controller, ...] = ()
     operations: tuple[Operation[Any, Any], ...] = ()
     pages: tuple[PageGroup, ...] = ()

@@ -4,10 +4,13 @@ Importing it loads the features' server code. The fork server does so once, so n
 """
 
 from node.features.enabled import FEATURES
+from node.resources.kinds import KindCatalog
 
 PARTS = tuple(feature.server_parts() for feature in FEATURES)
 
 KINDS = tuple(kind for parts in PARTS for kind in parts.kinds)
+INTERNAL_KINDS = tuple(kind for parts in PARTS for kind in parts.internal_kinds)
+KIND_CATALOG = KindCatalog(KINDS, INTERNAL_KINDS)
 CONTROLLERS = tuple(controller for parts in PARTS for controller in parts.controllers)
 OPERATIONS = tuple(operation for parts in PARTS for operation in parts.operations)
 PAGES = tuple(group for parts in PARTS for group in parts.pages)

@@ -29,12 +29,11 @@ from node.cluster.membership import MemberView, open_member_view
 from node.cluster.store_owner import StoreGuard
 from node.cluster.this_member import ThisMember
 from node.config.schema import Config
-from node.features.loaded import CONTROLLERS
+from node.features.loaded import CONTROLLERS, KIND_CATALOG
 from node.features.operations.regions.controller import hand_over
 from node.features.placement.gc.collector import run_gc
 from node.features.placement.residency.enforcer import ResidencyEnforcer
 from node.features.placement.scrub.scrub import start_scrub
-from node.features.security.inspection.sandbox import SCRATCH_DIRECTORY
 from node.maintenance.certificate_expiry import report_certificate_expiry
 from node.maintenance.clock_skew import ClockSkewCheck
 from node.maintenance.upload_purge import run_upload_purge, run_with_restarts
@@ -44,7 +43,7 @@ from node.metadata.rpc import MetadataClient
 from node.metadata.watch import StateWatch
 from node.replicator.rpc import ReplicatorClient
 from node.runtime.identity import IdentityError, NodeIdentity
-from node.runtime.launch import ProcessSpec
+from node.runtime.launch import SCRATCH_DIRECTORY, ProcessSpec
 from node.runtime.majority_time import MajorityTimeFile
 from node.storage.base import NodeStore
 from node.storage.factory import open_store, open_uploads, wait_until_initialized
@@ -165,6 +164,7 @@ def _metadata_jobs(
             is_clock_in_sync=clocks.is_in_sync,
             started_ms=launch.started_ms,
             inventory=inventory_file(config, launch.incarnation) if config.cluster.members else None,
+            kinds=KIND_CATALOG,
             audit=audit,
         )
         await run_controllers(CONTROLLERS, replace(context, store_guard=guard))

@@ -35,6 +35,7 @@ from node.registry.artifacts import ArtifactWriter
 from node.registry.checks import ContentChecks
 from node.registry.purposes import Purpose, Requester
 from node.resources.keys import KeyFiles, Keyring
+from node.resources.kinds import KindCatalog
 from node.telemetry.audit import Auditor, no_audit
 
 if TYPE_CHECKING:
@@ -68,6 +69,8 @@ class Controller:
 
     A job about its own member may set `on_every_member`. It then runs on all members, with or without a quorum.
     Controllers stop while the blob store belongs to another cluster, except for those that clear `needs_store`.
+
+    A controller that stores event cursors itself returns them from `own_cursors`, so that trimming waits for them.
     """
 
     name: str
@@ -75,6 +78,7 @@ class Controller:
     since: int = INITIAL_CLUSTER_VERSION
     on_every_member: bool = False
     needs_store: bool = True
+    own_cursors: Callable[[ReadTxn], Sequence[int]] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,7 +86,7 @@ class ControllerContext:
     """A controller's access to the cluster. Create it with `create_context`.
 
     `read` runs a query on this node's state. `is_clock_in_sync` returns whether a majority of the members agree with
-    this node's clock; check it before deleting anything by age. `controllers` names all controllers of this build.
+    this node's clock; check it before deleting anything by age. `controllers` and `kinds` are those of this build.
     `inventory` is the file of `node.cluster.inventory_db`, which a standalone node does not have. `started_ms` is
     the Unix time at which the node started.
     """
@@ -101,8 +105,9 @@ class ControllerContext:
     artifacts: ArtifactWriter
     inventory: Path | None
     started_ms: int
+    kinds: KindCatalog
     audit: Auditor
-    controllers: tuple[str, ...] = ()
+    controllers: tuple[Controller, ...] = ()
     name: str = ""
 
     @property
@@ -233,6 +238,7 @@ def create_context(  # noqa: PLR0913
     uploads: UploadStore,
     is_clock_in_sync: Callable[[], Awaitable[bool]],
     started_ms: int,
+    kinds: KindCatalog,
     inventory: Path | None = None,
     audit: Auditor = no_audit,
 ) -> ControllerContext:
@@ -253,13 +259,14 @@ def create_context(  # noqa: PLR0913
         artifacts=ArtifactWriter(uploads, blobs, proposer, ContentChecks(config.node.region, read)),
         inventory=inventory,
         started_ms=started_ms,
+        kinds=kinds,
         audit=audit,
     )
 
 
 async def run_controllers(controllers: Sequence[Controller], context: ControllerContext) -> None:
     """Run the controllers until cancelled."""
-    context = replace(context, controllers=tuple(controller.name for controller in controllers))
+    context = replace(context, controllers=tuple(controllers))
     on_leader = [controller for controller in controllers if not controller.on_every_member]
     async with task_group() as group:
         for controller in controllers:

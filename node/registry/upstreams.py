@@ -25,8 +25,8 @@ class UpstreamAccess:
     the stored content cannot answer the request.
     """
 
-    def is_cached(self, repository: RepositoryName) -> bool:
-        """Return whether a repository caches an upstream."""
+    def is_cached(self, repository: RepositoryName, txn: ReadTxn | None = None) -> bool:
+        """Return whether a repository caches an upstream. Outside the event loop's thread, pass a transaction."""
         return False
 
     def for_host(self, repository: RepositoryName, host: str) -> RepositoryName:

@@ -116,3 +116,33 @@ class ResourceKind(Generic[S]):
         """Decode a stored spec and leave out its secret and hidden fields."""
         omitted = (*self.secret_fields, HIDDEN_FIELD)
         return {name: value for name, value in msgspec.json.decode(spec).items() if name not in omitted}
+
+
+@dataclass(frozen=True, slots=True)
+class InternalKind:
+    """A kind of resource that only the cluster writes, and that the API does not expose.
+
+    Such resources usually describe the cluster that wrote them, so a restore drops them unless `is_restored` is set.
+    """
+
+    name: str
+    is_restored: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class KindCatalog:
+    """The kinds of all features. Raises ValueError if two have the same name, because they share one table."""
+
+    public: tuple[ResourceKind[Any], ...]
+    internal: tuple[InternalKind, ...]
+
+    def __post_init__(self) -> None:
+        names = [kind.name for kind in self.public] + [kind.name for kind in self.internal]
+        for name in names:
+            if names.count(name) > 1:
+                raise ValueError(f"the resource kind {name} is declared more than once")
+
+    @property
+    def restored_names(self) -> list[str]:
+        """The names of the kinds whose resources a restore keeps."""
+        return [kind.name for kind in self.public] + [kind.name for kind in self.internal if kind.is_restored]

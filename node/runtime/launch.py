@@ -33,6 +33,7 @@ STARTED = b"0"
 READY = b"1"
 FAILED = b"!"
 MAX_REPORT_BYTES = 2048
+SCRATCH_DIRECTORY = "scratch"  # In the data directory. The maintenance process empties it when it starts.
 
 
 class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, cast
 
 from consensus.replica import Replica
 from consensus.system import clock
+from node.features.loaded import KIND_CATALOG
 from node.management.controllers import ControllerContext, create_context
 from node.metadata.rpc import MetadataClient
 from node.metadata.service import MetadataService
@@ -51,6 +52,7 @@ def controller_context(api: ManagedNode, name: str = "audit") -> ControllerConte
         blobs=api.node.blobs,
         uploads=api.node.uploads,
         is_clock_in_sync=lambda: asyncio.sleep(0, True),
+        kinds=KIND_CATALOG,
         started_ms=clock.wall_ms(),
     )
     return replace(context, name=name, proposer=api.services.proposer)

@@ -13,6 +13,7 @@ import pytest
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, descriptor_of, digest_of
 from chaos.harness.node import NodeProcess
 from consensus.state.view import StateReader
+from node.features.loaded import KIND_CATALOG
 from node.features.operations.divergence.salvage import Salvage
 from node.runtime.identity import NodeIdentity
 from node.storage.filesystem import FilesystemStore
@@ -31,7 +32,7 @@ async def replay(node: NodeProcess, halted: Path) -> dict[str, str]:
     blobs = FilesystemStore.at(halted / "blobs", store_id=identity.store_id, min_free_bytes=0)
     with closing(blobs), closing(StateReader(halted / "state")) as reader, reader.snapshot() as txn:
         async with httpx.AsyncClient(base_url=f"http://{node.address}", trust_env=False, timeout=60) as http:
-            writes = await Salvage(txn, blobs, http, replay=True).run()
+            writes = await Salvage(txn, blobs, http, kinds=KIND_CATALOG, replay=True).run()
     return {each.name.removeprefix("team/app"): each.status for each in writes}
 
 

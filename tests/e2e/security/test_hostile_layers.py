@@ -13,7 +13,7 @@ import zstandard
 
 from chaos.harness import procfs
 from chaos.harness.node import NodeProcess
-from node.features.security.inspection.sandbox import SCRATCH_DIRECTORY
+from node.runtime.launch import SCRATCH_DIRECTORY
 from tests.support.content import MIB
 from tests.support.nodes import running_node
 from tests.support.security.images import image_of, python_image

@@ -15,6 +15,7 @@ from consensus.errors import LogUnavailable
 from consensus.state.commands import ResourceWrite, SaveCursor, TrimEvents, WriteResources
 from consensus.state.events import controller_cursor
 from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
+from node.features.loaded import KIND_CATALOG
 from node.features.operations.members import upgrade
 from node.management import controllers
 from node.management.controllers import Controller, ControllerContext, run_controllers
@@ -93,6 +94,7 @@ def context_of(api: ManagedNode, metadata: FakeMetadata) -> ControllerContext:
         proposer=api.services.proposer,
         cluster=api.services.cluster,
         keyring=api.keyring,
+        kinds=KIND_CATALOG,
         is_clock_in_sync=lambda: asyncio.sleep(0, True),
     )
 
@@ -152,7 +154,7 @@ async def test_controller_that_returns_runs_again_only_in_a_new_term(api: Manage
     names: list[tuple[str, tuple[str, ...]]] = []
 
     async def run_once(context: ControllerContext) -> None:
-        names.append((context.name, context.controllers))
+        names.append((context.name, tuple(controller.name for controller in context.controllers)))
 
     async with running(api, Controller("once", run_once), Controller("job", Job())) as metadata:
         await metadata.wait_for_polls()

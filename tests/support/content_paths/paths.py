@@ -23,6 +23,7 @@ from node.api.oci.app import create_app
 from node.api.oci.context import AccessControl
 from node.config.schema import Config, NodeConfig, StorageConfig
 from node.features.lifecycle.webhooks.controller import deliver_webhooks
+from node.features.loaded import KIND_CATALOG
 from node.features.operations.backup.archive import BackupArchive, open_archive
 from node.features.operations.backup.create import CreatedBackup, create_backup
 from node.features.operations.backup.restore import restore_backup
@@ -112,7 +113,7 @@ async def restore(site: Site) -> bool:
     site.node.audited.clear()
     node = NodeConfig(data_dir=str(site.directory / "restored"), region="us")
     config = Config(node=node, storage=StorageConfig(min_free_bytes=0))
-    await restore_backup(config, archive, created.manifest, lambda *_: None, allow_missing=True)
+    await restore_backup(config, archive, created.manifest, lambda *_: None, kinds=KIND_CATALOG, allow_missing=True)
     return any(path.read_bytes() == LAYER for path in (config.data / "blobs").rglob("*") if path.is_file())
 
 
@@ -127,7 +128,7 @@ async def salvage(site: Site) -> bool:
     transport = httpx.ASGITransport(with_management(for_members, site.node.admin.socket_app))
     async with httpx.AsyncClient(transport=transport, base_url="http://cluster") as http:
         with halted.node.state_reader.snapshot() as txn:
-            await Salvage(txn, halted.node.blobs, http, replay=True).run()
+            await Salvage(txn, halted.node.blobs, http, kinds=KIND_CATALOG, replay=True).run()
     return await site.has_tag(APP)
 
 
@@ -313,7 +314,7 @@ async def _back_up(site: Site, region: str) -> tuple[BackupArchive, CreatedBacku
         services.config, services.state, site.node.admin.node.blobs, services.cluster, audit=services.audit
     )
     archive = await site.stack.enter_async_context(open_archive(str(site.directory / "backup"), "", create=True))
-    return archive, await create_backup(source, archive, lambda *_: None, region=region)
+    return archive, await create_backup(source, archive, lambda *_: None, kinds=KIND_CATALOG, region=region)
 
 
 async def _run_job(site: Site, kind: JobKind, scanner: str = "") -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import httpx
 
 from chaos.harness.node import NodeProcess
-from node.features.security.inspection.sandbox import SCRATCH_DIRECTORY
+from node.runtime.launch import SCRATCH_DIRECTORY
 from tests.support.cli import meridian
 from tests.support.management import document
 from tests.support.oci_client import push_blob, retry_on_503

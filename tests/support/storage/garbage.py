@@ -17,6 +17,7 @@ from consensus.system import clock
 from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
 from node.config.schema import Config, GcConfig, NodeConfig
+from node.features.loaded import KIND_CATALOG
 from node.features.placement.gc.collector import AsyncPredicate, GarbageCollector
 from node.features.placement.gc.controller import CONTROLLER
 from node.management.controllers import ControllerContext, create_context
@@ -104,6 +105,7 @@ class StoreWithLog:
             blobs=self.store,
             uploads=self.stores().uploads,
             is_clock_in_sync=is_clock_in_sync,
+            kinds=KIND_CATALOG,
             started_ms=clock.wall_ms(),
         )
 

@@ -25,10 +25,8 @@ from consensus.state.history import plan_restore
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
-from node.config.schema import RegistryConfig
 from node.errors import Conflict, Gone, InvalidRequest, NotFound, Problem, RuleViolated, TooLarge
 from node.features.content.catalog.api import require_repository
-from node.features.registries.upstreams.kinds import route_of
 from node.management.operation import operation
 from node.management.services import Services
 from node.registry.checks import ROLLBACK_ACTIONS, require_access
@@ -105,7 +103,7 @@ async def roll_back_tags(services: Services, request: RollbackRequest) -> Rollba
     require_access(requester, request.repositories, *ROLLBACK_ACTIONS)
     config = services.config.registry
     await services.read(events.latest_cursor)  # From now on, the local state has every acknowledged change.
-    planned = await services.this_member.read(partial(_plan, request, config))
+    planned = await services.this_member.read(partial(_plan, request, services))
     changes = tuple(change for _, change in planned)
     plan = hashlib.sha256(msgspec.json.encode(changes)).hexdigest()
     if request.plan not in ("", plan):
@@ -130,14 +128,14 @@ async def roll_back_tags(services: Services, request: RollbackRequest) -> Rollba
     return RollbackResult(dry_run=request.dry_run, changes=changes, plan=plan)
 
 
-def _plan(request: RollbackRequest, config: RegistryConfig, txn: ReadTxn) -> list[tuple[TagMove, TagRollback]]:
+def _plan(request: RollbackRequest, services: Services, txn: ReadTxn) -> list[tuple[TagMove, TagRollback]]:
     if request.at and request.to:
         raise InvalidRequest(Problem("give either a digest or a time, not both", "to"))
     if not _is_glob(request.repositories):
         require_repository(txn, request.repositories)
     moves = _moves_to_time(txn, request, request.at) if request.at else [_single_move(txn, request)]
     visited: set[tuple[int, Digest]] = set()
-    planned = ((move, _describe(txn, move, config, visited)) for move in moves)
+    planned = ((move, _describe(txn, move, services, visited)) for move in moves)
     # A tag that stays where it is can still need a child manifest to be restored.
     return [(move, change) for move, change in planned if move.current != move.target or change.restored_manifests]
 
@@ -185,7 +183,8 @@ def _move(txn: ReadTxn, repository: RepositoryName, tag: Tag, target: Digest | N
     return TagMove(repository, tag, current.digest if current else None, target)
 
 
-def _describe(txn: ReadTxn, move: TagMove, config: RegistryConfig, visited: set[tuple[int, Digest]]) -> TagRollback:
+def _describe(txn: ReadTxn, move: TagMove, services: Services, visited: set[tuple[int, Digest]]) -> TagRollback:
+    config = services.config.registry
     restored = 0
     problem = ""
     if move.target:
@@ -196,7 +195,7 @@ def _describe(txn: ReadTxn, move: TagMove, config: RegistryConfig, visited: set[
                 repository=repository,
                 digest=move.target,
                 visited=visited,
-                sparse=config.sparse_indexes or route_of(txn, move.repository) is not None,
+                sparse=config.sparse_indexes or services.registry.upstreams.is_cached(move.repository, txn),
             )
         )
         restored = len(plan.restores)

@@ -1,6 +1,6 @@
 """The controller that trims old events, by age and by count.
 
-Trimming waits for controllers and webhooks that have not handled an event yet, but only up to a limit, so that a stuck
+Trimming waits for controllers that have not handled an event yet, but only up to a limit, so that a stuck
 one cannot fill the disk. Beyond that limit it misses events, and this is logged and counted.
 """
 
@@ -15,7 +15,6 @@ import msgspec
 from consensus.model.history import DAY_SECONDS, HISTORY_POLICY_KIND, HistoryPolicy
 from consensus.state import events
 from consensus.state.commands import TrimEvents
-from consensus.state.notifications.webhooks import webhook_progress
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.management.controllers import Controller, ControllerContext
@@ -59,7 +58,7 @@ def history_policy(txn: ReadTxn) -> tuple[HistoryPolicy, int]:
     return HISTORY_POLICY.get(txn) or HistoryPolicy(), txn.kind_mod_index(HISTORY_POLICY_KIND)
 
 
-def plan_trim(txn: ReadTxn, controllers: tuple[str, ...], now_ms: int) -> Trim | None:
+def plan_trim(txn: ReadTxn, controllers: tuple[Controller, ...], now_ms: int) -> Trim | None:
     """Return the next batch to trim, or None if all events are to be kept."""
     policy, version = history_policy(txn)
     oldest = events.anchor(txn).cursor
@@ -75,9 +74,16 @@ def plan_trim(txn: ReadTxn, controllers: tuple[str, ...], now_ms: int) -> Trim |
                 break
         return upto
 
-    cursors = {name: cursor for name in controllers if (cursor := events.controller_cursor(txn, name)) is not None}
-    webhooks = [each.cursor for each in webhook_progress(txn).values()]  # Their senders report the events they miss.
-    handled = min([last_expired(policy.event_retention_seconds, policy.max_events), *cursors.values(), *webhooks])
+    cursors: dict[str, int] = {}
+    own_cursors: list[int] = []  # Their controllers report the events that they miss.
+    for controller in controllers:
+        saved = events.controller_cursor(txn, controller.name)
+        if saved is not None:
+            cursors[controller.name] = saved
+        if controller.own_cursors:
+            own_cursors += controller.own_cursors(txn)
+
+    handled = min([last_expired(policy.event_retention_seconds, policy.max_events), *cursors.values(), *own_cursors])
     forced = last_expired(policy.event_retention_seconds + MAX_WAIT_SECONDS, MAX_WAIT_FACTOR * policy.max_events)
     upto = max(handled, forced)
     missed = {name: upto - max(cursor, oldest) for name, cursor in cursors.items() if cursor < upto}

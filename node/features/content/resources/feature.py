@@ -5,6 +5,8 @@ from node.features.declaration import Command, Feature, ServerParts
 
 def _server_parts() -> ServerParts:
     from node.features.content.resources import api, pages
+    from node.resources.keys import KEY_KIND
+    from node.resources.kinds import InternalKind
 
     return ServerParts(
         operations=(
@@ -17,6 +19,7 @@ def _server_parts() -> ServerParts:
             api.apply_resources,
         ),
         pages=(pages.PAGES,),
+        internal_kinds=(InternalKind(KEY_KIND, is_restored=True),),
     )
 
 

@@ -6,9 +6,11 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.auth import kinds
+    from node.auth import kinds, signing_keys
     from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY
+    from node.auth.state import EXTERNAL_USER
     from node.features.identity.access import accounts, first_admin, keys, login_pages, pages, sessions, signing
+    from node.resources.kinds import InternalKind
 
     providers = (OIDC_PROVIDER, LDAP_PROVIDER)
     provider_names = tuple(kind.name for kind in providers)
@@ -45,6 +47,7 @@ def _server_parts() -> ServerParts:
             signing.rotate_signing_key,
         ),
         pages=(login_pages.PAGES, pages.PAGES),
+        internal_kinds=(InternalKind(EXTERNAL_USER, is_restored=True), InternalKind(signing_keys.KIND)),
     )
 
 

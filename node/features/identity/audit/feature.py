@@ -5,6 +5,7 @@ from node.features.declaration import Command, Feature, ServerParts
 
 def _server_parts() -> ServerParts:
     from node.features.identity.audit import chain, checkpoints, export, files, metrics, pages, query
+    from node.resources.kinds import InternalKind
 
     return ServerParts(
         controllers=(checkpoints.CONTROLLER, export.EVENT_CONTROLLER, export.FILE_CONTROLLER, files.CONTROLLER),
@@ -17,6 +18,10 @@ def _server_parts() -> ServerParts:
         peer_calls=(query.audit_requests, chain.audit_chain),
         metrics=metrics.METRICS,
         pages=(pages.PAGES,),
+        internal_kinds=(
+            InternalKind(checkpoints.CHECKPOINT_KIND, is_restored=True),
+            InternalKind(checkpoints.SIGNER_KIND, is_restored=True),
+        ),
     )
 
 

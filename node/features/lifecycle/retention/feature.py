@@ -4,7 +4,8 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.lifecycle.retention import api, kinds, metrics, pages, pins, pulls, purge, schedule
+    from node.features.lifecycle.retention import api, kinds, metrics, pages, pins, pulls, purge, runs, schedule
+    from node.resources.kinds import InternalKind
 
     return ServerParts(
         kinds=(kinds.RETENTION_POLICY, kinds.PIN),
@@ -23,6 +24,7 @@ def _server_parts() -> ServerParts:
         metrics=metrics.METRICS,
         pages=(pages.PAGES,),
         gateway_hooks=pulls.gateway_hooks,
+        internal_kinds=(InternalKind(runs.RUN_KIND),),
     )
 
 

@@ -215,4 +215,8 @@ def _publish_metrics(senders: dict[str, _Sender], progress: dict[str, WebhookPro
     WEBHOOK_FAILING.replace_series(failing_seconds)
 
 
-CONTROLLER = Controller("webhooks", deliver_webhooks)
+def _cursors(txn: ReadTxn) -> list[int]:
+    return [progress.cursor for progress in webhook_progress(txn).values()]
+
+
+CONTROLLER = Controller("webhooks", deliver_webhooks, own_cursors=_cursors)

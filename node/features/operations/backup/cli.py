@@ -17,7 +17,7 @@ from consensus.model.policy import RegionName
 from node.client.api import ApiClient
 from node.client.connection import load_config, pass_client
 from node.client.node import stopped_node
-from node.client.options import config_option, find_config
+from node.client.options import config_option, find_config, resource_kinds
 from node.client.output import json_option, row_of, show_json, show_table, warn
 from node.config.loader import environment, load
 from node.features.operations.backup.archive import BackupManifest, open_archive
@@ -98,7 +98,7 @@ def create(destination: str, region: str, passphrase: str, path: Path | None, as
 
     async def run(show: ShowProgress) -> CreatedBackup:
         async with open_source(config) as source, open_archive(destination, passphrase, create=True) as archive:
-            return await create_backup(source, archive, show, region=region)
+            return await create_backup(source, archive, show, kinds=resource_kinds(), region=region)
 
     with _progress("copying") as show:
         result = _run(run(show))
@@ -253,7 +253,9 @@ def restore(
         begin_restore(config)
         async with open_archive(destination, passphrase) as archive:
             manifest = await choose_backup(archive, backup_id)
-            return await restore_backup(config, archive, manifest, show, allow_missing=allow_missing)
+            return await restore_backup(
+                config, archive, manifest, show, kinds=resource_kinds(), allow_missing=allow_missing
+            )
 
     with stopped_node(config), _progress("restoring") as show:
         manifest, cluster_id, missing = _run(run(show))

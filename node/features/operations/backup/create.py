@@ -40,6 +40,7 @@ from node.features.operations.backup.streams import (
     read_file,
     verified,
 )
+from node.resources.kinds import KindCatalog
 
 LOCK_POLL_SECONDS = 0.5
 PASSES = 2  # The second pass retries the blobs whose members were restarting, for example.
@@ -55,7 +56,13 @@ class CreatedBackup(NamedTuple):
 
 
 async def create_backup(
-    source: BackupSource, archive: BackupArchive, show: ShowProgress, *, region: str = "", schedule: str = ""
+    source: BackupSource,
+    archive: BackupArchive,
+    show: ShowProgress,
+    *,
+    kinds: KindCatalog,
+    region: str = "",
+    schedule: str = "",
 ) -> CreatedBackup:
     """Back up to a destination in `region`, by default the node's. Several backups may run at once.
 
@@ -76,7 +83,7 @@ async def create_backup(
         repositories = await asyncio.to_thread(state.repositories_by_blob, path)
         denied = await state.denied_blobs(repositories, partial(source.authorize, region))
         grant_for = partial(_grant_for, source, region, repositories)
-        key_ids = await asyncio.to_thread(state.secret_key_ids, path)
+        key_ids = await asyncio.to_thread(state.secret_key_ids, path, kinds)
         keys = {each: key for each in {*key_ids.values()} if archive.cipher and (key := await source.key(each))}
         async with archive.lock("create") as lock:
             while await archive.other_locks(lock, "prune"):  # noqa: ASYNC110
@@ -88,7 +95,7 @@ async def create_backup(
             stored = {digest: size for digest, size in wanted.items() if digest not in failed}
             unavailable = await asyncio.to_thread(state.images_of, path, failed.keys() - denied)
             excluded = await asyncio.to_thread(state.images_of, path, denied)
-            await asyncio.to_thread(state.detach, path, stored)
+            await asyncio.to_thread(state.detach, path, kinds, stored)
             state_digest, state_bytes = await asyncio.to_thread(_describe, path)
             await archive.write(STATES + backup_id, read_file(path), state_bytes)
             if await _absent(archive, stored):  # For example, this process was suspended until its lock expired.

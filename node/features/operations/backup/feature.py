@@ -5,6 +5,7 @@ from node.features.declaration import Command, Feature, ServerParts
 
 def _server_parts() -> ServerParts:
     from node.features.operations.backup import metrics, pages, schedule
+    from node.resources.kinds import InternalKind
 
     return ServerParts(
         kinds=(schedule.BACKUP_SCHEDULE,),
@@ -12,6 +13,7 @@ def _server_parts() -> ServerParts:
         operations=(schedule.list_backup_schedules,),
         metrics=metrics.METRICS,
         pages=(pages.PAGES,),
+        internal_kinds=(InternalKind(schedule.STATUS_KIND),),
     )
 
 

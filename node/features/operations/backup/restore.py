@@ -40,6 +40,7 @@ from node.metadata import offline
 from node.registry.purposes import Purpose, Requester
 from node.registry.rules import Addition
 from node.resources.keys import id_of
+from node.resources.kinds import KindCatalog
 from node.runtime.data_swap import swap_entries
 from node.runtime.identity import ADOPT_STORE_FILE, RESTORE_DIRECTORY, NodeIdentity
 from node.storage.base import NodeStore, StoreRecord
@@ -92,7 +93,13 @@ async def choose_backup(archive: BackupArchive, backup_id: str = "") -> BackupMa
 
 
 async def restore_backup(
-    config: Config, archive: BackupArchive, manifest: BackupManifest, show: ShowProgress, *, allow_missing: bool = False
+    config: Config,
+    archive: BackupArchive,
+    manifest: BackupManifest,
+    show: ShowProgress,
+    *,
+    kinds: KindCatalog,
+    allow_missing: bool = False,
 ) -> RestoredBackup:
     """Restore a backup into a locked data directory. Blobs that an earlier attempt has restored are kept.
 
@@ -128,7 +135,7 @@ async def restore_backup(
         for digest in await _restore_blobs(archive, store, sizes, show):
             del sizes[digest]
         images = missing_images("their files are damaged or missing, as `meridian backup verify` shows")
-        state.detach(path, sizes, store.store_id, identity.cluster_id)
+        state.detach(path, kinds, sizes, store.store_id, identity.cluster_id)
         _install(config.data, identity, manifest, path)
     if config.cluster.members:
         with offline.new_cluster(config, identity):

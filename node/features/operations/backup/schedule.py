@@ -147,7 +147,9 @@ async def _run(context: ControllerContext, stored: StoredResource, previous: Sch
     )
     try:
         async with await _open_destination(context, name, spec) as archive, open_source(config) as source:
-            created = await create_backup(source, archive, lambda *_: None, region=spec.region or "", schedule=name)
+            created = await create_backup(
+                source, archive, lambda *_: None, region=spec.region or "", kinds=context.kinds, schedule=name
+            )
             status = replace(status, backup=created.manifest.id, denied_images=len(created.denied_images))
             if images := created.unavailable_images:
                 reason = f"no reachable member has the blobs of {len(images)} images, such as {images[0]}"

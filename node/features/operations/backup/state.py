@@ -27,19 +27,13 @@ from consensus.errors import InvalidName, StateRejected, VersionUnsupported
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.cluster import stored_membership
 from consensus.state.resources import list_resources
-from consensus.state.scans.commands import FEED_KIND
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from consensus.version import INITIAL_CLUSTER_VERSION
-from node.auth.state import EXTERNAL_USER
 from node.errors import RegionDenied
-from node.features.identity.audit.checkpoints import CHECKPOINT_KIND, SIGNER_KIND
 from node.features.operations.backup.streams import DamagedContent
-from node.features.security.advisories.feeds import TASK_KIND
 from node.registry.checks import ContentChecks
-from node.resources.keys import KEY_KIND
-
-_KEPT_INTERNAL_KINDS = (KEY_KIND, EXTERNAL_USER, CHECKPOINT_KIND, SIGNER_KIND, FEED_KIND, TASK_KIND)
+from node.resources.kinds import KindCatalog
 
 _SCHEMA = "SELECT type, name, iif(type = 'trigger', sql, '') FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*'"
 _IMAGES = """
@@ -156,25 +150,21 @@ def images_of(path: Path, digests: Iterable[Digest]) -> dict[Digest, list[str]]:
         }
 
 
-def secret_key_ids(path: Path) -> dict[str, str]:
+def secret_key_ids(path: Path, kinds: KindCatalog) -> dict[str, str]:
     """Return the id of the key that encrypts each secret field of a resource, by the field's description."""
-    from node.features.loaded import KINDS  # That module imports this package.
-
     with _open(path) as connection, ReadTxn(connection, 0, {}) as txn:
         return {
             kind.secret_purpose(stored.name, field): value.partition(":")[0]
-            for kind in KINDS
+            for kind in kinds.public
             for stored in (list_resources(txn, kind.name) if kind.secret_fields else ())
             for field, value in msgspec.json.decode(stored.spec).items()
             if field in kind.secret_fields
         }
 
 
-def detach(path: Path, blobs: Iterable[Digest], store_id: str = "", cluster_id: str = "") -> None:
+def detach(path: Path, kinds: KindCatalog, blobs: Iterable[Digest], store_id: str = "", cluster_id: str = "") -> None:
     """Remove everything that describes the old cluster, and record one store that has exactly `blobs`."""
-    from node.features.loaded import KINDS
-
-    kept = msgspec.json.encode([*_KEPT_INTERNAL_KINDS, *(kind.name for kind in KINDS)]).decode()
+    kept = msgspec.json.encode(kinds.restored_names).decode()
     with _open(path) as connection:
         connection.execute("PRAGMA secure_delete = ON")
         connection.execute("BEGIN")

@@ -17,7 +17,7 @@ import click
 from consensus.system import clock
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import open_client, pass_client
-from node.client.options import Duration, config_option, find_config
+from node.client.options import Duration, config_option, find_config, resource_kinds
 from node.client.output import json_option, row_of, show_json, show_table, warn
 from node.config.addresses import reachable_address
 from node.config.loader import environment, load
@@ -162,7 +162,9 @@ async def _salvage(config: Config, source: Path, server: str | None, *, replay: 
         reader = stack.enter_context(closing(StateReader(copy / "state")))
         txn = stack.enter_context(reader.snapshot())
         http = await _connect(config, get_membership(txn), server, stack)
-        return await Salvage(txn, await open_store(config, identity, stack), http, replay=replay).run()
+        return await Salvage(
+            txn, await open_store(config, identity, stack), http, kinds=resource_kinds(), replay=replay
+        ).run()
 
 
 async def _connect(

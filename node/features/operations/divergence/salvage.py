@@ -23,8 +23,8 @@ from consensus.state.events import Event, EventType
 from consensus.state.resources import get_resource
 from consensus.state.view import ReadTxn
 from node.features.content.history.events import EventPage, EventRecord
-from node.features.loaded import KINDS
 from node.management.operation import PREFIX
+from node.resources.kinds import KindCatalog
 from node.schemas.api import MAX_PAGE_SIZE, ErrorResponse
 from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
@@ -63,7 +63,10 @@ class Salvage:
     With `replay`, the missing writes are made on the cluster, with blobs from `blobs`.
     """
 
-    def __init__(self, txn: ReadTxn, blobs: BlobStore, http: httpx.AsyncClient, *, replay: bool) -> None:
+    def __init__(
+        self, txn: ReadTxn, blobs: BlobStore, http: httpx.AsyncClient, *, kinds: KindCatalog, replay: bool
+    ) -> None:
+        self._kinds = {kind.name: kind for kind in kinds.public}
         self._txn = txn
         self._blobs = blobs
         self._http = http
@@ -165,7 +168,7 @@ class Salvage:
 
     async def _salvage_resource(self, event: Event) -> tuple[Status, str]:
         kind_name, _, name = event.resource.partition("/")
-        kind = next((each for each in KINDS if each.name == kind_name), None)
+        kind = self._kinds.get(kind_name)
         if kind is None:
             return "skipped", "the cluster manages this kind itself"
         stored = get_resource(self._txn, kind_name, name)

@@ -5,6 +5,7 @@ from node.features.declaration import Command, Feature, ServerParts
 
 def _server_parts() -> ServerParts:
     from node.features.operations.enrollment import authority, join, metrics, renewal, tokens
+    from node.resources.kinds import InternalKind
 
     return ServerParts(
         controllers=(authority.CONTROLLER, renewal.CONTROLLER),
@@ -18,6 +19,7 @@ def _server_parts() -> ServerParts:
         metrics=metrics.METRICS,
         peer_calls=(authority.member_trust,),
         gateway_hooks=join.gateway_hooks,
+        internal_kinds=(InternalKind(tokens.KIND),),
     )
 
 

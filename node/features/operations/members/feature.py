@@ -4,7 +4,9 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
+    from consensus.state.cluster import MEMBERSHIP_KIND
     from node.features.operations.members import api, members, removal, status, upgrade
+    from node.resources.kinds import InternalKind
 
     return ServerParts(
         kinds=(upgrade.UPGRADE_POLICY,),
@@ -21,6 +23,7 @@ def _server_parts() -> ServerParts:
             upgrade.get_cluster_version,
         ),
         peer_calls=(upgrade.version, status.inspect),
+        internal_kinds=(InternalKind(MEMBERSHIP_KIND),),
     )
 
 

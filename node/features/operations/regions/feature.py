@@ -4,13 +4,16 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
+    from node.cluster.drains import DRAIN_KIND
     from node.features.operations.regions import api, controller, metrics, report
+    from node.resources.kinds import InternalKind
 
     return ServerParts(
         controllers=(controller.CONTROLLER, controller.REPORTER),
         operations=(api.list_regions, api.drain_region, api.get_drain, api.undrain_region),
         metrics=metrics.METRICS,
         peer_calls=(report.member_health,),
+        internal_kinds=(InternalKind(DRAIN_KIND),),
     )
 
 

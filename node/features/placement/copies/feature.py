@@ -4,7 +4,9 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
+    from node.cluster.stores import STORES_KIND
     from node.features.placement.copies import api, controller, copier, metrics, plan
+    from node.resources.kinds import InternalKind
 
     return ServerParts(
         kinds=(plan.COPY_RULE,),
@@ -12,6 +14,7 @@ def _server_parts() -> ServerParts:
         operations=(api.get_blob_safety,),
         peer_calls=(copier.keep_blobs,),
         metrics=metrics.METRICS,
+        internal_kinds=(InternalKind(STORES_KIND),),
     )
 
 

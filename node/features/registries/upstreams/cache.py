@@ -73,9 +73,10 @@ class UpstreamCache(UpstreamAccess):
     def _services(self) -> Services:
         return self._get_services()
 
-    def is_cached(self, repository: RepositoryName) -> bool:
+    def is_cached(self, repository: RepositoryName, txn: ReadTxn | None = None) -> bool:
         """See `UpstreamAccess.is_cached`."""
-        return self._route(repository) is not None
+        route = self._route(repository) if txn is None else route_of(txn, repository)
+        return route is not None
 
     def for_host(self, repository: RepositoryName, host: str) -> RepositoryName:
         """See `UpstreamAccess.for_host`."""

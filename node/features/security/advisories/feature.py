@@ -4,7 +4,9 @@ from node.features.declaration import Command, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.security.advisories import api, matching, metrics, notices, pages, sources
+    from consensus.state.scans.commands import FEED_KIND
+    from node.features.security.advisories import api, feeds, matching, metrics, notices, pages, sources
+    from node.resources.kinds import InternalKind
 
     return ServerParts(
         kinds=(sources.SOURCE,),
@@ -12,6 +14,7 @@ def _server_parts() -> ServerParts:
         operations=(api.get_advisory_status, api.upload_feed_part, api.publish_feeds, api.remove_feed),
         metrics=metrics.METRICS,
         pages=(pages.PAGES,),
+        internal_kinds=(InternalKind(FEED_KIND, is_restored=True), InternalKind(feeds.TASK_KIND, is_restored=True)),
     )
 
 

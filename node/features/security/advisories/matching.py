@@ -21,10 +21,11 @@ from node.features.security.advisories import feeds, notices
 from node.features.security.advisories.metrics import MATCHING_SECONDS
 from node.features.security.inspection import model
 from node.features.security.inspection.model import SEVERITIES, Advisory, PackageMatches
-from node.features.security.inspection.sandbox import SCRATCH_DIRECTORY, InspectionFailed, ProcessLimits
+from node.features.security.inspection.sandbox import InspectionFailed, ProcessLimits
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.watch import Subscription, writes_while
 from node.registry.purposes import Purpose
+from node.runtime.launch import SCRATCH_DIRECTORY
 from replication.stores import StoreError
 
 INDEX_DIRECTORY = "advisories"  # In the data directory.

@@ -27,12 +27,13 @@ from node.features.security.advisories.metrics import (
     SOURCE_FAILURES,
 )
 from node.features.security.inspection.model import CONVERT_FEED, ConvertRequest
-from node.features.security.inspection.sandbox import SCRATCH_DIRECTORY, InspectionFailed, ProcessLimits
+from node.features.security.inspection.sandbox import InspectionFailed, ProcessLimits
 from node.management.controllers import Controller, ControllerContext
 from node.outbound import Outbound, OutboundError
 from node.registry.purposes import Purpose
 from node.registry.rules import Addition
 from node.resources.kinds import ResourceKind
+from node.runtime.launch import SCRATCH_DIRECTORY
 from replication.stores import StoreError
 
 RETRY_SECONDS = 30.0

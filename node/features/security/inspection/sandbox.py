@@ -21,7 +21,6 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-SCRATCH_DIRECTORY = "scratch"  # In the data directory.
 POLL_SECONDS = 0.02
 
 Q = TypeVar("Q")

@@ -23,7 +23,7 @@ from node.errors import BlobUnknown, RegionDenied, RuleViolated
 from node.features.security.inspection import model
 from node.features.security.inspection.model import SEVERITIES, PackageList, Verification
 from node.features.security.inspection.packages.package import within_limits
-from node.features.security.inspection.sandbox import SCRATCH_DIRECTORY, InspectionFailed, ProcessLimits
+from node.features.security.inspection.sandbox import InspectionFailed, ProcessLimits
 from node.features.security.scanning.adapter import scan_externally
 from node.features.security.scanning.assignment import assign, choose_member, queued_priority
 from node.features.security.scanning.kinds import EXTERNAL_SCANNER
@@ -41,6 +41,7 @@ from node.registry.checks import ContentDestination
 from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import OWN_SBOM_ANNOTATION, SIGNATURE_TYPE, ManifestInfo
 from node.registry.purposes import Purpose
+from node.runtime.launch import SCRATCH_DIRECTORY
 from replication.placement.rules import denied_regions
 from replication.stores import StoreError
 

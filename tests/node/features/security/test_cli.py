@@ -29,7 +29,7 @@ async def node(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> ScanningN
 
 
 async def test_findings_are_ranked_filtered_and_found(terminal: Terminal, node: ScanningNode) -> None:
-    async with node.management.controllers():
+    async with node.controllers():
         await set_up_shop(node)
     text = await terminal.run("scan team/app:bad")
     assert "findings:   1 critical, 1 low" in text
@@ -60,7 +60,7 @@ async def test_wait_requests_a_scan_and_outlasts_errors(
         return call(*arguments)
 
     monkeypatch.setattr(ApiClient, "call", flaky)
-    async with node.management.controllers():
+    async with node.controllers():
         text = await terminal.run("scan team/app:v1 --wait --timeout 30 --fail-on low")
         failure = await terminal.run("scan team/app:broken --wait --timeout 30 --json", code=1)
     for expected in ("status:     completed", "findings:   unknown", "meridian advisories import", "Not covered:"):
@@ -82,7 +82,7 @@ async def test_unfinished_and_denied_scans_are_explained(terminal: Terminal, nod
 async def test_verdicts_are_explained_and_previewed(
     terminal: Terminal, node: ScanningNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with node.management.controllers():
+    async with node.controllers():
         await set_up_shop(node)
     text = await terminal.run("admission check team/app:bad", code=1)
     for expected in ("verdict:    blocked", "safe (enforce)", "CVE-2024-2", SOURCE, REVISION, BUILDER):

@@ -16,7 +16,7 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.features.content.history import trimming
 from node.features.content.history.trimming import Trim, plan_trim, trim_events
-from node.management.controllers import ControllerContext
+from node.management.controllers import Controller, ControllerContext
 from node.telemetry import metrics
 from tests.support.consensus.state_node import StateNode
 from tests.support.consensus.timeline import DAY_MS, START_MS, Timeline
@@ -65,7 +65,8 @@ def limit_events(state: Timeline, max_events: int) -> int:
 
 
 def plan(state: Timeline, now_ms: int = START_MS) -> Trim | None:
-    return state.read(lambda txn: plan_trim(txn, CONTROLLERS, now_ms))
+    controllers = tuple(Controller(name, trim_events) for name in CONTROLLERS)
+    return state.read(lambda txn: plan_trim(txn, controllers, now_ms))
 
 
 def test_events_are_trimmed_by_age(state: Timeline) -> None:

@@ -11,6 +11,7 @@ import pytest
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state.commands import MoveTags, TagMove
 from node.api.management.app import with_management
+from node.features.loaded import KIND_CATALOG
 from node.features.operations.divergence.salvage import Salvage
 from node.registry import service
 from node.telemetry.metrics import metrics
@@ -113,7 +114,9 @@ async def test_salvage_reports_a_refused_write_and_continues(api: ManagedNode, t
         transport = httpx.ASGITransport(with_management(api.node.app, api.app))
         async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as http:
             with halted.node.state_reader.snapshot() as txn:
-                *_, refused, replayed = await Salvage(txn, halted.node.blobs, http, replay=True).run()
+                *_, refused, replayed = await Salvage(
+                    txn, halted.node.blobs, http, kinds=KIND_CATALOG, replay=True
+                ).run()
     assert (refused.status, replayed.status) == ("failed", "replayed")
     assert "returned 403: tag team/app:latest is not allowed" in refused.reason
 

@@ -18,6 +18,7 @@ from consensus.state.scans.commands import Notice, NoticeType, RecordNotices
 from node.access import Caller
 from node.features.content.history.trimming import plan_trim
 from node.features.lifecycle.webhooks import controller
+from node.features.loaded import CONTROLLERS
 from node.management.controllers import ControllerContext
 from tests.support.controllers import controller_context
 from tests.support.lifecycle.receiver import WebhookReceiver, running_receiver
@@ -195,7 +196,7 @@ async def test_trimming_waits_and_forced_trimming_is_logged(api: ManagedNode, re
     start = await latest(api)
     await api.apply(document("HistoryPolicy", "default", {"max_events": 4}))
     subjects = await set_tags(api, "a", "b", "c")
-    trim = await api.services.read(lambda txn: plan_trim(txn, (), 0))
+    trim = await api.services.read(lambda txn: plan_trim(txn, CONTROLLERS, 0))
     assert trim is not None
     assert trim.command.upto == start
     await api.services.proposer.propose(TrimEvents(start + 3, trim.command.policy_version))

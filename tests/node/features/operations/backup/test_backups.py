@@ -39,6 +39,7 @@ from consensus.state.rules import quotas
 from consensus.state.view import StateReader
 from consensus.system import clock
 from node.config.schema import Config, NodeConfig, StorageConfig
+from node.features.loaded import KIND_CATALOG
 from node.features.operations.backup.archive import BackupArchive, open_archive
 from node.features.operations.backup.cli import backup
 from node.features.operations.backup.create import CreatedBackup, create_backup
@@ -94,14 +95,16 @@ class Registry:
 
     async def create(self, **options: str) -> CreatedBackup:
         source = BackupSource(_config(self.root), self.node.views, self.store, cast("Any", None))
-        return await create_backup(source, self.archive, lambda *_: None, **options)
+        return await create_backup(source, self.archive, lambda *_: None, kinds=KIND_CATALOG, **options)
 
     async def verify(self) -> list[DamagedFile]:
         return await verify_backups(self.archive, await self.archive.ids(), lambda *_: None)
 
     async def restore(self, region: str = "eu", *, allow_missing: bool = False) -> RestoredBackup:
         config, manifest = _config(self.root / "new", region), await choose_backup(self.archive)
-        return await restore_backup(config, self.archive, manifest, lambda *_: None, allow_missing=allow_missing)
+        return await restore_backup(
+            config, self.archive, manifest, lambda *_: None, kinds=KIND_CATALOG, allow_missing=allow_missing
+        )
 
     def _store(self, content: bytes) -> Digest:
         path = self.store.path(typed_digest(content))

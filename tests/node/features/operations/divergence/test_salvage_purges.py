@@ -9,6 +9,7 @@ from typing import Any, cast
 import httpx
 
 from consensus.state.commands import PurgeImages
+from node.features.loaded import KIND_CATALOG
 from node.features.operations.divergence.salvage import Salvage
 from tests.support.consensus.images import ImageNode, digest, manifest, steps
 from tests.support.consensus.state_node import REPOSITORY
@@ -27,7 +28,7 @@ async def test_salvage_reports_purges_and_never_pushes_a_purged_manifest(tmp_pat
         halted.run(PurgeImages(REPOSITORY, steps("own"), (digest("layer"),)))
         async with httpx.AsyncClient(base_url="http://cluster", transport=httpx.MockTransport(empty_cluster)) as http:
             with halted.views.snapshot() as txn:
-                salvage = Salvage(txn, cast("Any", None), http, replay=True)
+                salvage = Salvage(txn, cast("Any", None), http, kinds=KIND_CATALOG, replay=True)
                 salvage._changed[f"r@{digest('leaked')}"] = "manifest.purged"
                 reasons = {write.name: write.reason for write in await salvage.run()}
     assert "the cluster has purged the manifest" in reasons["r:v1"]

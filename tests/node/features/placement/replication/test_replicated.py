@@ -17,6 +17,7 @@ from consensus.model.names import RepositoryName, Tag
 from consensus.state.commands import RecordReplicated, TaggedImage
 from consensus.system import clock
 from node.cluster.inventory_db import Inventory
+from node.features.loaded import KIND_CATALOG
 from node.features.operations.divergence.salvage import Salvage
 from node.features.placement.replication import replicated
 from tests.support.consensus.state_node import mark_as_restored
@@ -173,7 +174,7 @@ async def test_salvage_does_not_take_a_report_for_a_change(member: Member) -> No
 
     async with httpx.AsyncClient(base_url="http://cluster", transport=httpx.MockTransport(cluster)) as http:
         with member.api.services.state.snapshot() as txn:
-            writes = await Salvage(txn, member.api.node.blobs, http, replay=False).run()
+            writes = await Salvage(txn, member.api.node.blobs, http, kinds=KIND_CATALOG, replay=False).run()
     assert [(each.type, each.status) for each in writes] == [("manifest.pushed", "missing"), ("tag.set", "missing")]
 
 

@@ -193,6 +193,6 @@ async def test_results_of_release_0_10_admit_only_signed_images(
             is_served = not await node.refusal("prod/app", signature.digest)
             return is_served and "not exempt" in await node.refusal("prod/app", relabeled.digest)
 
-        async with node.management.controllers():
+        async with node.controllers():
             await until(are_attachments_checked)
         assert not await refusal(node, index)

@@ -5,12 +5,8 @@ from __future__ import annotations
 import asyncio
 import difflib
 import hmac
-import os
 import re
-import shlex
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -18,14 +14,14 @@ import yaml
 
 from chaos.harness.cluster import loopback_cluster
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess
-from tests.support.nodes import TEST_SETTINGS, wait_until_ready
+from tests.support.nodes import TEST_SETTINGS, running_node, wait_until_ready
 from tests.support.oci_client import push_image
+from tests.support.source_tree import PACKAGES, copy_sources, run
 from tests.support.waiting import eventually
 
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs/development/add-a-feature.md").read_text()
-PACKAGES = ("consensus", "replication", "node")
-NEW_PACKAGE = "node/features/announcements/"
+NEW_PACKAGE = "node/features/lifecycle/announcements/"
 # A code block, with the path of its file if the sentence before it ends with one.
 CODE_BLOCK = re.compile(
     r"(?:`(?P<path>[\w/.]+)`:\n\n)?^```(?P<language>\w+)\n(?P<text>.*?)^```$", re.MULTILINE | re.DOTALL
@@ -51,43 +47,26 @@ def follow_page(tree: Path) -> list[str]:
 
 
 def sources(tree: Path) -> dict[str, list[str]]:
-    files = [file for package in PACKAGES for file in (tree / package).rglob("*") if file.suffix in {".py", ".sql"}]
+    files = [
+        file for package in PACKAGES for file in (tree / package).rglob("*") if file.suffix in {".py", ".sql", ".html"}
+    ]
     return {file.relative_to(tree).as_posix(): file.read_text().splitlines() for file in files}
 
 
 @pytest.fixture
 def tree(tmp_path: Path) -> Path:
     """An unchanged copy of the product's source tree."""
-    for package in PACKAGES:
-        shutil.copytree(ROOT / package, tmp_path / "source" / package)
-    return tmp_path / "source"
+    return copy_sources(tmp_path / "source")
 
 
-def test_page_changes_at_most_three_lines_outside_the_new_package(tree: Path) -> None:
+def test_page_changes_one_line_outside_the_new_package(tree: Path) -> None:
     before = sources(tree)
     follow_page(tree)
     outside = {name: lines for name, lines in sources(tree).items() if not name.startswith(NEW_PACKAGE)}
     assert outside.keys() == before.keys()
     changed = [name for name in before if before[name] != outside[name]]
     lines = [line for name in changed for line in difflib.ndiff(before[name], outside[name]) if line[0] in "+-"]
-    assert 0 < len(lines) <= 3, lines
-
-
-def run(command: str, tree: Path, node: NodeProcess) -> str:
-    """Run one of the page's `meridian` commands against a node, and return its output."""
-    program, *arguments = shlex.split(command)
-    assert program == "meridian"
-    environment = os.environ | {"MERIDIAN_SERVER": f"http://{node.address}", "PYTHONPATH": str(tree)}
-    result = subprocess.run(
-        [sys.executable, "-m", "node.cli", *arguments],
-        cwd=tree,
-        env=environment,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert result.returncode == 0, result.stderr
-    return result.stdout
+    assert len(lines) == 1, lines
 
 
 def announced(node: NodeProcess) -> dict[str, str]:
@@ -105,6 +84,27 @@ def wait_until_handled(node: NodeProcess) -> None:
     """Wait until the controller has saved a cursor after the last tag, using the operation that the page adds."""
     cursor = int(node.api("/events?types=tag.set").json()["items"][-1]["cursor"])
     eventually(lambda: int(node.api("/announcements/progress").json().get("cursor", 0)) >= cursor)
+
+
+def test_one_registration_adds_the_command_the_page_and_the_metrics(tree: Path, tmp_path: Path) -> None:
+    commands = follow_page(tree)
+    with running_node(tmp_path / "node", gateways=1, start=False) as node:
+        node.use_source_root(tree)
+        node.start_and_wait()
+        assert "meridian_announcements_total 0.0" in node.admin("/metrics").text
+
+        assert "Show the progress of announcements." in run("meridian --help", tree, node)
+        output = "".join(run(command, tree, node) for command in commands)
+        assert "Handled the events up to" in output
+        eventually(lambda: "meridian_announcers 1.0" in node.admin("/metrics").text)
+
+        push(node, "team/app:v1")
+        wait_until_handled(node)
+        assert "meridian_announcements_total 1.0" in node.admin("/metrics").text
+
+        with node.client() as browser:
+            assert 'href="/ui/policies/announcements"' in browser.get("/ui/policies").text
+            assert re.search("Handled the events up to [1-9]", browser.get("/ui/policies/announcements").text)
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ from typing import NamedTuple
 import msgspec
 
 from chaos.drills.probes import KINDS, Attempt, CanaryImage, MissingPart, ProbeKind
+from chaos.drills.routing import Move
 from chaos.drills.spec import Drill
 
 GAP_SECONDS = 1.0  # A longer time without a success is an outage, and a shorter time with successes does not end one.
@@ -23,6 +24,8 @@ PHASES: Mapping[ProbeKind, tuple[str, ...]] = {
     "pull": ("dns", "detection", "election", "lease_expiry"),  # A pull needs a reachable region, but rarely a leader.
     "push": ("detection", "election", "lease_expiry", "dns"),
 }
+
+_MILESTONE_OF_TRANSITION = {"leader_lost": "detection", "leader_elected": "election", "lease_expired": "lease_expiry"}
 
 Missing = Mapping[CanaryImage, MissingPart]
 
@@ -48,7 +51,7 @@ class RunRecord:
     end: float = math.inf
     faults: list[FaultRecord] = field(default_factory=list)
     attempts: Sequence[Attempt] = ()
-    moves: Mapping[str, Sequence[tuple[float, str]]] = field(default_factory=dict)
+    moves: Mapping[str, Sequence[Move]] = field(default_factory=dict)
     acknowledged_pushes: int = 0
     lost: Missing = field(default_factory=dict)
     checked_operations: int = 0
@@ -62,6 +65,11 @@ class ClientOutage(NamedTuple):
     client: str
     start: float
     end: float
+
+    @property
+    def seconds(self) -> float:
+        """The duration of the outage."""
+        return self.end - self.start
 
 
 class Recovery(msgspec.Struct, frozen=True):
@@ -136,15 +144,20 @@ class DrillReport(msgspec.Struct, frozen=True, kw_only=True):
 
 def find_outages(attempts: Iterable[Attempt], client: str, start: float, end: float) -> list[ClientOutage]:
     """Return the gaps between a client's successes that are too long or contain a failure. Close gaps are merged."""
-    own = [each for each in attempts if each.client == client]
-    successes = sorted(each.end for each in own if not each.error and start < each.end < end)
-    failures = [each for each in own if each.error]
+    own = [attempt for attempt in attempts if attempt.client == client]
+    successes = sorted(attempt.end for attempt in own if not attempt.error and start < attempt.end < end)
+    failures = [attempt for attempt in own if attempt.error]
+
     outages: list[ClientOutage] = []
     for before, after in pairwise([start, *successes, end]):
         # A request that began before the gap may have hung on a region that the client has already left.
-        if after - before > GAP_SECONDS or any(before <= each.start and each.end <= after for each in failures):
-            is_relapse = bool(outages) and before - outages[-1].end < GAP_SECONDS
-            outages.append(ClientOutage(client, outages.pop().start if is_relapse else before, after))
+        has_failure = any(before <= failure.start and failure.end <= after for failure in failures)
+        if after - before <= GAP_SECONDS and not has_failure:
+            continue
+        if outages and before - outages[-1].end < GAP_SECONDS:
+            outages[-1] = outages[-1]._replace(end=after)
+        else:
+            outages.append(ClientOutage(client, before, after))
     return outages
 
 
@@ -156,7 +169,8 @@ def split_outage(outage: ClientOutage, phases: Sequence[str], ends: Mapping[str,
     shares = {}
     cursor = outage.start
     for phase in phases:
-        end = ends[phase] if cursor < ends.get(phase, math.inf) <= outage.end else cursor
+        was_needed = cursor < ends.get(phase, math.inf) <= outage.end
+        end = ends[phase] if was_needed else cursor
         shares[phase] = round(end - cursor, 2)
         cursor = end
     return shares | {"other": round(outage.end - cursor, 2)}
@@ -165,32 +179,59 @@ def split_outage(outage: ClientOutage, phases: Sequence[str], ends: Mapping[str,
 def _milestones(fault: FaultRecord, until: float) -> dict[str, float]:
     """Return when the loss of the leader was noticed, its successor was elected, and the old leases ended."""
     milestones: dict[str, float] = {}
-    for time, type_ in sorted(each for each in fault.transitions if fault.start <= each[0] <= until):
-        name = {"leader_lost": "detection", "leader_elected": "election", "lease_expired": "lease_expiry"}[type_]
-        if name != "detection" or "election" not in milestones:
+    for time, transition in sorted(fault.transitions):
+        if not fault.start <= time <= until:
+            continue
+        name = _MILESTONE_OF_TRANSITION[transition]
+        is_late_detection = name == "detection" and "election" in milestones
+        if not is_late_detection:
             milestones.setdefault(name, time)
     return milestones
+
+
+def _first_moves(run: RunRecord, start: float, end: float) -> dict[str, float]:
+    """Return the time of each client's first move to another region between `start` and `end`."""
+    moved_at: dict[str, float] = {}
+    for client, moves in run.moves.items():
+        for move in moves:
+            if start <= move.time <= end:
+                moved_at.setdefault(client, move.time)
+    return moved_at
+
+
+def _outages_of_all_clients(run: RunRecord, kind: ProbeKind, start: float, end: float) -> list[ClientOutage]:
+    attempts = [attempt for attempt in run.attempts if attempt.kind == kind]
+    outages = []
+    for client in run.moves:
+        outages += find_outages(attempts, client, start, end)
+    return outages
 
 
 def _fault_result(run: RunRecord, fault: FaultRecord, until: float) -> FaultResult:
     """Measure one fault. `until` is the start of the next fault, or the end of the probes."""
     end = min(fault.end, until)
-    moves = {client: [time for time, _ in each if fault.start <= time <= end] for client, each in run.moves.items()}
-    moved_at = {client: times[0] for client, times in moves.items() if times}
-    rto = dict[ProbeKind, Recovery]()
+    moved_at = _first_moves(run, fault.start, end)
+
+    rto = dict.fromkeys(KINDS, Recovery())
     failback = dict[ProbeKind, float]()
-    latest = end
+    recovered_at = end
     for kind in KINDS:
-        attempts = [each for each in run.attempts if each.kind == kind]
-        outages = [each for client in run.moves for each in find_outages(attempts, client, fault.start, until)]
-        failback[kind] = round(max((each.end - each.start for each in outages if each.start >= end), default=0), 2)
-        rto[kind] = Recovery()
-        if worst := max((each for each in outages if each.start < end), key=lambda o: o.end - o.start, default=None):
-            ends = _milestones(fault, worst.end) | {"dns": moved_at.get(worst.client, math.inf)}
-            phases = split_outage(worst, PHASES[kind], ends)
-            latest = max(latest, worst.end)
-            rto[kind] = Recovery(round(worst.end - worst.start, 2), worst.client, phases)
-    milestones = _milestones(fault, latest) | ({"dns": max(moved_at.values())} if moved_at else {})
+        outages = _outages_of_all_clients(run, kind, fault.start, until)
+        seconds_in_failback = [outage.seconds for outage in outages if outage.start >= end]
+        failback[kind] = round(max(seconds_in_failback, default=0), 2)
+
+        during_fault = [outage for outage in outages if outage.start < end]
+        if during_fault:
+            worst = max(during_fault, key=lambda outage: outage.seconds)
+            phase_ends = _milestones(fault, worst.end) | {"dns": moved_at.get(worst.client, math.inf)}
+            phases = split_outage(worst, PHASES[kind], phase_ends)
+            rto[kind] = Recovery(round(worst.seconds, 2), worst.client, phases)
+            recovered_at = max(recovered_at, worst.end)
+
+    milestones = _milestones(fault, recovered_at)
+    if moved_at:
+        milestones["dns"] = max(moved_at.values())
+
     return FaultResult(
         title=fault.title,
         regions=fault.regions,
@@ -204,13 +245,20 @@ def _fault_result(run: RunRecord, fault: FaultRecord, until: float) -> FaultResu
 
 
 def _recovery_point(run: RunRecord) -> RecoveryPoint:
+    checks = [(fault.start, fault.missing) for fault in run.faults]
+    last_fault_start = run.faults[-1].start if run.faults else run.end
+    checks.append((last_fault_start, run.lost))
+
     missing = dict[CanaryImage, str]()
     seconds = 0.0
-    checks = [(fault.start, fault.missing) for fault in run.faults]
-    for start, found in [*checks, (checks[-1][0] if checks else run.end, run.lost)]:
-        # A push can be acknowledged while the fault is being injected, and must not count as no loss.
-        seconds = max([seconds, *(max(0.01, start - image.pushed_at) for image in found if image not in missing)])
-        missing |= {image: part for image, part in found.items() if missing.get(image) != "tag"}
+    for fault_start, found in checks:
+        for image, part in found.items():
+            if image not in missing:
+                # A push can be acknowledged while the fault is being injected, and must not count as no loss.
+                seconds = max(seconds, fault_start - image.pushed_at, 0.01)
+            if missing.get(image) != "tag":
+                missing[image] = part
+
     parts = Counter(missing.values())
     return RecoveryPoint(
         acknowledged_pushes=run.acknowledged_pushes,
@@ -227,13 +275,14 @@ def _recovery_point(run: RunRecord) -> RecoveryPoint:
 
 def analyze(drill: Drill, run: RunRecord, started: str, target: dict[str, str]) -> DrillReport:
     """Measure a run and judge it. It passes if it had no errors, met every objective, and was linearizable."""
-    ends = [*(each.start for each in run.faults[1:]), run.end]
+    ends = [*(fault.start for fault in run.faults[1:]), run.end]
     faults = [_fault_result(run, fault, until) for fault, until in zip(run.faults, ends, strict=False)]
     rpo = _recovery_point(run)
-    errors = Counter(each.error for each in run.attempts if each.error)
-    rto = {kind: max((each.rto[kind].seconds for each in faults), default=0.0) for kind in KINDS}
-    failback = max((each.failback_seconds for each in faults if each.failback_seconds is not None), default=None)
+    errors = Counter(attempt.error for attempt in run.attempts if attempt.error)
+    rto = {kind: max((fault.rto[kind].seconds for fault in faults), default=0.0) for kind in KINDS}
+    failback = max((fault.failback_seconds for fault in faults if fault.failback_seconds is not None), default=None)
     error_rate = errors.total() / max(1, len(run.attempts))
+
     measured: dict[str, float | None] = {
         "pull_rto_seconds": rto["pull"],
         "push_rto_seconds": rto["push"],
@@ -244,14 +293,17 @@ def analyze(drill: Drill, run: RunRecord, started: str, target: dict[str, str]) 
         "failback_seconds": failback,
         "anomalies": len(run.anomalies),
     }
+    limits = msgspec.structs.asdict(drill.objectives) | {"anomalies": 0}
+
     objectives = []
-    for name, limit in (msgspec.structs.asdict(drill.objectives) | {"anomalies": 0}).items():
-        value = measured[name] if faults else None
+    for name, limit in limits.items():
         if limit is not None:
-            objectives.append(ObjectiveResult(name, limit, value, value is not None and value <= limit))
+            value = measured[name] if faults else None
+            objectives.append(ObjectiveResult(name, limit, value, passed=value is not None and value <= limit))
+
     return DrillReport(
         drill=drill.name,
-        passed=not run.errors and all(each.passed for each in objectives),
+        passed=not run.errors and all(objective.passed for objective in objectives),
         started=started,
         seconds=round(run.end - run.start, 2),
         target=target,
@@ -259,7 +311,7 @@ def analyze(drill: Drill, run: RunRecord, started: str, target: dict[str, str]) 
         rpo=rpo,
         requests=len(run.attempts),
         error_rate=error_rate,
-        stale_pulls=sum(each.stale for each in run.attempts),
+        stale_pulls=sum(attempt.stale for attempt in run.attempts),
         failback_seconds=failback,
         objectives=objectives,
         faults=faults,

@@ -1,87 +1,177 @@
-"""Draws the timeline of a drill, with one panel for the client of each region."""
+"""Lays out the timeline of a drill, with one panel for the client of each region. `timeline.svg.j2` draws it.
+
+Coordinates are SVG user units. They count from the top left corner of a panel.
+"""
 
 from __future__ import annotations
 
-import io
-from typing import Any
+import math
+from collections.abc import Mapping, Sequence
+from itertools import cycle
+from pathlib import Path
+from typing import NamedTuple
 
-from matplotlib import rc_context
-from matplotlib.axes import Axes
-from matplotlib.figure import Figure
+import jinja2
 
-from chaos.drills.analysis import DrillReport, RunRecord
-from chaos.drills.probes import KINDS
+from chaos.drills.analysis import DrillReport, FaultResult, RunRecord
+from chaos.drills.probes import Attempt
 
 MAX_POINTS = 1500  # Per series. A long drill is sampled, but keeps its slowest requests.
 MILESTONE_LABELS = {"detection": "detected", "election": "elected", "lease_expiry": "leases ended", "dns": "rerouted"}
+PANEL_WIDTH = 870
+PANEL_HEIGHT = 148
 
-_COLORS = {"pull": "#0072b2", "push": "#e69f00"}  # From the palette of Okabe and Ito, which suits color-blind readers.
-_FAILED = "#d55e00"
+# From the palette of Okabe and Ito, which suits color-blind readers.
+_SERIES_COLORS = {"pull": "#0072b2", "push": "#e69f00", "stale pull": "#009e73", "failed": "#d55e00"}
 _REGION_COLORS = ("#b3e2cd", "#cbd5e8", "#f4cae4", "#e6f5c9", "#fff2ae", "#f1e2cc")
-_STYLE: dict[Any, Any] = {"svg.fonttype": "none", "font.size": 9, "text.parse_math": False}
+_DURATION_TICKS = {"1 ms": 0.001, "10 ms": 0.01, "100 ms": 0.1, "1 s": 1, "10 s": 10}
+_BOTTOM_SECONDS = 0.0007
+_TOP_SECONDS = 400  # This leaves room for the bands above the slowest request.
+_MAX_TIME_STEPS = 9
+_CHARACTER_WIDTH = 7  # A generous average, because the viewer chooses the font.
+
+
+class _Point(NamedTuple):
+    x: float
+    y: float
+
+
+class _Band(NamedTuple):
+    """A time in which a client was sent to one region."""
+
+    x: float
+    width: float
+    color: str
+    label: str
+
+
+class _Panel(NamedTuple):
+    client: str
+    series: dict[str, list[_Point]]
+    bands: list[_Band]
+
+
+class _Label(NamedTuple):
+    x: float
+    text: str
+
+
+class _TimeAxis(NamedTuple):
+    """The horizontal axis, which covers the first `seconds` of the drill."""
+
+    seconds: float
+
+    def x(self, elapsed_seconds: float) -> float:
+        """Return the position of a time, or the nearer end of the axis if the time is outside it."""
+        share = min(max(elapsed_seconds / self.seconds, 0), 1)
+        return round(PANEL_WIDTH * share, 1)
+
+    def ticks(self) -> list[_Label]:
+        """Return labels at the multiples of a round number."""
+        least_step = self.seconds / _MAX_TIME_STEPS
+        magnitude = 10 ** math.floor(math.log10(least_step))
+        step = min(factor * magnitude for factor in (1, 2, 5, 10) if factor * magnitude >= least_step)
+        times = [number * step for number in range(int(self.seconds / step) + 1)]
+        return [_Label(self.x(time), f"{time:g}") for time in times]
 
 
 def timeline_svg(report: DrillReport, run: RunRecord) -> str:
     """Return an SVG image of the duration of every request over time, with the faults and the serving regions."""
-    regions = sorted({region for moves in run.moves.values() for _, region in moves})
-    colors = {name: _REGION_COLORS[position % len(_REGION_COLORS)] for position, name in enumerate(regions)}
-    with rc_context(_STYLE):
-        figure = Figure(figsize=(10, 1.1 + 1.6 * len(run.moves)), layout="constrained")
-        panels = figure.subplots(len(run.moves), sharex=True, sharey=True, squeeze=False)[:, 0]
-        for panel, client in zip(panels, run.moves, strict=True):
-            _draw_requests(panel, run, client)
-            _draw_regions(panel, run, client, colors)
-            for fault in report.faults:
-                panel.axvspan(fault.start, fault.end, color="#000000", alpha=0.06, linewidth=0, zorder=0)
-                for seconds in fault.milestones.values():
-                    panel.axvline(fault.start + seconds, color="#555555", linewidth=0.6, linestyle=":")
-        _label_faults(panels[0], report)
-        panels[-1].set(xlabel="seconds since the start of the drill", xlim=(0, max(1, report.seconds)))
-        figure.legend(*panels[0].get_legend_handles_labels(), loc="outside lower right", ncols=4, frameon=False)
-        output = io.StringIO()
-        figure.savefig(output, format="svg", metadata=dict.fromkeys(("Creator", "Date", "Format", "Type")))
-    return "<svg" + output.getvalue().partition("<svg")[2]
+    axis = _TimeAxis(max(1, report.seconds))
+    colors = _region_colors(run)
+    panels = [_Panel(client, _series(run, client, axis), _bands(run, client, axis, colors)) for client in run.moves]
+    return render_template(
+        "timeline.svg.j2",
+        report=report,
+        axis=axis,
+        panels=panels,
+        panel_width=PANEL_WIDTH,
+        panel_height=PANEL_HEIGHT,
+        label_rows=_label_rows(report.faults, axis),
+        duration_ticks={label: _duration_y(seconds) for label, seconds in _DURATION_TICKS.items()},
+        colors=_SERIES_COLORS,
+    )
 
 
-def _draw_requests(panel: Axes, run: RunRecord, client: str) -> None:
-    own = [each for each in run.attempts if each.client == client]
-    series = {
-        kind: ([a for a in own if a.kind == kind and not (a.error or a.stale)], _COLORS[kind], ".") for kind in KINDS
-    }
-    others = {
-        "stale pull": ([each for each in own if each.stale], "#009e73", "."),
-        "failed": ([each for each in own if each.error], _FAILED, "x"),
-    }
-    for label, (attempts, color, marker) in (*series.items(), *others.items()):
-        step = len(attempts) // MAX_POINTS + 1
-        groups = (attempts[first : first + step] for first in range(0, len(attempts), step))
-        shown = [max(group, key=lambda each: each.end - each.start) for group in groups]
-        times = [each.start - run.start for each in shown]
-        durations = [max(1e-3, a.end - a.start) for a in shown]
-        panel.plot(times, durations, marker, color=color, markersize=4, label=label)
-    panel.set(yscale="log", ylim=(7e-4, 400), ylabel=f"client {client}")
-    panel.set_yticks([0.001, 0.01, 0.1, 1, 10], ["1 ms", "10 ms", "100 ms", "1 s", "10 s"])
-    panel.minorticks_off()
-    panel.spines[["top", "right"]].set_visible(False)
+def render_template(name: str, **values: object) -> str:
+    """Render one of this package's templates. The values are escaped for HTML and XML."""
+    loader = jinja2.FileSystemLoader(Path(__file__).parent)
+    environment = jinja2.Environment(
+        loader=loader, autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True
+    )
+    return environment.get_template(name).render(values) + "\n"
 
 
-def _draw_regions(panel: Axes, run: RunRecord, client: str, colors: dict[str, str]) -> None:
-    """Draw a band that shows the region to which the client was sent."""
+def _duration_y(seconds: float) -> float:
+    """Return the position of a duration on the logarithmic axis. Shorter durations are drawn at 1 ms."""
+    shown_seconds = min(max(seconds, 0.001), _TOP_SECONDS)
+    share = math.log(_TOP_SECONDS / shown_seconds) / math.log(_TOP_SECONDS / _BOTTOM_SECONDS)
+    return round(PANEL_HEIGHT * share, 1)
+
+
+def _series(run: RunRecord, client: str, axis: _TimeAxis) -> dict[str, list[_Point]]:
+    own = [attempt for attempt in run.attempts if attempt.client == client]
+    series = {}
+    for name in _SERIES_COLORS:
+        shown = _sample([attempt for attempt in own if _series_name(attempt) == name])
+        series[name] = [_Point(axis.x(attempt.start - run.start), _duration_y(attempt.seconds)) for attempt in shown]
+    return series
+
+
+def _series_name(attempt: Attempt) -> str:
+    if attempt.error:
+        return "failed"
+    return "stale pull" if attempt.stale else attempt.kind
+
+
+def _sample(attempts: Sequence[Attempt]) -> list[Attempt]:
+    """Return the slowest attempt in each of up to MAX_POINTS consecutive groups."""
+    size = len(attempts) // MAX_POINTS + 1
+    groups = (attempts[first : first + size] for first in range(0, len(attempts), size))
+    return [max(group, key=lambda attempt: attempt.seconds) for group in groups]
+
+
+def _region_colors(run: RunRecord) -> dict[str, str]:
+    regions = set[str]()
+    for moves in run.moves.values():
+        regions.update(move.region for move in moves)
+    return dict(zip(sorted(regions), cycle(_REGION_COLORS)))
+
+
+def _bands(run: RunRecord, client: str, axis: _TimeAxis, colors: Mapping[str, str]) -> list[_Band]:
     moves = run.moves[client]
-    length = run.end - run.start
-    for (time, region), until in zip(moves, [*(time for time, _ in moves[1:]), run.end], strict=True):
-        start = max(0, time - run.start)
-        end = min(length, until - run.start)
-        if start < end:
-            panel.axvspan(start, end, 0.87, 1, color=colors[region], linewidth=0)
-            label = f"sent to {region}" if end - start > length / 10 else region if end - start > length / 30 else ""
-            panel.text((start + end) / 2, 0.93, label, transform=panel.get_xaxis_transform(), ha="center", va="center")
+    ends = [move.time for move in moves[1:]] + [run.end]
+    bands = []
+    for move, end in zip(moves, ends, strict=False):
+        left = axis.x(move.time - run.start)
+        width = round(axis.x(end - run.start) - left, 1)
+        if width > 0:
+            fitting_labels = (text for text in (f"sent to {move.region}", move.region) if _text_width(text) < width)
+            bands.append(_Band(left, width, colors[move.region], next(fitting_labels, "")))
+    return bands
 
 
-def _label_faults(panel: Axes, report: DrillReport) -> None:
-    for fault in report.faults:
-        ordered = sorted(fault.milestones.items(), key=lambda each: each[1]) if len(report.faults) == 1 else []
-        details = ", ".join(f"{MILESTONE_LABELS[name]} +{seconds:.1f} s" for name, seconds in ordered)
-        text = f"{fault.title}{details and ': '}{details}"
-        panel.text(fault.start, 1.05, text, transform=panel.get_xaxis_transform(), in_layout=False)
-    panel.set_title(" ")  # Leave room for the labels.
+def _label_rows(faults: Sequence[FaultResult], axis: _TimeAxis) -> list[list[_Label]]:
+    """Place the label of each fault above its start, in the first row in which it overlaps no other label."""
+    rows: list[list[_Label]] = []
+    for fault in faults:
+        text = _title_with_milestones(fault) if len(faults) == 1 else fault.title
+        rightmost = max(0, PANEL_WIDTH - _text_width(text))
+        label = _Label(min(axis.x(fault.start), rightmost), text)
+        for row in rows:
+            if row[-1].x + _text_width(row[-1].text) < label.x:
+                row.append(label)
+                break
+        else:
+            rows.append([label])
+    return rows
+
+
+def _title_with_milestones(fault: FaultResult) -> str:
+    names = sorted(fault.milestones, key=lambda name: fault.milestones[name])
+    details = ", ".join(f"{MILESTONE_LABELS[name]} +{fault.milestones[name]:.1f} s" for name in names)
+    return f"{fault.title}: {details}" if details else fault.title
+
+
+def _text_width(text: str) -> int:
+    return len(text) * _CHARACTER_WIDTH

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import functools
 import ipaddress
-import logging
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -14,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 import click
-import msgspec
 
 from chaos.drills.spec import ClusterNotReady, InvalidDrill, built_in_files, find_drill, load_drill, with_overrides
 from chaos.lab.directory import DEFAULT_LAB_DIR, LabDirectory
@@ -44,18 +42,23 @@ def drill() -> None:
       meridian drill run leader-loss --target lab
       meridian drill run partition --server https://registry.example.com --dry-run
     """
-    logging.getLogger("matplotlib").setLevel(logging.ERROR)  # It warns if the home directory is read-only.
 
 
 @drill.command("list")
 @json_option
 def list_drills(as_json: bool) -> None:
     """List the built-in drills. LIVE shows whether a drill may run on a live cluster."""
-    rows = [
-        {"name": each.name, "live": not any(f.is_destructive for f in each.faults), "description": each.description}
-        for each in map(load_drill, built_in_files().values())
-    ]
-    show_json(rows) if as_json else show_table(["name", "live", "description"], rows)
+    rows = []
+    for path in built_in_files().values():
+        definition = load_drill(path)
+        rows.append(
+            {"name": definition.name, "live": not definition.is_destructive, "description": definition.description}
+        )
+
+    if as_json:
+        show_json(rows)
+    else:
+        show_table(["name", "live", "description"], rows)
 
 
 def _complete_scenario(ctx: click.Context, parameter: click.Parameter, prefix: str) -> list[str]:
@@ -67,7 +70,8 @@ def _complete_scenario(ctx: click.Context, parameter: click.Parameter, prefix: s
 def show(scenario: str) -> None:
     """Print the file of a built-in drill, as a starting point for your own."""
     with _as_click_errors():
-        load_drill(path := find_drill(scenario))
+        path = find_drill(scenario)
+        load_drill(path)
         click.echo(path.read_text("utf-8"), nl=False)
 
 
@@ -81,28 +85,47 @@ def _as_click_errors() -> Iterator[None]:
         raise
     except (*FAILURES, InvalidName) as error:
         failure = click.ClickException(str(error))
-        is_usage = isinstance(error, InvalidDrill | InvalidName)
-        failure.exit_code = NOT_READY if isinstance(error, ClusterNotReady) else 2 if is_usage else 1  # type: ignore[misc]
+        failure.exit_code = _exit_code(error)  # type: ignore[misc]
         raise failure from error
 
 
-def _pairs(ctx: click.Context, parameter: click.Parameter, values: Sequence[str]) -> dict[str, str]:
-    pairs = dict(each.partition("=")[::2] for each in values)
+def _exit_code(error: Exception) -> int:
+    if isinstance(error, ClusterNotReady):
+        return NOT_READY
+    return 2 if isinstance(error, InvalidDrill | InvalidName) else 1
+
+
+def _pairs(ctx: click.Context, parameter: click.Parameter, arguments: Sequence[str]) -> dict[str, str]:
+    """Parse the NAME=VALUE arguments of a repeated option."""
+    pairs = {}
+    for argument in arguments:
+        name, _, value = argument.partition("=")
+        pairs[name] = value
+
     try:
         for value in pairs.values():
-            if not value or (parameter.name == "urls" and not _is_url(value)):
-                raise ValueError(f"expected {parameter.metavar}")  # noqa: TRY301
-            if parameter.name == "subnets":
-                ipaddress.ip_network(value)
+            _check_value(parameter, value)
     except ValueError as error:
         raise click.BadParameter(str(error)) from error
     return pairs
+
+
+def _check_value(parameter: click.Parameter, value: str) -> None:
+    if not value or (parameter.name == "urls" and not _is_url(value)):
+        raise ValueError(f"expected {parameter.metavar}")
+    if parameter.name == "subnets":
+        ipaddress.ip_network(value)
 
 
 def _nameserver(text: str) -> str:
     if text and not _is_url(f"http://{text}"):
         raise ValueError("expected HOST or HOST:PORT")
     return text
+
+
+def _has_dns_name(url: str) -> bool:
+    host = urlsplit(url).hostname
+    return bool(host and not parse_ip(host) and not is_loopback_url(url))
 
 
 def _is_url(text: str) -> bool:
@@ -141,7 +164,9 @@ _TARGET_OPTIONS = (
 
 
 def _target_options(command: Callable[..., None]) -> Callable[..., None]:
-    return functools.reduce(lambda wrapped, option: option(wrapped), reversed(_TARGET_OPTIONS), command)
+    for option in reversed(_TARGET_OPTIONS):
+        command = option(command)
+    return command
 
 
 def _open_target(kind: str | None, work: Path | None, server: str | None, ca: str | None, **live: Any) -> Target:
@@ -149,19 +174,29 @@ def _open_target(kind: str | None, work: Path | None, server: str | None, ca: st
     from node.local.cluster import LocalCluster
 
     cluster = LocalCluster.from_environment(environment())
-    is_named = server or environment().get("MERIDIAN_SERVER")
-    is_running = any(each.supervisor_pid() for each in cluster.directories())
-    kind = kind or ("lab" if work else "local" if is_running and not is_named else "live")
-    if (kind != "live" and (server or any(live.values()))) or (work and kind != "lab"):
+    if kind is None and work:
+        kind = "lab"
+    elif kind is None:
+        names_server = server or environment().get("MERIDIAN_SERVER")
+        is_running = any(directory.supervisor_pid() for directory in cluster.directories())
+        kind = "local" if is_running and not names_server else "live"
+
+    has_live_options = server or any(live.values())
+    if (has_live_options and kind != "live") or (work and kind != "lab"):
         raise click.UsageError(f"an option does not apply to the target {kind}")
-    if kind != "live":
-        return LocalTarget(cluster) if kind == "local" else LabTarget(LabDirectory(work or DEFAULT_LAB_DIR))
+
+    if kind == "local":
+        return LocalTarget(cluster)
+    if kind == "lab":
+        return LabTarget(LabDirectory(work or DEFAULT_LAB_DIR))
+
     client = open_client(server, ca)
-    client.timeout, host = SLOW_TIMEOUT_SECONDS / 4, urlsplit(client.server).hostname
-    uses_dns = not (live.pop("no_dns") or not host or parse_ip(host) or is_loopback_url(client.server))
+    client.timeout = SLOW_TIMEOUT_SECONDS / 4
+    uses_dns = _has_dns_name(client.server) and not live["no_dns"]
     if not uses_dns and (live["nameserver"] or live["subnets"]):
         raise click.UsageError("--nameserver and --subnet need a --server with the cluster's global DNS name")
-    return Target(client, LiveOptions(client.server if uses_dns else "", **live))
+    global_url = client.server if uses_dns else ""
+    return Target(client, LiveOptions(global_url, live["nameserver"], live["subnets"], live["urls"]))
 
 
 @drill.command()
@@ -179,7 +214,18 @@ def _open_target(kind: str | None, work: Path | None, server: str | None, ca: st
 @click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 @_target_options
 @json_option
-def run(scenario: str, report_dir: Path, repository: str, as_json: bool, **options: Any) -> None:
+def run(
+    scenario: str,
+    *,
+    region: str | None,
+    objectives: dict[str, str],
+    dry_run: bool,
+    yes: bool,
+    report_dir: Path,
+    repository: str,
+    as_json: bool,
+    **options: Any,
+) -> None:
     """Run a drill, and write report.html, report.json and junit.xml.
 
     SCENARIO is the name of a built-in drill or the path of a drill file. On a live cluster, the command asks for
@@ -192,7 +238,6 @@ def run(scenario: str, report_dir: Path, repository: str, as_json: bool, **optio
     from chaos.drills import session
     from chaos.drills.plan import make_plan
 
-    region, objectives, is_dry_run, is_confirmed = map(options.pop, ("region", "objectives", "dry_run", "yes"))
     with _as_click_errors(), contextlib.ExitStack() as stack:
         RepositoryName.parse(repository)
         definition = with_overrides(load_drill(find_drill(scenario)), region, objectives)
@@ -201,24 +246,28 @@ def run(scenario: str, report_dir: Path, repository: str, as_json: bool, **optio
             plan = asyncio.run(make_plan(definition, target, repository))
         except RequestFailed as error:
             raise ClusterNotReady(error.message) from error
+
         session.show_plan(plan, target, repository)
-        if is_dry_run:
-            steps = [
-                {"title": each.title, "regions": each.regions, **msgspec.to_builtins(each.fault)} for each in plan.steps
-            ]
-            result = {"target": session.plan_summary(plan, target), "steps": steps, "warnings": plan.warnings}
-            show_json(result) if as_json else click.echo("The cluster can bear this drill. Nothing was changed.")
+        if dry_run:
+            session.show_dry_run(plan, target, as_json=as_json)
             return
-        deletes_data = any(each.action == "wipe" for each in definition.faults)
-        if not is_confirmed and (target.kind == "live" or (deletes_data and sys.stdin.isatty())):
+
+        deletes_data = any(fault.action == "wipe" for fault in definition.faults)
+        needs_confirmation = target.kind == "live" or (deletes_data and sys.stdin.isatty())
+        if needs_confirmation and not yes:
             if not sys.stdin.isatty():
                 raise click.UsageError("a drill on a live cluster needs confirmation: use a terminal, or add --yes")
             click.confirm("Inject these faults?", abort=True, err=True)
             if asyncio.run(make_plan(definition, target, repository)).steps != plan.steps:
                 raise ClusterNotReady("the leader has changed since the plan was shown. Run the command again.")
+
         (report_dir / "runs").mkdir(parents=True, exist_ok=True)
         report = asyncio.run(session.run_drill(plan, target, repository, report_dir))
-    show_json(report) if as_json else session.show_summary(report, report_dir)
+
+    if as_json:
+        show_json(report)
+    else:
+        session.show_summary(report, report_dir)
     sys.exit(0 if report.passed else 1)
 
 

@@ -16,7 +16,7 @@ from chaos.drills.routing import Route
 from chaos.drills.spec import DrillAborted
 from chaos.drills.targets import Outage, Target, run_command, run_meridian
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeNotReady, NodeProcess
-from chaos.harness.ports import free_addresses
+from chaos.harness.ports import free_ports
 from consensus.system.clock import monotonic
 from node.config.addresses import split_address
 from node.config.loader import load
@@ -52,7 +52,9 @@ async def prepare_fault(step: Step, target: Target, prober: Prober, undo: AsyncE
                 undo.push_async_callback(run_command, fault.stop, ["sh", "-c", fault.stop], environment)
                 await run_command(fault.start, ["sh", "-c", fault.start], environment)
 
-    return await _prepare_restore(target, region, prober, undo) if fault.action == "restore" else inject
+    if fault.action == "restore":
+        return await _prepare_restore(target, region, prober, undo)
+    return inject
 
 
 async def _uninterrupted(calls: Iterable[Awaitable[object]]) -> None:
@@ -81,12 +83,16 @@ async def _drain(target: Target, region: str, undo: AsyncExitStack, seconds: flo
     deadline = monotonic() + DRAIN_SECONDS
 
     async def undrain() -> None:
-        if (await target.call(get_drain, request)).ends_by_itself:  # Otherwise an operator has drained the region.
+        drain = await target.call(get_drain, request)
+        if drain.ends_by_itself:  # Otherwise an operator has drained the region.
             await target.call(undrain_region, request)
 
     undo.push_async_callback(undrain)
     await _uninterrupted([target.call(drain_region, DrainRequest(region=region, seconds=DRAIN_SECONDS + seconds))])
-    while not (status := await target.call(get_drain, request)).safe_to_stop:
+    while True:
+        status = await target.call(get_drain, request)
+        if status.safe_to_stop:
+            return
         if monotonic() > deadline:
             waiting_for = "; ".join(status.waiting_for)
             raise DrillAborted(f"after {DRAIN_SECONDS:g} s, the drain of {region} is still waiting for {waiting_for}")
@@ -100,12 +106,13 @@ async def _prepare_restore(target: Target, region: str, prober: Prober, undo: As
     config = load(config_file, {})
     meridian = partial(run_meridian, prefix=prefix)
     await meridian("backup", "create", directory / "backup", "--config", config_file)
-    host = split_address(config.listen.address)[0]
+
+    host, _ = split_address(config.listen.address)
     settings = {"node.region": region, "node.gateways": 1, "auth.mode": config.auth.mode}
     node = NodeProcess(
         directory / "node",
         settings | {"listen.allow_unauthenticated": config.listen.allow_unauthenticated},
-        addresses=[f"{host}:{split_address(each)[1]}" for each in free_addresses(2)],
+        addresses=[f"{host}:{port}" for port in free_ports(2)],
         prefix=(*KILL_ON_PARENT_EXIT, *prefix),
     )
     undo.callback(node.kill)

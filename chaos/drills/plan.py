@@ -53,8 +53,10 @@ class DrillPlan:
     def routing(self) -> str:
         """A phrase that describes how the probe clients find a region."""
         site = self.sites[0]
-        through_dns = f"the DNS name {urlsplit(site.global_url).hostname}{site.nameserver and ' at '}{site.nameserver}"
-        return through_dns if site.global_url else "their own health checks, not DNS"
+        if not site.global_url:
+            return "their own health checks, not DNS"
+        name = f"the DNS name {urlsplit(site.global_url).hostname}"
+        return f"{name} at {site.nameserver}" if site.nameserver else name
 
 
 async def make_plan(drill: Drill, target: Target, repository: str) -> DrillPlan:
@@ -65,43 +67,62 @@ async def make_plan(drill: Drill, target: Target, repository: str) -> DrillPlan:
             an unknown region, or the caller lacks a permission.
         ClusterNotReady: the cluster is not healthy, or would not survive a fault.
     """
-    if target.kind == "live" and any(fault.is_destructive for fault in drill.faults):
+    _require_applicable(drill, target)
+    status = await target.call(get_cluster_status, ApiRequest())
+    regions = await target.call(list_regions, ApiRequest())
+    if target.kind == "live" and any(member.auth_mode != "none" for member in status.members):
+        await _require_permissions(drill, target, repository)
+    await _require_no_fault(target)
+    _require_healthy(status, regions)
+
+    blobs = await target.call(get_blob_safety, ApiRequest())
+    sites = tuple(target.locate_clients(regions))
+    async with open_clients(sites, target.client.tls) as clients:
+        probed = {client.route.region for client in clients}
+
+    steps = []
+    for fault in drill.faults:
+        groups = select_regions(fault.region, status, probed)
+        steps += [Step(fault, group, _title(fault, group, target.kind)) for group in groups]
+
+    warnings = []
+    for step in steps:
+        warnings += check_step(step, status, blobs)
+    _require_probed(steps, probed)
+    return DrillPlan(drill, tuple(steps), sites, status, tuple(dict.fromkeys(warnings)))
+
+
+def _require_applicable(drill: Drill, target: Target) -> None:
+    if target.kind == "live" and drill.is_destructive:
         raise InvalidDrill(
             f"the drill {drill.name} is destructive, so it cannot run on a live cluster. Run it on the local cluster "
             "or in the lab."
         )
-    if target.has_external_etcd and any(each.region == "majority" and each.action == "kill" for each in drill.faults):
+
+    kills_majority = any(fault.region == "majority" and fault.action == "kill" for fault in drill.faults)
+    if target.has_external_etcd and kills_majority:
         raise InvalidDrill(
             f"the drill {drill.name} does not apply to this cluster: its log is in etcd, which keeps its quorum when "
             "nodes are killed. Run it in a lab that was started with `meridian lab up --engine etcd`."
         )
-    status = await target.call(get_cluster_status, ApiRequest())
-    regions = await target.call(list_regions, ApiRequest())
-    if target.kind == "live" and any(each.auth_mode != "none" for each in status.members):
-        await _require_permissions(drill, target, repository)
-    if faults := (await target.call(list_faults, ApiRequest())).faults:
-        first = faults[0]
+
+
+async def _require_no_fault(target: Target) -> None:
+    active = await target.call(list_faults, ApiRequest())
+    if active.faults:
+        fault = active.faults[0]
         raise ClusterNotReady(
-            f"region {first.region} has a fault from {first.actor}, which ends in {first.remaining_seconds:.0f} s"
+            f"region {fault.region} has a fault from {fault.actor}, which ends in {fault.remaining_seconds:.0f} s"
         )
-    _require_healthy(status, regions)
-    blobs = await target.call(get_blob_safety, ApiRequest())
-    sites = tuple(target.locate_clients(regions))
-    async with open_clients(sites, target.client.tls) as clients:
-        probed = {each.route.region for each in clients}
-    steps = tuple(
-        Step(fault, names, _title(fault, names, target.kind))
-        for fault in drill.faults
-        for names in select_regions(fault.region, status, probed)
-    )
-    warnings = [warning for step in steps for warning in check_step(step, status, blobs)]
+
+
+def _require_probed(steps: Sequence[Step], probed: set[str]) -> None:
     for step in steps:
-        if step.fault.action != "restore" and not probed & {*step.regions}:
+        if step.fault.action != "restore" and probed.isdisjoint(step.regions):
             raise InvalidDrill(
                 f"cannot {step.title}: the probes reach only {' and '.join(sorted(probed))}, so they would not notice. "
                 "Give that region a probe client with --subnet or --no-dns, or choose another with --region."
             )
-    return DrillPlan(drill, steps, sites, status, tuple(dict.fromkeys(warnings)))
 
 
 def _title(fault: Fault, regions: Sequence[str], kind: TargetKind) -> str:
@@ -111,34 +132,41 @@ def _title(fault: Fault, regions: Sequence[str], kind: TargetKind) -> str:
 
 async def _require_permissions(drill: Drill, target: Target, repository: str) -> None:
     actions = {fault.action for fault in drill.faults}
-    needed = [PermissionQuery(action=each, repositories=repository) for each in ("list", "pull", "push", "delete")]
-    needed += [PermissionQuery(action="drill")] if actions - {"hook", "drain"} else []
-    needed += [PermissionQuery(action="manage")] if actions & {"drain", "restart"} else []
+    needed = [PermissionQuery(action=action, repositories=repository) for action in ("list", "pull", "push", "delete")]
+    if actions - {"hook", "drain"}:
+        needed.append(PermissionQuery(action="drill"))
+    if actions & {"drain", "restart"}:
+        needed.append(PermissionQuery(action="manage"))
+
     for query in needed:
-        if not (answer := await target.call(check_permission, query)).allowed:
+        answer = await target.call(check_permission, query)
+        if not answer.allowed:
             raise InvalidDrill(f"{answer.principal} lacks the permission {query.action} on {query.repositories}")
 
 
 def _require_healthy(status: ClusterStatus, regions: RegionList) -> None:
-    problems = [f"{each.member} is down ({each.reason})" for each in status.members if not each.up]
-    problems += [f"{each.member} is {each.role}" for each in status.members if each.role in ("joining", "leaving")]
-    problems += [f"region {each.region} is drained" for each in regions.regions if each.drained]
-    members = (member for region in regions.regions for member in region.members)
-    problems = problems or [f"{each.member} fails /healthz ({each.reason})" for each in members if not each.healthy]
+    problems = [f"{row.member} is down ({row.reason})" for row in status.members if not row.up]
+    problems += [f"{row.member} is {row.role}" for row in status.members if row.role in ("joining", "leaving")]
+    problems += [f"region {region.region} is drained" for region in regions.regions if region.drained]
+    if not problems:
+        for region in regions.regions:
+            problems += [f"{row.member} fails /healthz ({row.reason})" for row in region.members if not row.healthy]
+
     if problems or not status.has_quorum:
         raise ClusterNotReady(f"a drill needs a healthy cluster, but {'; '.join(problems) or 'it has no quorum'}")
 
 
 def select_regions(selector: str, status: ClusterStatus, probed: Collection[str] = ()) -> list[tuple[str, ...]]:
     """Return the groups of regions that get a fault in turn, preferring `probed` ones. Raises InvalidDrill."""
-    rows = sorted(status.members, key=lambda each: (each.role != "leader", not each.voter, each.region))
-    leader, *others = dict.fromkeys(each.region for each in rows)
+    members = sorted(status.members, key=lambda member: (member.role != "leader", not member.voter, member.region))
+    leader, *others = dict.fromkeys(member.region for member in members)
     if selector == "majority":
-        voters = [each.region for each in rows if each.voter]
+        voter_regions = [member.region for member in members if member.voter]
         regions = [leader]
-        while 2 * sum(each not in regions for each in voters) > len(voters):
+        while _has_quorum_without(regions, voter_regions):
             regions.append(others.pop(0))
         return [tuple(regions)]
+
     choices = {name: [name] for name in (leader, *others)}
     follower = min(others, key=lambda name: name not in probed, default=leader)
     choices |= {"leader": [leader], "follower": [follower], "each": [*others, leader]}
@@ -147,23 +175,34 @@ def select_regions(selector: str, status: ClusterStatus, probed: Collection[str]
     return [(name,) for name in choices[selector]]
 
 
+def _has_quorum_without(lost_regions: Collection[str], voter_regions: Sequence[str]) -> bool:
+    remaining = sum(region not in lost_regions for region in voter_regions)
+    return 2 * remaining > len(voter_regions)
+
+
 def check_step(step: Step, status: ClusterStatus, blobs: BlobSafety) -> list[str]:
     """Return the warnings about a step. Raises ClusterNotReady if the cluster would not survive it."""
     action = step.fault.action
     name = " and ".join(step.regions)
     if action == "restore":
         return []
-    if not status.survives_region_loss.keys() - {*step.regions}:
+
+    other_regions = status.survives_region_loss.keys() - step.regions
+    if not other_regions:
         raise ClusterNotReady(f"cannot {step.title}: no other region could take over its clients")
     takes_voters = action in ("kill", "isolate", "restart", "wipe", "hook", "drain", "delay")
     if takes_voters and step.fault.region != "majority" and not status.survives_region_loss[name]:
         raise ClusterNotReady(f"cannot {step.title}: the other regions would have no quorum")
-    at_risk = sum(each.single_copy_blobs for each in blobs.members if each.region in step.regions)
+
+    at_risk = sum(member.single_copy_blobs for member in blobs.members if member.region in step.regions)
     if at_risk and action == "wipe":
         raise ClusterNotReady(
             f"cannot {step.title}: it has the only copy of {at_risk} blobs (`meridian cluster blobs`)"
         )
-    warnings = ["a hook's fault does not expire: if this command is killed, revert it yourself"] * (action == "hook")
+
+    warnings = []
+    if action == "hook":
+        warnings.append("a hook's fault does not expire: if this command is killed, revert it yourself")
     if at_risk and action in ("kill", "isolate", "hook"):
         warnings.append(f"blobs that only {name} can supply, and that cannot be pulled during the fault: {at_risk}")
     return warnings

@@ -17,14 +17,16 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 import aiohttp
+from msgspec.structs import replace
 from yarl import URL
 
 from chaos.checkers.operations import Operation
 from chaos.drills.routing import Route, RoutedClient
-from chaos.harness.images import IMAGE_MANIFEST, PLAIN_LAYER, build_manifest, descriptor_of, digest_of
+from chaos.harness import oci
+from chaos.harness.images import PLAIN_LAYER, build_manifest, descriptor_of, digest_of
 from consensus.system.clock import monotonic
 
 ProbeKind = Literal["pull", "push"]
@@ -59,6 +61,11 @@ class Attempt(NamedTuple):
     end: float
     error: str = ""
     stale: bool = False
+
+    @property
+    def seconds(self) -> float:
+        """The duration of the attempt."""
+        return self.end - self.start
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +108,7 @@ class Prober:
     async def prepare(self) -> None:
         """Push a first image, and pull it from every client. Raises ProbeFailed."""
         first = self.clients[0]
-        await self._send(first, first.route, "POST", f"blobs/uploads/?digest={digest_of(_CONFIG)}", _CONFIG)
+        await self._send(first, first.route, oci.post_blob(self.repository, _CONFIG))
         await self._push(first, first.route)
         for client in self.clients:
             await self._pull(client, client.route)
@@ -125,23 +132,14 @@ class Prober:
         """
         missing: dict[CanaryImage, MissingPart] = dict.fromkeys(self.images, "unchecked")
 
-        async def check(path: str, digest: str, image: CanaryImage) -> bool:
-            for attempt in range(VERIFY_ATTEMPTS):
-                await asyncio.sleep(attempt and INTERVAL_SECONDS["push"])
-                client, route = await self._route_for(image, avoid, is_retry=attempt > 0)
-                with contextlib.suppress(ProbeFailed):
-                    if digest_of((await self._send(client, route, "GET", path)).content) == digest:
-                        return True
-            return False
-
         async def check_tag(image: CanaryImage) -> None:
-            if not await check(f"manifests/{image.tag}", image.digest, image):
+            if not await self._can_read(image, oci.get_manifest(self.repository, image.tag), image.digest, avoid):
                 missing[image] = "tag"
 
         async def check_blob(image: CanaryImage) -> None:
             if missing[image] == "unchecked":
                 missing[image] = "blob"  # A request for an unavailable blob can hang until the time is up.
-                if await check(f"blobs/{image.layer}", image.layer, image):
+                if await self._can_read(image, oci.get_blob(self.repository, image.layer), image.layer, avoid):
                     del missing[image]
 
         images = sorted(missing, key=lambda image: image.route.region in avoid)  # Those that may hang come last.
@@ -151,29 +149,47 @@ class Prober:
                 await _in_parallel([partial(check_blob, image) for image in images])
         return missing
 
+    async def _can_read(self, image: CanaryImage, request: oci.Request, digest: str, avoid: Collection[str]) -> bool:
+        """Return whether a request for a part of the image returns content with this digest, within a few attempts."""
+        for attempt in range(VERIFY_ATTEMPTS):
+            is_retry = attempt > 0
+            if is_retry:
+                await asyncio.sleep(INTERVAL_SECONDS["push"])
+            client, route = await self._route_for(image, avoid, is_retry=is_retry)
+            with contextlib.suppress(ProbeFailed):
+                reply = await self._send(client, route, request)
+                if digest_of(reply.content) == digest:
+                    return True
+        return False
+
     async def _route_for(
         self, image: CanaryImage, avoid: Collection[str], *, is_retry: bool
     ) -> tuple[RoutedClient, Route]:
         """Wait until some client has a route to a region that is not in `avoid`."""
+        if not is_retry and image.route.region not in avoid:
+            return image.client, image.route
+
         while True:
-            routes = [] if is_retry else [(image.client, image.route)]
-            for client, route in (*routes, *((each, each.route) for each in (image.client, *self.clients))):
-                if route.region not in avoid:
-                    return client, route
+            for client in (image.client, *self.clients):
+                if client.route.region not in avoid:
+                    return client, client.route
             await asyncio.sleep(INTERVAL_SECONDS["pull"])
 
     async def delete(self, digests: Sequence[str]) -> None:
         """Delete manifests with their tags. Raises ProbeFailed."""
+        failures: list[ProbeFailed] = []
 
         async def delete_one(digest: str) -> None:
-            client = min(self.clients, key=lambda each: -self.last_success.get((each.site.name, "push"), 0))
+            if failures:
+                return
+            last_pusher = max(self.clients, key=lambda client: self.last_success.get((client.site.name, "push"), 0))
             try:
-                await self._send(client, client.route, "DELETE", f"manifests/{digest}")
+                await self._send(last_pusher, last_pusher.route, oci.delete_manifest(self.repository, digest))
             except ProbeFailed as error:
-                failures.extend([error] if error.status != 404 else [])
+                if error.status != 404:
+                    failures.append(error)
 
-        failures: list[ProbeFailed] = []
-        await _in_parallel([partial(delete_one, digest) for digest in digests], lambda: bool(failures))
+        await _in_parallel([partial(delete_one, digest) for digest in digests])
         if failures:
             raise failures[0]
 
@@ -191,7 +207,10 @@ class Prober:
         error = ""
         is_stale = False
         try:
-            is_stale = await (self._pull if kind == "pull" else self._push)(client, route)
+            if kind == "pull":
+                is_stale = await self._pull(client, route)
+            else:
+                await self._push(client, route)
             self.last_success[name, kind] = monotonic()
         except ProbeFailed as failure:
             error = str(failure)
@@ -199,72 +218,95 @@ class Prober:
 
     async def _pull(self, client: RoutedClient, route: Route) -> bool:
         """Return whether the response was marked as stale."""
-        manifest = await self._send(client, route, "GET", f"manifests/{self.images[0].tag}")
-        blob = await self._send(client, route, "GET", f"blobs/{digest_of(_CONFIG)}")
+        manifest = await self._send(client, route, oci.get_manifest(self.repository, self.images[0].tag))
+        blob = await self._send(client, route, oci.get_blob(self.repository, digest_of(_CONFIG)))
         if digest_of(manifest.content) != self.images[0].digest or blob.content != _CONFIG:
             raise ProbeFailed("the image does not match its digest")
         return "meridian-stale" in manifest.headers
 
     async def _read_shared_tag(self, client: RoutedClient, route: Route) -> None:
         """Add a read to the history. It waits for any write to the tag, so it does not count towards the pull RTO."""
-        self._readers.add((client.site.name, route))
+        reader = (client.site.name, route)
+        self._readers.add(reader)
         with contextlib.suppress(ProbeFailed):
-            await self._use_shared_tag(client, route, "GET", f"manifests/{SHARED_TAG}")
-        self._readers.discard((client.site.name, route))
+            await self._use_shared_tag(client, route, oci.get_manifest(self.repository, SHARED_TAG))
+        self._readers.discard(reader)
 
-    async def _push(self, client: RoutedClient, route: Route) -> bool:
-        layer = os.urandom(self._layer_bytes)
+    async def _push(self, client: RoutedClient, route: Route) -> None:
         tag = f"probe-{next(self._numbers)}"
-        manifest = build_manifest(descriptor_of(_CONFIG, CANARY_TYPE), [blob := descriptor_of(layer, PLAIN_LAYER)])
-        await self._send(client, route, "POST", f"blobs/uploads/?digest={blob['digest']}", layer)
-        path = f"manifests/{digest_of(manifest)}?tag={tag}"
+        content = os.urandom(self._layer_bytes)
+        layer = descriptor_of(content, PLAIN_LAYER)
+        await self._send(client, route, oci.post_blob(self.repository, content, layer["digest"]))
+
+        manifest = build_manifest(descriptor_of(_CONFIG, CANARY_TYPE), [layer])
+        digest = digest_of(manifest)
         writer = (client.site.name, route)
         if writer in self._writers:  # Many concurrent writes would make the linearizability check too slow.
-            await self._send(client, route, "PUT", path, manifest)
+            await self._send(client, route, oci.put_manifest(self.repository, digest, manifest, tags=[tag]))
         else:
+            request = oci.put_manifest(self.repository, digest, manifest, tags=[tag, SHARED_TAG])
             self._writers.add(writer)
             try:
-                await self._use_shared_tag(client, route, "PUT", f"{path}&tag={SHARED_TAG}", manifest)
+                await self._use_shared_tag(client, route, request, new_digest=digest)
             finally:
                 self._writers.remove(writer)
-        self.images.append(CanaryImage(tag, digest_of(manifest), blob["digest"], monotonic(), client, route))
-        return False
+
+        self.images.append(CanaryImage(tag, digest, layer["digest"], monotonic(), client, route))
 
     async def _use_shared_tag(
-        self, client: RoutedClient, route: Route, method: str, path: str, manifest: bytes | None = None
-    ) -> _Reply:
-        """Send a request that reads or moves the shared tag, and add it to the history."""
-        fields: dict[str, Any] = {"client": client.site.name, "region": route.region, "start": monotonic()}
-        fields |= {"verb": "put", "value": digest_of(manifest)} if manifest else {"verb": "get"}
+        self, client: RoutedClient, route: Route, request: oci.Request, new_digest: str | None = None
+    ) -> None:
+        """Send a request that reads the shared tag or moves it to `new_digest`, and add it to the history.
+
+        A request that could not be sent is left out. A read that gets a 404 has a definite result. After any other
+        failure, the operation has no end, so the checker allows it to take effect at any later time, or never.
+        """
+        is_read = new_digest is None
         is_recorded = self.is_recording_history
+        operation = Operation(
+            number=0,
+            client=client.site.name,
+            region=route.region,
+            start=monotonic(),
+            verb="get" if is_read else "put",
+            kind="tag",
+            repository=self.repository,
+            name=SHARED_TAG,
+            value=new_digest,
+        )
+
         try:
-            reply = await self._send(client, route, method, path, manifest)
+            reply = await self._send(client, route, request)
         except ProbeFailed as error:
-            is_recorded &= error.was_sent
-            fields |= {"end": monotonic(), "status": 404} if error.status == 404 and not manifest else {}
+            if not error.was_sent:
+                is_recorded = False
+            if is_read and error.status == 404:
+                operation = replace(operation, end=monotonic(), status=404)
             raise
         else:
-            fields |= {"end": monotonic(), "status": 201 if manifest else 200}
-            fields |= {} if manifest else {"response_digest": digest_of(reply.content)}
-            fields |= {"stale": float(age)} if (age := reply.headers.get("meridian-stale")) else {}
-            return reply
+            age = reply.headers.get("meridian-stale")
+            operation = replace(
+                operation,
+                end=monotonic(),
+                status=request.success,
+                response_digest=digest_of(reply.content) if is_read else None,
+                stale=float(age) if age else None,
+            )
         finally:
             if is_recorded:
-                tag = {"kind": "tag", "repository": self.repository, "name": SHARED_TAG}
-                self.history.append(Operation(number=len(self.history), **(fields | tag)))
+                self.history.append(replace(operation, number=len(self.history)))
 
-    async def _send(
-        self, client: RoutedClient, route: Route, method: str, path: str, body: bytes | None = None
-    ) -> _Reply:
-        content_type = IMAGE_MANIFEST if method == "PUT" else "application/octet-stream"
-        headers = self.credentials | ({"content-type": content_type} if body else {"accept": IMAGE_MANIFEST})
-        request = partial(client.request, route, method, f"/v2/{self.repository}/{path}", headers=headers, data=body)
+    async def _send(self, client: RoutedClient, route: Route, request: oci.Request) -> _Reply:
+        headers = {**self.credentials, **request.headers}
         try:
-            async with asyncio.timeout(TIMEOUT_SECONDS), request() as response:
+            sending = client.request(route, request.method, request.target, headers=headers, data=request.body)
+            async with asyncio.timeout(TIMEOUT_SECONDS), sending as response:
                 content = await response.read()
                 status = response.status
-                if method == "GET" and status == 307:  # An object store gets neither the credentials nor the host name.
-                    async with client.session.get(URL(response.headers.get("location", ""), encoded=True)) as stored:
+                if request.method == "GET" and status == 307:
+                    # An object store gets neither the credentials nor the host name.
+                    location = URL(response.headers.get("location", ""), encoded=True)
+                    async with client.session.get(location) as stored:
                         content = await stored.read()
                         status = stored.status
         except TimeoutError as error:
@@ -273,7 +315,8 @@ class Prober:
             raise ProbeFailed(f"cannot connect to {route.url}: {error.os_error}", was_sent=False) from error
         except aiohttp.ClientError as error:
             raise ProbeFailed(f"the connection to {route.url} failed: {error}") from error
-        if status != {"GET": 200, "DELETE": 202}.get(method, 201):
+
+        if status != request.success:
             raise ProbeFailed(f"HTTP {status}: {_error_message(content)}", status)
         return _Reply(content, response.headers)
 
@@ -289,13 +332,12 @@ def _error_message(content: bytes) -> str:
     return content[:200].decode(errors="replace").strip()
 
 
-async def _in_parallel(jobs: Sequence[Callable[[], Awaitable[None]]], is_done: Callable[[], bool] = bool) -> None:
-    """Run the jobs in order, PARALLEL_REQUESTS at a time. No job is started once `is_done` returns true."""
+async def _in_parallel(jobs: Sequence[Callable[[], Awaitable[None]]]) -> None:
+    """Run the jobs in order, PARALLEL_REQUESTS at a time."""
     remaining = iter(jobs)
 
     async def work() -> None:
         for job in remaining:
-            if not is_done():
-                await job()
+            await job()
 
     await asyncio.gather(*(work() for _ in range(PARALLEL_REQUESTS)))

@@ -7,11 +7,10 @@ import re
 from pathlib import Path
 from xml.etree import ElementTree
 
-import jinja2
 import msgspec
 
 from chaos.drills.analysis import DrillReport, FaultResult, ObjectiveResult, RunRecord
-from chaos.drills.chart import MILESTONE_LABELS, timeline_svg
+from chaos.drills.chart import MILESTONE_LABELS, render_template, timeline_svg
 from node.features.operations.drills.api import (
     MAX_ERROR_LENGTH,
     MAX_ERRORS,
@@ -47,17 +46,13 @@ def format_value(name: str, value: float | None) -> str:
     """Format the value or the limit of the objective `name` with its unit."""
     if value is None:
         return "not measured"
-    return (
-        f"{value:g} s" if name.endswith("seconds") else f"{100 * value:.3g}%" if name == "error_rate" else f"{value:g}"
-    )
+    if name == "error_rate":
+        return f"{100 * value:.3g}%"
+    return f"{value:g} s" if name.endswith("seconds") else f"{value:g}"
 
 
 def summarize(report: DrillReport) -> DrillSummary:
     """Return the part of a report that the cluster keeps, shortened to the limits of the API."""
-    objectives = (
-        DrillObjective(LABELS[o.name], format_value(o.name, o.measured), format_value(o.name, o.limit), o.passed)
-        for o in report.objectives
-    )
     return DrillSummary(
         drill=report.drill,
         passed=report.passed,
@@ -68,23 +63,35 @@ def summarize(report: DrillReport) -> DrillSummary:
         acknowledged_pushes=report.rpo.acknowledged_pushes,
         lost_tags=report.rpo.lost_tags,
         unavailable_blobs=report.rpo.unavailable_blobs,
-        objectives=tuple(objectives),
+        objectives=tuple(map(_summarize_objective, report.objectives)),
         faults=tuple(map(_summarize_fault, report.faults[:MAX_FAULTS])),
-        errors=tuple(_without_hooks(each, report)[:MAX_ERROR_LENGTH] for each in report.errors[:MAX_ERRORS]),
+        errors=tuple(_without_hooks(error, report)[:MAX_ERROR_LENGTH] for error in report.errors[:MAX_ERRORS]),
     )
 
 
+def _summarize_objective(objective: ObjectiveResult) -> DrillObjective:
+    """Return an objective with a readable label, and with units."""
+    measured = format_value(objective.name, objective.measured)
+    limit = format_value(objective.name, objective.limit)
+    return DrillObjective(LABELS[objective.name], measured, limit, objective.passed)
+
+
 def _summarize_fault(fault: FaultResult) -> DrillFault:
-    longest = max(fault.rto.values(), key=lambda each: each.seconds)
+    longest = max(fault.rto.values(), key=lambda recovery: recovery.seconds)
     phases = {PHASE_LABELS[name]: seconds for name, seconds in longest.phases.items() if seconds > 0}
     return DrillFault(fault.title[:MAX_TITLE_LENGTH], phases)
 
 
 def _without_hooks(error: str, report: DrillReport) -> str:
     """Remove the command and the output of a failed hook from an error, because they may contain secrets."""
-    hooks = (f"`{each}`" for fault in report.definition.faults for each in (fault.start, fault.stop) if each)
-    positions = [error.index(each) for each in hooks if each in error]
-    return f"{error[: min(positions)]}a hook failed; see the runner's report" if positions else error
+    hooks = []
+    for fault in report.definition.faults:
+        hooks += [f"`{command}`" for command in (fault.start, fault.stop) if command]
+
+    positions = [error.index(hook) for hook in hooks if hook in error]
+    if not positions:
+        return error
+    return f"{error[: min(positions)]}a hook failed; see the runner's report"
 
 
 def write_reports(report: DrillReport, run: RunRecord, directory: Path) -> None:
@@ -100,9 +107,11 @@ def write_reports(report: DrillReport, run: RunRecord, directory: Path) -> None:
         "json": msgspec.json.format(msgspec.json.encode(report)).decode() + "\n",
         "html": _html(report, chart, earlier_runs(report, archive)),
     }
+    timestamp = re.sub("[-:.]", "", report.started)
+
     for suffix, content in contents.items():
         (directory / f"report.{suffix}").write_text(content, "utf-8")
-        (archive / f"{re.sub('[-:.]', '', report.started)}-{report.drill}.{suffix}").write_text(content, "utf-8")
+        (archive / f"{timestamp}-{report.drill}.{suffix}").write_text(content, "utf-8")
     (directory / "timeline.svg").write_text(chart, "utf-8")
     _junit(report).write(directory / "junit.xml", "utf-8", xml_declaration=True)
 
@@ -113,16 +122,17 @@ def earlier_runs(report: DrillReport, archive: Path) -> list[DrillReport]:
     for path in sorted(archive.glob(f"*Z-{report.drill}.json"), reverse=True):
         with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError):
             earlier = msgspec.json.decode(path.read_bytes(), type=DrillReport)
-            runs += [earlier] if any(earlier.target.get(key) == report.target[key] for key in _IDS) else []
+            is_same_cluster = any(earlier.target.get(key) == report.target[key] for key in _IDS)
+            if is_same_cluster:
+                runs.append(earlier)
         if len(runs) == MAX_EARLIER_RUNS:
             break
     return runs
 
 
 def _html(report: DrillReport, chart: str, earlier: list[DrillReport]) -> str:
-    environment = jinja2.Environment(autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True)
-    template = environment.from_string(Path(__file__).with_name("report.html").read_text("utf-8"))
-    return template.render(
+    return render_template(
+        "report.html",
         report=report,
         chart=chart,
         earlier=earlier,
@@ -136,9 +146,10 @@ def _html(report: DrillReport, chart: str, earlier: list[DrillReport]) -> str:
 
 def _junit(report: DrillReport) -> ElementTree.ElementTree:
     """Return a test suite with one case for each objective, and one that fails if the drill did not complete."""
-    failures = {each.name: "" if each.passed else _failure(each) for each in report.objectives}
+    failures = {objective.name: "" if objective.passed else _failure(objective) for objective in report.objectives}
     failures["completed"] = "; ".join(report.errors)
     counts = {"tests": str(len(failures)), "failures": str(sum(map(bool, failures.values())))}
+
     root = ElementTree.Element("testsuites")
     suite = ElementTree.SubElement(
         root, "testsuite", counts, name=report.drill, time=str(report.seconds), timestamp=report.started

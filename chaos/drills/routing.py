@@ -34,6 +34,18 @@ class Route(NamedTuple):
     region: str
 
 
+class Move(NamedTuple):
+    """The monotonic time at which a client was sent to another region."""
+
+    time: float
+    region: str
+
+
+class _Health(NamedTuple):
+    passed: bool
+    region: str
+
+
 @dataclass(frozen=True, slots=True)
 class ClientSite:
     """The location of one probe client.
@@ -56,12 +68,12 @@ class ClientSite:
 
 
 class RoutedClient:
-    """An HTTP client at one site. `route` is its current destination, and `moves` lists each (time, new region)."""
+    """An HTTP client at one site. `route` is its current destination, and `moves` lists its changes of region."""
 
     def __init__(self, site: ClientSite, tls: ssl.SSLContext) -> None:
         self.site = site
         self.route = Route("", "")
-        self.moves: list[tuple[float, str]] = []
+        self.moves: list[Move] = []
         self.problem = ""  # The reason why the last lookup failed.
         self._is_pinned = False
         self._regions: dict[str, str] = {}
@@ -99,18 +111,18 @@ class RoutedClient:
             self._move(route)
 
     def _move(self, route: Route) -> None:
-        if route.region and (not self.moves or self.moves[-1][1] != route.region):
-            self.moves.append((monotonic(), route.region))
+        if route.region and (not self.moves or self.moves[-1].region != route.region):
+            self.moves.append(Move(monotonic(), route.region))
         self.route = route
 
     async def _first_healthy(self, routes: Sequence[Route]) -> Route | None:
         """Apply the same rule as the DNS records: prefer a region with a quorum, and then one that can serve pulls."""
         for query in ("", "?scope=local"):
             for route in routes:
-                is_healthy, region = await self._check(route, query)
-                if is_healthy and region == route.region:
+                health = await self._check(route, query)
+                if health.passed and health.region == route.region:
                     return route
-                if is_healthy:
+                if health.passed:
                     self.problem = f"{route.url} is not the region {route.region}"
         return None
 
@@ -118,22 +130,26 @@ class RoutedClient:
         name = urlsplit(self.site.global_url)
         port = name.port or (443 if name.scheme == "https" else 80)
         addresses = await asyncio.to_thread(_query, self.site, name.hostname or "")
-        urls = [f"{name.scheme}://{f'[{each}]' if ':' in each else each}:{port}" for each in addresses]
+        hosts = [f"[{address}]" if ":" in address else address for address in addresses]
+        urls = [f"{name.scheme}://{host}:{port}" for host in hosts]
         url = self.route.url if self.route.url in urls else urls[0]
-        if not self._regions.setdefault(url, ""):
-            self._regions[url] = (await self._check(Route(url, ""), "?scope=local"))[1]
+
+        if not self._regions.get(url):
+            self._regions[url] = ""  # This makes the health check name the global host.
+            health = await self._check(Route(url, ""), "?scope=local")
+            self._regions[url] = health.region
         return Route(url, self._regions[url])
 
-    async def _check(self, route: Route, query: str) -> tuple[bool, str]:
+    async def _check(self, route: Route, query: str) -> _Health:
         """Return whether /healthz passes, and the region that answered."""
         with contextlib.suppress(TimeoutError):
             try:
                 async with asyncio.timeout(TIMEOUT_SECONDS), self.request(route, "GET", f"/healthz{query}") as response:
                     self.problem = "" if response.ok else f"{route.url}/healthz: {(await response.text()).strip()}"
-                    return response.ok, response.headers.get("meridian-region", "")
+                    return _Health(response.ok, response.headers.get("meridian-region", ""))
             except aiohttp.ClientError as error:
                 self.problem = f"{route.url}: {error}"
-        return False, ""
+        return _Health(passed=False, region="")
 
 
 @contextlib.asynccontextmanager
@@ -144,8 +160,10 @@ async def open_clients(sites: Sequence[ClientSite], tls: ssl.SSLContext) -> Asyn
         for client in clients:
             stack.push_async_callback(client.session.close)
         await asyncio.gather(*(client.update() for client in clients))
-        if lost := next((each for each in clients if not each.route.region), None):
-            raise ClusterNotReady(f"the client {lost.site.name} reaches no region: {lost.problem or 'no response'}")
+        for client in clients:
+            if not client.route.region:
+                reason = client.problem or "no response"
+                raise ClusterNotReady(f"the client {client.site.name} reaches no region: {reason}")
         yield clients
 
 
@@ -160,14 +178,17 @@ async def _send_writes_once(request: aiohttp.ClientRequest, send: aiohttp.Client
 
 
 def _open_socket(namespace: str, address: aiohttp.AddrInfoType) -> socket.socket:
+    family, socket_type, protocol, *_ = address
     with in_namespace(namespace):
-        return socket.socket(*address[:3])
+        return socket.socket(family, socket_type, protocol)
 
 
 def _query(site: ClientSite, host: str) -> list[str]:
     with in_namespace(site.namespace):
         if not (site.nameserver or site.subnet):
-            return [str(each[4][0]) for each in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
+            results = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+            return [str(socket_address[0]) for *_, socket_address in results]
+
         resolver = dns.resolver.Resolver(configure=not site.nameserver)
         if site.nameserver:
             server = urlsplit(f"//{site.nameserver}")
@@ -176,5 +197,7 @@ def _query(site: ClientSite, host: str) -> list[str]:
         if site.subnet:
             network = ipaddress.ip_network(site.subnet)
             resolver.use_edns(options=[dns.edns.ECSOption(str(network.network_address), network.prefixlen)])
+
         answer = resolver.resolve(host, "A", lifetime=TIMEOUT_SECONDS, raise_on_no_answer=False)
-        return [str(each) for each in answer.rrset or resolver.resolve(host, "AAAA", lifetime=TIMEOUT_SECONDS)]
+        records = answer.rrset or resolver.resolve(host, "AAAA", lifetime=TIMEOUT_SECONDS)
+        return [str(record) for record in records]

@@ -14,7 +14,7 @@ from chaos.checkers.suite import check_history
 from chaos.drills.analysis import FaultRecord, Missing, RunRecord
 from chaos.drills.faults import prepare_fault
 from chaos.drills.plan import DrillPlan, Step
-from chaos.drills.probes import CANARY_TYPE, INTERVAL_SECONDS, KINDS, ProbeFailed, Prober, verification_seconds
+from chaos.drills.probes import CANARY_TYPE, INTERVAL_SECONDS, ProbeFailed, Prober, verification_seconds
 from chaos.drills.routing import ClientSite, open_clients
 from chaos.drills.spec import ClusterNotReady, DrillAborted, DrillError
 from chaos.drills.targets import Target
@@ -64,17 +64,19 @@ async def remove_canaries(target: Target, prober: Prober, *, idle_seconds: float
         ClusterNotReady: a canary image was pushed within `idle_seconds`.
         ProbeFailed: an image could not be deleted.
     """
-    canaries = await _list_manifests(target, prober.repository, CANARY_TYPE.__eq__)
-    newest = max((datetime.fromisoformat(each.pushed).timestamp() for each in canaries), default=0)
+    canaries = await _list_manifests(target, prober.repository, canaries=True)
+    newest = max((datetime.fromisoformat(canary.pushed).timestamp() for canary in canaries), default=0)
     if abs(wall_ms() / 1000 - newest) < idle_seconds:
         raise ClusterNotReady(f"another drill has just pushed to {prober.repository}. Retry when it has ended.")
-    await prober.delete([each.digest for each in canaries])
-    if remaining := await _list_manifests(target, prober.repository, CANARY_TYPE.__eq__):
+
+    await prober.delete([canary.digest for canary in canaries])
+    if remaining := await _list_manifests(target, prober.repository, canaries=True):
         raise ProbeFailed(f"{len(remaining)} canary images are still listed after their deletion")
     return len(canaries)
 
 
-async def _list_manifests(target: Target, repository: str, has_type: Callable[[str], bool]) -> list[ManifestSummary]:
+async def _list_manifests(target: Target, repository: str, *, canaries: bool) -> list[ManifestSummary]:
+    """Return either the canary images of a repository, or all of its other manifests."""
     found = list[ManifestSummary]()
     after = ""
     while True:
@@ -85,9 +87,10 @@ async def _list_manifests(target: Target, repository: str, has_type: Callable[[s
             if error.problems[0].code != "UNKNOWN":  # The repository does not exist.
                 raise
             return found
-        found += [each for each in page.items if has_type(each.artifact_type or "")]
-        if not (after := page.next or ""):
+        found += [manifest for manifest in page.items if (manifest.artifact_type == CANARY_TYPE) == canaries]
+        if not page.next:
             return found
+        after = page.next
 
 
 class DrillRunner:
@@ -119,18 +122,21 @@ class DrillRunner:
         """
         record = self._record
         prober = self._prober
-        if await _list_manifests(self._target, prober.repository, CANARY_TYPE.__ne__):
+        if await _list_manifests(self._target, prober.repository, canaries=False):
             raise ClusterNotReady(f"{prober.repository} has images that no drill has pushed: use another --repository")
         try:
             await remove_canaries(self._target, prober, idle_seconds=IDLE_SECONDS)
         except ProbeFailed as error:
             raise ClusterNotReady(f"cannot delete the images of an earlier drill: {error}") from error
+
         try:
             await self._prepare()
             record.start = monotonic()
-            probes, watch = asyncio.create_task(prober.run()), asyncio.create_task(self._watch())
+            probes = asyncio.create_task(prober.run())
+            watch = asyncio.create_task(self._watch())
             self._scenario = asyncio.create_task(self._run_steps())
             await asyncio.wait([self._scenario])
+
             watch.cancel()
             self._stop_probes()
             await probes
@@ -156,7 +162,7 @@ class DrillRunner:
         steady_state = self._plan.drill.steady_state
         self._announce(f"measuring the steady state for {steady_state.seconds:g} s")
         await asyncio.sleep(0 if self._record.errors else steady_state.seconds)
-        errors = [each.error for each in self._prober.attempts if each.error]
+        errors = [attempt.error for attempt in self._prober.attempts if attempt.error]
         if len(errors) > steady_state.error_rate * len(self._prober.attempts):
             raise DrillAborted(f"{len(errors)} requests failed before any fault was injected: {errors[0]}")
         for step in self._plan.steps:
@@ -169,25 +175,27 @@ class DrillRunner:
         is_restore = step.fault.action == "restore"
         pushes = len(prober.images) + step.fault.seconds * len(prober.clients) / INTERVAL_SECONDS["push"]
         verify_seconds = verification_seconds(pushes, self._plan.drill.layer_bytes)
+
         undo = AsyncExitStack()
         fault = None
         try:
             expiry = step.fault.seconds + verify_seconds + EXPIRY_MARGIN_SECONDS
             inject = await prepare_fault(step, target, prober, undo, expiry)
             self._announce(f"fault: {step.title}")
-            self._record.faults.append(fault := FaultRecord(step.title, step.regions, monotonic()))
+            fault = FaultRecord(step.title, step.regions, monotonic())
+            self._record.faults.append(fault)
             target.avoid = () if is_restore else step.regions
             try:
                 await inject()
             except FAILURES:
                 self._record.faults.remove(fault)  # There is nothing to measure.
                 raise
+
             await asyncio.sleep(step.fault.seconds)
             if is_restore:  # The clients do not return to the cluster, which has never seen their latest pushes.
                 self._stop_probes()
                 await asyncio.sleep(RETRY_SECONDS)
-            avoid = self._homes if is_restore else () if step.fault.action == "delay" else step.regions
-            fault.missing = await self._verify(verify_seconds, avoid)
+            fault.missing = await self._verify(verify_seconds, self._regions_out_of_service(step))
         finally:
             self._is_reverting = True  # An abort must not interrupt the reversal.
             if fault:
@@ -197,15 +205,22 @@ class DrillRunner:
                 await undo.aclose()
             self._is_reverting = False
             target.avoid = ()
+
         if not is_restore and not self._record.errors:
             await self._wait_for_failback(fault)
             await self._read_transitions(fault)
+
+    def _regions_out_of_service(self, step: Step) -> Collection[str]:
+        """Return the regions whose copy of an image does not count during the fault."""
+        if step.fault.action == "restore":
+            return self._homes
+        return () if step.fault.action == "delay" else step.regions
 
     async def _verify(self, seconds: float, avoid: Collection[str]) -> Missing:
         self._announce(f"pulling all {len(self._prober.images)} acknowledged pushes, for up to {seconds:.0f} s")
         missing = await self._prober.verify(seconds, avoid)
         if unchecked := sum(part == "unchecked" for part in missing.values()):
-            is_stuck = all(each.route.region in avoid for each in self._prober.clients)
+            is_stuck = all(client.route.region in avoid for client in self._prober.clients)
             reason = "no client was sent to another region" if is_stuck else f"that took more than {seconds:.0f} s"
             self._record.errors.append(f"{unchecked} acknowledged pushes were not checked, because {reason}")
         return {image: part for image, part in missing.items() if part != "unchecked"}
@@ -230,20 +245,23 @@ class DrillRunner:
             status = await self._target.call(get_cluster_status, ApiRequest())
         except click.ClickException as error:
             return f"the status of the cluster is unknown: {error.message}"
-        working = {(each.member, each.voter) for each in status.members if each.up}
-        missing = [each.member for each in self._plan.cluster.members if (each.member, each.voter) not in working]
+
+        working = {(row.member, row.voter) for row in status.members if row.up}
+        missing = [row.member for row in self._plan.cluster.members if (row.member, row.voter) not in working]
         return f"{', '.join(missing)} has not rejoined the cluster" if missing else ""
 
     async def _read_transitions(self, fault: FaultRecord) -> None:
         """Get the times of elections and lease expiries. The nodes report them on their wall clocks."""
         members = (await self._target.call(get_leases, ApiRequest())).members
         offset = monotonic() - wall_ms() / 1000
-        reports = [each.leases for each in members if each.leases and each.region not in fault.regions]
-        fault.transitions = [(t.time_ms / 1000 + offset, t.type) for each in reports for t in each.transitions]
+        for member in members:
+            if member.leases and member.region not in fault.regions:
+                for transition in member.leases.transitions:
+                    fault.transitions.append((transition.time_ms / 1000 + offset, transition.type))
 
     async def _watch(self) -> None:
         conditions = self._plan.drill.abort
-        limits = dict(zip(KINDS, (conditions.pull_outage_seconds, conditions.push_outage_seconds), strict=True))
+        limits = {"pull": conditions.pull_outage_seconds, "push": conditions.push_outage_seconds}
         while self._record.end > monotonic():
             for (client, kind), time in self._prober.last_success.items():
                 if monotonic() - time > limits[kind]:
@@ -261,10 +279,13 @@ class DrillRunner:
         record.acknowledged_pushes = len(prober.images)
         record.moves = {client.site.name: list(client.moves) for client in prober.clients}
         if not record.errors and prober.is_recording_history:
-            record.lost = await self._verify(verification_seconds(len(prober.images), self._plan.drill.layer_bytes), ())
+            seconds = verification_seconds(len(prober.images), self._plan.drill.layer_bytes)
+            record.lost = await self._verify(seconds, avoid=())
+
         self._announce(f"checking {len(prober.history)} operations for linearizability")
         record.checked_operations = len(prober.history)
-        record.anomalies = [str(each) for each in await asyncio.to_thread(check_history, prober.history)]
+        findings = await asyncio.to_thread(check_history, prober.history)
+        record.anomalies = [str(finding) for finding in findings]
 
     async def _clean_up(self) -> None:
         self._announce("deleting the canary images")
@@ -286,7 +307,8 @@ async def _retry(attempt: Callable[[], Awaitable[object]], seconds: float) -> No
         try:
             await attempt()
         except (ProbeFailed, click.ClickException) as error:
-            if monotonic() > deadline or (isinstance(error, ProbeFailed) and 400 <= error.status < 429):
+            is_refusal = isinstance(error, ProbeFailed) and 400 <= error.status < 429
+            if is_refusal or monotonic() > deadline:
                 raise
             await asyncio.sleep(RETRY_SECONDS)
         else:

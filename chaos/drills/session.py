@@ -13,19 +13,20 @@ from pathlib import Path
 from typing import TextIO, cast
 
 import click
+import msgspec
 from rich.console import Console
 from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from chaos.drills.analysis import GAP_SECONDS, DrillReport, analyze
+from chaos.drills.analysis import GAP_SECONDS, DrillReport, Recovery, analyze
 from chaos.drills.plan import DrillPlan
-from chaos.drills.probes import INTERVAL_SECONDS, KINDS, Prober, verification_seconds
+from chaos.drills.probes import INTERVAL_SECONDS, KINDS, ProbeKind, Prober, verification_seconds
 from chaos.drills.report import LABELS, PHASE_LABELS, format_value, summarize, write_reports
 from chaos.drills.runner import FAILURES, IDLE_SECONDS, DrillRunner, open_prober, remove_canaries
 from chaos.drills.targets import Target
 from consensus.system.clock import monotonic, wall_ms
-from node.client.output import show_table, warn
+from node.client.output import show_json, show_table, warn
 from node.features.operations.drills.api import RecordDrillRequest, record_drill
 from node.features.operations.regions.api import list_regions
 from node.schemas.api import ApiRequest
@@ -37,7 +38,7 @@ RECORD_SECONDS = 6.0
 
 def plan_summary(plan: DrillPlan, target: Target) -> dict[str, str]:
     """Return the facts about the cluster that a report records."""
-    releases = ", ".join(sorted({each.release for each in plan.cluster.members}))
+    releases = ", ".join(sorted({member.release for member in plan.cluster.members}))
     cluster = {"kind": target.kind, "name": target.name, "cluster_id": plan.cluster.cluster_id}
     return cluster | {"release": releases, "routing": plan.routing}
 
@@ -46,18 +47,30 @@ def show_plan(plan: DrillPlan, target: Target, repository: str) -> None:
     """Print what a run will do on standard error."""
     echo = partial(click.echo, err=True)
     echo(f"Drill {plan.drill.name} on the {target.kind} cluster {target.name}")
-    clients = ", ".join(each.name for each in plan.sites)
+    clients = ", ".join(site.name for site in plan.sites)
     echo(f"Clients ({clients}) push and pull {repository}, and find a region through {plan.routing}.")
-    leader_region = next((each.region for each in plan.cluster.members if each.role == "leader"), "")
+
+    leader_region = next((member.region for member in plan.cluster.members if member.role == "leader"), "")
     for number, step in enumerate(plan.steps, 1):
         hook = f": `{step.fault.start}`, then `{step.fault.stop}`" if step.fault.start else ""
         leader = f" ({leader_region} has the leader)" if leader_region in step.regions else ""
         echo(f"  {number}. {step.title}{leader}, for {step.fault.seconds:g} s{hook}")
-    seconds = plan.drill.steady_state.seconds + sum(each.fault.seconds for each in plan.steps)
-    extra = verification_seconds(seconds * len(plan.sites) / INTERVAL_SECONDS["push"], plan.drill.layer_bytes)
+
+    seconds = plan.drill.steady_state.seconds + sum(step.fault.seconds for step in plan.steps)
+    pushes = seconds * len(plan.sites) / INTERVAL_SECONDS["push"]
+    extra = verification_seconds(pushes, plan.drill.layer_bytes)
     echo(f"A fault then stays in effect while the pushes are checked, which can take about {extra:.0f} s.")
     for warning in plan.warnings:
         warn(warning)
+
+
+def show_dry_run(plan: DrillPlan, target: Target, *, as_json: bool) -> None:
+    """Print the result of a dry run on standard output."""
+    if not as_json:
+        click.echo("The cluster can bear this drill. Nothing was changed.")
+        return
+    steps = [{"title": step.title, "regions": step.regions, **msgspec.to_builtins(step.fault)} for step in plan.steps]
+    show_json({"target": plan_summary(plan, target), "steps": steps, "warnings": plan.warnings})
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,13 +83,16 @@ class _LiveTable:
         table = Table("CLIENT", "SENT TO", "PULLS", "PUSHES", "REQUESTS", "FAILED", box=None)
         for client in self.prober.clients:
             name = client.site.name
-            ages = (monotonic() - self.prober.last_success.get((name, kind), monotonic()) for kind in KINDS)
-            states = (
-                Text(f"none for {age:.1f} s", "red") if age > GAP_SECONDS else Text("ok", "green") for age in ages
-            )
-            errors = [bool(each.error) for each in self.prober.attempts if each.client == name]
-            table.add_row(Text(name), Text(client.route.region), *states, str(len(errors)), str(sum(errors)))
+            states = [self._state(name, kind) for kind in KINDS]
+            attempts = [attempt for attempt in self.prober.attempts if attempt.client == name]
+            failed = sum(1 for attempt in attempts if attempt.error)
+            table.add_row(Text(name), Text(client.route.region), *states, str(len(attempts)), str(failed))
         return table
+
+    def _state(self, client: str, kind: ProbeKind) -> Text:
+        now = monotonic()
+        age = now - self.prober.last_success.get((client, kind), now)
+        return Text(f"none for {age:.1f} s", "red") if age > GAP_SECONDS else Text("ok", "green")
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +127,7 @@ async def run_drill(plan: DrillPlan, target: Target, repository: str, directory:
         _on_signals(runner.abort)
         with Live(_LiveTable(prober), console=console, transient=True, auto_refresh=sys.stderr.isatty()):
             record = await runner.run()
+
     report = analyze(plan.drill, record, started, plan_summary(plan, target))
     _on_signals(lambda _: None)  # The result is final, and the remaining steps are short.
     write_reports(report, record, directory)
@@ -146,20 +163,19 @@ def show_summary(report: DrillReport, directory: Path) -> None:
     """Print the verdict on each objective, and the parts of each recovery time."""
     rows = [
         {
-            "objective": LABELS[each.name],
-            "measured": format_value(each.name, each.measured),
-            "limit": format_value(each.name, each.limit),
-            "verdict": "passed" if each.passed else "FAILED",
+            "objective": LABELS[objective.name],
+            "measured": format_value(objective.name, objective.measured),
+            "limit": format_value(objective.name, objective.limit),
+            "verdict": "passed" if objective.passed else "FAILED",
         }
-        for each in report.objectives
+        for objective in report.objectives
     ]
     show_table(["objective", "measured", "limit", "verdict"], rows)
     click.echo()
     for fault in report.faults:
-        for kind, each in fault.rto.items():
-            parts = ", ".join(f"{PHASE_LABELS[name]} {share:g} s" for name, share in each.phases.items() if share)
-            outcome = f"stopped for {each.seconds:g} s for the client {each.client} ({parts})" if parts else "continued"
-            click.echo(f"{fault.title}: {'pulls' if kind == 'pull' else 'pushes'} {outcome}")
+        click.echo(f"{fault.title}: pulls {_describe_recovery(fault.rto['pull'])}")
+        click.echo(f"{fault.title}: pushes {_describe_recovery(fault.rto['push'])}")
+
     rpo = report.rpo
     click.echo(
         f"acknowledged pushes: {rpo.acknowledged_pushes}, lost tags: {rpo.lost_tags}, unavailable blobs: "
@@ -168,3 +184,10 @@ def show_summary(report: DrillReport, directory: Path) -> None:
     for error in report.errors:
         click.echo(f"error: {error}")
     click.echo(f"Drill {report.drill} {'passed' if report.passed else 'FAILED'}. Report: {directory / 'report.html'}")
+
+
+def _describe_recovery(recovery: Recovery) -> str:
+    phases = ", ".join(f"{PHASE_LABELS[name]} {seconds:g} s" for name, seconds in recovery.phases.items() if seconds)
+    if not phases:
+        return "continued"
+    return f"stopped for {recovery.seconds:g} s for the client {recovery.client} ({phases})"

@@ -67,7 +67,8 @@ class Fault(_Section, frozen=True):
     def __post_init__(self) -> None:
         if (self.action == "delay") != bool(self.delay_ms):
             raise ValueError("the action delay needs delay_ms, and no other action takes it")
-        if {bool(self.start), bool(self.stop)} != {self.action == "hook"}:
+        is_hook = self.action == "hook"
+        if bool(self.start) != is_hook or bool(self.stop) != is_hook:
             raise ValueError("the action hook needs start and stop, and no other action takes them")
         if self.region == "majority" and self.action not in ("kill", "hook"):
             raise ValueError("only the actions kill and hook can have the region majority")
@@ -117,6 +118,11 @@ class Drill(_Section, frozen=True, kw_only=True):
         if any(fault.action == "wipe" for fault in self.faults[1:]):
             raise ValueError("the action wipe must be the first fault, because an earlier one can leave single copies")
 
+    @property
+    def is_destructive(self) -> bool:
+        """Whether one of the faults must not run on a live cluster."""
+        return any(fault.is_destructive for fault in self.faults)
+
 
 def built_in_files() -> dict[str, Path]:
     """Return the files of the built-in drills by name."""
@@ -147,7 +153,9 @@ def with_overrides(drill: Drill, region: str | None, objectives: dict[str, str])
     """Return the drill with another region in every fault, and with other objectives. Raises InvalidDrill."""
     fields = msgspec.to_builtins(drill)
     fields["objectives"] |= objectives
-    fields["faults"] = [fault | {"region": region or fault["region"]} for fault in fields["faults"]]
+    if region:
+        fields["faults"] = [fault | {"region": region} for fault in fields["faults"]]
+
     try:
         return convert_with_units(fields, Drill, strict=False)
     except msgspec.ValidationError as error:

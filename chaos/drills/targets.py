@@ -68,14 +68,15 @@ class Target:
 
     def close(self) -> None:
         """Close all connections."""
-        for client in (self.client, *(client for _, client in self._regional)):
+        for client in self._all_clients():
             client.close()
 
     async def call(self, operation: Operation[Q, R], request: Q) -> R:
         """Send an idempotent management request, trying one region after another while they are unavailable."""
-        clients = [self.client, *(client for region, client in self._regional if region not in self.avoid)]
+        regional = [client for region, client in self._regional if region not in self.avoid]
         # The address of a live cluster may lead to a region that has a fault, and that takes seconds to refuse.
-        clients.sort(key=lambda client: client is self.client and self._prefers_regional())
+        clients = [*regional, self.client] if self._prefers_regional() else [self.client, *regional]
+
         for client in clients[:-1]:
             with contextlib.suppress(RequestFailed, ApiUnavailable):
                 return await asyncio.to_thread(client.call, operation, request)
@@ -83,10 +84,13 @@ class Target:
 
     async def call_within(self, seconds: float, operation: Operation[Q, R], request: Q) -> R:
         """Like `call`, but raise TimeoutError after `seconds`. All later requests also get a short timeout."""
-        for client in (self.client, *(client for _, client in self._regional)):
+        for client in self._all_clients():
             client.timeout = seconds / 2  # A request's thread cannot be cancelled, and the process waits for it.
         async with asyncio.timeout(seconds):
             return await self.call(operation, request)
+
+    def _all_clients(self) -> list[ApiClient]:
+        return [self.client, *(client for _, client in self._regional)]
 
     def _prefers_regional(self) -> bool:
         return self.kind != "live" or (bool(self.avoid) and not self._options.global_url)
@@ -94,24 +98,34 @@ class Target:
     def locate_clients(self, regions: RegionList) -> list[ClientSite]:
         """Return the sites of the probe clients, and remember the regions' addresses. Raises InvalidDrill."""
         options = self._options
-        routes = self._routes(regions)
-        if unknown := {*options.subnets, *options.urls} - {each.region for each in regions.regions}:
+        names = [region.region for region in regions.regions]
+        unknown = {*options.subnets, *options.urls}.difference(names)
+        if unknown:
             raise InvalidDrill(f"the cluster has no region {', '.join(sorted(unknown))}")
-        plaintext = [each for each in routes if each.url.startswith("http:") and self.name.startswith("https:")]
+
+        routes = self._routes(regions)
+        plaintext = [route for route in routes if route.url.startswith("http:") and self.name.startswith("https:")]
         if self.kind == "live" and not self._regional:
             credentials: dict[str, Any] = {"password": self.client.password, "login": self.client.login}
-            usable = (each for each in routes if each not in plaintext)
-            self._regional = [(each.region, ApiClient(each.url, self.client.ca, **credentials)) for each in usable]
+            usable = (route for route in routes if route not in plaintext)
+            self._regional = [(route.region, ApiClient(route.url, self.client.ca, **credentials)) for route in usable]
+
         if options.global_url:
             subnets = options.subnets or {"runner": ""}
-            return [ClientSite(name, options.global_url, (), options.nameserver, net) for name, net in subnets.items()]
+            return [
+                ClientSite(name, options.global_url, nameserver=options.nameserver, subnet=subnet)
+                for name, subnet in subnets.items()
+            ]
         if plaintext:
             raise InvalidDrill(f"{plaintext[0].url} has no TLS: give the region's public address with --url")
-        return [ClientSite(each.region, routes=_starting_at(each.region, routes)) for each in regions.regions]
+        return [ClientSite(name, routes=_starting_at(name, routes)) for name in names]
 
     def _routes(self, regions: RegionList) -> list[Route]:
-        urls = self._options.urls
-        routes = (Route(urls.get(r.region, each.url), r.region) for r in regions.regions for each in r.members)
+        routes = []
+        for region in regions.regions:
+            for member in region.members:
+                url = self._options.urls.get(region.region, member.url)
+                routes.append(Route(url, region.region))
         return list(dict.fromkeys(routes))
 
     async def inject(self, region: str, faults: tuple[FaultType, ...], seconds: float, delay_ms: int = 0) -> None:
@@ -136,7 +150,7 @@ class Target:
 
 
 def _starting_at(region: str, routes: list[Route]) -> tuple[Route, ...]:
-    first = next(position for position, each in enumerate(routes) if each.region == region)
+    first = next(position for position, route in enumerate(routes) if route.region == region)
     return (*routes[first:], *routes[:first])
 
 
@@ -146,7 +160,7 @@ class LocalTarget(Target):
     kind = "local"
 
     def __init__(self, cluster: LocalCluster) -> None:
-        running = [each.directory for each in cluster.regions if each.directory.supervisor_pid()]
+        running = [region.directory for region in cluster.regions if region.directory.supervisor_pid()]
         if not running:
             raise ClusterNotReady(f"no local cluster is running in {cluster.data}. Start one with `make up`.")
         secret = cluster.admin_password()
@@ -156,27 +170,30 @@ class LocalTarget(Target):
         self._cluster = cluster
         self.has_external_etcd = bool(load(running[0].config_file, {}).etcd.endpoints)
         self._environments: dict[str, dict[str, str]] = {}
-        sockets = {each.name: runtime_directory(load(each.config_file, {})) / API_SOCKET for each in running}
+        sockets = {region.name: runtime_directory(load(region.config_file, {})) / API_SOCKET for region in running}
         self._regional = [(name, ApiClient(f"unix://{path}")) for name, path in sockets.items()]
 
     async def take_down(self, region: str, outage: Outage, seconds: float) -> None:
         """Stop or kill the region's processes, and for `wipe` also delete its data directory."""
-        local = self._cluster.region(region)
-        if (pid := local.directory.supervisor_pid()) is None:
+        node = self._cluster.region(region)
+        pid = node.directory.supervisor_pid()
+        if pid is None:
             raise DrillAborted(f"region {region} is not running")
+
         # The region must restart with the variables of `make up`, which may have run in another shell.
         variables = os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes()).split("\0")  # noqa: ASYNC240
-        base_port = (urlsplit(local.directory.url()).port or 0) - local.index
-        self._environments[region] = dict(each.split("=", 1) for each in variables if "=" in each)
+        base_port = (urlsplit(node.directory.url()).port or 0) - node.index
+        self._environments[region] = dict(variable.split("=", 1) for variable in variables if "=" in variable)
         self._environments[region] |= {"MERIDIAN_DATA": str(self._cluster.data), "BASE_PORT": str(base_port)}
+
         if outage == "stop":
-            await asyncio.to_thread(stop, [local.directory])
+            await asyncio.to_thread(stop, [node.directory])
             return
         pids = _kill_tree(pid)
         while any(map(procfs.is_alive, pids)):  # noqa: ASYNC110
             await asyncio.sleep(0.02)
         if outage == "wipe":
-            await asyncio.to_thread(shutil.rmtree, local.data)
+            await asyncio.to_thread(shutil.rmtree, node.data)
 
     async def bring_back(self, region: str) -> None:
         """Start the region, unless it is running."""
@@ -214,7 +231,7 @@ class LabTarget(Target):
         self._record = directory.require_running()
         if not self._record.ready:
             raise ClusterNotReady(f"the lab in {directory.path} is still starting")
-        sockets = {name: f"unix://{each.api_socket}" for name, each in self._record.regions.items()}
+        sockets = {name: f"unix://{region.api_socket}" for name, region in self._record.regions.items()}
         super().__init__(ApiClient(next(iter(sockets.values()))))
         self.name = str(directory.path)
         self._regional = [(name, ApiClient(url)) for name, url in sockets.items()]
@@ -222,11 +239,11 @@ class LabTarget(Target):
     def locate_clients(self, regions: RegionList) -> list[ClientSite]:
         """Return one client in each region, which uses the global name if the lab has one."""
         record = self._record
-        routes = [Route(f"http://{each.registry}", name) for name, each in record.regions.items()]
-        global_url = record.dns_name and f"http://{record.dns_name}:{urlsplit(routes[0].url).port}"
+        routes = [Route(f"http://{region.registry}", name) for name, region in record.regions.items()]
+        global_url = f"http://{record.dns_name}:{urlsplit(routes[0].url).port}" if record.dns_name else ""
         return [
-            ClientSite(name, global_url, _starting_at(name, routes), each.nameserver, namespace=each.namespace)
-            for name, each in record.regions.items()
+            ClientSite(name, global_url, _starting_at(name, routes), region.nameserver, namespace=region.namespace)
+            for name, region in record.regions.items()
         ]
 
     async def inject(self, region: str, faults: tuple[FaultType, ...], seconds: float, delay_ms: int = 0) -> None:
@@ -283,4 +300,5 @@ async def run_command(label: str, command: Sequence[str], env: Mapping[str, str]
         if process.returncode:
             output.seek(max(0, os.fstat(output.fileno()).st_size - 500))
             reason = output.read().decode(errors="replace").strip()
-            raise DrillAborted(f"`{label}` exited with code {process.returncode}{reason and ': '}{reason}")
+            message = f"`{label}` exited with code {process.returncode}"
+            raise DrillAborted(f"{message}: {reason}" if reason else message)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
 from pathlib import Path
 from typing import Any
@@ -13,9 +14,10 @@ import pytest
 
 from chaos.drills import session
 from chaos.drills.analysis import ClientOutage, DrillReport, FaultRecord, RunRecord, analyze, find_outages
+from chaos.drills.chart import MAX_POINTS, PANEL_WIDTH, timeline_svg
 from chaos.drills.probes import Attempt, CanaryImage, ProbeKind
 from chaos.drills.report import summarize, write_reports
-from chaos.drills.routing import Route
+from chaos.drills.routing import Move, Route
 from chaos.drills.spec import Drill, Fault, Objectives
 from chaos.drills.targets import Target
 from node.client.api import ApiClient
@@ -45,7 +47,7 @@ def leader_loss() -> RunRecord:
         140,
         [FaultRecord("kill eu", ("eu",), 110, 125, 131, transitions)],
         attempts("pull", (110, 114)) + attempts("push", (110, 118), (130, 132)),
-        {"eu": [(99, "eu"), (113.5, "us"), (131, "eu")]},
+        {"eu": [Move(99, "eu"), Move(113.5, "us"), Move(131, "eu")]},
     )
 
 
@@ -130,3 +132,34 @@ async def test_cluster_that_hangs_or_is_down_only_gives_a_warning(monkeypatch: p
         assert await session.record_summary(target, report)
     assert await session.record_summary(target, report)
     target.close()
+
+
+def chart_of(run: RunRecord) -> ElementTree.Element:
+    return ElementTree.fromstring(timeline_svg(judge(run), run))
+
+
+def points_of(chart: ElementTree.Element, series: str) -> list[tuple[float, float]]:
+    (path,) = chart.iterfind(f"*[@aria-label='client eu']/*[@aria-label='{series}']")
+    return [(float(x), float(y)) for x, y in re.findall(r"M([\d.]+) ([\d.]+)", path.attrib["d"])]
+
+
+def test_chart_shows_every_request_the_regions_and_the_milestones() -> None:
+    run = leader_loss()
+    chart = chart_of(run)
+    assert sum(len(points_of(chart, series)) for series in ("pull", "push", "failed")) == len(run.attempts)
+    title = "kill eu: detected +2.0 s, elected +3.0 s, rerouted +3.5 s, leases ended +7.5 s"
+    assert {title, "sent to eu", "sent to us", "0", "5", "40"} <= set(chart.itertext())
+
+
+def test_chart_of_a_long_drill_keeps_the_slowest_request_at_its_time_and_duration() -> None:
+    run = leader_loss()
+    fast = [Attempt("eu", "pull", "eu", 101, 101)] * (2 * MAX_POINTS + 1)
+    run.attempts = [*fast, Attempt("eu", "pull", "eu", 120, 130), *fast]
+    chart = chart_of(run)
+    (tick,) = chart.iterfind(".//{*}text[.='10 s']")
+    assert len(points_of(chart, "pull")) <= MAX_POINTS
+    assert (PANEL_WIDTH / 2, float(tick.attrib["y"])) in points_of(chart, "pull")
+
+
+def test_chart_of_a_drill_that_was_aborted_at_once_has_empty_panels() -> None:
+    assert "client a<b" in chart_of(RunRecord(100, 100, moves={"a<b": []})).itertext()

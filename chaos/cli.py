@@ -127,14 +127,17 @@ def regions(fault: tuple[str, ...], work: Path | None, **options: float) -> None
     the writes. A region without a quorum must not acknowledge writes, the other regions must stay available, and all
     members must end in the same state. The exit status is 1 if any check fails.
     """
-    kinds = tuple(kind for each in fault for kind in (PARTITIONS if each == "partition" else (each,)))
+    kinds: tuple[str, ...] = ()
+    for name in fault:
+        kinds += PARTITIONS if name == "partition" else (name,)
+
     plan = cluster.OutagePlan(kinds=kinds, lossy="power" in kinds, **options)  # type: ignore[arg-type]
     _require_fuse(plan.lossy)
     report = asyncio.run(cluster.run_outage_test(plan, _work_dir(work) / f"seed-{plan.seed}", click.echo))
     for violation in report.violations:
         click.echo(str(violation), err=True)
     if report.elections:
-        times = ", ".join(f"{each:.1f}" for each in sorted(report.elections))
+        times = ", ".join(f"{seconds:.1f}" for seconds in sorted(report.elections))
         click.echo(f"time to elect a new leader (s): {times}")
     click.echo(f"{report.rounds} rounds in {report.seconds:.0f} s: {len(report.violations)} violations")
     sys.exit(bool(report.violations))
@@ -152,16 +155,22 @@ def fsyncs(only: str, control: bool, both: bool, verbose: bool, work: Path | Non
     Prints the results as a Markdown table. The exit status is 1 if a missing fsync goes undetected, or if the tests
     fail with no fsync removed.
     """
+    removals = [removal for removal in find_fsyncs(_SOURCE_ROOT) if only in str(removal)]
+    if not removals:
+        raise click.UsageError(f"no fsync call has {only!r} in its description")
+
     _require_fuse(True)
     directory = _work_dir(work)
     echo = click.echo if verbose else lambda _: None
+    control_runs = [None] if control else []
+
     failed = False
     click.echo(TABLE_HEADER)
-    control_runs = [None] if control else []
-    for removal in [*control_runs, *(each for each in find_fsyncs(_SOURCE_ROOT) if only in str(each))]:
+    for removal in [*control_runs, *removals]:
         result = asyncio.run(run_without_fsync(removal, directory / "fsyncs", _SOURCE_ROOT, echo, both=both))
         click.echo(result.row)
-        failed |= (removal is None) == result.detected
+        must_be_detected = removal is not None
+        failed |= result.detected != must_be_detected
     sys.exit(failed)
 
 

@@ -87,7 +87,8 @@ TABLE_HEADER = "| removed | kills | crash test failure | power cut test failure 
 
 def _abbreviate(message: str) -> str:
     text = " ".join(message.split()).replace("|", "/")
-    text = re.sub(r"sha(256|512):([0-9a-f]{8})[0-9a-f]+", r"sha\1:\2", re.sub(r"/\S+/(?=\S)", "", text))
+    text = re.sub(r"/\S+/(?=\S)", "", text)  # Keep only the last part of each path.
+    text = re.sub(r"sha(256|512):([0-9a-f]{8})[0-9a-f]+", r"sha\1:\2", text)
     return (text[:140] + "...") if len(text) > 140 else (text or "-")
 
 
@@ -120,7 +121,8 @@ async def run_without_fsync(
     power_cut_failure = _run_power_cuts(copy, source_root, removal.path if removal else "")
     kills = 0
     crash_failure = ""
-    for number, attempt in enumerate(_ATTEMPTS if both or not power_cut_failure else (), start=1):
+    attempts = _ATTEMPTS if both or not power_cut_failure else ()
+    for number, attempt in enumerate(attempts, start=1):
         plan = replace(attempt, seed=number, source_root=copy)
         report = await run_crash_test(plan, work_dir / f"attempt-{number}", echo)
         kills += report.rounds + bool(report.violations)
@@ -135,9 +137,13 @@ def _run_power_cuts(copy: Path, source_root: Path, path: str) -> str:
     environment = os.environ | {"PYTHONPATH": f"{copy}{os.pathsep}{source_root}"}
     command = [sys.executable, "-m", "chaos.powercut.run", path]
     result = subprocess.run(command, cwd=copy, env=environment, capture_output=True, text=True, check=False)
-    if result.returncode not in {0, 1}:
+    if result.returncode == 0:
+        return ""
+
+    violation = result.stdout.strip()
+    if result.returncode != 1 or not violation:  # An uncaught exception also gives the status 1.
         raise RuntimeError(result.stderr)
-    return result.stdout.strip() if result.returncode else ""
+    return violation
 
 
 def _find_calls(path: str, source: str) -> Iterator[FsyncRemoval]:
@@ -148,11 +154,13 @@ def _find_calls(path: str, source: str) -> Iterator[FsyncRemoval]:
     ]
     for node in ast.walk(tree):
         if isinstance(node, ast.Name | ast.Attribute) and _name(node) in _CALLS and isinstance(node.ctx, ast.Load):
-            call = next((c for c in ast.walk(tree) if isinstance(c, ast.Call) and c.func is node), None)
+            call = next((call for call in ast.walk(tree) if isinstance(call, ast.Call) and call.func is node), None)
             statement = statements.get(id(call))
             if call is None or statement is None:
                 raise ValueError(f"{path}:{node.lineno}: cannot remove {_name(node)}: it is not a standalone statement")
-            enclosing = [s.name for s in scopes if s.lineno <= node.lineno <= (s.end_lineno or s.lineno)]
+            enclosing = [
+                scope.name for scope in scopes if scope.lineno <= node.lineno <= (scope.end_lineno or scope.lineno)
+            ]
             description = f"{'.'.join(enclosing)}: {ast.unparse(call)}"
             yield FsyncRemoval(path, description, statement.lineno, statement.end_lineno or statement.lineno)
 
@@ -172,6 +180,7 @@ def _copy_source(source_root: Path, copy: Path, removal: FsyncRemoval | None) ->
             (copy / path).write_text(text.replace(old, new))
     elif removal:
         lines = (copy / removal.path).read_text().splitlines(keepends=True)
-        indent = lines[removal.first_line - 1][: -len(lines[removal.first_line - 1].lstrip())]
+        first_line = lines[removal.first_line - 1]
+        indent = first_line.removesuffix(first_line.lstrip())
         lines[removal.first_line - 1 : removal.last_line] = [f"{indent}pass\n"]
         (copy / removal.path).write_text("".join(lines))

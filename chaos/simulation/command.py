@@ -111,6 +111,8 @@ def simulate_command(base: int, seeds: int, jobs: int, **options: Any) -> None:
     elif options["proving"]:
         click.echo(TABLE_HEADER)
         results = run_mutations(base, seeds, options["only"], click.echo, jobs=jobs)
+        if not results:
+            raise click.UsageError(f"no mutation has {options['only']!r} in its name")
         sys.exit(any(result.outcome.invariant is None for result in results))
     else:
         progress = CampaignProgress(options["state"], base)

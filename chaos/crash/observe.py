@@ -9,13 +9,12 @@ import asyncio
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
-import httpx
-
-from chaos.harness import images
+from chaos.harness import images, oci
 from chaos.harness.client import RecordingClient, RequestIndeterminate, RequestRejected, UnexpectedResponse
 from chaos.harness.history import PendingUpload, RegisterKey
 from consensus.system.clock import monotonic
 
+_ANY_STATUS = range(200, 600)
 _CONCURRENCY = 16
 _PAGE_SIZE = 7  # Small, so that pagination is exercised.
 
@@ -59,15 +58,18 @@ async def observe(
     observations = Observations()
     await _finish_uploads(client, observations)
     await _read_listings(client, observations)
-    pending = {*keys, *(RegisterKey("tag", name, tag) for name, tags in observations.tags.items() for tag in tags)}
+
+    pending = set(keys)
+    for repository, tags in observations.tags.items():
+        pending |= {RegisterKey("tag", repository, tag) for tag in tags}
     pending |= {
         RegisterKey("blob", upload.repository, upload.digest)
         for upload, outcome in observations.uploads
         if outcome == "resumed"
     }
-    readable_blobs = {digest for address, digest in client.history.pushed_blobs if address == client.address}.union(
-        remote_blobs
-    )
+    readable_blobs = {digest for address, digest in client.history.pushed_blobs if address == client.address}
+    readable_blobs.update(remote_blobs)
+
     while pending := {key for key in pending if key.kind != "blob" or key.name in readable_blobs}:
         await _read_all(client, pending, observations, send_head)
         pending = {key for read in observations.reads.values() for key in read.references} - observations.reads.keys()
@@ -75,7 +77,8 @@ async def observe(
 
 
 async def _finish_uploads(client: RecordingClient, observations: Observations) -> None:
-    for upload in [each for each in client.history.uploads if each.address == client.address]:
+    own_uploads = [upload for upload in client.history.uploads if upload.address == client.address]
+    for upload in own_uploads:
         key = RegisterKey("blob", upload.repository, upload.digest)
         write = client.history.begin(key, upload.digest, monotonic())
         try:
@@ -101,21 +104,21 @@ async def _resume(client: RecordingClient, upload: PendingUpload, offset: int) -
 
 
 async def _read_listings(client: RecordingClient, observations: Observations) -> None:
-    observations.repositories = tuple(await _read_pages(client, f"/v2/_catalog?n={_PAGE_SIZE}", "repositories"))
+    observations.repositories = tuple(await _read_pages(client, oci.list_repositories(_PAGE_SIZE), "repositories"))
     for repository in observations.repositories:
         observations.tags[repository] = tuple(
-            await _read_pages(client, f"/v2/{repository}/tags/list?n={_PAGE_SIZE}", "tags")
+            await _read_pages(client, oci.list_tags(repository, limit=_PAGE_SIZE), "tags")
         )
 
 
-async def _read_pages(client: RecordingClient, url: str, field_name: str) -> list[str]:
+async def _read_pages(client: RecordingClient, request: oci.Request, field_name: str) -> list[str]:
     names: list[str] = []
-    next_url: str | httpx.URL | None = url
-    while next_url:
-        response = await client.request("GET", next_url, {200})
+    while True:
+        response = await client.send(request)
         names += response.json()[field_name]
-        next_url = response.links["next"]["url"] if "next" in response.links else None
-    return names
+        if "next" not in response.links:
+            return names
+        request = oci.next_page(response.links["next"]["url"])
 
 
 async def _read_all(
@@ -133,18 +136,20 @@ async def _read_all(
 
 
 async def _read(client: RecordingClient, key: RegisterKey, send_head: bool) -> ObservedRead:
-    url = f"/v2/{key.repository}/{'blobs' if key.kind == 'blob' else 'manifests'}/{key.name}"
-    headers = {"accept": images.ANY_MANIFEST}
-    head = await client.request("HEAD", url, range(200, 600), headers=headers) if send_head else None
-    response = await client.request("GET", url, range(200, 600), headers=headers)
+    get = oci.get_blob if key.kind == "blob" else oci.get_manifest
+    request = get(key.repository, key.name)
+    head = await client.send(request.as_head(), also=_ANY_STATUS) if send_head else None
+    response = await client.send(request, also=_ANY_STATUS)
     head_status = (head or response).status_code
     if response.status_code != 200:
         return ObservedRead(response.status_code, head_status)
+
     body = response.content
     media_type = response.headers["content-type"]
     digest = images.digest_of(body)
     references = images.references(media_type, body) if key.kind != "blob" else ()
-    references += (("manifest", digest),) if key.kind == "tag" else ()
+    if key.kind == "tag":
+        references += (("manifest", digest),)
     return ObservedRead(
         status=200,
         head_status=head_status,

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from random import Random
 
-from chaos.harness import images
+from chaos.harness import images, oci
 from chaos.harness.client import RecordingClient, RequestIndeterminate, RequestRejected, UnexpectedResponse
 from chaos.harness.history import PendingUpload, RegisterKey, Swap, Write, possible_values
 from chaos.harness.images import Descriptor, ManifestBytes
@@ -96,10 +96,8 @@ class WorkloadClient:
         return descriptor
 
     async def _post_monolithic(self, repository: str, data: bytes, digest: str) -> None:
-        url = f"/v2/{repository}/blobs/uploads/?digest={digest}"
-        headers = {"content-type": "application/octet-stream"}
         self._history.pushed_blobs.add((self._client.address, digest))
-        response = await self._client.request("POST", url, {201, 202}, headers=headers, body=data)
+        response = await self._client.send(oci.post_blob(repository, data, digest), also={202})
         if response.status_code == 202:  # The specification allows a registry to decline a single-request upload.
             await self._client.finish_upload(self._client.track_upload(repository, response, data, digest), data)
 
@@ -109,7 +107,8 @@ class WorkloadClient:
 
     async def _post_patch_put(self, repository: str, data: bytes, digest: str) -> None:
         upload = await self._client.start_upload(repository, data, digest)
-        sent = await self._send(upload, 0, len(data) - (len(data) // 3 if self._rng.random() < 0.5 else 0))
+        bytes_in_put = len(data) // 3 if self._rng.random() < 0.5 else 0
+        sent = await self._send(upload, 0, len(data) - bytes_in_put)
         await self._client.finish_upload(upload, data[sent:])
 
     async def _send(self, upload: PendingUpload, start: int, end: int) -> int:
@@ -126,26 +125,25 @@ class WorkloadClient:
         if not available:
             return None
         blob = self._rng.choice(available)
-        url = f"/v2/{repository}/blobs/uploads/?mount={blob.digest}&from={source}"
-        await self._record_write(RegisterKey("blob", repository, blob.digest), blob.digest, self._send_mount(url))
+        request = oci.mount_blob(repository, blob.digest, source)
+        await self._record_write(RegisterKey("blob", repository, blob.digest), blob.digest, self._send_mount(request))
         self._history.pool["blob", repository].append(blob)
         return blob
 
-    async def _send_mount(self, url: str) -> None:
+    async def _send_mount(self, request: oci.Request) -> None:
         """Send a mount. Only during an outage may a region ask for an upload, because it cannot reach the blob."""
-        if (await self._client.request("POST", url, {201, 202})).status_code == 202:  # noqa: PLR2004
+        response = await self._client.send(request, also={202})
+        if response.status_code == 202:
             if not self._client.has_region_outage:
-                self._history.unexpected_responses.append(f"POST {url}: 202")
+                self._history.unexpected_responses.append(f"{request}: 202")
             raise RequestIndeterminate
 
     async def push_and_delete_blob(self, repository: str) -> None:
         """Push a blob that no manifest refers to, and usually delete it again."""
         blob = await self.push_blob(repository, reusable=False)
         if self._rng.random() < 0.7:
-            url = f"/v2/{repository}/blobs/{blob.digest}"
-            await self._record_write(
-                RegisterKey("blob", repository, blob.digest), None, self._client.request("DELETE", url, {202})
-            )
+            deletion = self._client.send(oci.delete_blob(repository, blob.digest))
+            await self._record_write(RegisterKey("blob", repository, blob.digest), None, deletion)
 
     async def push_slowly(self, repository: str) -> None:
         """Upload a blob slowly, so that the kill often interrupts the request body."""
@@ -214,20 +212,16 @@ class WorkloadClient:
         available = self._history.pool["manifest", repository]
         if available:
             digest = self._rng.choice(available).digest
-            response = await self._client.request(
-                "GET", f"/v2/{repository}/manifests/{digest}", {200}, headers={"accept": images.ANY_MANIFEST}
-            )
+            response = await self._client.send(oci.get_manifest(repository, digest))
             manifest = ManifestBytes(response.headers["content-type"], response.content)
             await self._put(repository, self._rng.choice(TAGS), manifest)
 
     async def swap(self, repository: str) -> None:
         """Move `CAS_TAG` to a new image with a compare-and-swap."""
         manifest = await self._new_image(repository)
-        response = await self._client.request(
-            "HEAD", f"/v2/{repository}/manifests/{CAS_TAG}", {200, 404}, headers={"accept": images.ANY_MANIFEST}
-        )
+        response = await self._client.send(oci.get_manifest(repository, CAS_TAG).as_head(), also={404})
         current = response.headers["docker-content-digest"] if response.status_code == 200 else None
-        condition = {"if-match": f'"{current}"'} if current else {"if-none-match": "*"}
+        condition = oci.precondition(current, if_absent=not current)
         if await self._put(repository, CAS_TAG, manifest, condition=condition):
             self._history.swaps.append(Swap(RegisterKey("tag", repository, CAS_TAG), current, manifest.digest))
 
@@ -237,7 +231,7 @@ class WorkloadClient:
         key = RegisterKey("tag", repository, tag)
         write = self._begin(key, None)
         async with self._remove_if_rejected([(key, write)]):
-            response = await self._client.request("DELETE", f"/v2/{repository}/manifests/{tag}", {202, 404})
+            response = await self._client.send(oci.delete_manifest(repository, tag), also={404})
         if response.status_code == 202:
             self._history.acknowledge(write, monotonic())
         else:
@@ -252,7 +246,7 @@ class WorkloadClient:
         keys = [RegisterKey("tag", repository, tag), RegisterKey("manifest", repository, manifest.digest)]
         writes = [(key, self._begin(key, None)) for key in keys]
         async with self._remove_if_rejected(writes):
-            await self._client.request("DELETE", f"/v2/{repository}/manifests/{manifest.digest}", {202})
+            await self._client.send(oci.delete_manifest(repository, manifest.digest))
         for _, write in writes:
             self._history.acknowledge(write, monotonic())
 
@@ -263,8 +257,8 @@ class WorkloadClient:
         """
         key = RegisterKey("tag", repository, self._rng.choice(TAGS))
         started = monotonic()
-        url = f"/v2/{repository}/manifests/{key.name}"
-        response = await self._client.request("GET", url, {200, 404}, headers={"accept": images.ANY_MANIFEST})
+        response = await self._client.send(oci.get_manifest(repository, key.name), also={404})
+
         digest = images.digest_of(response.content) if response.status_code == 200 else None
         stale_seconds = int(response.headers.get("meridian-stale", 0))
         allowed = possible_values(self._history.writes.get(key, ()), started - stale_seconds, monotonic())
@@ -276,7 +270,8 @@ class WorkloadClient:
         self, repository: str, tag: str | None, manifest: ManifestBytes, *, condition: dict[str, str] | None = None
     ) -> bool:
         keys = [RegisterKey("manifest", repository, manifest.digest)]
-        keys += [RegisterKey("tag", repository, tag)] if tag else []
+        if tag:
+            keys.append(RegisterKey("tag", repository, tag))
         writes = [(key, self._begin(key, manifest.digest)) for key in keys]
         async with self._remove_if_rejected(writes):
             succeeded = await self._client.put_manifest(

@@ -6,19 +6,15 @@ import hashlib
 import socket
 from collections.abc import Iterator
 from contextlib import closing
-from functools import partial
-from http.client import HTTPConnection, HTTPResponse
-from urllib.parse import urlsplit
+from http.client import HTTPConnection
+
+from chaos.harness import oci
 
 REPOSITORY = "dos/app"
 CONNECTIONS_PER_ADDRESS = 2000  # Connections per source address. This is below any gateway's per-client limit.
 BLOCK_BYTES = 1024 * 1024
 TIMEOUT_SECONDS = 60.0
 _FILLER = hashlib.shake_256(b"dos").digest(BLOCK_BYTES)
-
-
-class AttackResponseError(Exception):
-    """The node sent an attacker an unexpected response."""
 
 
 class Attackers:
@@ -40,43 +36,33 @@ class Attackers:
         """Push a blob whose content is unique to `number`, and return its digest.
 
         Raises:
-            AttackResponseError: the node did not accept the blob.
+            UnexpectedStatus: the node did not accept the blob.
         """
         digest = hashlib.sha256()
         for block in blob_blocks(number, size_bytes):
             digest.update(block)
         name = f"sha256:{digest.hexdigest()}"
         with closing(self.client(number)) as client:
-            location = self.start_upload(client)
-            headers = {"Content-Length": str(size_bytes)}
-            client.request("PUT", f"{location}?digest={name}", body=blob_blocks(number, size_bytes), headers=headers)
-            expect_status(client.getresponse(), 201)
+            oci.upload_blob(client, REPOSITORY, name, blob_blocks(number, size_bytes), size_bytes, streamed=False)
         return name
 
     def start_upload(self, client: HTTPConnection) -> str:
         """Start an upload and return the path of its URL.
 
         Raises:
-            AttackResponseError: the node did not return 202.
+            UnexpectedStatus: the node did not return 202.
         """
-        client.request("POST", f"/v2/{REPOSITORY}/blobs/uploads/", headers={"Content-Length": "0"})
-        return urlsplit(str(expect_status(client.getresponse(), 202).headers["Location"])).path
+        response = oci.call(client, oci.start_upload(REPOSITORY))
+        return oci.target_of(response.headers["location"])
 
     def pull(self, number: int, digest: str, size_bytes: int) -> None:
         """Pull a blob and discard its content.
 
         Raises:
-            AttackResponseError: the status or the size was wrong.
+            UnexpectedStatus: the status or the size was wrong.
         """
         with closing(self.client(number)) as client:
-            client.request("GET", f"/v2/{REPOSITORY}/blobs/{digest}")
-            response = client.getresponse()
-            buffer = bytearray(BLOCK_BYTES)
-            received = sum(iter(partial(response.readinto, buffer), 0))
-            if (response.status, received) != (200, size_bytes):
-                raise AttackResponseError(
-                    f"the pull returned status {response.status} with {received} of {size_bytes} bytes"
-                )
+            oci.download_blob(client, REPOSITORY, digest, size_bytes)
 
     def _source_address(self, number: int) -> tuple[str, int]:
         return f"127.0.1.{1 + number // CONNECTIONS_PER_ADDRESS % 250}", 0
@@ -86,15 +72,3 @@ def blob_blocks(number: int, size_bytes: int) -> Iterator[bytes]:
     """Yield the content of the blob for `number`, one block at a time."""
     for start in range(0, size_bytes, BLOCK_BYTES):
         yield (b"%d %d " % (number, start) + _FILLER)[: min(BLOCK_BYTES, size_bytes - start)]
-
-
-def expect_status(response: HTTPResponse, status: int) -> HTTPResponse:
-    """Read the response body and return the response.
-
-    Raises:
-        AttackResponseError: the response does not have the given status.
-    """
-    body = response.read()
-    if response.status != status:
-        raise AttackResponseError(f"expected status {status}, got {response.status}: {body[:300]!r}")
-    return response

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from functools import partial
-from http.client import HTTPConnection, HTTPResponse
+from http.client import HTTPConnection
 from itertools import repeat
 from time import sleep
 
@@ -22,9 +22,8 @@ from chaos.dos.attackers import (
     CONNECTIONS_PER_ADDRESS,
     REPOSITORY,
     Attackers,
-    AttackResponseError,
-    expect_status,
 )
+from chaos.harness import oci
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, digest_of
 from node.api.oci.ranges import MAX_RANGES
 
@@ -60,7 +59,7 @@ def idle_connections(attackers: Attackers, count: int, stack: ExitStack) -> Sust
     connections = _open(attackers, stack, repeat(_request_head("GET", "/v2/"), count))
     for connection in connections:
         if not connection.recv(4096).startswith(b"HTTP/1.1 200 "):
-            raise AttackResponseError("a new connection did not get a 200 response to GET /v2/")
+            raise oci.UnexpectedStatus("a new connection did not get a 200 response to GET /v2/")
     return _noop
 
 
@@ -107,7 +106,7 @@ def range_requests(attackers: Attackers, count: int, stack: ExitStack) -> Sustai
         client.request("GET", blob, headers={"Range": _MANY_RANGES})
         response = client.getresponse()
         if (response.status, len(response.read())) != (200, size_bytes):
-            raise AttackResponseError(
+            raise oci.UnexpectedStatus(
                 f"a request with many ranges did not return the whole blob: status {response.status}"
             )
 
@@ -138,8 +137,8 @@ def push_long_tags(count: int, attackers: Attackers) -> None:
     content = build_index([])
 
     def push(client: HTTPConnection, number: int) -> None:
-        query = "&".join(f"tag={number:064}{tag:064}" for tag in range(_TAGS_PER_PUSH))
-        expect_status(_put_manifest(client, f"{digest_of(content)}?{query}", content, IMAGE_INDEX), 201)
+        tags = [f"{number:064}{tag:064}" for tag in range(_TAGS_PER_PUSH)]
+        oci.call(client, oci.put_manifest(REPOSITORY, digest_of(content), content, IMAGE_INDEX, tags=tags))
 
     _flood(attackers, count // _TAGS_PER_PUSH, push)
 
@@ -147,7 +146,7 @@ def push_long_tags(count: int, attackers: Attackers) -> None:
 def push_long_referrer(attackers: Attackers) -> None:
     """Push a manifest that fills a whole page of referrers."""
     with closing(attackers.client(0)) as client:
-        expect_status(_put_manifest(client, "v1", manifests.long_annotation(), IMAGE_INDEX), 201)
+        oci.call(client, oci.put_manifest(REPOSITORY, "v1", manifests.long_annotation(), IMAGE_INDEX))
 
 
 def manifest_flood(
@@ -160,11 +159,11 @@ def manifest_flood(
 
     def start(attackers: Attackers, count: int, stack: ExitStack) -> SustainAttack:
         def push(client: HTTPConnection, number: int) -> None:
-            content = build(number)
-            while (response := _put_manifest(client, "v1", content, media_type)).status == 429:
+            request = oci.put_manifest(REPOSITORY, "v1", build(number), media_type)
+            while (response := oci.open_response(client, request)).status == 429:
                 client.close()
                 sleep(1.0)
-            expect_status(response, status)
+            oci.read_body(response, status)
             _get(client, _REFERRERS, 200, {})
 
         _flood(attackers, count, push, addresses=1)
@@ -244,7 +243,7 @@ def _stall(attackers: Attackers, stack: ExitStack, request: bytes, count: int, s
     """Send the request on many connections, and read only the status. The node may reject some of them with 429."""
     statuses = {int(each.recv(12)[9:] or 0) for each in _open(attackers, stack, repeat(request, count))}
     if statuses - {429} != {status}:
-        raise AttackResponseError(f"expected status {status}, got {sorted(statuses)}")
+        raise oci.UnexpectedStatus(f"expected status {status}, got {sorted(statuses)}")
     return _noop
 
 
@@ -255,12 +254,7 @@ def _most_ranges(length: int) -> dict[str, str]:
 
 def _get(client: HTTPConnection, target: str, status: int, headers: dict[str, str]) -> None:
     client.request("GET", target, headers=headers)
-    expect_status(client.getresponse(), status)
-
-
-def _put_manifest(client: HTTPConnection, reference: str, content: bytes, media_type: str) -> HTTPResponse:
-    client.request("PUT", f"/v2/{REPOSITORY}/manifests/{reference}", content, {"Content-Type": media_type})
-    return client.getresponse()
+    oci.read_body(client.getresponse(), status)
 
 
 def _flood(

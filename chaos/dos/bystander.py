@@ -7,7 +7,8 @@ from contextlib import suppress
 from http.client import HTTPConnection, HTTPException
 from time import monotonic
 
-from chaos.harness.images import ManifestBytes, digest_of
+from chaos.harness import oci
+from chaos.harness.images import ManifestBytes
 
 REPOSITORY = "bystander/app"
 REQUEST_TIMEOUT_SECONDS = 30.0
@@ -37,24 +38,18 @@ class Bystander:
 
     def _run(self) -> None:
         while not self._stop.wait(PAUSE_SECONDS):
-            content = b"%d" % self.served
-            blob = f"/v2/{REPOSITORY}/blobs/uploads/?digest={digest_of(content)}"
-            self._request("POST", blob, 201, content)
-            self._request("PUT", f"/v2/{REPOSITORY}/manifests/v1", 201, MANIFEST.content)
-            self._request("GET", f"/v2/{REPOSITORY}/manifests/v1", 200)
+            self._send(oci.post_blob(REPOSITORY, b"%d" % self.served))
+            self._send(oci.put_manifest(REPOSITORY, "v1", MANIFEST.content, MANIFEST.media_type))
+            self._send(oci.get_manifest(REPOSITORY, "v1").with_headers({"accept": MANIFEST.media_type}))
 
-    def _request(self, method: str, target: str, expected: int, body: bytes | None = None) -> None:
+    def _send(self, request: oci.Request) -> None:
         started = monotonic()
         connection = HTTPConnection(*self._node, timeout=REQUEST_TIMEOUT_SECONDS)
         try:
-            connection.request(method, target, body=body, headers={"Content-Type": MANIFEST.media_type})
-            response = connection.getresponse()
-            response_body = response.read()
-            if response.status != expected:
-                self.errors.append(f"{method} {target}: {response.status} {response_body[:200]!r}")
-            self.served += response.status == expected
+            oci.call(connection, request)
+            self.served += 1
         except (OSError, HTTPException) as error:
-            self.errors.append(f"{method} {target}: {error!r}")
+            self.errors.append(f"{request}: {error!r}")
         finally:
             with suppress(OSError):
                 connection.close()

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import click
 
-from chaos.dos.attackers import AttackResponseError
 from chaos.dos.attacks import all_attacks
 from chaos.dos.run import run_attack
 from chaos.harness.node import NodeNotReady
+from chaos.harness.oci import UnexpectedStatus
 from node.client.options import Duration, Size
 
 
@@ -43,12 +43,14 @@ def dos_command(only: str, scale: float, size_bytes: int, hold_seconds: float, w
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     directory = work or Path(tempfile.mkdtemp(prefix="meridian-dos-"))
     failed = False
-    for number, attack in enumerate(all_attacks(scale, size_bytes)):
-        if only not in attack.name:
-            continue
+    attacks = [attack for attack in all_attacks(scale, size_bytes) if only in attack.name]
+    if not attacks:
+        raise click.UsageError(f"no attack has {only!r} in its name")
+
+    for number, attack in enumerate(attacks):
         try:
             result = run_attack(attack, directory / str(number), hold_seconds)
-        except (NodeNotReady, AttackResponseError, OSError) as error:
+        except (NodeNotReady, UnexpectedStatus, OSError) as error:
             click.echo(f"FAIL: {attack.count} {attack.name}: {error}")
             failed = True
             continue

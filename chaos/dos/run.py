@@ -57,7 +57,7 @@ def run_attack(attack: Attack, work_dir: Path, hold_seconds: float) -> AttackRes
 
     Raises:
         NodeNotReady: the node did not start.
-        AttackResponseError: an attacker received an unexpected response.
+        UnexpectedStatus: an attacker received an unexpected response.
     """
     node = NodeProcess(work_dir / "node", PRODUCTION_SETTINGS, data_dir=work_dir / "data")
     node.start()

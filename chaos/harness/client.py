@@ -1,4 +1,4 @@
-"""An OCI registry client for fault injection tests.
+"""Sends the requests of the crash tests, and classifies their outcomes.
 
 Each method sends one request. Every unexpected response is recorded in `WriteHistory.unexpected_responses`.
 """
@@ -6,18 +6,18 @@ Each method sends one request. Every unexpected response is recorded in `WriteHi
 from __future__ import annotations
 
 import ssl
-from collections.abc import AsyncIterator, Collection
+from collections.abc import Collection
 from typing import Self
 
 import httpx
 
+from chaos.harness import oci
 from chaos.harness.history import PendingUpload, WriteHistory
 from chaos.harness.images import ManifestBytes
 
 REQUEST_TIMEOUT_SECONDS = 20.0
 # Without an explicit context, httpx loads all of the system's CA certificates for every client.
 NO_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-Body = bytes | AsyncIterator[bytes]
 
 
 class RequestIndeterminate(Exception):
@@ -64,16 +64,8 @@ class RecordingClient:
     async def __aexit__(self, *_: object) -> None:
         await self._client.aclose()
 
-    async def request(
-        self,
-        method: str,
-        url: str | httpx.URL,
-        expected: Collection[int],
-        *,
-        headers: dict[str, str] | None = None,
-        body: Body | None = None,
-    ) -> httpx.Response:
-        """Send a request and return the response, whose status is one of `expected`.
+    async def send(self, request: oci.Request, *, also: Collection[int] = ()) -> httpx.Response:
+        """Send a request and return the response, whose status is `request.success` or one of `also`.
 
         Raises:
             RequestIndeterminate: there was no response, or the status was an unexpected 5xx.
@@ -81,26 +73,27 @@ class RecordingClient:
             UnexpectedResponse: the status was unexpected and below 500.
         """
         try:
-            response = await self._client.request(method, url, headers=headers, content=body)
+            response = await oci.send(self._client, request)
         except (httpx.TransportError, httpx.StreamError) as error:
             self.failed_requests += 1
             if not self._expects_failures:
-                self.history.unexpected_responses.append(f"{method} {url}: {error!r}")
+                self.history.unexpected_responses.append(f"{request}: {error!r}")
             raise RequestIndeterminate from error
-        if response.status_code in expected:
+
+        if response.status_code == request.success or response.status_code in also:
             return response
         if response.status_code == 507 and self.history.disk_faults_active:
             raise RequestRejected
         if response.status_code == 503 and self._expects_failures:
             self.failed_requests += 1
             raise RequestIndeterminate
-        self.history.unexpected_responses.append(f"{method} {url}: {response.status_code} {response.text[:300]}")
+        self.history.unexpected_responses.append(f"{request}: {response.status_code} {response.text[:300]}")
         raise RequestIndeterminate if response.status_code >= 500 else UnexpectedResponse
 
     @property
     def has_region_outage(self) -> bool:
         """Whether a region of the cluster has been killed, frozen or cut off, so that its blobs may be unreachable."""
-        return any(each.stopped or each.partitioned for each in self.cluster)
+        return any(client.stopped or client.partitioned for client in self.cluster)
 
     @property
     def _expects_failures(self) -> bool:
@@ -108,7 +101,7 @@ class RecordingClient:
 
     async def start_upload(self, repository: str, content: bytes, digest: str) -> PendingUpload:
         """Start an upload session with a POST and record it as pending."""
-        response = await self.request("POST", f"/v2/{repository}/blobs/uploads/", {202})
+        response = await self.send(oci.start_upload(repository))
         return self.track_upload(repository, response, content, digest)
 
     def track_upload(self, repository: str, response: httpx.Response, content: bytes, digest: str) -> PendingUpload:
@@ -118,29 +111,24 @@ class RecordingClient:
         self.history.pushed_blobs.add((self.address, digest))
         return upload
 
-    async def send_chunk(self, upload: PendingUpload, start: int, body: Body, length: int) -> None:
+    async def send_chunk(self, upload: PendingUpload, start: int, body: oci.Body, length: int) -> None:
         """Send `length` bytes at offset `start` with a PATCH, and store the session's new location."""
-        headers = {"content-type": "application/octet-stream", "content-range": f"{start}-{start + length - 1}"}
-        if isinstance(body, bytes):
-            headers["content-length"] = str(length)
-        response = await self.request("PATCH", upload.location, {202}, headers=headers, body=body)
+        response = await self.send(oci.patch_upload(upload.location, body, range(start, start + length)))
         upload.location = upload_path(response)
 
     async def finish_upload(self, upload: PendingUpload, remaining: bytes) -> None:
         """Complete the upload with a PUT that carries the remaining content."""
-        url = httpx.URL(upload.location).copy_merge_params({"digest": upload.digest})
-        headers = {"content-type": "application/octet-stream", "content-length": str(len(remaining))}
-        await self.request("PUT", url, {201}, headers=headers, body=remaining)
+        await self.send(oci.finish_upload(upload.location, upload.digest, remaining))
         self.history.uploads.remove(upload)
 
     async def cancel_upload(self, upload: PendingUpload) -> None:
         """Cancel the upload session with a DELETE."""
-        await self.request("DELETE", upload.location, {204})
+        await self.send(oci.cancel_upload(upload.location))
         self.history.uploads.remove(upload)
 
     async def upload_offset(self, upload: PendingUpload) -> int | None:
         """Return the number of bytes that the upload session has received, or None if it no longer exists."""
-        response = await self.request("GET", upload.location, {204, 404})
+        response = await self.send(oci.get_upload(upload.location), also={404})
         if response.status_code == 404:
             return None
         upload.location = upload_path(response)
@@ -151,7 +139,6 @@ class RecordingClient:
         self, repository: str, reference: str, manifest: ManifestBytes, *, condition: dict[str, str] | None = None
     ) -> bool:
         """Push a manifest. Return False if the precondition headers in `condition` failed (412)."""
-        headers = {"content-type": manifest.media_type} | (condition or {})
-        expected = {201, 412} if condition else {201}
-        url = f"/v2/{repository}/manifests/{reference}"
-        return (await self.request("PUT", url, expected, headers=headers, body=manifest.content)).status_code == 201
+        request = oci.put_manifest(repository, reference, manifest.content, manifest.media_type)
+        response = await self.send(request.with_headers(condition or {}), also={412} if condition else ())
+        return response.status_code == request.success

@@ -71,7 +71,9 @@ def put_manifest(
     repository: str, reference: str, content: bytes, media_type: str = IMAGE_MANIFEST, *, tags: Sequence[str] = ()
 ) -> Request:
     """Push a manifest by tag or digest. A push by digest can also set `tags`."""
-    target = target_of(manifest_path(repository, reference), tag=tags)
+    target = manifest_path(repository, reference)
+    if tags:
+        target = target_of(target, tag=tags)
     return Request("PUT", target, 201, {"content-type": media_type}, content)
 
 

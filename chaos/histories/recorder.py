@@ -10,13 +10,11 @@ import httpx
 import msgspec
 
 from chaos.checkers.operations import Operation
-from chaos.harness import images
+from chaos.harness import images, oci
 from chaos.harness.client import NO_TLS
 from consensus.system.clock import monotonic
 
 REQUEST_TIMEOUT_SECONDS = 5.0
-
-_OCTET_STREAM = "application/octet-stream"
 
 
 @dataclass(eq=False, slots=True)
@@ -68,7 +66,8 @@ class HistoryClient:
         if_absent: bool = False,
     ) -> Operation:
         """Put a manifest under a tag, optionally only if the tag points to `if_match` or does not exist."""
-        headers = {"content-type": manifest.media_type} | _conditional_headers(if_match, if_absent)
+        request = oci.put_manifest(repository, tag, manifest.content, manifest.media_type)
+        request = request.with_headers(oci.precondition(if_match, if_absent=if_absent))
         request_fields = _request_fields("put", "tag", repository, tag)
         request_fields |= {
             "value": manifest.digest,
@@ -76,59 +75,40 @@ class HistoryClient:
             "if_absent": if_absent,
             "blob_digests": _blob_digests(manifest),
         }
-        return await self._send(
-            region, "PUT", _manifest_path(repository, tag), request_fields, headers=headers, body=manifest.content
-        )
+        return await self._send(region, request, request_fields)
 
     async def get(self, region: str, repository: str, reference: str) -> Operation:
         """Get a manifest by tag or digest."""
         request_fields = _request_fields("get", _reference_kind(reference), repository, reference)
-        headers = {"accept": images.ANY_MANIFEST}
-        return await self._send(region, "GET", _manifest_path(repository, reference), request_fields, headers=headers)
+        return await self._send(region, oci.get_manifest(repository, reference), request_fields)
 
     async def delete(self, region: str, repository: str, reference: str, *, if_match: str | None = None) -> Operation:
         """Delete a tag, optionally only if it points to `if_match`, or delete a manifest with its tags."""
-        request_fields = _request_fields("delete", _reference_kind(reference), repository, reference) | {
-            "if_match": if_match
-        }
-        headers = _conditional_headers(if_match, if_absent=False)
-        return await self._send(
-            region, "DELETE", _manifest_path(repository, reference), request_fields, headers=headers
-        )
+        request = oci.delete_manifest(repository, reference).with_headers(oci.precondition(if_match))
+        request_fields = _request_fields("delete", _reference_kind(reference), repository, reference)
+        return await self._send(region, request, request_fields | {"if_match": if_match})
 
     async def list(self, region: str, repository: str, *, after: str, limit: int) -> Operation:
         """List one page of tags."""
         request_fields = {"verb": "list", "kind": "tags", "repository": repository, "after": after, "limit": limit}
-        last = f"&last={after}" if after else ""
-        return await self._send(region, "GET", f"/v2/{repository}/tags/list?n={limit}{last}", request_fields)
+        return await self._send(region, oci.list_tags(repository, limit=limit, after=after), request_fields)
 
     async def push(self, region: str, repository: str, data: bytes) -> Operation:
         """Push a blob in a single request."""
         digest = images.digest_of(data)
-        url = f"/v2/{repository}/blobs/uploads/?digest={digest}"
         request_fields = _request_fields("put", "blob", repository, digest)
-        return await self._send(region, "POST", url, request_fields, headers={"content-type": _OCTET_STREAM}, body=data)
+        return await self._send(region, oci.post_blob(repository, data, digest), request_fields)
 
     async def pull(self, region: str, repository: str, digest: str) -> Operation:
         """Pull a blob."""
-        url = f"/v2/{repository}/blobs/{digest}"
-        return await self._send(region, "GET", url, _request_fields("get", "blob", repository, digest))
+        request_fields = _request_fields("get", "blob", repository, digest)
+        return await self._send(region, oci.get_blob(repository, digest), request_fields)
 
-    async def _send(
-        self,
-        region: str,
-        method: str,
-        path: str,
-        request_fields: dict[str, Any],
-        *,
-        headers: dict[str, str] | None = None,
-        body: bytes | None = None,
-    ) -> Operation:
-        url = f"http://{self._addresses[region]}{path}"
+    async def _send(self, region: str, request: oci.Request, request_fields: dict[str, Any]) -> Operation:
         start = self._recorder.now
         response_fields: dict[str, Any] = {}
         try:
-            response = await self._client.request(method, url, headers=headers, content=body)
+            response = await oci.send(self._client, request, f"http://{self._addresses[region]}")
         except (httpx.ConnectError, httpx.ConnectTimeout) as error:
             self._recorder.refused_connections += 1
             raise RequestNotSent from error
@@ -136,11 +116,9 @@ class HistoryClient:
             pass  # The operation is indeterminate.
         else:
             response_fields = {"end": self._recorder.now} | _response_fields(request_fields, response)
-        number = len(self._recorder.operations)
-        fields = (
-            {"number": number, "client": self.name, "region": region, "start": start} | request_fields | response_fields
-        )
-        operation = msgspec.convert(fields, Operation)
+
+        fields = {"number": len(self._recorder.operations), "client": self.name, "region": region, "start": start}
+        operation = msgspec.convert(fields | request_fields | response_fields, Operation)
         self._recorder.operations.append(operation)
         return operation
 
@@ -151,14 +129,6 @@ def _request_fields(verb: str, kind: str, repository: str, name: str) -> dict[st
 
 def _reference_kind(reference: str) -> str:
     return "manifest" if ":" in reference else "tag"
-
-
-def _manifest_path(repository: str, reference: str) -> str:
-    return f"/v2/{repository}/manifests/{reference}"
-
-
-def _conditional_headers(if_match: str | None, if_absent: bool) -> dict[str, str]:
-    return ({"if-match": f'"{if_match}"'} if if_match else {}) | ({"if-none-match": "*"} if if_absent else {})
 
 
 def _blob_digests(manifest: images.ManifestBytes) -> list[str]:

@@ -14,8 +14,8 @@ from urllib.parse import urlsplit
 
 import aiohttp
 
-from chaos.harness import images
-from chaos.harness.images import IMAGE_MANIFEST, PLAIN_LAYER, build_manifest, descriptor_of, digest_of
+from chaos.harness import images, oci
+from chaos.harness.images import PLAIN_LAYER, build_manifest, descriptor_of, digest_of
 
 TAGS = 10  # Tags per client, and therefore the number of images that a client has in the registry at a time.
 IMAGES = 3 * TAGS  # The number of distinct images that a client cycles through.
@@ -36,7 +36,7 @@ class SoakClient:
 
     def __init__(self, session: aiohttp.ClientSession, name: str) -> None:
         self._session = session
-        self._path = f"/v2/soak/{name}"
+        self._repository = f"soak/{name}"
         self._name = name
         self._images: deque[tuple[str, str]] = deque()  # (manifest digest, layer digest)
         self.iterations = 0
@@ -55,38 +55,42 @@ class SoakClient:
             self.iterations += 1
 
     async def _run_iteration(self) -> None:
-        tag = f"{self._path}/manifests/t{self.iterations % TAGS}"
+        repository = self._repository
+        tag = f"t{self.iterations % TAGS}"
         layer = f"{self._name} {self.iterations % IMAGES} ".encode() * 50
         manifest = _image(layer, LARGE_LAYER)
         await self._push(layer)
-        await self._request("PUT", tag, 201, manifest)
+        await self._send(oci.put_manifest(repository, tag, manifest))
+
         for _ in range(PULLS):
-            await self._request("HEAD", tag, 200)
-            await self._request("GET", tag, 200)
-            await self._request("GET", f"{self._path}/blobs/{digest_of(layer)}", 200)
-        await self._request("GET", f"{self._path}/blobs/{digest_of(LARGE_LAYER)}", 200)
-        await self._request("GET", f"{self._path}/tags/list", 200)
+            await self._send(oci.get_manifest(repository, tag).as_head())
+            await self._send(oci.get_manifest(repository, tag))
+            await self._send(oci.get_blob(repository, digest_of(layer)))
+        await self._send(oci.get_blob(repository, digest_of(LARGE_LAYER)))
+        await self._send(oci.list_tags(repository))
+
         self._images.append((digest_of(manifest), digest_of(layer)))
         if len(self._images) > TAGS:
             manifest_digest, layer_digest = self._images.popleft()
-            await self._request("DELETE", f"{self._path}/manifests/{manifest_digest}", 202)
-            await self._request("DELETE", f"{self._path}/blobs/{layer_digest}", 202)
+            await self._send(oci.delete_manifest(repository, manifest_digest))
+            await self._send(oci.delete_blob(repository, layer_digest))
 
     async def _push(self, content: bytes) -> None:
-        location = await self._request("POST", f"{self._path}/blobs/uploads/", 202)
-        await self._request("PUT", f"{location}?digest={digest_of(content)}", 201, content)
+        location = await self._send(oci.start_upload(self._repository))
+        await self._send(oci.finish_upload(location, digest_of(content), content))
 
-    async def _request(self, method: str, target: str, expected: int, body: bytes = b"") -> str:
+    async def _send(self, request: oci.Request) -> str:
         """Send a request and record any error. Return the path of the response's Location, or "" if there is none."""
-        headers = {"content-type": IMAGE_MANIFEST} if "/manifests/" in target and body else {}
         try:
-            async with self._session.request(method, target, data=body, headers=headers) as response:
+            async with self._session.request(
+                request.method, request.target, data=request.body, headers=request.headers
+            ) as response:
                 response_body = await response.read()
-                if response.status != expected:
-                    self.errors.append(f"{method} {target}: {response.status} {response_body[:200]!r}")
+                if response.status != request.success:
+                    self.errors.append(f"{request}: {response.status} {response_body[:200]!r}")
                 return urlsplit(response.headers.get("location", "")).path
         except (aiohttp.ClientError, TimeoutError) as error:
-            self.errors.append(f"{method} {target}: {error!r}")
+            self.errors.append(f"{request}: {error!r}")
             return ""
 
 

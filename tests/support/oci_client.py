@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 
 import httpx
 
+from chaos.harness import oci
 from chaos.harness.images import (
     CONFIG,
     IMAGE_MANIFEST,
@@ -36,19 +37,23 @@ def retry_on_503(send: Callable[[], httpx.Response]) -> httpx.Response:
     return final_response
 
 
+def send_with_retries(client: httpx.Client, request: oci.Request) -> httpx.Response:
+    """Send a request, which must succeed after any 503 responses."""
+    response = retry_on_503(lambda: oci.send(client, request))
+    assert response.status_code == request.success, response.text
+    return response
+
+
 def push_blob(client: httpx.Client, content: bytes, repository: str = "team/app") -> str:
-    upload = retry_on_503(lambda: client.post(f"/v2/{repository}/blobs/uploads/")).raise_for_status()
+    upload = retry_on_503(lambda: oci.send(client, oci.start_upload(repository))).raise_for_status()
     digest = digest_of(content)
-    response = retry_on_503(lambda: client.put(upload.headers["location"], params={"digest": digest}, content=content))
-    assert response.status_code == 201, response.text
+    send_with_retries(client, oci.finish_upload(upload.headers["location"], digest, content))
     return digest
 
 
 def push_manifest(client: httpx.Client, reference: str, manifest: bytes, repository: str = "team/app") -> None:
     """Push an image manifest, which must succeed."""
-    url, headers = f"/v2/{repository}/manifests/{reference}", {"content-type": IMAGE_MANIFEST}
-    response = retry_on_503(lambda: client.put(url, content=manifest, headers=headers))
-    assert response.status_code == 201, response.text
+    send_with_retries(client, oci.put_manifest(repository, reference, manifest))
 
 
 def push_image(client: httpx.Client, tag: str, repository: str = "team/app") -> bytes:

@@ -13,6 +13,7 @@ from typing import Any
 
 import httpx
 
+from chaos.harness import oci
 from chaos.harness.cluster import ProcessCluster, can_isolate
 from chaos.harness.images import digest_of
 from chaos.harness.node import SHORT_LOG, Settings
@@ -52,11 +53,8 @@ class IsolatedRegions:
     def put(
         self, region: int, content: bytes, reference: str = "v1", repository: str = "team/app", **headers: str
     ) -> httpx.Response:
-        return self.clients[region].put(
-            f"/v2/{repository}/manifests/{reference}",
-            content=content,
-            headers={"content-type": PLAIN_MEDIA_TYPE, **headers},
-        )
+        request = oci.put_manifest(repository, reference, content, PLAIN_MEDIA_TYPE)
+        return oci.send(self.clients[region], request.with_headers(headers))
 
     def get(self, region: int, reference: str = "v1", repository: str = "team/app") -> bytes | None:
         """Return the manifest, or None on 404. Any other error status fails the test."""

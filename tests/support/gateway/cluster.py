@@ -18,6 +18,7 @@ from typing import Any, cast
 import httpx
 import msgspec
 
+from chaos.harness import oci
 from chaos.harness.client import NO_TLS
 from consensus.log.standalone import StandaloneLog
 from consensus.model.names import Digest, RepositoryName, StoreId
@@ -111,8 +112,7 @@ class ClusterNode:
     async def push(self, content: bytes, repository: str = REPOSITORY) -> str:
         """Push a blob to this node and return its digest."""
         digest = remember(content)
-        url = f"/v2/{repository}/blobs/uploads/?digest={digest}"
-        (await self.client.post(url, content=content)).raise_for_status()
+        (await oci.send(self.client, oci.post_blob(repository, content, digest))).raise_for_status()
         return digest
 
     @property

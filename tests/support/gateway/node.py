@@ -17,7 +17,7 @@ from typing import Any, cast
 import httpx
 import msgspec
 
-from chaos.harness import images
+from chaos.harness import images, oci
 from chaos.harness.client import upload_path
 from chaos.harness.images import IMAGE_MANIFEST, build_index, build_manifest, descriptor_of, digest_of
 from consensus.log.standalone import StandaloneLog
@@ -96,7 +96,7 @@ class InProcessNode:
     async def push_blob(self, repository: str, content: bytes, *, algorithm: str = "sha256") -> str:
         """Push a blob and return its digest."""
         digest = remember(content, algorithm)
-        response = await self.client.post(f"/v2/{repository}/blobs/uploads/?digest={digest}", content=content)
+        response = await oci.send(self.client, oci.post_blob(repository, content, digest))
         assert response.status_code == 201, response.text
         return digest
 
@@ -106,11 +106,8 @@ class InProcessNode:
         """Send a manifest PUT and return the response. Underscores in header names become hyphens."""
         remember(content)
         extra_headers = {name.replace("_", "-"): value for name, value in headers.items()}
-        return await self.client.put(
-            f"/v2/{repository}/manifests/{reference}",
-            content=content,
-            headers={"content-type": media_type, **extra_headers},
-        )
+        request = oci.put_manifest(repository, reference, content, media_type)
+        return await oci.send(self.client, request.with_headers(extra_headers))
 
     async def push_image(self, repository: str, reference: str, seed: str = "", **fields: Any) -> str:
         """Push an image with one layer, whose content depends on `seed`, and return the manifest's digest.
@@ -125,7 +122,7 @@ class InProcessNode:
 
     async def start_upload(self, repository: str) -> str:
         """Start an upload and return the path of its URL."""
-        response = await self.client.post(f"/v2/{repository}/blobs/uploads/")
+        response = await oci.send(self.client, oci.start_upload(repository))
         assert response.status_code == 202
         return upload_path(response)
 

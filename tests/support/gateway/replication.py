@@ -9,6 +9,7 @@ from typing import Any
 
 import httpx
 
+from chaos.harness import oci
 from chaos.harness.images import IMAGE_MANIFEST
 from consensus.model.policy import DurabilityRule, ReplicationPolicy
 from consensus.state.commands import ResultStatus
@@ -65,8 +66,7 @@ async def put_manifest(
     node: ClusterNode, content: bytes, tag: str = "v1", media_type: str = IMAGE_MANIFEST
 ) -> httpx.Response:
     """Send a manifest PUT and return the response."""
-    url = f"/v2/{REPOSITORY}/manifests/{tag}"
-    return await node.client.put(url, content=content, headers={"content-type": media_type})
+    return await oci.send(node.client, oci.put_manifest(REPOSITORY, tag, content, media_type))
 
 
 async def push_manifest(node: ClusterNode, content: bytes, tag: str = "v1", media_type: str = IMAGE_MANIFEST) -> str:

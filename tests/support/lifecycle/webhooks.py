@@ -10,6 +10,7 @@ from typing import Any, cast
 
 import httpx
 
+from chaos.harness import oci
 from chaos.harness.images import digest_of
 from node.features.lifecycle.webhooks.controller import deliver_webhooks
 from node.metadata.rpc import MetadataClient
@@ -52,16 +53,15 @@ async def put_manifest(
     api: ManagedNode, content: bytes, tag: str = "", media_type: str = PLAIN_MEDIA_TYPE, repository: str = "team/app"
 ) -> str:
     """Push a manifest, by digest unless there is a tag, and return its digest."""
-    url = f"http://localhost/v2/{repository}/manifests/{tag or digest_of(content)}"
-    response = await api.client.put(url, content=content, headers={"content-type": media_type})
+    request = oci.put_manifest(repository, tag or digest_of(content), content, media_type)
+    response = await oci.send(api.client, request, "http://localhost")
     assert response.status_code == 201, response.text
     return digest_of(content)
 
 
 async def put_blob(api: ManagedNode, content: bytes) -> httpx.Response:
     """Upload a blob to team/app."""
-    url = f"http://localhost/v2/team/app/blobs/uploads/?digest={digest_of(content)}"
-    return (await api.client.post(url, content=content)).raise_for_status()
+    return (await oci.send(api.client, oci.post_blob("team/app", content), "http://localhost")).raise_for_status()
 
 
 async def set_tags(api: ManagedNode, *tags: str, repository: str = "team/app") -> list[str]:

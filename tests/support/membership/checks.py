@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import httpx
 
+from chaos.harness import oci
 from chaos.harness.cluster import ProcessCluster
 from chaos.harness.node import NodeProcess
 from consensus.model.members import Membership
@@ -49,7 +50,7 @@ def readiness(node: NodeProcess) -> str:
 def put_tag(node: NodeProcess, tag: str, content: bytes = b"content") -> httpx.Response:
     """Try once to push a manifest without layers."""
     with node.client() as client:
-        return client.put(f"/v2/team/app/manifests/{tag}", content=content, headers={"content-type": PLAIN_MEDIA_TYPE})
+        return oci.send(client, oci.put_manifest("team/app", tag, content, PLAIN_MEDIA_TYPE))
 
 
 def push_tag(node: NodeProcess, tag: str, content: bytes = b"content") -> None:

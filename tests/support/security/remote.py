@@ -8,11 +8,12 @@ from typing import Any
 
 import httpx
 
+from chaos.harness import oci
 from chaos.harness.node import NodeProcess
 from node.runtime.launch import SCRATCH_DIRECTORY
 from tests.support.cli import meridian
 from tests.support.management import document
-from tests.support.oci_client import push_blob, retry_on_503
+from tests.support.oci_client import push_blob, retry_on_503, send_with_retries
 from tests.support.security.advisories import osv_zip
 from tests.support.security.images import Pushable
 from tests.support.waiting import eventually
@@ -24,9 +25,8 @@ def push(client: httpx.Client, repository: str, item: Pushable, tag: str = "") -
         push(client, repository, child)
     for blob in item.blobs:
         push_blob(client, blob, repository)
-    url, headers = f"/v2/{repository}/manifests/{tag or item.tag or item.digest}", {"content-type": item.media_type}
-    response = retry_on_503(lambda: client.put(url, content=item.manifest, headers=headers))
-    assert response.status_code == 201, response.text
+    reference = tag or item.tag or item.digest
+    send_with_retries(client, oci.put_manifest(repository, reference, item.manifest, item.media_type))
     return item.digest
 
 

@@ -13,15 +13,16 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from functools import partial
-from typing import Any, NamedTuple, Self
+from typing import NamedTuple, Self
 
 import httpx
 
+from chaos.harness import oci
 from chaos.harness.client import NO_TLS, upload_path
-from chaos.harness.images import CONFIG, IMAGE_MANIFEST, PLAIN_LAYER, build_manifest, descriptor_of, digest_of
+from chaos.harness.images import CONFIG, PLAIN_LAYER, build_manifest, descriptor_of, digest_of
 from tests.support.waiting import eventually
 
-REPOSITORY = "/v2/team/app"
+REPOSITORY = "team/app"
 BACKOFF_SECONDS = (0.2, 1, 5, 20)  # Docker also makes five attempts, but it waits 5, 10, 15 and 20 s between them.
 PAUSE_SECONDS = 0.05  # Between operations, so that the load leaves some CPU time for a node that is starting.
 
@@ -53,23 +54,23 @@ class RetryingClient:
     def push(self, image: PushedImage) -> None:
         for blob in image.blobs:
             self._retry(partial(self._upload, blob))
-        url, headers = f"{REPOSITORY}/manifests/{image.tag}", {"content-type": IMAGE_MANIFEST}
-        self._retry(partial(self._request, "PUT", url, content=image.manifest, headers=headers))
+        self._retry(partial(self._send, oci.put_manifest(REPOSITORY, image.tag, image.manifest)))
 
     def pull(self, image: PushedImage) -> None:
         """Pull an image by its tag, and check every byte."""
-        expected = {f"manifests/{image.tag}": image.manifest} | {f"blobs/{digest_of(b)}": b for b in image.blobs}
-        for path, content in expected.items():
-            if self._retry(partial(self._request, "GET", f"{REPOSITORY}/{path}")).content != content:
-                raise OperationFailed(f"{path} has the wrong content")
+        expected = [(oci.get_manifest(REPOSITORY, image.tag), image.manifest)]
+        expected += [(oci.get_blob(REPOSITORY, digest_of(blob)), blob) for blob in image.blobs]
+        for request, content in expected:
+            if self._retry(partial(self._send, request)).content != content:
+                raise OperationFailed(f"{request.target} has the wrong content")
 
     def close(self) -> None:
         self._http.close()
 
     def _upload(self, blob: bytes) -> httpx.Response:
-        location = upload_path(self._request("POST", f"{REPOSITORY}/blobs/uploads/"))
-        location = upload_path(self._request("PATCH", location, content=blob))
-        return self._request("PUT", str(httpx.URL(location).copy_merge_params({"digest": digest_of(blob)})))
+        location = upload_path(self._send(oci.start_upload(REPOSITORY)))
+        location = upload_path(self._send(oci.patch_upload(location, blob)))
+        return self._send(oci.finish_upload(location, digest_of(blob)))
 
     def _retry(self, transfer: Callable[[], httpx.Response]) -> httpx.Response:
         for delay in self._backoff_seconds:
@@ -82,21 +83,21 @@ class RetryingClient:
         except _Retryable as error:
             raise OperationFailed(f"the last attempt failed: {error}") from error
 
-    def _request(self, method: str, path: str, **options: Any) -> httpx.Response:
+    def _send(self, request: oci.Request) -> httpx.Response:
         for _ in self._addresses:
-            url = f"http://{self._addresses[0]}{path}"
+            origin = f"http://{self._addresses[0]}"
             try:
-                response = self._http.request(method, url, **options)
+                response = oci.send(self._http, request, origin)
             except httpx.ConnectError:
                 self._next_address()
                 continue
             except httpx.TransportError as error:
-                raise _Retryable(f"{method} {url}: {error!r}") from error
+                raise _Retryable(f"{request} at {origin}: {error!r}") from error
             if response.is_success:
                 return response
             # Docker starts an upload again if its session is gone, as it is while the node that has it is down.
             is_retryable = response.is_server_error or "BLOB_UPLOAD_UNKNOWN" in response.text
-            problem = f"{method} {url}: {response.status_code} {response.text} {response.headers}"
+            problem = f"{request} at {origin}: {response.status_code} {response.text} {response.headers}"
             raise _Retryable(problem) if is_retryable else OperationFailed(problem)
         raise _Retryable("every address refused the connection")
 

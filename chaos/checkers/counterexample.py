@@ -42,7 +42,8 @@ def shrink_counterexample(
     """
     remaining = _relax_groups(_shortest_failing_prefix(steps, check), check, attempts)
     completed = [step.operation for step in remaining if step.until < math.inf]
-    return [*completed, *_observed_by(completed, [step.operation for step in remaining if step.until == math.inf])]
+    indeterminate = [step.operation for step in remaining if step.until == math.inf]
+    return [*completed, *_observed_by(completed, indeterminate)]
 
 
 def _shortest_failing_prefix(steps: Sequence[StepT], check: CheckSteps[StepT]) -> list[StepT]:
@@ -64,7 +65,8 @@ def _prefix_until(steps: Sequence[StepT], cutoff: float) -> list[StepT]:
     for step in steps:
         if step.since <= cutoff:
             included = step if step.until <= cutoff else step.relaxed()
-            prefix += [included] if included is not None else []
+            if included is not None:
+                prefix.append(included)
     return prefix
 
 
@@ -83,7 +85,7 @@ def _relax_groups(steps: list[StepT], check: CheckSteps[StepT], attempts: int) -
             candidate = [*steps[:position], *relaxed, *steps[position + size :]]
             if check(candidate) is Verdict.INVALID:
                 steps = candidate
-                position = position + len(relaxed)
+                position += len(relaxed)
             else:
                 position += size
         size //= 2

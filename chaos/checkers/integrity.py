@@ -36,11 +36,9 @@ def check_digests(history: Iterable[Operation]) -> Iterator[Finding]:
     for operation in history:
         if operation.verb != "get" or not operation.is_ok:
             continue
-        digests = {
-            operation.header_digest,
-            operation.response_digest,
-            operation.name if operation.kind != "tag" else None,
-        } - {None}
+        digests = {operation.header_digest, operation.response_digest} - {None}
+        if operation.kind != "tag":
+            digests.add(operation.name)
         if len(digests) > 1:
             subject = f"{operation.kind} {operation.repository}:{abbreviate(operation.name)}"
             detail = f"{len(digests)} different digests: {', '.join(map(abbreviate, digests))}"
@@ -55,14 +53,9 @@ def check_blobs_exist(history: Iterable[Operation]) -> Iterator[Finding]:
     operations = list(history)
     evidence_by_blob = _earliest_evidence(operations)
     for operation in operations:
+        is_missing_blob = operation.kind == "blob" and operation.verb == "get" and operation.is_not_found
         evidence = evidence_by_blob.get((operation.repository, operation.name))
-        if (
-            operation.kind == "blob"
-            and operation.verb == "get"
-            and operation.is_not_found
-            and evidence
-            and evidence.until < operation.since
-        ):
+        if is_missing_blob and evidence and evidence.until < operation.since:
             detail = "the blob existed earlier" if evidence.kind == "blob" else "a visible manifest references the blob"
             yield Finding(
                 "missing-blob",
@@ -78,7 +71,8 @@ def _earliest_evidence(operations: Sequence[Operation]) -> dict[tuple[str, str],
     for operation in operations:
         if not operation.is_ok or operation.verb not in {"put", "get"}:
             continue
-        for digest in (operation.name,) if operation.kind == "blob" else operation.blob_digests:
+        digests = (operation.name,) if operation.kind == "blob" else operation.blob_digests
+        for digest in digests:
             previous = evidence_by_blob.get((operation.repository, digest))
             if operation.until < (previous.until if previous else math.inf):
                 evidence_by_blob[operation.repository, digest] = operation

@@ -52,12 +52,12 @@ def list_steps(operations: Iterable[Operation], tag_by_digest: Mapping[str, str]
     `tag_by_digest` maps each manifest to the tag under which it was pushed.
     """
     all_operations = list(operations)
-    names = {
-        name
-        for operation in all_operations
-        for name in (operation.name if operation.kind == "tag" else "", *operation.names)
-    } - {""}
+    names = {operation.name for operation in all_operations if operation.kind == "tag"}
+    for operation in all_operations:
+        names.update(operation.names)
+    names.discard("")
     bits = {name: 1 << position for position, name in enumerate(sorted(names))}
+
     steps = []
     for operation in all_operations:
         step = _page_step(operation, bits) if operation.verb == "list" else _tag_step(operation, bits, tag_by_digest)
@@ -111,10 +111,10 @@ def _mark_uncontended(steps: Sequence[ListStep]) -> Iterator[ListStep]:
         if step.removes:
             removals.setdefault(step.removes, []).append(step)
     for step in steps:
-        same_name_removals = (removal for removal in removals.get(step.adds, ()) if step.adds)
-        if step.adds and not any(
-            removal.since <= step.until and removal.until >= step.since for removal in same_name_removals
-        ):
+        overlaps = (
+            removal.since <= step.until and removal.until >= step.since for removal in removals.get(step.adds, ())
+        )
+        if step.adds and not any(overlaps):
             yield replace(step, is_uncontended=True)
         else:
             yield step
@@ -144,10 +144,9 @@ class TagListModel:
         used = []
         if not _matches(state, step):
             position_by_effect = {(candidate.adds, candidate.removes): number for number, candidate in indeterminate()}
-            needed = [
-                *((bit, 0) for bit in _bits(step.present & ~state)),
-                *((0, bit) for bit in _bits(step.missing & state)),
-            ]
+            additions = [(bit, 0) for bit in _bits(step.present & ~state)]
+            removals = [(0, bit) for bit in _bits(step.missing & state)]
+            needed = additions + removals
             if not position_by_effect.keys() >= set(needed):
                 return
             used = [position_by_effect[effect] for effect in needed]

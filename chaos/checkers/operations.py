@@ -113,10 +113,16 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """Format the operation as one short line."""
         until = "      ..." if self.end is None else f"{self.end:9.4f}"
         request = [self.verb, self.kind, f"{self.repository}:{abbreviate(self.name)}" if self.name else self.repository]
-        request += [f"= {abbreviate(self.value)}"] if self.value and self.value != self.name else []
-        request += [f"if {abbreviate(self.if_match)}"] if self.if_match else []
-        request += ["if absent"] if self.if_absent else []
-        request += [f"after {self.after or chr(34) * 2} n={self.limit}"] if self.verb == "list" else []
+        if self.value and self.value != self.name:
+            request.append(f"= {abbreviate(self.value)}")
+        if self.if_match:
+            request.append(f"if {abbreviate(self.if_match)}")
+        if self.if_absent:
+            request.append("if absent")
+        if self.verb == "list":
+            after = self.after or '""'
+            request.append(f"after {after} n={self.limit}")
+
         return (
             f"{self.start:9.4f} {until}  {self.region:>4} {self.client:<4} {' '.join(request)} -> {self._response_text}"
         )
@@ -126,10 +132,16 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         if self.is_indeterminate:
             return f"{self.status or 'no response'}"
         response = [str(self.status)]
-        response += [abbreviate(self.response_digest)] if self.response_digest else []
-        response += [f"[{' '.join(self.names)}]{' ...' if self.has_more else ''}"] if self.verb == "list" else []
-        response += [f"stale {self.stale:g} s"] if self.stale is not None else []
-        response += [f"index {self.index}"] if self.index is not None else []
+        if self.response_digest:
+            response.append(abbreviate(self.response_digest))
+        if self.verb == "list":
+            response.append(f"[{' '.join(self.names)}]")
+            if self.has_more:
+                response.append("...")
+        if self.stale is not None:
+            response.append(f"stale {self.stale:g} s")
+        if self.index is not None:
+            response.append(f"index {self.index}")
         return " ".join(response)
 
 

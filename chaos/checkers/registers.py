@@ -50,7 +50,7 @@ PRESENT = StateGuard(_ABSENT)
 
 def only(*values: Value) -> StateGuard:
     """Return a guard that allows only the given states."""
-    return StateGuard(frozenset(values), False)
+    return StateGuard(frozenset(values), is_negated=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +143,9 @@ def _change(operation: Operation) -> RegisterWrite | None:
 def _relaxed_guard(operation: Operation) -> StateGuard:
     """Return the states in which the operation would change the register."""
     if operation.verb == "put":
-        return only(operation.if_match) if operation.if_match else only(None) if operation.if_absent else ANY_STATE
+        if operation.if_match:
+            return only(operation.if_match)
+        return only(None) if operation.if_absent else ANY_STATE
     if operation.kind == "manifest":
         return only(operation.name)
     return only(operation.if_match) if operation.if_match else PRESENT
@@ -160,12 +162,17 @@ def _response_guard(operation: Operation) -> StateGuard:
     if operation.verb == "get":
         return only(operation.response_digest)
     if operation.is_conflict:
-        non_conflicting = (
-            {if_match, value} if if_match else {None, value} if operation.if_absent else {operation.response_digest}
-        )
-        return StateGuard(frozenset({operation.response_digest}) - non_conflicting, False)
+        if if_match:
+            non_conflicting = {if_match, value}
+        elif operation.if_absent:
+            non_conflicting = {None, value}
+        else:
+            non_conflicting = {operation.response_digest}
+        return StateGuard(frozenset({operation.response_digest}) - non_conflicting, is_negated=False)
     if operation.verb == "put":
-        return only(if_match, value) if if_match else only(None, value) if operation.if_absent else ANY_STATE
+        if if_match:
+            return only(if_match, value)
+        return only(None, value) if operation.if_absent else ANY_STATE
     return only(if_match) if if_match else PRESENT
 
 
@@ -242,7 +249,6 @@ def _write_chains(
         if last.guard.allows(state):
             yield (number,), value
             continue
-        for used, _ in _write_chains(
-            state, last.guard, [entry for entry in indeterminate if entry[0] != number], (*visited, value)
-        ):
+        others = [(position, step) for position, step in indeterminate if position != number]
+        for used, _ in _write_chains(state, last.guard, others, (*visited, value)):
             yield (*used, number), value

@@ -114,14 +114,16 @@ class _Search(Generic[StateT, StepT]):
             low, taken, enabled, horizon = self._take_reads(low, taken, state)
             if low == len(self._steps):
                 return Verdict.VALID
+
             configuration = (low, taken, used, state)
             if configuration in visited:
                 continue
             if len(visited) >= max_configurations:
                 return Verdict.UNDECIDED
             visited.add(configuration)
+
             indeterminate = cache(partial(self._available_indeterminate, used, horizon))
-            for position in sorted(enabled, key=lambda transition: self._steps[transition].until, reverse=True):
+            for position in sorted(enabled, key=lambda position: self._steps[position].until, reverse=True):
                 for transition in self._model.transitions(state, self._steps[position], indeterminate):
                     if not self._model.is_dead_end(state, transition.state, horizon):
                         next_used = used | sum(1 << number for number in transition.used)

@@ -28,17 +28,21 @@ def allow_unstable_writes(history: Sequence[Operation]) -> list[Operation]:
     value until the write is stable, which is before the write is acknowledged.
     """
     writes: defaultdict[tuple[str, str | None], list[Operation]] = defaultdict(list)
-    for each in history:
-        if each.verb in ("put", "delete") and each.kind != "blob" and (each.is_ok or each.is_indeterminate):
-            for digest in {each.value, None}:  # A list has no digest, and can reflect any write in its repository.
-                writes[each.repository, digest].append(each)
+    for operation in history:
+        is_write = operation.verb in ("put", "delete") and operation.kind != "blob"
+        if is_write and (operation.is_ok or operation.is_indeterminate):
+            for digest in {operation.value, None}:  # A list has no digest, and can reflect any write in its repository.
+                writes[operation.repository, digest].append(operation)
 
     def extend(read: Operation) -> Operation:
         candidates = writes[read.repository, None if read.verb == "list" else read.response_digest]
-        latest = max((each.until for each in candidates if each.start < read.until < each.until), default=read.until)
+        concurrent = (write for write in candidates if write.start < read.until < write.until)
+        latest = max((write.until for write in concurrent), default=read.until)
         return replace(read, ahead_seconds=min(latest - read.until, MAX_AHEAD_SECONDS))
 
-    return [extend(each) if each.stale is not None and each.is_ok else each for each in history]
+    return [
+        extend(operation) if operation.stale is not None and operation.is_ok else operation for operation in history
+    ]
 
 
 def check_monotonic_reads(history: Iterable[Operation]) -> Iterator[Finding]:

@@ -38,6 +38,7 @@ def check_history(history: Sequence[Operation], max_configurations: int = MAX_CO
         *check_monotonic_reads(history),
         *check_consistent_prefix(history),
     ]
+
     history = allow_unstable_writes(history)
     for tag, operations in operations_by_tag(history).items():
         findings += _check_tag(tag, operations, max_configurations)
@@ -48,7 +49,9 @@ def check_history(history: Sequence[Operation], max_configurations: int = MAX_CO
         )
     for repository, list_steps in list_steps_by_repository(history).items():
         findings += _check_linearizable(f"list of {repository}", list_steps, _search_tag_list, max_configurations)
-    return list({(finding.anomaly, finding.subject): finding for finding in reversed(findings)}.values())[::-1]
+
+    first_findings = {(finding.anomaly, finding.subject): finding for finding in reversed(findings)}
+    return list(reversed(first_findings.values()))
 
 
 def linearizability_verdicts(
@@ -133,10 +136,11 @@ def _search_tag_list(max_configurations: int, steps: Sequence[listings.ListStep]
 
 
 def _check_tag(tag: ObjectKey, operations: Sequence[Operation], max_configurations: int) -> list[Finding]:
-    subject = f"tag {tag[0]}:{tag[1]}"
-    return check_visibility(subject, operations) or _check_linearizable(
-        subject, registers.tag_steps(operations), _search_register, max_configurations
-    )
+    repository, name = tag
+    subject = f"tag {repository}:{name}"
+    if findings := check_visibility(subject, operations):
+        return findings
+    return _check_linearizable(subject, registers.tag_steps(operations), _search_register, max_configurations)
 
 
 def _check_linearizable(

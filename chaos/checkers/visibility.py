@@ -13,7 +13,6 @@ A value counts as written once its put is acknowledged or a read has returned it
 from __future__ import annotations
 
 import math
-from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
@@ -96,16 +95,14 @@ def _check_value_read(subject: str, read: Operation, value: str, writes: Sequenc
 
 def _check_empty_read(subject: str, read: Operation, writes: Sequence[_Write]) -> Finding | None:
     """Check a read that found nothing. It is invalid if a put preceded it and no delete can have come between."""
-    by_is_delete: defaultdict[bool, list[_Write]] = defaultdict(list)
-    for write in writes:
-        by_is_delete[write.value is None].append(write)
-    visible_puts = [
-        write for write in by_is_delete[False] if write.visible_by < read.since and write.visible_by < math.inf
-    ]
+    puts = [write for write in writes if write.value is not None]
+    deletes = [write for write in writes if write.value is None]
+    visible_puts = [write for write in puts if write.visible_by < read.since and write.visible_by < math.inf]
     if not visible_puts:
         return None
+
     last = max(visible_puts, key=lambda write: write.operation.start)
-    for write in by_is_delete[True]:
+    for write in deletes:
         if write.operation.start <= read.until and write.operation.until >= last.operation.start:
             return None
     evidence = dict.fromkeys((last.operation, last.witness, read))

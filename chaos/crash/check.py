@@ -52,8 +52,12 @@ def differences(observations: Mapping[str, Observations]) -> Iterator[str]:
 
     A correct cluster has no differences, provided that no client wrote while the regions were being read.
     """
-    for key in {key for each in observations.values() for key in each.reads}:
-        values = {name: each.reads[key].digest for name, each in observations.items() if key in each.reads}
+    by_register: dict[RegisterKey, dict[str, str | None]] = {}
+    for region, observed in observations.items():
+        for key, read in observed.reads.items():
+            by_register.setdefault(key, {})[region] = read.digest
+
+    for key, values in by_register.items():
         if len(set(values.values())) > 1:
             yield f"{key}: {values}"
 
@@ -92,7 +96,9 @@ def _is_corrupt(key: RegisterKey, result: ObservedRead) -> bool:
 
 def _check_listings(observations: Observations) -> Iterator[Violation]:
     for key, result in observations.reads.items():
-        if key.kind == "tag" and (result.status == 200) != (key.name in observations.tags.get(key.repository, ())):
+        is_listed = key.name in observations.tags.get(key.repository, ())
+        is_readable = result.status == 200
+        if key.kind == "tag" and is_readable != is_listed:
             yield Violation("partially-visible", f"{key} returned {result.status}, but tags/list disagrees")
     for repository, tags in observations.tags.items():
         if list(tags) != sorted(set(tags)):

@@ -21,6 +21,7 @@ import contextlib
 import shutil
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import combinations
 from pathlib import Path
 from random import Random
 
@@ -117,8 +118,7 @@ class _OutageTest:
         self._first_log_index: dict[str, int] = {}
 
     async def run(self) -> None:
-        names = list(self._cluster.nodes)
-        for one, other in [(one, other) for one in names for other in names if one < other]:
+        for one, other in combinations(self._cluster.nodes, 2):
             self._cluster.relay.set_round_trip(one, other, self._plan.round_trip_seconds, jitter=0.1)
         try:
             await self._cluster.start()
@@ -142,7 +142,7 @@ class _OutageTest:
         await self._cluster.start()
         await self._cluster.wait_ready()
         self.report.acknowledged = self._history.acknowledged
-        self.report.in_doubt += self._in_doubt()
+        self.report.in_doubt += self._history.count_in_doubt()
         await self._check_regions(self._sample())
         await self._compare_state_hashes()
         self._update_report(before, await self._max_term())
@@ -177,6 +177,7 @@ class _OutageTest:
                 client.stopped = True
             self._kill(fault)
             return
+
         majority = [name for name in clients if name not in fault.isolated]
         for name in fault.isolated:
             clients[name].partitioned = True
@@ -192,6 +193,7 @@ class _OutageTest:
             await self._cluster.start(*fault.isolated)
         else:
             started, ended = await self._hold_outage(fault)
+
         self._check_availability(fault, majority, started, ended)
         term_at_heal = await self._max_term()
         await asyncio.sleep(_POST_HEAL_SECONDS)
@@ -247,14 +249,13 @@ class _OutageTest:
         ack_times = []
         for name, node in self._cluster.nodes.items():
             writes = acknowledged_writes(self._history, node.address, started, ended)
-            if name in fault.isolated and (
-                new_keys := [key for *_, key in writes if not blob_existed(self._history, key, started)]
-            ):
+            new_keys = [write.key for write in writes if not blob_existed(self._history, write.key, started)]
+            if name in fault.isolated and new_keys:
                 detail = f"{name} acknowledged {list(map(str, new_keys))} without a quorum during {fault}"
                 violations.append(Violation("minority-ack", detail))
             if name in majority:
-                ack_times += [at for _, at, _ in writes]
-                gap = longest_gap([at for _, at, _ in writes], started, ended)
+                ack_times += [write.ended for write in writes]
+                gap = longest_gap([write.ended for write in writes], started, ended)
                 if not fault.causes_election:
                     self.report.gaps.append(gap)
                 if gap > (MAX_ELECTION_SECONDS if fault.causes_election else MAX_PAUSE_SECONDS):
@@ -284,14 +285,13 @@ class _OutageTest:
         blobs = sorted(key.name for key in keys if key.kind == "blob" and key.name not in unfinished)
         remote_blobs = self._rng.sample(blobs, min(_REMOTE_BLOB_COUNT, len(blobs)))
         all_observations = await asyncio.gather(*(self._observe(name, keys, remote_blobs) for name in names))
-        violations = [
-            Violation(each.kind, f"in region {name}: {each.detail}")
-            for name, observations in zip(names, all_observations, strict=True)
-            for each in find_violations(self._history, observations)
-        ]
-        violations += [
-            Violation("diverged", text) for text in differences(dict(zip(names, all_observations, strict=True)))
-        ]
+        by_region = dict(zip(names, all_observations, strict=True))
+
+        violations = []
+        for name, observations in by_region.items():
+            found = find_violations(self._history, observations)
+            violations += [Violation(violation.kind, f"in region {name}: {violation.detail}") for violation in found]
+        violations += [Violation("diverged", text) for text in differences(by_region)]
         if violations:
             raise _ViolationsFound(tuple(violations))
         for observations in all_observations:
@@ -335,12 +335,9 @@ class _OutageTest:
     def _limit_keys(self, keys: Sequence[RegisterKey]) -> set[RegisterKey]:
         """Select every tag, every register with a write in doubt, and a bounded random sample of the other keys."""
         writes = self._history.writes
-        required = {key for key in keys if key.kind == "tag" or not all(each.acknowledged for each in writes[key])}
+        required = {key for key in keys if key.kind == "tag" or not all(write.acknowledged for write in writes[key])}
         others = [key for key in keys if key not in required]
         return required | set(self._rng.sample(others, min(_MAX_CHECKED_REGISTERS, len(others))))
-
-    def _in_doubt(self) -> int:
-        return sum(not write.acknowledged for key in self._history.touched for write in self._history.writes[key])
 
     def _update_report(self, before: int, after: int) -> None:
         self.report.terms += after - before
@@ -368,10 +365,10 @@ class _ViolationsFound(Exception):
 
 
 def _violations(group: BaseExceptionGroup[Exception]) -> Iterator[Violation]:
-    for each in group.exceptions:
-        if isinstance(each, _ViolationsFound):
-            yield from each.violations
-        elif isinstance(each, ExceptionGroup):
-            yield from _violations(each)
+    for error in group.exceptions:
+        if isinstance(error, _ViolationsFound):
+            yield from error.violations
+        elif isinstance(error, ExceptionGroup):
+            yield from _violations(error)
         else:
-            yield Violation("node-failed", str(each))
+            yield Violation("node-failed", str(error))

@@ -15,8 +15,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import pairwise, permutations
 from random import Random
+from typing import NamedTuple
 
 from chaos.harness.history import RegisterKey, WriteHistory
 from chaos.network.control import Pair
@@ -67,22 +68,31 @@ def build_outage(kind: str, leader: str, names: Iterable[str], rng: Random) -> O
             pairs = [(victim, leader), (leader, victim)]
         case "cut" if kind == "cut-followers":
             one, other = followers
-            return Outage(kind, frozenset(), False, ((one, other), (other, one)))
+            return Outage(kind, frozenset(), causes_election=False, pairs=((one, other), (other, one)))
         case "cut":
-            pairs = [(one, other) for one in regions for other in regions if victim in {one, other} and one != other]
+            pairs = [pair for pair in permutations(regions, 2) if victim in pair]
         case _:
             pairs = []
     return Outage(kind, frozenset({victim}), hits_leader, tuple(pairs))
 
 
-def acknowledged_writes(
-    history: WriteHistory, address: str, since: float, until: float
-) -> list[tuple[float, float, RegisterKey]]:
-    """Return (started, ended, key) of each write to `address` that was sent and acknowledged within the interval."""
-    writes = ((write, key) for key in history.touched for write in history.writes[key] if write.address == address)
-    return sorted(
-        (each.started, each.ended, key) for each, key in writes if each.started > since and each.ended < until
-    )
+class AcknowledgedWrite(NamedTuple):
+    """The monotonic times at which a write to a register was sent and acknowledged."""
+
+    started: float
+    ended: float
+    key: RegisterKey
+
+
+def acknowledged_writes(history: WriteHistory, address: str, since: float, until: float) -> list[AcknowledgedWrite]:
+    """Return the writes to `address` that were sent and acknowledged within the interval, earliest first."""
+    writes = []
+    for key in history.touched:
+        for write in history.writes[key]:
+            is_within = write.started > since and write.ended < until
+            if write.address == address and is_within:
+                writes.append(AcknowledgedWrite(write.started, write.ended, key))
+    return sorted(writes)
 
 
 def blob_existed(history: WriteHistory, key: RegisterKey, at: float) -> bool:

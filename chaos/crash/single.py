@@ -128,9 +128,8 @@ class _CrashTest:
             self._crash()
         self._clear_disk_faults()
         self.report.acknowledged = self._history.acknowledged
-        self.report.in_doubt += sum(
-            not write.acknowledged for key in self._history.touched for write in self._history.writes[key]
-        )
+        self.report.in_doubt += self._history.count_in_doubt()
+
         if self._rng.random() < _KILL_DURING_RECOVERY_PROBABILITY:
             self._node.start()
             await asyncio.sleep(self._rng.random() * 1.5)
@@ -152,10 +151,12 @@ class _CrashTest:
     def _inject_disk_faults(self) -> None:
         delay = self._plan.fsync_delay_seconds
         enospc_probability = self._plan.enospc_probability
-        faults = [Fault(each, delay_seconds=delay) for each in ("fsync", "fsyncdir") if delay]
-        faults += [
-            Fault(each, "ENOSPC", probability=enospc_probability) for each in ("write", "create") if enospc_probability
-        ]
+        faults = []
+        if delay:
+            faults += [Fault(operation, delay_seconds=delay) for operation in ("fsync", "fsyncdir")]
+        if enospc_probability:
+            faults += [Fault(operation, "ENOSPC", probability=enospc_probability) for operation in ("write", "create")]
+
         if self._mount and faults:
             self._mount.set_faults(faults)
             self._history.disk_faults_active = bool(enospc_probability)

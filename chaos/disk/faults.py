@@ -53,7 +53,8 @@ class FaultInjector:
     def trigger(self, operation: str, path: str) -> tuple[float, OSError | None]:
         """Return the delay in seconds for this operation, and the error to raise after it, if any."""
         for position, (fault, count) in enumerate(self._faults):
-            if fault.operation != operation or fault.match not in path or (fault.times and count >= fault.times):
+            is_exhausted = fault.times and count >= fault.times
+            if fault.operation != operation or fault.match not in path or is_exhausted:
                 continue
             if self._rng.random() < fault.probability:
                 self._faults[position] = (fault, count + 1)

@@ -68,10 +68,12 @@ class FileInode(Inode):
             self.min_length = min(self.min_length, length)
 
     def _mark_dirty(self, start: int, end: int) -> None:
-        if self.dirty and self.dirty[-1][0] <= start <= self.dirty[-1][1]:
-            self.dirty[-1] = (self.dirty[-1][0], max(self.dirty[-1][1], end))
-        else:
-            self.dirty.append((start, end))
+        if self.dirty:
+            last_start, last_end = self.dirty[-1]
+            if last_start <= start <= last_end:
+                self.dirty[-1] = (last_start, max(last_end, end))
+                return
+        self.dirty.append((start, end))
 
     def sync(self) -> None:
         """Make the file's data and size durable."""
@@ -107,9 +109,9 @@ class FileInode(Inode):
             self.durable[self.min_length : end] = bytes(end - self.min_length)
 
     def _dirty_sectors(self) -> list[tuple[int, int]]:
-        offsets = {
-            offset for start, end in self.dirty for offset in range(start - start % SECTOR_BYTES, end, SECTOR_BYTES)
-        }
+        offsets = set[int]()
+        for start, end in self.dirty:
+            offsets.update(range(start - start % SECTOR_BYTES, end, SECTOR_BYTES))
         return [(offset, offset + SECTOR_BYTES) for offset in sorted(offsets)]
 
     def _persist(self, ranges: list[tuple[int, int]]) -> None:
@@ -172,7 +174,10 @@ class Volume:
         node: Inode = self.root
         for name in path.split("/"):
             if name:
-                node = _entries(node).get(name) or _raise(errno.ENOENT, path)
+                child = _entries(node).get(name)
+                if child is None:
+                    raise _error(errno.ENOENT, path)
+                node = child
         return node
 
     def create(self, path: str, mode: int) -> FileInode:
@@ -236,7 +241,8 @@ class Volume:
         node = self.find(old)
         source = self._resolve_entry(old)
         target = self._resolve_entry(new)
-        replaced = target[0].entries.get(target[1])
+        target_directory, target_name = target
+        replaced = target_directory.entries.get(target_name)
         if replaced is node:
             return
         if isinstance(replaced, DirectoryInode) and replaced.entries:
@@ -319,7 +325,3 @@ def _entries(node: Inode) -> dict[str, Inode]:
 
 def _error(code: int, path: str) -> OSError:
     return OSError(code, os.strerror(code), path)
-
-
-def _raise(code: int, path: str) -> Inode:
-    raise _error(code, path)

@@ -241,10 +241,17 @@ def _open(attackers: Attackers, stack: ExitStack, requests: Iterable[bytes]) -> 
 
 def _stall(attackers: Attackers, stack: ExitStack, request: bytes, count: int, status: int) -> SustainAttack:
     """Send the request on many connections, and read only the status. The node may reject some of them with 429."""
-    statuses = {int(each.recv(12)[9:] or 0) for each in _open(attackers, stack, repeat(request, count))}
+    connections = _open(attackers, stack, repeat(request, count))
+    statuses = {_read_status(connection) for connection in connections}
     if statuses - {429} != {status}:
         raise oci.UnexpectedStatus(f"expected status {status}, got {sorted(statuses)}")
     return _noop
+
+
+def _read_status(connection: socket.socket) -> int:
+    """Read a response only up to its status. Return 0 if the connection is closed."""
+    start = connection.recv(len("HTTP/1.1 200"))
+    return int(start[len("HTTP/1.1 ") :] or 0)
 
 
 def _most_ranges(length: int) -> dict[str, str]:

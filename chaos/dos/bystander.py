@@ -40,7 +40,7 @@ class Bystander:
         while not self._stop.wait(PAUSE_SECONDS):
             self._send(oci.post_blob(REPOSITORY, b"%d" % self.served))
             self._send(oci.put_manifest(REPOSITORY, "v1", MANIFEST.content, MANIFEST.media_type))
-            self._send(oci.get_manifest(REPOSITORY, "v1").with_headers({"accept": MANIFEST.media_type}))
+            self._send(oci.get_manifest(REPOSITORY, "v1"))
 
     def _send(self, request: oci.Request) -> None:
         started = monotonic()

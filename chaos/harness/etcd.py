@@ -43,7 +43,8 @@ def find_program(name: str = "etcd") -> str:
     Raises:
         EtcdHarnessError: the program is not installed.
     """
-    wanted = (name == "etcd" and os.environ.get(PROGRAM_VARIABLE)) or name
+    override = os.environ.get(PROGRAM_VARIABLE) if name == "etcd" else None
+    wanted = override or name
     if path := shutil.which(wanted, path=_TOOLS) or shutil.which(wanted):
         return os.path.abspath(path)
     raise EtcdHarnessError(f"{wanted} is not installed. Run `.ci/install-clients etcd`, or put it on PATH.")
@@ -192,7 +193,8 @@ class EtcdCluster:
         """
         command = [find_program("etcdctl"), *self.etcdctl_flags, *arguments]
         if not any(argument.startswith("--endpoints") for argument in arguments):
-            command.insert(1, "--endpoints=" + ",".join(each.endpoint for each in self.members if each.is_running))
+            endpoints = ",".join(member.endpoint for member in self.members if member.is_running)
+            command.insert(1, f"--endpoints={endpoints}")
         result = subprocess.run(command, env=_environment(), capture_output=True, check=False, stdin=subprocess.DEVNULL)
         if result.returncode:
             raise EtcdHarnessError(f"etcdctl {' '.join(arguments)} failed: {result.stderr.decode(errors='replace')}")

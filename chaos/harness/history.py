@@ -11,6 +11,7 @@ import math
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Literal, NamedTuple
 
 from chaos.harness.images import Descriptor
@@ -134,6 +135,11 @@ class WriteHistory:
         while self.acknowledged < target:
             self.progress.clear()
             await self.progress.wait()
+
+    def count_in_doubt(self) -> int:
+        """Return the number of writes since the last `reset` whose outcome is unknown."""
+        writes = chain.from_iterable(self.writes[key] for key in self.touched)
+        return sum(not write.acknowledged for write in writes)
 
     def reject(self, key: RegisterKey, write: Write) -> None:
         """Remove a write that the registry rejected, and that therefore can never take effect."""

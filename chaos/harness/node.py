@@ -186,9 +186,11 @@ class NodeProcess:
             # Stop all processes first, so that none can react to another's death or start a child before it is killed
             # itself.
             while new_pids := [pid for pid in self.pids() if pid not in pidfds]:
-                pidfds |= {pid: descriptor for pid in new_pids if (descriptor := _open_pidfd(pid)) is not None}
                 for pid in new_pids:
-                    _signal_pidfd(pidfds.get(pid), signal.SIGSTOP)
+                    descriptor = _open_pidfd(pid)
+                    if descriptor is not None:
+                        pidfds[pid] = descriptor
+                        _signal_pidfd(descriptor, signal.SIGSTOP)
             for descriptor in pidfds.values():
                 _signal_pidfd(descriptor, signal.SIGKILL)
             _wait_dead(list(pidfds.values()))
@@ -304,11 +306,13 @@ class NodeProcess:
             NodeNotReady: that did not happen in time.
         """
         deadline = monotonic() + READY_TIMEOUT_SECONDS
-        while len(records := self.events(event)) < count:
+        while True:
+            records = self.events(event)
+            if len(records) >= count:
+                return records[count - 1]
             if monotonic() > deadline:
                 raise NodeNotReady(f"the node logged {event} {len(records)} times, not {count}: {self.log_tail()}")
             time.sleep(_POLL_SECONDS)
-        return records[count - 1]
 
     def count_events(self, name: str) -> int:
         """Return how many times the node has logged the named event, across all restarts."""
@@ -345,10 +349,9 @@ def _open_pidfd(pid: int) -> int | None:
         return None
 
 
-def _signal_pidfd(descriptor: int | None, signum: int) -> None:
-    if descriptor is not None:
-        with contextlib.suppress(ProcessLookupError):
-            linux.pidfd_send_signal(descriptor, signum)
+def _signal_pidfd(descriptor: int, signum: int) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        linux.pidfd_send_signal(descriptor, signum)
 
 
 def _signal_pid(pid: int, signum: int) -> None:

@@ -22,11 +22,12 @@ _KINDS = {
 def policy_documents(policy: ReplicationPolicy | Mapping[str, Any]) -> list[dict[str, Any]]:
     """Return one resource document for each rule. Rules without a name are named after their position."""
     fields = msgspec.json.decode(msgspec.json.encode(policy))
-    documents = [
-        {"kind": kind, "name": spec.pop("name", f"rule-{position:03}"), "spec": spec}
-        for key, kind in _KINDS.items()
-        for position, spec in enumerate(fields.get(key, ()))
-    ]
+    documents = []
+    for key, kind in _KINDS.items():
+        for position, spec in enumerate(fields.get(key, ())):
+            name = spec.pop("name", f"rule-{position:03}")
+            documents.append({"kind": kind, "name": name, "spec": spec})
+
     if fields.get("pull_only"):
         documents.append({"kind": "PullOnlyRule", "name": "regions", "spec": {"regions": fields["pull_only"]}})
     if fields.get("prefetch"):

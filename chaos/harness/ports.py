@@ -32,7 +32,8 @@ def lock_name(name: str) -> socket.socket:
     return lock
 
 
-_MIN_PORT, _END_PORT = 10_000, 32_000  # Below the ephemeral port range of Linux, which starts at 32768.
+_MIN_PORT = 10_000
+_END_PORT = 32_000  # Below the ephemeral port range of Linux, which starts at 32768.
 _EPHEMERAL_RANGE_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 _LISTENER_OFFSETS = (0, 100, 200, 300)  # `meridian local` adds these to BASE_PORT for its four kinds of listener.
 _MAX_REGIONS = 7
@@ -63,17 +64,15 @@ def _reserve(offsets: list[int], candidates: Iterable[int] = ()) -> int:
             except OSError:
                 continue
             stack.pop_all()
-            for each in locks:
-                each.detach()  # Hold the lock until this process exits.
+            for lock in locks:
+                lock.detach()  # Hold the lock until this process exits.
             return base
     raise RuntimeError(f"no free ports from {_MIN_PORT} to {_END_PORT}")
 
 
 def _candidates() -> Iterable[int]:
-    end = (
-        min(_END_PORT, max(_MIN_PORT + 1000, int(_EPHEMERAL_RANGE_FILE.read_text().split()[0])))
-        - max(_LISTENER_OFFSETS)
-        - _MAX_REGIONS
-    )
+    first_ephemeral = int(_EPHEMERAL_RANGE_FILE.read_text().split()[0])
+    end_port = min(_END_PORT, max(_MIN_PORT + 1000, first_ephemeral))
+    end = end_port - max(_LISTENER_OFFSETS) - _MAX_REGIONS
     start = SystemRandom().randrange(_MIN_PORT, end)
     return chain(range(start, end), range(_MIN_PORT, start))

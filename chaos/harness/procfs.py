@@ -5,12 +5,17 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
+from itertools import chain
 from pathlib import Path
 
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 # An increase of up to this many descriptors is not a leak: a node starts some threads and opens some files on first
 # use.
 DESCRIPTOR_TOLERANCE = 16
+
+# The positions of the user and system time in the result of `stat`. See proc_pid_stat(5).
+_OWN_TICKS = slice(11, 13)
+_CHILDREN_TICKS = slice(13, 15)
 
 
 def process_tree(root: int) -> list[int]:
@@ -24,14 +29,17 @@ def descendants(pid: int) -> list[int]:
     while threads.exists():
         # If a thread exits during the scan, its children move to another thread, so the scan starts again.
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            children = [int(child) for each in threads.iterdir() for child in (each / "children").read_text().split()]
-            return [descendant for child in children for descendant in process_tree(child)]
+            children = []
+            for thread in threads.iterdir():
+                children += (thread / "children").read_text().split()
+            return list(chain.from_iterable(process_tree(int(child)) for child in children))
     return []
 
 
 def is_alive(pid: int) -> bool:
     """Return whether the process is running. A zombie process does not count as running."""
-    return stat(pid)[:1] not in ([], ["Z"], ["X"])
+    state, *_ = stat(pid) or ["X"]
+    return state not in ("Z", "X")
 
 
 def command_line(pid: int) -> bytes:
@@ -52,17 +60,21 @@ def stat(pid: int) -> list[str]:
 
 def cpu_seconds(root: int) -> float:
     """Return the user and system CPU time of a process tree, including children that exited and were reaped."""
-    return sum(sum(map(int, fields[11:15])) for pid in process_tree(root) if (fields := stat(pid))) / TICKS_PER_SECOND
+    ticks = 0
+    for pid in process_tree(root):
+        fields = stat(pid)
+        ticks += sum(map(int, fields[_OWN_TICKS] + fields[_CHILDREN_TICKS]))
+    return ticks / TICKS_PER_SECOND
 
 
 def process_cpu_seconds(pid: int) -> float:
     """Return the user and system CPU time of one process, or 0 if it is gone."""
-    return sum(map(int, stat(pid)[11:13])) / TICKS_PER_SECOND
+    return sum(map(int, stat(pid)[_OWN_TICKS])) / TICKS_PER_SECOND
 
 
 def children_cpu_seconds(pid: int) -> float:
     """Return the user and system CPU time of a process's children that exited and were reaped."""
-    return sum(map(int, stat(pid)[13:15])) / TICKS_PER_SECOND
+    return sum(map(int, stat(pid)[_CHILDREN_TICKS])) / TICKS_PER_SECOND
 
 
 def idle_seconds() -> float:

@@ -85,7 +85,9 @@ _ETCD_MEMBER_FAULTS = ("partition-etcd", "kill-etcd", "freeze-etcd")
 _ETCD_LEADER_SECONDS = 0.5
 _DISK_FULL_FAULTS = tuple(Fault(operation, "ENOSPC") for operation in ("write", "create", "mkdir"))
 _DRAIN_SECONDS = 30.0
-_FLAP_DOWN_SECONDS, _FLAP_UP_SECONDS = 0.15, 0.25  # The down and up times of a flapping link.
+# The down and up times of a flapping link.
+_FLAP_DOWN_SECONDS = 0.15
+_FLAP_UP_SECONDS = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -396,7 +398,7 @@ _PROCESS_INJECTIONS: Mapping[str, Callable[[NodeProcess], Injection]] = {
 def _etcd_injection(kind: str, victim: str, etcd: LabEtcd) -> Injection:
     if kind in ETCD_NETWORK_FAULTS:
         site = etcd_site(victim) if kind == "partition-etcd" else victim
-        others = etcd.regions if kind == "cut-from-nodes" else [etcd_site(each) for each in etcd.regions]
+        others = etcd.regions if kind == "cut-from-nodes" else [etcd_site(region) for region in etcd.regions]
 
         async def set_cut(cut: bool) -> None:
             etcd.wan.impair(site, others, cut=cut)

@@ -109,11 +109,9 @@ async def run(plan: HistoryPlan, work_dir: Path) -> HistoryReport:
 def _uses_faulty_disks(plan: HistoryPlan, rng: Random) -> bool:
     disk_faults = set(plan.fault_kinds) & set(DISK_FAULTS)
     other_faults = set(plan.fault_kinds) - set(DISK_FAULTS)
-    return (
-        bool(disk_faults)
-        and not fuse_unavailable_reason()
-        and (not other_faults or rng.random() < _FAULTY_DISK_PROBABILITY)
-    )
+    if not disk_faults or fuse_unavailable_reason():
+        return False
+    return not other_faults or rng.random() < _FAULTY_DISK_PROBABILITY
 
 
 def _mount_disks(topology: Topology, work_dir: Path, stack: contextlib.ExitStack) -> dict[str, LossyMount]:

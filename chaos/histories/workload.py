@@ -103,7 +103,9 @@ class HistoryWorker:
 
     async def run(self, stop: asyncio.Event) -> None:
         """Run actions until `stop` is set. An action in progress is completed."""
-        allowed = [entry for entry in self._workload.weights if not self._read_only or entry[0] in _READ_ACTIONS]
+        allowed = [
+            (name, weight) for name, weight in self._workload.weights if not self._read_only or name in _READ_ACTIONS
+        ]
         names, weights = zip(*allowed, strict=True)
         while not stop.is_set():
             (action,) = self._rng.choices(names, weights)
@@ -211,8 +213,12 @@ class HistoryWorker:
         recent = self._pushed_blobs.blobs[repository][-_RECENT_BLOBS:]
         if not recent:
             pushed = await self.push(repository, "")
-            recent = [pushed] if pushed else []
-        return images.image_manifest(self._rng.sample(recent, min(len(recent), 2)), self._rng) if recent else None
+            if pushed is None:
+                return None
+            recent = [pushed]
+
+        blobs = self._rng.sample(recent, min(len(recent), 2))
+        return images.image_manifest(blobs, self._rng)
 
     # Helpers
 

@@ -103,8 +103,10 @@ def up(topology: Path, work: Path, loopback: bool, engine: Literal["raft", "etcd
     directory = LabDirectory(work)
     if detach:
         command = ["up", "--topology", str(topology.absolute()), "--work", str(directory.path), "--engine", engine]
+        if loopback:
+            command.append("--loopback")
         with _as_click_errors():
-            _detach(directory, [*command, *(["--loopback"] if loopback else [])])
+            _detach(directory, command)
         return
     from chaos.lab.process import serve
     from chaos.lab.wan import WanKind, best_wan_kind
@@ -260,7 +262,7 @@ def run(work: Path, region: str, command: tuple[str, ...]) -> None:
         record = LabDirectory(work).require_running()
         if region not in record.regions:
             raise LabStateError(f"no region {region!r}: expected one of {', '.join(record.regions) or 'none yet'}")
-        registries = {name: each.registry for name, each in record.regions.items()}
+        registries = {name: node.registry for name, node in record.regions.items()}
         argv = [*client_env_prefix(record.id, region, registries), *record.regions[region].command_prefix, *command]
         os.execvp(argv[0], argv)  # noqa: S606
 

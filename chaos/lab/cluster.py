@@ -148,14 +148,9 @@ class Lab(ProcessCluster):
         Raises:
             KeyError: the region is unknown.
         """
-        return [
-            *client_env_prefix(
-                self.id, region, {name: endpoints.registry for name, endpoints in self.wan.endpoints.items()}
-            ),
-            *KILL_ON_PARENT_EXIT,
-            *self.client_prefix(region),
-            *command,
-        ]
+        registries = {name: endpoints.registry for name, endpoints in self.wan.endpoints.items()}
+        environment = client_env_prefix(self.id, region, registries)
+        return [*environment, *KILL_ON_PARENT_EXIT, *self.client_prefix(region), *command]
 
     def run(self, region: str, *command: str, **options: Any) -> subprocess.CompletedProcess[Any]:
         """Run a command inside a region, like `subprocess.run`. In a loopback lab, it runs directly on the host.
@@ -217,6 +212,7 @@ def create_lab(
             wan = stack.enter_context(loopback_wan(sites, seed=seed))
         wan = EtcdWan(wan) if settings.engine == "etcd" else wan
         stack.callback(stop_lab_processes, lab_id)
+
         authority = CertificateAuthority.create()
         algorithms = topology.congestion_control if wan.info.kind == "namespaces" else {}
         nodes = {
@@ -230,6 +226,7 @@ def create_lab(
             )
             for name in topology.regions
         }
+
         cluster = Lab(lab_id, topology, wan, authority.cluster_id, nodes)
         if isinstance(wan, EtcdWan):
             cluster.etcd = LabEtcd(topology, wan, work_dir, _lab_id_prefix(lab_id))
@@ -283,10 +280,10 @@ def _lab_id_prefix(lab_id: str) -> list[str]:
 
 def client_env_prefix(lab_id: str, region: str, registries: Mapping[str, str]) -> list[str]:
     """Return the command prefix that puts the lab's id and the registry addresses in a client's environment."""
-    local_registry = f"REGISTRY={registries[region]}"
+    own_registry = f"REGISTRY={registries[region]}"
     return [
         *_lab_id_prefix(lab_id),
-        local_registry,
+        own_registry,
         *(f"REGISTRY_{_variable_suffix(name)}={address}" for name, address in registries.items()),
     ]
 

@@ -59,7 +59,7 @@ class EtcdWan:
     def __init__(self, sites: Wan) -> None:
         self.sites = sites
         self.info = sites.info
-        self.endpoints = {name: each for name, each in sites.endpoints.items() if not name.endswith(_SUFFIX)}
+        self.endpoints = {name: site for name, site in sites.endpoints.items() if not name.endswith(_SUFFIX)}
         self._links = dict.fromkeys(permutations(sites.endpoints, 2), LinkSettings())
         self._impairments: dict[Pair, tuple[bool, float]] = {}
         self._apply(self._links)
@@ -70,13 +70,18 @@ class EtcdWan:
 
     def shape(self, pairs: Iterable[Pair], link: LinkSettings) -> None:
         """Apply `link` to the traffic between all sites of these pairs of regions."""
-        changes = {each: link for pair in pairs for each in _site_pairs(*pair)}
+        changes = {}
+        for source, sink in pairs:
+            changes.update(dict.fromkeys(_site_pairs(source, sink), link))
         self._links |= changes
         self._apply(changes)
 
     def impair(self, site: str, others: Iterable[str], *, cut: bool = False, delay_ms: float = 0.0) -> None:
         """Cut the links between `site` and other sites, or add a one-way delay. The defaults restore the links."""
-        changes = {pair: (cut, delay_ms) for each in others if each != site for pair in ((site, each), (each, site))}
+        changes = {}
+        for other in others:
+            if other != site:
+                changes[site, other] = changes[other, site] = (cut, delay_ms)
         self._impairments |= changes
         self._apply(changes)
 
@@ -84,7 +89,7 @@ class EtcdWan:
         """Return the traffic counters of each link between two regions, including the traffic of etcd."""
         counters = self.sites.counters()
         return {
-            pair: _sum_counters([counters[each] for each in _site_pairs(*pair)])
+            pair: _sum_counters([counters[sites] for sites in _site_pairs(*pair)])
             for pair in permutations(self.endpoints, 2)
         }
 
@@ -133,12 +138,18 @@ class LabEtcd(EtcdCluster):
 
     def endpoints_for(self, region: str) -> list[str]:
         """Return the endpoints for a region's node. The member in the same region comes first."""
-        ordered = sorted(self.regions, key=lambda each: each != region)
-        return [f"http://{self.wan.sites.peer_addresses(region, etcd_site(each))[1]}" for each in ordered]
+        endpoints = []
+        for other in sorted(self.regions, key=lambda name: name != region):
+            _, client_address = self.wan.sites.peer_addresses(region, etcd_site(other))
+            endpoints.append(f"http://{client_address}")
+        return endpoints
 
     def impair(self, region: str, *, cut: bool = False, delay_ms: float = 0.0) -> None:
         """Cut or delay the links between a region's member and the other regions. The defaults restore the links."""
-        others = [site for each in self.regions if each != region for site in (each, etcd_site(each))]
+        others = []
+        for other in self.regions:
+            if other != region:
+                others += [other, etcd_site(other)]
         self.wan.impair(etcd_site(region), others, cut=cut, delay_ms=delay_ms)
 
     def stop(self, index: int) -> None:

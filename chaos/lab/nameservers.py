@@ -12,6 +12,7 @@ import shutil
 import subprocess
 from collections.abc import Sequence
 from ipaddress import ip_address, ip_network
+from itertools import chain
 from pathlib import Path, PurePath
 
 import dns.asyncquery
@@ -47,9 +48,9 @@ class Nameservers:
     """The PowerDNS servers of a lab. `addresses` has the IP address of each region's server."""
 
     def __init__(self, topology: Topology, wan: Wan, work_dir: Path, prefix: Sequence[str]) -> None:
-        self.addresses = {name: each.registry.rpartition(":")[0] for name, each in wan.endpoints.items()}
+        self.addresses = {name: site.registry.rpartition(":")[0] for name, site in wan.endpoints.items()}
         self._directories = {name: work_dir / name / "dns" for name in self.addresses}
-        self._prefixes = {name: (*prefix, *each.command_prefix) for name, each in wan.endpoints.items()}
+        self._prefixes = {name: (*prefix, *site.command_prefix) for name, site in wan.endpoints.items()}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         zone = Zone(
             name=GLOBAL_NAME,
@@ -114,8 +115,9 @@ class Nameservers:
             response = await dns.asyncquery.udp(query, address, timeout=1.0)
             log = self._log(region)
             url = f"http://{GLOBAL_NAME}:{REGISTRY_PORT}/healthz!"
-            is_checked = all(f" {each} UP for URL {url}" in log for each in self.addresses.values())
-            return is_checked and [str(record) for each in response.answer for record in each] == [address]
+            is_checked = all(f" {registry} UP for URL {url}" in log for registry in self.addresses.values())
+            answers = [str(record) for record in chain.from_iterable(response.answer)]
+            return is_checked and answers == [address]
         return False
 
     def _log(self, region: str) -> str:

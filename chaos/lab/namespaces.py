@@ -22,6 +22,7 @@ import subprocess
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from random import SystemRandom
 from types import TracebackType
@@ -107,7 +108,7 @@ class Namespaces:
                 plan = _NamespacePlan(
                     f"{_interface_prefix(self._lab_id)}{position}", address, others, self._congestion_control[name]
                 )
-                self.regions[name] = _run_in_new_thread(lambda plan=plan: _create_namespace(plan, stack))  # type: ignore[misc]
+                self.regions[name] = _run_in_new_thread(partial(_create_namespace, plan, stack))
                 _ip(plan.host_commands)
             self._stack = stack.pop_all()
         return self
@@ -185,7 +186,8 @@ def in_namespace(path: str) -> Iterator[None]:
     """
     with contextlib.ExitStack() as stack:
         if path:
-            own, other = (stack.enter_context(Path(each).open("rb")) for each in ("/proc/thread-self/ns/net", path))
+            own = stack.enter_context(Path("/proc/thread-self/ns/net").open("rb"))
+            other = stack.enter_context(Path(path).open("rb"))
             _setns(other.fileno())
             stack.callback(_setns, own.fileno())
         yield

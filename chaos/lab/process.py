@@ -30,7 +30,9 @@ from typing import Any
 
 import msgspec
 
+from chaos.harness.cluster import NodeRaftStatus
 from chaos.harness.etcd import Engine, EtcdHarnessError
+from chaos.harness.node import NodeProcess
 from chaos.lab.cluster import Lab, LabSettings, create_lab, parse_change
 from chaos.lab.directory import LabDirectory, RegionRecord
 from chaos.lab.errors import LabError, LabStateError
@@ -171,7 +173,8 @@ async def _control_etcd(etcd: LabEtcd, action: str, index: int) -> None:
         await asyncio.to_thread(etcd.replace_if_wiped, index)
         etcd.start(index)
     else:
-        await asyncio.to_thread({"stop": etcd.stop, "kill": etcd.kill, "wipe": etcd.wipe}[action], index)
+        actions = {"stop": etcd.stop, "kill": etcd.kill, "wipe": etcd.wipe}
+        await asyncio.to_thread(actions[action], index)
 
 
 async def status(cluster: Lab) -> dict[str, Any]:
@@ -187,7 +190,7 @@ async def status(cluster: Lab) -> dict[str, Any]:
         "regions": [
             {
                 "region": name,
-                "state": "running" if raft_status else "not ready" if node.is_running else "exited",
+                "state": _node_state(node, raft_status),
                 "leader": raft_status is not None and raft_status.leader == name,
                 "applied": raft_status.applied if raft_status else None,
                 "address": node.address,
@@ -199,6 +202,12 @@ async def status(cluster: Lab) -> dict[str, Any]:
         ],
         "links": _link_status(cluster),
     }
+
+
+def _node_state(node: NodeProcess, raft_status: NodeRaftStatus | None) -> str:
+    if raft_status:
+        return "running"
+    return "not ready" if node.is_running else "exited"
 
 
 def _link_status(cluster: Lab) -> list[dict[str, Any]]:

@@ -83,7 +83,7 @@ class NamespaceWan:
     def __init__(self, namespaces: Namespaces, packet_forwarder: PacketForwarder) -> None:
         self._forwarder = packet_forwarder
         self.info = WanInfo("namespaces", "the packet forwarder", packet_forwarder.pid)
-        self.endpoints = {name: _endpoints(each) for name, each in namespaces.regions.items()}
+        self.endpoints = {name: _endpoints(namespace) for name, namespace in namespaces.regions.items()}
 
     def peer_addresses(self, source: str, sink: str) -> PeerAddresses:
         """Return the addresses of the node in `sink`, which are the same from every region."""
@@ -158,7 +158,7 @@ def namespace_wan(topology: Topology, work_dir: Path, *, lab_id: str, seed: int)
     program = compile_forwarder(work_dir / "bin")
     with contextlib.ExitStack() as stack:
         namespaces = stack.enter_context(Namespaces(topology.congestion_control, lab_id))
-        ports = {name: ForwarderPort(each.tun, each.address) for name, each in namespaces.regions.items()}
+        ports = {name: ForwarderPort(region.tun, region.address) for name, region in namespaces.regions.items()}
         packet_forwarder = stack.enter_context(PacketForwarder(ports, program, seed=seed))
         yield NamespaceWan(namespaces, packet_forwarder)
 

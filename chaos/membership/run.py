@@ -28,7 +28,7 @@ from chaos.histories.workload import HistoryWorker, HistoryWorkload, PushedBlobs
 from consensus.system.clock import monotonic
 
 # Manifests are never deleted, so that each acknowledged one must exist at the end.
-_WEIGHTS = tuple(each for each in HistoryWorkload().weights if each[0] != "delete_manifest")
+_WEIGHTS = tuple((action, weight) for action, weight in HistoryWorkload().weights if action != "delete_manifest")
 _WORKLOAD = replace(HistoryWorkload(), readers=1, pause_seconds=0.1, weights=_WEIGHTS)
 _POLICY = replace_policy_request({"durability": [{"repositories": ["**"], "copies": 2, "deadline_seconds": 4}]})
 _CLIENTS = 5
@@ -78,9 +78,11 @@ class _Run:
         for name in self._rng.sample(list(self._cluster.nodes), 2):
             await self._remove(name)
         await self._pull_everywhere()
+
         history = tuple(self._recorder.operations)
         findings = await asyncio.to_thread(check_history, self._without_lost_uploads(history))
-        if len(set((hashes := await self._cluster.wait_converged()).values())) > 1:
+        hashes = await self._cluster.wait_converged()
+        if len(set(hashes.values())) > 1:
             findings.append(Finding("diverged", "node states", str(hashes)))
         return MembershipReport(history, tuple(findings), tuple(self._steps))
 
@@ -117,7 +119,7 @@ class _Run:
                 await self._wait_for_voters(self._cluster.nodes)
 
     async def _remove(self, name: str) -> None:
-        remaining = [each for each in self._cluster.nodes if each != name]
+        remaining = [other for other in self._cluster.nodes if other != name]
 
         async def is_removed() -> bool:
             await self._post(remaining[0], f"/cluster/members/{name}/removal", {})
@@ -157,7 +159,10 @@ class _Run:
             except httpx.TransportError:
                 return False
             membership = self._cluster.membership(name) if response.is_success else None
-            if not membership or {each.name: each.voter for each in membership.members} != dict.fromkeys(names, True):
+            if not membership:
+                return False
+            is_voter = {member.name: member.voter for member in membership.members}
+            if is_voter != dict.fromkeys(names, True):
                 return False
         return True
 
@@ -210,42 +215,50 @@ class _Run:
                     return (await get(name, repository, digest)).is_ok
                 return False
 
-            manifests = [(client.get, each.repository, str(each.value)) for each in self._acknowledged_images()]
-            for request in (*manifests, *((client.pull, *blob) for blob in sorted(self._acknowledged_blobs()))):
-                await self._wait(f"a pull of {request[1]}@{request[2]} from {name}", partial(is_pulled, *request))
+            pulls: list[tuple[Callable[..., Awaitable[Operation]], str, str]] = []
+            pulls += [(client.get, image.repository, str(image.value)) for image in self._acknowledged_images()]
+            pulls += [(client.pull, repository, digest) for repository, digest in sorted(self._acknowledged_blobs())]
+            for get, repository, digest in pulls:
+                subject = f"a pull of {repository}@{digest} from {name}"
+                await self._wait(subject, partial(is_pulled, get, repository, digest))
+
             for repository in _WORKLOAD.repositories:
                 for tag in _WORKLOAD.tags:
                     await client.get(name, repository, tag)
 
     def _client(self, name: str) -> HistoryClient:
-        return HistoryClient(name, {each: node.address for each, node in self._cluster.nodes.items()}, self._recorder)
+        addresses = {region: node.address for region, node in self._cluster.nodes.items()}
+        return HistoryClient(name, addresses, self._recorder)
 
     # The history
 
     def _acknowledged_images(self) -> list[Operation]:
-        return [
-            each for each in self._recorder.operations if (each.kind, each.verb, each.is_ok) == ("tag", "put", True)
-        ]
+        puts = (operation for operation in self._recorder.operations if operation.verb == "put")
+        return [put for put in puts if put.kind == "tag" and put.is_ok]
 
     def _acknowledged_blobs(self) -> set[tuple[str, str]]:
-        return {(each.repository, digest) for each in self._acknowledged_images() for digest in each.blob_digests}
+        blobs = set[tuple[str, str]]()
+        for image in self._acknowledged_images():
+            blobs.update((image.repository, digest) for digest in image.blob_digests)
+        return blobs
 
     def _without_lost_uploads(self, history: History) -> History:
         """Leave out the refusals that concern an upload to a disk that was lost before any image used the upload.
 
         The rule protects images. A blob that is not part of an acknowledged image may have only one copy.
         """
-        lost = {
-            (each.repository, each.name)
-            for each in history
-            if (each.kind, each.verb) == ("blob", "put") and each.start < self._lost_disks.get(each.region, 0)
-        } - self._acknowledged_blobs()
-        return tuple(
-            each
-            for each in history
-            if each.status not in {400, 404}
-            or lost.isdisjoint((each.repository, digest) for digest in (each.name, *each.blob_digests))
-        )
+        lost = set()
+        for operation in history:
+            is_upload = operation.kind == "blob" and operation.verb == "put"
+            if is_upload and operation.start < self._lost_disks.get(operation.region, 0):
+                lost.add((operation.repository, operation.name))
+        lost -= self._acknowledged_blobs()
+
+        def refuses_lost_upload(operation: Operation) -> bool:
+            digests = (operation.name, *operation.blob_digests)
+            return operation.status in {400, 404} and any((operation.repository, digest) in lost for digest in digests)
+
+        return tuple(operation for operation in history if not refuses_lost_upload(operation))
 
     async def _wait(self, subject: str, condition: Callable[[], Awaitable[bool]]) -> None:
         deadline = monotonic() + _TIMEOUT_SECONDS

@@ -23,6 +23,7 @@ import sys
 from collections import deque
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import permutations
 from pathlib import Path
 from random import Random
 from typing import Literal, Protocol, cast
@@ -232,8 +233,8 @@ class _AcceptedEndpoint(_Endpoint):
 class _Relay:
     def __init__(self, members: dict[str, list[str]], seed: int) -> None:
         self._members = members
-        pairs = [(source, sink) for source in members for sink in members if source != sink]
-        self._links = {(a, b): RelayLink(Random(f"{seed} {a} {b}")) for a, b in pairs}
+        pairs = permutations(members, 2)
+        self._links = {(source, sink): RelayLink(Random(f"{seed} {source} {sink}")) for source, sink in pairs}
         self._socket_servers: list[asyncio.Server] = []  # uvloop closes such a server if nothing refers to it.
 
     async def listen(self) -> dict[str, list[str]]:

@@ -48,7 +48,8 @@ class BackupDirectoryScenario:
 
     def check(self, directory: Path, acks: Sequence[Ack]) -> None:
         """Check that the new file is absent or complete, and that no finished step was undone."""
-        if (path := directory / "new/nested/file").exists() or acks:
+        path = directory / "new/nested/file"
+        if path.exists() or acks:
             assert path.read_bytes() == _CONTENT, "the new file is damaged"
         assert ("deleted",) not in acks or not (directory / "old/file").exists(), "the deleted file has returned"
 
@@ -82,5 +83,7 @@ class LayoutScenario:
         root = directory / "layout"
         is_listed = (root / "index.json").exists() and asyncio.run(LayoutReader(root).tags(_APP))
         assert is_listed or not acks, "the finished export is lost"
-        for content in (_MANIFEST, _CONTENT) if is_listed else ():
-            assert (root / "blobs" / digest_of(content).replace(":", "/")).read_bytes() == content, "a blob is damaged"
+        if is_listed:
+            for content in (_MANIFEST, _CONTENT):
+                path = root / "blobs" / digest_of(content).replace(":", "/")
+                assert path.read_bytes() == content, "a blob is damaged"

@@ -80,7 +80,7 @@ class DataSwapScenario:
         found = _files(directory)
         if acks or found != self._OLD:
             assert found == self._NEW, f"the directory has {found}"
-            kept = [_files(each) for each in directory.glob(f"{PREVIOUS_DIRECTORY}/*")]
+            kept = [_files(previous) for previous in directory.glob(f"{PREVIOUS_DIRECTORY}/*")]
             assert kept == ([self._OLD] if self._OLD else []), f"the old entries that remain are {kept}"
 
 

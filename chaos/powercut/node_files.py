@@ -81,15 +81,19 @@ class WalScenario:
             stored = {entry.index: entry.payload.hex() for entry in _entries(wal)}
             commit = wal.last_index
             first = wal.first_index
-        acknowledged = {ack[1]: ack[2] for ack in acks if ack[0] == "entry"}
+
+        entry_acks = (ack for ack in acks if ack[0] == "entry")
+        acknowledged = {index: payload for _, index, payload in entry_acks}
         highest = max(acknowledged, default=0)
         assert commit >= highest, f"entry {highest} is lost: the log ends at {commit}"
         assert first <= max(1, highest - 3), f"entries up to {first - 1} were removed, but the last entry is {highest}"
         wrong = [index for index, payload in acknowledged.items() if index >= first and stored.get(index) != payload]
         assert not wrong, f"entries {wrong} differ from the acknowledged entries"
-        rejected = {ack[1] for ack in acks if ack[0] == "rejected"} & set(stored.values())
+
+        rejected = {payload for kind, payload, *_ in acks if kind == "rejected"} & set(stored.values())
         assert not rejected, f"{len(rejected)} entries are present although the log rejected them"
-        commits = [ack[1] for ack in acks if ack[0] == "commit"]
+
+        commits = [index for kind, index, *_ in acks if kind == "commit"]
         later = [bytes.fromhex(payload) for index, payload in stored.items() if commits and index > commits[-1]]
         assert not any(payload.startswith(b"act") for payload in later), "entries missing at a restart have reappeared"
 
@@ -205,7 +209,7 @@ class StateScenario:
     def check(self, directory: Path, acks: Sequence[Ack]) -> None:
         """Check that the state opens and is at least as recent as its last checkpoint."""
         with closing(StateMachine.open(directory / "state", self._CLUSTER)) as state:
-            durable = max((ack[1] for ack in acks), default=0)
+            durable = max((index for _, index in acks), default=0)
             assert state.applied >= durable, f"applied index {state.applied} is below checkpoint {durable}"
             state.hash()
 
@@ -301,7 +305,7 @@ class BlobScenario:
 
     def check(self, directory: Path, acks: Sequence[Ack]) -> None:
         """Check that pushed blobs are present byte for byte and that deleted blobs are absent."""
-        last = {ack[1]: ack[0] for ack in acks}
+        last = {text: state for state, text in acks}
         with closing(self._store(directory)) as store:
             for text, acknowledged in last.items():
                 found = asyncio.run(self._read(store, text))

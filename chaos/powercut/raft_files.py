@@ -41,9 +41,9 @@ class VoteScenario:
     def check(self, directory: Path, acks: Sequence[Ack]) -> None:
         """Check that the latest acknowledged term survived, and that the vote in the stored term has not changed."""
         stored = _hard_state(directory).stored
-        newest = max((ack[0] for ack in acks), default=0)
+        newest = max((term for term, _ in acks), default=0)
         assert stored.term >= newest, f"term {newest} was lost: the member is in term {stored.term}"
-        votes = {ack[1] for ack in acks if ack[0] == stored.term}
+        votes = {candidate for term, candidate in acks if term == stored.term}
         assert votes <= {stored.voted_for}, f"the vote for {votes} in term {stored.term} changed to {stored.voted_for}"
 
 
@@ -56,13 +56,8 @@ class LogTruncationScenario:
     repeats: ClassVar[int] = 6
     _SEGMENT_BYTES = 8000
     _PAYLOAD_BYTES = 1500  # Several entries fit in a segment, and a segment is longer than a sector.
-    _TRUNCATIONS = (
-        (10, 6),
-        (11, 4),
-        (8, 8),
-        (10, 5),
-        (10, 2),
-    )  # (append up to this index, then truncate to this index)
+    # The log is appended up to the first index of each pair, and then truncated to the second.
+    _TRUNCATIONS = ((10, 6), (11, 4), (8, 8), (10, 5), (10, 2))
 
     def prepare(self, directory: Path) -> None:
         """Do nothing: the scenario covers a first start."""
@@ -131,11 +126,10 @@ class LogRestartScenario:
     covers: ClassVar[tuple[str, ...]] = ("consensus/log/wal.py", "consensus/raft/")
     dense_changes: ClassVar[int] = 999
     repeats: ClassVar[int] = 2
-    _OLD_LOG_LENGTH, _BASE, _TERM = (
-        8,
-        6,
-        3,
-    )  # The old log extends beyond the snapshot and was written by a different leader.
+    # The old log extends beyond the snapshot and was written by a different leader.
+    _OLD_LOG_LENGTH = 8
+    _BASE = 6
+    _TERM = 3
 
     def prepare(self, directory: Path) -> None:
         """Create a log with several segments."""
@@ -165,7 +159,8 @@ class LogRestartScenario:
     def check(self, directory: Path, acks: Sequence[Ack]) -> None:
         """Check that the log continues from the snapshot and contains the entries acknowledged since."""
         is_active = any(ack[0] == "active" for ack in acks)
-        with closing((storage := self._open(directory, self._BASE if is_active else 0)).wal):
+        storage = self._open(directory, self._BASE if is_active else 0)
+        with closing(storage.wal):
             if is_active:
                 found = storage.term(self._BASE)
                 assert found == self._TERM, f"entry {self._BASE} has term {found}, but the snapshot has {self._TERM}"

@@ -124,6 +124,7 @@ def run_case(mount: LossyMount, scenario: PowerCutScenario, case: PowerCutCase) 
     _run_forked(case, acks, lambda ack: scenario.run(directory, ack), may_fail=True)
     mount.set_faults([])
     mount.set_writeback(0.0)
+
     survival_probability = 0.5 if case.mode in _RANDOMIZED_MODES else 0.0
     if case.mode == "kill then power loss":
         mount.cut_power(None)
@@ -149,8 +150,8 @@ def _run_forked(
     with os.fdopen(read_fd) as pipe:
         lines: list[list[object]] = [json.loads(line) for line in pipe]
     _, status = os.waitpid(child, 0)
-    acks += [tuple(line[1:]) for line in lines if line[0] == "ack"]
-    failures = [str(line[1]) for line in lines if line[0] == "failure"]
+    acks += [tuple(values) for kind, *values in lines if kind == "ack"]
+    failures = [str(values[0]) for kind, *values in lines if kind == "failure"]
     if failures and not may_fail:
         raise PowerCutFailure(f"{case}: {failures[0].strip().splitlines()[-1]}")
     if status and not failures:
@@ -172,9 +173,7 @@ def _child(write_fd: int, step: Callable[[RecordAck], None]) -> None:
 
 def scenarios_covering(path: str) -> list[PowerCutScenario]:
     """Return the scenarios that depend on the fsyncs in a source file, or all scenarios if `path` is ""."""
-    return [
-        scenario for scenario in SCENARIOS if any(path.startswith(covered) for covered in scenario.covers) or not path
-    ]
+    return [scenario for scenario in SCENARIOS if not path or path.startswith(scenario.covers)]
 
 
 if __name__ == "__main__":

@@ -20,7 +20,10 @@ from consensus.state.machine import StateMachine
 from consensus.system import disk
 
 _CLUSTER = "0" * 32
-_BEFORE, _SNAPSHOT, _AFTER = 5, 20, 22  # Log indexes of the initial state, the snapshot and the final state.
+# The log indexes of the initial state, the snapshot and the final state.
+_BEFORE = 5
+_SNAPSHOT = 20
+_AFTER = 22
 
 
 class SnapshotInstallScenario:
@@ -144,7 +147,7 @@ class SnapshotStoreScenario:
     def check(self, directory: Path, acks: Sequence[Ack]) -> None:
         """Check that the acknowledged snapshot or a newer one is stored intact, and that no other files remain."""
         newest = SnapshotStore.open(directory / "snapshots").newest
-        acknowledged = max((ack[1] for ack in acks), default=0)
+        acknowledged = max((index for _, index in acks), default=0)
         assert not acknowledged or (newest and newest.applied >= acknowledged), (
             f"the snapshot of entry {acknowledged} is lost"
         )

@@ -136,6 +136,7 @@ def regions(fault: tuple[str, ...], work: Path | None, **options: float) -> None
     report = asyncio.run(cluster.run_outage_test(plan, _work_dir(work) / f"seed-{plan.seed}", click.echo))
     for violation in report.violations:
         click.echo(str(violation), err=True)
+
     if report.elections:
         times = ", ".join(f"{seconds:.1f}" for seconds in sorted(report.elections))
         click.echo(f"time to elect a new leader (s): {times}")

@@ -80,6 +80,7 @@ def evaluate(trace: Trace, learning_ms: int = WEEK_MS) -> Evaluation:
         for attack in attacks:
             if attack.kind == alarm[0] and delays[attack] is None:
                 delays[attack] = (time_ms - attack.start_ms) / 1000
+
     start_ms = START_MS + learning_ms
     end_ms = START_MS + trace.days * DAY_MS
     observed_ms = sum(end_ms - max(start_ms, each.first_ms) for each in detector.profiles.values())
@@ -102,6 +103,7 @@ def format_results(results: Sequence[Evaluation]) -> str:
         plain, subtle = (_share([delay for is_subtle, delay in own if is_subtle == flag]) for flag in (False, True))
         count = false.total() if kind == "all" else false[kind]
         lines.append(f"| {kind} | {plain} | {subtle} | {count} | {count / principal_days:.4f} |")
+
     lines += ["", f"That is {false.total() / days:.1f} false alarms per day for the whole cluster.", ""]
     lines += ["| kind | attack | subtle | detected | median delay (min) |", "| --- | --- | --- | ---: | ---: |"]
     for (kind, is_subtle, variant), group in groupby(attacks, lambda e: (e[0].kind, e[0].is_subtle, e[0].variant)):

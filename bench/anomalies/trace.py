@@ -155,6 +155,7 @@ def _ci_robot(g: _Generator, number: int, first_day: int) -> None:
             g.delete(time + 600, client, own, rng.randrange(1, 5), 10)  # The images of a merged branch.
         if rng.random() < 0.004:
             g.deny(time, client, [rng.choice(REPOSITORIES)], rng.randrange(3, 30), 5 * MINUTE)  # A wrong pipeline.
+
     for day in range(first_day, g.days if number % 2 else 0):
         g.pull(day * DAY + 2 * HOUR, home, [*BASE_IMAGES, *own[: rng.randrange(16, 25)]], 20 * MINUTE)
         g.emit(day * DAY + 3 * HOUR, home, "tag.set", own[0], "nightly")
@@ -214,6 +215,7 @@ def _developer(g: _Generator, number: int, first_day: int) -> None:
         homes.append(g.public_network() if chance < 0.01 else g.nearby(homes[-1]) if chance < 0.15 else homes[-1])
         usual = office.at(homes[-1]) if rng.random() < remote else office
         places.append(away if trip <= day < trip + 4 else office.at(g.public_network()) if chance > 0.98 else usual)
+
     for time in g.times(office.region, rng.uniform(0.5, 6), first_day):
         client = places[int(time // DAY)]
         chance = rng.random()
@@ -245,6 +247,7 @@ def _services(g: _Generator) -> None:
             g.pull(day * DAY + 4 * HOUR, scanner, REPOSITORIES, 90 * MINUTE)
         if day % 7 == 6:
             g.delete(day * DAY + 3 * HOUR, cleanup, REPOSITORIES, int(rng.lognormvariate(6, 0.4)), 15 * MINUTE)
+
     for time in g.times("us", 150, at_night=0.7):
         g.pull(time, _Client("anonymous", rng.choice(REGIONS), g.public_network()), [rng.choice(BASE_IMAGES)], 1)
     for hour in range(24 * g.days):
@@ -297,7 +300,7 @@ _VOLUMES = {  # The number of repositories, images or requests, and the duration
 def _attack(g: _Generator, kind: str, variant: str, is_subtle: bool, group: str) -> None:
     """Add an attack after the first 30 % of the trace. Unless it is about a place, it comes from the usual one."""
     rng = g.rng
-    (count, seconds) = _VOLUMES.get(variant, (4, 20 * MINUTE))
+    count, seconds = _VOLUMES.get(variant, (4, 20 * MINUTE))
     time = rng.uniform(0.3 * g.days * DAY, g.days * DAY - seconds)
     client = rng.choice(g.groups[group])
     if kind == "mass-pull":

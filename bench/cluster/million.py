@@ -139,6 +139,7 @@ async def measure(cluster: ProcessCluster, workload: ManifestWorkload, cache_dir
     started = clock.monotonic()
     for name in FILLED_MEMBERS:
         cluster.nodes[name].start()
+
     await cluster.wait_ready(*FILLED_MEMBERS)
     rows.append(ResultRow("time for two of three members to restart", "s", clock.monotonic() - started, 10))
     leader = await cluster.leader()
@@ -146,6 +147,7 @@ async def measure(cluster: ProcessCluster, workload: ManifestWorkload, cache_dir
     rows.append(ResultRow("metadata server memory after the restart", "MB", pss_bytes(leader_pid) / 1e6, 500))
     async with open_writers(cluster, FILLED_MEMBERS) as region_writers:
         rows += await _catch_up(cluster, region_writers[leader])
+
     wal_megabytes = size_bytes(cluster.nodes[leader].data_dir / "wal") / 1e6
     rows.append(ResultRow("final WAL size on the leader", "MB", wal_megabytes, 512 if workload.is_default else None))
     new_node_pid = await cluster.metadata_pid(EMPTY_MEMBER)
@@ -224,11 +226,13 @@ async def _catch_up(cluster: ProcessCluster, writer: MetadataWriter) -> list[Res
         await cluster.nodes[EMPTY_MEMBER].wait_ready(3600)
         ended = clock.monotonic()
         stopping.set()
+
     if not cluster.snapshots_installed():
         raise SystemExit(
             "the new node needed no snapshot, because the whole log was retained. "
             "Lower --keep-megabytes or raise --manifests."
         )
+
     size = size_bytes(cluster.nodes[EMPTY_MEMBER].data_dir / "state")
     rate = sum(timestamp > started for timestamp in acknowledged) / (ended - started)
     return [

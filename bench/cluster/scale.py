@@ -159,6 +159,7 @@ async def measure(
     direct = max(0, manifests - logged)
     if direct:
         await _fill_directly(cluster, direct)
+
     figures = await _push(cluster, range(direct, manifests))
     leader = await cluster.leader()
     follower = next(node for name, node in cluster.nodes.items() if name != leader)

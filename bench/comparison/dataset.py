@@ -74,6 +74,7 @@ def store_tags(server: RunningServer) -> None:
     if server.product.uses_oci_layout:
         write_layout(server.directory / "data" / TAGS_REPOSITORY, layers, tags)
         return
+
     store_blob(server, 4 * KB, TAGS_REPOSITORY)
 
     def put(batch: list[str]) -> None:

@@ -59,6 +59,7 @@ def measure(server: RunningServer, pulled: SyntheticBlob, pushed: list[Synthetic
     idle = memory_bytes(server.pid)
     with closing(load.connect(server.address)) as connection:
         load.upload(connection, REPOSITORY, pulled)
+
     before = cpu_seconds(server.pid)
     started = clock.monotonic()
 
@@ -72,6 +73,7 @@ def measure(server: RunningServer, pulled: SyntheticBlob, pushed: list[Synthetic
         pulls = pool.submit(load.run_concurrently, server.address, [pulled] * CLIENTS, pull, clients=CLIENTS)
         load.run_concurrently(server.address, pushed, push, clients=CLIENTS)
         pulls.result()
+
     return MemoryUse(
         server=server.name,
         clients=CLIENTS,

@@ -35,6 +35,7 @@ def main(run: BenchmarkRun) -> None:
     cases = [case for case in all_cases() if options.only in case.name]
     if options.quick:
         cases = [case for case in cases if case.name in CASES_WITH_GOALS]
+
     has_memory_test = options.only in "memory" and not options.quick
     if not cases and not has_memory_test:
         raise InvalidOption(f"no case has {options.only!r} in its name")

@@ -142,6 +142,7 @@ def check_base(base: ServerSpec, revision: str, work_dir: Path) -> None:
         process = subprocess.run(
             command, env=environment, capture_output=True, text=True, timeout=START_SECONDS, check=False
         )
+
     if process.returncode:
         reason = process.stderr.strip().rpartition("\n")[2]
         raise ServerFailed(

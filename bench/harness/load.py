@@ -151,9 +151,11 @@ def get(
         process = subprocess.run(
             command, env=environment, capture_output=True, text=True, timeout=seconds + 90, check=False
         )
+
     line = next((line for line in process.stdout.splitlines() if line.startswith("@")), None)
     if line is None:
         raise LoadFailed(f"wrk printed no summary for {url}: {process.stdout}{process.stderr}")
+
     summary = json.loads(line[1:])
     if summary["errors"] or not summary["bytes"]:
         raise LoadFailed(f"wrk reported errors or received no data for {url}: {summary}")
@@ -286,6 +288,7 @@ def run_concurrently(
     with ThreadPoolExecutor(clients) as pool:
         batches = [contents[first::clients] for first in range(clients)]
         durations = list(chain.from_iterable(pool.map(client, batches)))
+
     seconds = clock.monotonic() - started
     return LoadResult(
         len(contents),

@@ -192,6 +192,7 @@ async def crash_region(
         killed = monotonic()
         cluster.kill([region])
         await asyncio.sleep(failover_limit_seconds(cluster.topology) + _EXTRA_SECONDS)
+
     await cluster.start(region)
     history = others[0].history
     return summarize(

@@ -74,6 +74,7 @@ def format_section(
             f"| {name} | {total.moved_bytes / 1e9:,.0f} | {total.cold_pulls:,} | {total.waited_seconds / 3600:.1f} |"
             f" {relative} |"
         )
+
     lines += ["", "GB transferred / cold pulls, by the pull pattern of the repository:", ""]
     lines += [f"| pull pattern | pulls | {' | '.join(results)} |", f"| --- | ---: |{' ---: |' * len(results)}"]
     for pattern in PullPattern:

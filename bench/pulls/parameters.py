@@ -58,9 +58,8 @@ class TraceParameters:
     minutes_between_regions: float = 15.0  # The median time from one region's pulls to the next region's.
     minutes_sigma: float = 1.0
     branch_build_fraction: float = 0.8  # The fraction of pushes that are branch builds, in a BRANCHES repository.
-    rare_pull_probability: float = (
-        0.03  # The probability that a given region pulls a given image of a RARELY repository.
-    )
+    # The probability that a given region pulls a given image of a RARELY repository.
+    rare_pull_probability: float = 0.03
     days_between_bursts: float = 5.0
 
     # The hosts per region of the most popular repository. The repository of rank n has n ** -popularity_exponent times

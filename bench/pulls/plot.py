@@ -38,6 +38,7 @@ def render_svg(results: Mapping[str, Mapping[PullPattern, ReplayTotals]]) -> str
                 for name, by_pattern in results.items()
             },
         )
+
     for number, (pattern, color) in enumerate(COLORS.items()):
         left = MARGIN + number * (WIDTH - 2 * MARGIN) / len(COLORS)
         top = MARGIN + len(panels) * panel_height

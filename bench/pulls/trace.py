@@ -193,12 +193,14 @@ class RepositoryGenerator:
         params = self._params
         for push in pushes:
             yield push.at, "push", self.home, push.image
+
         # Maps each region to the time of its first pull and its number of hosts.
         first_use: dict[str, tuple[float, int]] = {}
         for at, region, image, hosts in self._rollouts(pushes):
             first_use.setdefault(region, (at, self._hosts))
             for _ in range(hosts):
                 yield at + rng.uniform() * 5 * MINUTE, "pull", region, image
+
         for region, (since, hosts) in first_use.items():
             yield from self._checks(pushes, region, hosts * params.checks_per_day, since)
         if rng.chance(params.scanned_fraction) and (

@@ -118,6 +118,7 @@ def measure(directory: Path, repositories: int) -> str:
             pulls = _pull_rows(admin)
     finally:
         node.kill()
+
     lines = [
         f"The node has {repositories:,} repositories and {10 * repositories:,} tags, of which half are in `{LARGE}`. "
         "The goal for a page is 200 ms. The maximum includes the compilation of the page's template.",

@@ -150,10 +150,12 @@ def measure(client: httpx.Client, workload: EventWorkload) -> list[Latency]:
     for position, cursor in (("start", 0), ("middle", events // 2), ("end", events - PAGE_SIZE)):
         pages[f"events, {position}"] = "/events", {"after": cursor}
         pages[f"events of a rare repository, {position}"] = "/events", {"after": cursor, "repositories": RARE}
+
     for position, push in (("start", 0), ("middle", pushes // 2), ("end", pushes - 2 * PAGE_SIZE)):
         pages[f"tags, {position}"] = f"/repositories/{LARGE}/tags", {"after": f"build-{push:09}"}
         # The cursor of this listing counts the manifests of all repositories, of which each push adds one.
         pages[f"manifests, {position}"] = f"/repositories/{LARGE}/manifests", {"after": push}
+
     pages["repositories, start (with the large one)"] = "/repositories", {}
     pages["repositories, middle"] = "/repositories", {"after": "team-2"}
     pages["tag history, newest"] = f"/repositories/{BUSY}/tags/latest/history", {}
@@ -219,6 +221,7 @@ def measure_new_node(directory: Path, events: int) -> str:
             latencies = measure(client, workload)
     finally:
         node.kill()
+
     lines = [
         f"The node has {events:,} events and {state_bytes / 1e6:,.0f} MB of state, built in {fill_seconds:.0f} s. "
         f"Each page of up to {PAGE_SIZE} items is requested {PAGE_REQUESTS} times, and the goal for a page is "

@@ -95,6 +95,7 @@ class BackgroundClients:
         started = clock.monotonic()
         if not load.has_blob(connection, REPOSITORY, layer):
             load.upload(connection, REPOSITORY, layer)
+
         oci.call(connection, oci.put_manifest(REPOSITORY, tag, manifest))
         self._record("push", started)
 
@@ -146,6 +147,7 @@ def measure(directory: Path, blobs: int) -> GcResult:
                 _deleted_blob_count(directory)
                 time.sleep(POLL_SECONDS)
         baseline_p99 = clients.p99s()
+
     with start(with_grace_period(GRACE_SECONDS), directory) as server:
         started = clock.monotonic()
         with BackgroundClients(server.address) as clients:

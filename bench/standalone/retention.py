@@ -63,6 +63,7 @@ def measure(directory: Path, repositories: int) -> str:
         response = node.api("retention/runs", {"confirm": True}, timeout=3600).raise_for_status()
     finally:
         node.kill()
+
     lines = [
         f"The node has {repositories:,} repositories and {10 * repositories:,} tags. A preview with all of its rows "
         f"takes **{seconds:.1f} s** on an idle node, and the goal is 10 s. The run then removes "

@@ -93,6 +93,7 @@ def run_round(number: int, size_bytes: int, node: RunningServer, cli: AwsCli, di
     with file.open("wb") as output:
         for block in content.blocks():
             output.write(block)
+
     s3_url = f"s3://bench/by-command/{number}"
 
     def via_node(operation: str) -> TransferTiming:

@@ -93,6 +93,7 @@ def measure_concurrent_pulls(
     before = lab.counters()["eu", "us"].bytes or 0
     with MemorySampler(root_pid) as memory:
         result = clients["us"].call("pull_concurrently", **layer, clients=CLIENTS)
+
     wan_bytes = (lab.counters()["eu", "us"].bytes or 0) - before
     address = lab.nodes["eu"].address.rpartition(":")[0]
     plain = clients["us"].call(

@@ -103,6 +103,7 @@ def measure(
         clients["eu"].call("pull", seed=f"lost-{number}")
         if mixed:
             clients["eu"].call("push", seed=f"wanted-{number}", size_bytes=size_bytes)
+
     warm_up(clients)
     limits = [{"bytes_per_second": bytes_per_second, "sources": ["eu"], "targets": ["us"]}] if bytes_per_second else []
     _set_policy(lab, {"limits": limits})

@@ -176,6 +176,7 @@ def copy_tcp(address: str, size_bytes: int, flows: int) -> JsonObject:
     with ThreadPoolExecutor(flows) as pool:
         for future in [pool.submit(download, connection) for connection in connections]:
             future.result()
+
     finished = clock.monotonic()
     for connection in connections:
         connection.close()
@@ -215,6 +216,7 @@ def _read_known_blob(connection: socket.socket, content: SyntheticBlob) -> list[
     head = _read_head(connection)
     if not head.startswith(b"HTTP/1.1 200 "):
         raise load.LoadFailed(f"unexpected response for blob {content.digest}: {head!r}")
+
     connection.recv(1, socket.MSG_PEEK)
     times = [clock.monotonic()]
     buffer = bytearray(BLOCK_BYTES)

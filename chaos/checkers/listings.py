@@ -89,6 +89,7 @@ def _tag_step(operation: Operation, bits: Mapping[str, int], tag_by_digest: Mapp
         bit = bits.get(tag_by_digest.get(operation.name, ""), 0)
         may_remove_tag = operation.verb == "delete" and not operation.is_not_found and bit
         return ListStep(since, math.inf, operation, removes=bit) if may_remove_tag else None
+
     bit = bits[operation.name]
     if operation.is_indeterminate:
         if operation.verb == "delete":

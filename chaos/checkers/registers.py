@@ -24,9 +24,8 @@ from chaos.checkers.operations import Operation
 from chaos.checkers.search import Transition
 
 Value = str | None
-UNOBSERVED = (
-    "unseen"  # Replaces every value that no operation observes or expects, because all such values are equivalent.
-)
+# Replaces every value that no operation observes or expects, because all such values are equivalent.
+UNOBSERVED = "unseen"
 
 _ABSENT: frozenset[Value] = frozenset({None})
 _NO_VALUES: frozenset[Value] = frozenset()

@@ -86,6 +86,7 @@ def check_consistent_prefix(history: Iterable[Operation]) -> Iterator[Finding]:
             tags[operation.repository, operation.name].append(operation)
         elif operation.verb == "put" and operation.value:
             written.setdefault(operation.value, operation)
+
     for (repository, name), reads in tags.items():
         finding = _first_disagreement(f"tag {repository}:{name}", reads, written)
         if finding is not None:

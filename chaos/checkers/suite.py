@@ -42,11 +42,13 @@ def check_history(history: Sequence[Operation], max_configurations: int = MAX_CO
     history = allow_unstable_writes(history)
     for tag, operations in operations_by_tag(history).items():
         findings += _check_tag(tag, operations, max_configurations)
+
     for (repository, digest), operations in operations_by_manifest(history).items():
         steps = registers.manifest_steps(digest, operations)
         findings += _check_linearizable(
             f"manifest {repository}@{abbreviate(digest)}", steps, _search_register, max_configurations
         )
+
     for repository, list_steps in list_steps_by_repository(history).items():
         findings += _check_linearizable(f"list of {repository}", list_steps, _search_tag_list, max_configurations)
 

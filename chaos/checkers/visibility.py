@@ -61,6 +61,7 @@ def _writes(operations: Sequence[Operation]) -> Iterator[_Write]:
     for read, value in _reads(operations):
         if value is not None and (value not in witnesses or read.until < witnesses[value].until):
             witnesses[value] = read
+
     for operation in operations:
         if (
             operation.verb == "put"
@@ -80,6 +81,7 @@ def _check_value_read(subject: str, read: Operation, value: str, writes: Sequenc
         return Finding("unwritten-value", subject, f"no operation wrote {value}", (read,))
     if len(writers) > 1:
         return None
+
     (writer,) = writers
     for write in writes:
         if write is writer or not writer.visible_by < write.operation.start or not write.visible_by < read.since:

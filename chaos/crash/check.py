@@ -108,8 +108,7 @@ def _check_listings(observations: Observations) -> Iterator[Violation]:
 def _check_references(observations: Observations) -> Iterator[Violation]:
     for key, result in observations.reads.items():
         for reference in result.references:
-            target = observations.reads.get(
-                reference
-            )  # Blobs that were pushed to another region may not have been read.
+            # Blobs that were pushed to another region may not have been read.
+            target = observations.reads.get(reference)
             if target is not None and target.status != 200:
                 yield Violation("partially-visible", f"{key} refers to {reference}, which returned {target.status}")

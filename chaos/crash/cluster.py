@@ -139,6 +139,7 @@ class _OutageTest:
             fault = build_outage(kind, leader, self._cluster.nodes, self._rng)
             await self._inject(fault, clients)
             self.report.failed_requests += sum(client.failed_requests for client in clients.values())
+
         await self._cluster.start()
         await self._cluster.wait_ready()
         self.report.acknowledged = self._history.acknowledged
@@ -181,6 +182,7 @@ class _OutageTest:
         majority = [name for name in clients if name not in fault.isolated]
         for name in fault.isolated:
             clients[name].partitioned = True
+
         term = await self._max_term()
         if fault.kind in {"leader", "follower"}:
             for name in fault.isolated:
@@ -261,6 +263,7 @@ class _OutageTest:
                 if gap > (MAX_ELECTION_SECONDS if fault.causes_election else MAX_PAUSE_SECONDS):
                     detail = f"{name} acknowledged no write for {gap:.1f} s during {fault}"
                     violations.append(Violation("unavailable", detail))
+
         if fault.causes_election and ack_times:
             self.report.elections.append(min(ack_times) - started)
         if violations:
@@ -291,9 +294,11 @@ class _OutageTest:
         for name, observations in by_region.items():
             found = find_violations(self._history, observations)
             violations += [Violation(violation.kind, f"in region {name}: {violation.detail}") for violation in found]
+
         violations += [Violation("diverged", text) for text in differences(by_region)]
         if violations:
             raise _ViolationsFound(tuple(violations))
+
         for observations in all_observations:
             reset_history(self._history, observations)
             self.report.reads += len(observations.reads)

@@ -62,6 +62,7 @@ async def observe(
     pending = set(keys)
     for repository, tags in observations.tags.items():
         pending |= {RegisterKey("tag", repository, tag) for tag in tags}
+
     pending |= {
         RegisterKey("blob", upload.repository, upload.digest)
         for upload, outcome in observations.uploads
@@ -150,6 +151,7 @@ async def _read(client: RecordingClient, key: RegisterKey, send_head: bool) -> O
     references = images.references(media_type, body) if key.kind != "blob" else ()
     if key.kind == "tag":
         references += (("manifest", digest),)
+
     return ObservedRead(
         status=200,
         head_status=head_status,

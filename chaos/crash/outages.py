@@ -57,6 +57,7 @@ def build_outage(kind: str, leader: str, names: Iterable[str], rng: Random) -> O
     followers = [name for name in regions if name != leader]
     if kind in {"all", "power"}:
         return Outage(kind, frozenset(regions), causes_election=True)
+
     hits_leader = kind.endswith("leader") or kind == "freeze"
     victim = leader if hits_leader else rng.choice(followers)
     match kind.rpartition("-")[0]:

@@ -46,9 +46,8 @@ class CrashPlan:
     max_delay_seconds: float = 1.5  # The maximum time from the last of those writes to the kill.
     source_root: Path | None = None
     lossy: bool = False
-    survival_probability: float = (
-        0.0  # The probability that an unsynced sector or directory entry survives a power failure.
-    )
+    # The probability that an unsynced sector or directory entry survives a power failure.
+    survival_probability: float = 0.0
     fsync_delay_seconds: float = 0.0  # The delay added to each fsync, so that kills land between two fsyncs.
     enospc_probability: float = 0.0  # The probability that a write fails because the disk is full.
 
@@ -126,6 +125,7 @@ class _CrashTest:
             await self._wait_until_kill()
             client.stopped = True
             self._crash()
+
         self._clear_disk_faults()
         self.report.acknowledged = self._history.acknowledged
         self.report.in_doubt += self._history.count_in_doubt()

@@ -272,11 +272,13 @@ class WorkloadClient:
         keys = [RegisterKey("manifest", repository, manifest.digest)]
         if tag:
             keys.append(RegisterKey("tag", repository, tag))
+
         writes = [(key, self._begin(key, manifest.digest)) for key in keys]
         async with self._remove_if_rejected(writes):
             succeeded = await self._client.put_manifest(
                 repository, tag or manifest.digest, manifest, condition=condition
             )
+
         for key, write in writes:
             if succeeded:
                 self._history.acknowledge(write, monotonic())

@@ -39,9 +39,8 @@ _BLOCK_BYTES = 4096
 _CAPACITY_BYTES = 1 << 40
 _UNMOUNT_ATTEMPTS = 50
 N = TypeVar("N", bound=Inode)
-_HIDDEN_PREFIX = (
-    ".fuse_hidden"  # libfuse renames an open file to a name with this prefix when its last link is removed.
-)
+# libfuse renames an open file to a name with this prefix when its last link is removed.
+_HIDDEN_PREFIX = ".fuse_hidden"
 
 _MOUNT_OPTIONS: dict[str, Any] = {
     "kernel_cache": True,
@@ -63,9 +62,8 @@ class _LossyFs:
         self.volume = volume
         self.faults = FaultInjector()
         self.free_bytes = _CAPACITY_BYTES // 2
-        self.changes_left: int | None = (
-            None  # The number of changes still allowed before all fail. None means no limit.
-        )
+        # The number of changes still allowed before all fail. None means no limit.
+        self.changes_left: int | None = None
         self.changes = 0  # The number of changes attempted so far.
         self.writeback_probability = 0.0  # The probability that a change becomes durable immediately, without a sync.
         self._rng = Random(0)
@@ -133,6 +131,7 @@ class _LossyFs:
         with self._lock:
             was_partial = fh in self._partial_writes
             self._partial_writes.discard(fh)
+
         if was_partial:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
         try:
@@ -143,6 +142,7 @@ class _LossyFs:
                 raise
             # A full disk accepts the bytes that still fit, and returns the error on the next write.
             self._partial_writes.add(fh)
+
         with self._lock:
             file = _touch(self._handles[fh])
             file.write(offset, content)

@@ -211,7 +211,7 @@ class Volume:
             OSError: EEXIST, or EPERM if `existing` is a directory.
         """
         node = self.find(existing)
-        (directory, name) = self._resolve_entry(path)
+        directory, name = self._resolve_entry(path)
         if name in directory.entries:
             raise _error(errno.EEXIST, path)
         if isinstance(node, DirectoryInode):

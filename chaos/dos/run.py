@@ -79,12 +79,14 @@ def _attack_node(attack: Attack, node: NodeProcess, hold_seconds: float) -> Atta
     with Bystander(node.address) as bystander, MemorySampler(processes[0]) as sampler, ExitStack() as stack:
         sustain = attack.start(Attackers(node.address), attack.count, stack)
         _call_every_second(sustain, hold_seconds)
+
     leaked = _leaked_descriptors(lambda: count_descriptors(processes[0]) - idle_descriptors)
     problems = list(bystander.errors)
     if node.pids() != processes:
         problems.append(f"one of the node's processes exited: {node.log_tail()}")
     if error_count := node.errors_logged():
         problems.append(f"{error_count} errors in the node's log")
+
     return AttackResult(
         attack,
         memory_growth_bytes=sampler.peak_bytes - idle_bytes,

@@ -72,6 +72,7 @@ async def make_plan(drill: Drill, target: Target, repository: str) -> DrillPlan:
     regions = await target.call(list_regions, ApiRequest())
     if target.kind == "live" and any(member.auth_mode != "none" for member in status.members):
         await _require_permissions(drill, target, repository)
+
     await _require_no_fault(target)
     _require_healthy(status, regions)
 
@@ -190,6 +191,7 @@ def check_step(step: Step, status: ClusterStatus, blobs: BlobSafety) -> list[str
     other_regions = status.survives_region_loss.keys() - step.regions
     if not other_regions:
         raise ClusterNotReady(f"cannot {step.title}: no other region could take over its clients")
+
     takes_voters = action in ("kill", "isolate", "restart", "wipe", "hook", "drain", "delay")
     if takes_voters and step.fault.region != "majority" and not status.survives_region_loss[name]:
         raise ClusterNotReady(f"cannot {step.title}: the other regions would have no quorum")

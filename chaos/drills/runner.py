@@ -124,6 +124,7 @@ class DrillRunner:
         prober = self._prober
         if await _list_manifests(self._target, prober.repository, canaries=False):
             raise ClusterNotReady(f"{prober.repository} has images that no drill has pushed: use another --repository")
+
         try:
             await remove_canaries(self._target, prober, idle_seconds=IDLE_SECONDS)
         except ProbeFailed as error:

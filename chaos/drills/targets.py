@@ -189,6 +189,7 @@ class LocalTarget(Target):
         if outage == "stop":
             await asyncio.to_thread(stop, [node.directory])
             return
+
         pids = _kill_tree(pid)
         while any(map(procfs.is_alive, pids)):  # noqa: ASYNC110
             await asyncio.sleep(0.02)

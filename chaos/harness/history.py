@@ -109,9 +109,8 @@ class WriteHistory:
     unexpected_responses: list[str] = field(default_factory=list)  # Responses that a healthy registry would not send.
     disk_faults_active: bool = False  # Disk faults are being injected, so 503, 507 and connection errors are expected.
     pool: defaultdict[tuple[str, str], list[Descriptor]] = field(default_factory=lambda: defaultdict(list))
-    pushed_blobs: set[tuple[str, str]] = field(
-        default_factory=set
-    )  # The (address, digest) of each blob pushed to a node.
+    # The (address, digest) of each blob pushed to a node.
+    pushed_blobs: set[tuple[str, str]] = field(default_factory=set)
     touched: set[RegisterKey] = field(default_factory=set)  # Registers written since their last `reset`.
     acknowledged: int = 0
     progress: asyncio.Event = field(default_factory=asyncio.Event)  # Set whenever a write is acknowledged.

@@ -88,6 +88,7 @@ class NodeProcess:
         self.runtime_dir = runtime_directory(Config(node=NodeConfig(data_dir=str(self.directory))))
         if self.runtime_dir.parent != self.directory:
             weakref.finalize(self, shutil.rmtree, self.runtime_dir, ignore_errors=True)
+
         self.address, self.admin_address = addresses or free_addresses(2)
         self.prefix = tuple(prefix)
         self.process: subprocess.Popen[bytes] | None = None
@@ -181,6 +182,7 @@ class NodeProcess:
         process = self.process
         if process is None:
             return
+
         pidfds: dict[int, int] = {}
         try:
             # Stop all processes first, so that none can react to another's death or start a child before it is killed

@@ -97,9 +97,11 @@ def histories_command(keep_dir: Path | None, check: Path | None, runs: int, seed
         raise click.UsageError(f"--fault {min(set(kinds) - set(possible))} needs --engine etcd")
     if set(kinds) & set(DISK_FAULTS) and (reason := fuse_unavailable_reason()):
         click.echo(f"skipping disk faults: {reason}")
+
     best, unavailable_reason = best_wan_kind()
     if options["in_lab"] and best != "namespaces":
         raise click.ClickException(f"--lab needs network namespaces, which are unavailable: {unavailable_reason}")
+
     plans = [
         HistoryPlan(
             seed + number,

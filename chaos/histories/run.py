@@ -44,9 +44,8 @@ round_trip_ms = 30
 between = ["us", "ap"]
 round_trip_ms = 44
 """
-_FAULTY_DISK_PROBABILITY = (
-    0.25  # The share of runs that use fault-injecting disks. They are slow, which hides short races.
-)
+# The share of runs that use fault-injecting disks. They are slow, which hides short races.
+_FAULTY_DISK_PROBABILITY = 0.25
 _RESPONSE_TIMEOUT_SECONDS = 60.0  # How long a request is retried while no fault is active.
 _RETRY_SECONDS = 0.25
 
@@ -141,6 +140,7 @@ class _Run:
             self._findings += [Finding("node-start-failed", "a node", str(error)) for error in group.exceptions]
         finally:
             await self._lab.close()
+
         history = tuple(self._recorder.operations)
         findings = await asyncio.to_thread(check_history, history)
         return HistoryReport(

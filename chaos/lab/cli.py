@@ -108,6 +108,7 @@ def up(topology: Path, work: Path, loopback: bool, engine: Literal["raft", "etcd
         with _as_click_errors():
             _detach(directory, command)
         return
+
     from chaos.lab.process import serve
     from chaos.lab.wan import WanKind, best_wan_kind
 
@@ -133,6 +134,7 @@ def _detach(directory: LabDirectory, arguments: list[str]) -> None:
             env={**os.environ, "PYTHONPATH": str(_SOURCE_ROOT), "PYTHONUNBUFFERED": "1"},
             start_new_session=True,
         )
+
     try:
         deadline = time.monotonic() + _DETACH_TIMEOUT_SECONDS
         while process.poll() is None and time.monotonic() < deadline:
@@ -172,11 +174,13 @@ def status(work: Path, as_json: bool) -> None:
     if as_json:
         show_json(response)
         return
+
     click.echo(
         f"lab {response['id'][:6]}: {response['kind']}, via {response['forwarder']}, pid {response['forwarder_pid']}"
     )
     for region in response["regions"]:
         region["processes"] = " ".join(map(str, region.pop("pids")))
+
     click.echo()
     columns = ["region", "state", "leader", "applied", "address", "admin", "congestion_control", "processes"]
     show_table(columns, response["regions"])

@@ -33,9 +33,8 @@ _KILL_TIMEOUT_SECONDS = 5.0
 _POLL_SECONDS = 0.05
 _MAX_SOCKET_PATH_BYTES = 107  # The maximum length of a Unix socket path, in bytes.
 _ALREADY_RUNNING = "a lab is already running in {}. Stop it with `meridian lab down`."
-_START_TIME_FIELD = (
-    19  # The position of the start time in /proc/PID/stat, counted from the field after the command name.
-)
+# The position of the start time in /proc/PID/stat, counted from the field after the command name.
+_START_TIME_FIELD = 19
 
 
 class RegionRecord(msgspec.Struct, frozen=True):
@@ -166,6 +165,7 @@ class LabDirectory:
         record = self.record()
         if record is None:
             return False
+
         for signum, seconds in ((signal.SIGTERM, _STOP_TIMEOUT_SECONDS), (signal.SIGKILL, _KILL_TIMEOUT_SECONDS)):
             deadline = time.monotonic() + seconds
             if record.is_running:
@@ -173,6 +173,7 @@ class LabDirectory:
                     os.kill(record.pid, signum)
             while record.is_running and time.monotonic() < deadline:
                 time.sleep(_POLL_SECONDS)
+
         if record.is_running:
             raise LabStateError(f"cannot stop the lab: process {record.pid} is still running after SIGKILL")
         self.clean_up()

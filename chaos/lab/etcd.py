@@ -96,7 +96,7 @@ class EtcdWan:
     def _apply(self, pairs: Iterable[Pair]) -> None:
         for pair in pairs:
             link = self._links[pair]
-            (cut, delay_ms) = self._impairments.get(pair, (False, 0.0))
+            cut, delay_ms = self._impairments.get(pair, (False, 0.0))
             self.sites.shape([pair], replace(link, cut=link.cut or cut, delay_ms=link.delay_ms + delay_ms))
 
 

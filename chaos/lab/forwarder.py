@@ -58,6 +58,7 @@ def compile_forwarder(directory: Path) -> Path:
         raise ForwarderError(
             "cannot compile the lab's packet forwarder: `cc` was not found. Install a C compiler, or pass --loopback"
         )
+
     program = directory / f"forwarder-{hashlib.sha256(SOURCE.read_bytes()).hexdigest()[:12]}"
     if not program.exists():
         directory.mkdir(parents=True, exist_ok=True)

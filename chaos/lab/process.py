@@ -63,6 +63,7 @@ async def serve(
     assert task is not None
     for signum in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(signum, task.cancel)
+
     lab_id = token_hex(16)
     no_dns = dns_unavailable_reason(kind)
     settings = LabSettings(default_copies=ClusterConfig().default_copies, dns=not no_dns, engine=engine)

@@ -77,6 +77,7 @@ class _Run:
         await self._replace_leader_disk()
         for name in self._rng.sample(list(self._cluster.nodes), 2):
             await self._remove(name)
+
         await self._pull_everywhere()
 
         history = tuple(self._recorder.operations)

@@ -137,6 +137,7 @@ class _DelayedStream:
         if self._sink.is_closing():  # Data in flight to a closed connection is lost.
             self.abort()
             return
+
         now = self._loop.time() + 0.0005  # Allow for the resolution of the event loop's timers.
         while self._queue and self._queue[0][0] <= now and not self._sink_full:
             if self._link.cut:
@@ -222,6 +223,7 @@ class _AcceptedEndpoint(_Endpoint):
         except (OSError, TimeoutError):
             client.abort()
             return
+
         forward = server_end.inbound = _DelayedStream(self._forward, client, server)
         reverse = self.inbound = _DelayedStream(self._reverse, server, client)
         self.attach(forward)

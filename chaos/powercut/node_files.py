@@ -365,9 +365,8 @@ class DownloadScenario(BlobScenario):
 
     name: ClassVar[str] = "downloads"
     _TEXT = "one " * 75  # Long enough for the blob to have several parts.
-    _SUSPEND_OFFSET = (
-        700_000  # The bytes written before the download is suspended. This offset is in the middle of a part.
-    )
+    # The bytes written before the download is suspended. This offset is in the middle of a part.
+    _SUSPEND_OFFSET = 700_000
 
     def run(self, directory: Path, ack: RecordAck) -> None:
         """Download a blob completely."""

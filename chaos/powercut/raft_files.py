@@ -100,6 +100,7 @@ class LogTruncationScenario:
             else:
                 truncated |= {content for position, content in expected.items() if position > index}
                 expected = {position: content for position, content in expected.items() if position <= index}
+
         with closing(Wal.open(directory / "wal", segment_bytes=self._SEGMENT_BYTES)) as wal:
             found = _payloads(wal)
         assert len(found) >= min_length, f"entry {min_length} is lost: the log ends at {len(found)}"

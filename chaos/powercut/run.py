@@ -120,6 +120,7 @@ def run_case(mount: LossyMount, scenario: PowerCutScenario, case: PowerCutCase) 
     if case.mode == "full disk then power loss":
         mount.set_faults([Fault("write", "ENOSPC", match="/wal/", probability=0.3)])
         mount.set_writeback(1.0)
+
     mount.cut_power(case.change)
     _run_forked(case, acks, lambda ack: scenario.run(directory, ack), may_fail=True)
     mount.set_faults([])
@@ -146,9 +147,11 @@ def _run_forked(
     if child == 0:
         os.close(read_fd)
         _child(write_fd, step)
+
     os.close(write_fd)
     with os.fdopen(read_fd) as pipe:
         lines: list[list[object]] = [json.loads(line) for line in pipe]
+
     _, status = os.waitpid(child, 0)
     acks += [tuple(values) for kind, *values in lines if kind == "ack"]
     failures = [str(values[0]) for kind, *values in lines if kind == "failure"]

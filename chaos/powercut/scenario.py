@@ -20,9 +20,8 @@ class PowerCutScenario(Protocol):
 
     name: ClassVar[str]
     covers: ClassVar[tuple[str, ...]]  # The source files whose fsyncs this scenario depends on.
-    dense_changes: ClassVar[
-        int
-    ]  # The power is cut at each of the last this many changes. Earlier changes are only sampled.
+    # The power is cut at each of the last this many changes. Earlier changes are only sampled.
+    dense_changes: ClassVar[int]
     # How often each of those cuts is repeated in the modes where unsynced data survives at random.
     repeats: ClassVar[int]
 

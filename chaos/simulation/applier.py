@@ -49,10 +49,10 @@ class Applier:
     def apply(self, commit: int, read: Callable[[int, int], list[RaftEntry]]) -> None:
         """Apply the committed entries that are due now. `read` returns the entries in an inclusive range."""
         applied = self._replica.applied
-        if commit <= max(applied, self._initial_commit) or (
-            self.batch_seconds and self._world.now < self._next_batch_at
-        ):
+        is_busy = self.batch_seconds and self._world.now < self._next_batch_at
+        if commit <= max(applied, self._initial_commit) or is_busy:
             return
+
         last_index = min(commit, applied + self.batch_size) if self.batch_seconds else commit
         self._next_batch_at = self._world.now + self.batch_seconds
         pending = read(applied + 1, last_index)
@@ -78,5 +78,6 @@ def read_range(storage: RaftStorage, start: int, end: int) -> list[RaftEntry]:
     entries: list[RaftEntry] = []
     while start <= end and (batch := storage.range(start, end + 1)):
         entries += batch
-        start = batch[-1][1] + 1
+        _, last_index, _ = batch[-1]
+        start = last_index + 1
     return entries

@@ -108,11 +108,9 @@ def _apply_mutation(removed: str | None) -> AbstractContextManager[None]:
 
 def _source_hash() -> str:
     """Return the SHA-256 (hex) of the source files that determine the run of a seed."""
-    files = [
-        file
-        for directory in ("consensus", "node/metadata", "chaos/simulation")
-        for file in (PROJECT_ROOT / directory).rglob("*.py")
-    ]
+    files: list[Path] = []
+    for directory in ("consensus", "node/metadata", "chaos/simulation"):
+        files += (PROJECT_ROOT / directory).rglob("*.py")
     return hashlib.sha256(b"".join(file.read_bytes() for file in sorted(files))).hexdigest()
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from chaos.simulation.membership.checker import InvariantViolation, MembershipChecker, NodeId
 from chaos.simulation.storage_monitor import EntryId
@@ -33,6 +34,15 @@ class _Acknowledgement:
     acked_in_term: int
 
 
+class _ObservedEntry(NamedTuple):
+    prev_term: int | None  # None if the member no longer had the previous entry.
+    command: bytes
+
+    def contradicts(self, other: _ObservedEntry) -> bool:
+        knows_both_terms = self.prev_term is not None and other.prev_term is not None
+        return self.command != other.command or (knows_both_terms and self.prev_term != other.prev_term)
+
+
 class RaftChecker:
     """The checker of the Raft invariants. It raises `InvariantViolation` at the observation that violates one."""
 
@@ -43,7 +53,7 @@ class RaftChecker:
         self.acknowledged: dict[bytes, int] = {}
         self.highest_acknowledged = 0  # The highest index that was acknowledged to a client.
         self.leaders: dict[int, str] = {}
-        self._entries: dict[tuple[int, int], tuple[int | None, bytes]] = {}
+        self._entries: dict[EntryId, _ObservedEntry] = {}
         self._votes: dict[int, dict[NodeId, str]] = {}  # The candidate that each node voted for, by term.
         self._terms: dict[str, int] = {}
         self._acks: dict[str, _Acknowledgement] = {}
@@ -115,14 +125,17 @@ class RaftChecker:
             raise InvariantViolation(
                 "at most one leader per term", f"{leader} and {member} are both leader in term {term}"
             )
+
         node = self.members.node(member)
         membership = self.members.membership_at(last)
         if node not in self.members.voters(membership):
             raise InvariantViolation("leaders are voters", f"{member} became leader in term {term}")
+
         voters = {node, *(voter for voter, candidate in self._votes.get(term, {}).items() if candidate == member)}
         if not self.members.is_majority(voters, membership):
             detail = f"{member} became leader in term {term} with only the votes of {sorted(voters)}"
             raise InvariantViolation("leaders are elected by a majority", detail)
+
         for index, entry_term in log.items():
             known = self.committed[index]
             if known.committed_in_term < term and entry_term != known.term:
@@ -140,9 +153,9 @@ class RaftChecker:
         for command, index, term in entries:
             known = self._entries.get((index, term))
             if known is None:
-                self._entries[index, term] = (prev_term, command)
+                self._entries[index, term] = _ObservedEntry(prev_term, command)
                 self.members.on_new_entry((command, index, term), prev_term)
-            elif known[1] != command or (None not in {known[0], prev_term} and known[0] != prev_term):
+            elif known.contradicts(_ObservedEntry(prev_term, command)):
                 detail = f"entry {index} of term {term} on {member} differs from the one that was observed earlier"
                 raise InvariantViolation("logs match", detail)
             prev_term = term
@@ -182,6 +195,7 @@ class RaftChecker:
                 f"{member} acknowledged entry {ack.index} in term {ack.acked_in_term}, but after a restart its "
                 f"log ends at {last}",
             )
+
         actual_term = term_of.get(ack.index)
         if ack.index >= first and ack.entry_term >= 0 and actual_term != ack.entry_term:
             raise InvariantViolation(
@@ -207,6 +221,7 @@ class RaftChecker:
         if is_new and knows_voters and not self.members.is_majority(holders, membership):
             detail = f"{member} committed entry {entries[-1][1]}, which is stored only on {sorted(holders)}"
             raise InvariantViolation("committed entries are stored on a majority", detail)
+
         for command, index, entry_term in entries:
             known = self.committed.get(index)
             if known is None:
@@ -258,11 +273,12 @@ class RaftChecker:
         """
         for payload, index in self.acknowledged.items():
             for member, log in logs.items():
-                if index >= min(log, default=self.highest_committed + 1) and (
-                    index not in log or log[index][0][1:] != payload
-                ):
+                is_compacted = index < min(log, default=self.highest_committed + 1)
+                command = log[index][0] if index in log else None
+                if not is_compacted and (command is None or command[1:] != payload):
                     detail = f"{member} is missing {payload[:19]!r} at index {index}"
                     raise InvariantViolation("acknowledged proposals are never lost", detail)
+
         by_applied: dict[int, tuple[str, str]] = {}
         for member, (applied_index, state_hash) in hashes.items():
             other, expected = by_applied.setdefault(applied_index, (member, state_hash))
@@ -272,11 +288,13 @@ class RaftChecker:
                 )
 
     def _check_no_resend(self, leader: str, receiver: str, term: int, entries: list[RaftEntry]) -> None:
+        _, first_index, _ = entries[0]
+        _, last_index, _ = entries[-1]
         sent_term, sent_index = self._last_sent.get((leader, receiver), (0, 0))
-        if sent_term == term and entries[0][1] <= sent_index:
-            detail = f"{leader} resent entry {entries[0][1]} to {receiver} after sending entries up to {sent_index}"
+        if sent_term == term and first_index <= sent_index:
+            detail = f"{leader} resent entry {first_index} to {receiver} after sending entries up to {sent_index}"
             raise InvariantViolation("entries are resent only on request", detail)
-        self._last_sent[leader, receiver] = term, entries[-1][1]
+        self._last_sent[leader, receiver] = term, last_index
 
     def _record_vote(self, member: str, term: int, candidate: str) -> None:
         voted_for = self._votes.setdefault(term, {}).setdefault(self.members.node(member), candidate)

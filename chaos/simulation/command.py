@@ -144,6 +144,7 @@ def _run_campaign(first_seed: int, seeds: int, jobs: int, progress: CampaignProg
             click.echo(f"\r{done} of {seeds} seeds, {_speed(done - skipped, started_at)}", err=True, nl=False)
         if done % 50 == 0 or done == seeds:
             progress.save(done)
+
     seeds_run = max(1, done - skipped)
     means = ", ".join(f"{sums[name] / seeds_run:.0f} {name}" for name in _COUNTERS)
     totals = ", ".join(f"{sums[name]:.0f} {name}" for name in _TOTALS)

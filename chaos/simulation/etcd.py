@@ -157,14 +157,16 @@ class EtcdMachine(Machine):
     @property
     def status(self) -> LogStatus:
         """The status of the log, as this process knows it."""
-        if (session := self._session) is None:
+        session = self._session
+        if session is None:
             return super().status
         return LogStatus(session.term, session.leader, session.won is not None, 1, session.commit)
 
     @property
     def leader_proof(self) -> LeaderProof | None:
         """The latest leadership confirmation. Its commit index follows the watch."""
-        if (session := self._session) is None:
+        session = self._session
+        if session is None:
             return super().leader_proof
         if session.won is None or session.confirmed_at is None:
             return None
@@ -225,7 +227,8 @@ class EtcdMachine(Machine):
 
     def take_over(self) -> None:
         """Try to become the leader, whether or not the current one is alive."""
-        if (session := self._session) is not None:
+        session = self._session
+        if session is not None:
             term = session.term
             started_at = self.boottime()
             self._request(lambda: self.store.take_over(self.name, term), lambda won: self._on_takeover(won, started_at))
@@ -240,15 +243,18 @@ class EtcdMachine(Machine):
     # Steps
 
     def _step(self) -> None:
-        if (session := self._session) is None:
+        session = self._session
+        if session is None:
             super()._step()
             return
         if self.hooks:
             self.hooks.before_step()
+
         inbox = session.inbox
         session.inbox = []
         for handle in inbox:
             handle()
+
         waiters = session.waiters
         session.waiters = []
         for index, resume in waiters:
@@ -256,6 +262,7 @@ class EtcdMachine(Machine):
                 resume()
             else:
                 session.waiters.append((index, resume))
+
         if self._world.now >= session.next_request_at:
             self._send_periodic_request(session)
         self.applier.apply(session.commit, lambda first, last: self.store.entries[first - 1 : last])
@@ -307,7 +314,8 @@ class EtcdMachine(Machine):
     def _on_watch(self, revision: Revision) -> None:
         session = self._session
         if session is not None and revision.number > session.watched.number:
-            session.watched, session.commit = revision, max(session.commit, revision.index)
+            session.watched = revision
+            session.commit = max(session.commit, revision.index)
             self._learn(revision)
 
     def _learn(self, revision: Revision) -> None:

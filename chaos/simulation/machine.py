@@ -137,7 +137,8 @@ class Machine:
         self._next_step = float("inf")
         self._last_ack_at: dict[str, float] = {}
         self._inbox: list[tuple[str, Message]] = []
-        self._leadership: tuple[int, float] = (0, 0.0)
+        self._leading_term = 0
+        self._leading_since = 0.0
         self._last_leader_contact = float("-inf")  # The time of the last message from a leader.
         self._is_transfer: dict[str, bool] = {}  # For each candidate, whether its election is a leadership transfer.
         self._maybe_on_disk: set[EntryId] = set()  # The entries that may be on disk.
@@ -207,14 +208,15 @@ class Machine:
             InvariantViolation: the process cannot start, or it recovered the wrong entries.
         """
         plan = self._world.plan
-        self.incarnation = self.incarnation + 1
+        self.incarnation += 1
         try:
             if self.pending_crashes:
                 self.arm_crash(self.pending_crashes.popleft())
             self.replica.open()
             directory = self.volume.root / "log"
             applied = self.replica.applied
-            identity, membership = self._load_identity(), self.replica.membership()
+            identity = self._load_identity()
+            membership = self.replica.membership()
             storage = MonitoredStorage.open(directory, applied, membership=membership, segment_bytes=plan.segment_bytes)
             try:
                 self._maybe_on_disk = self._world.checker.check_recovered_entries(
@@ -267,6 +269,7 @@ class Machine:
         if identity:
             core.cluster_version = lambda: MEMBERSHIP_VERSION - (self._world.now < self._upgrade_at)
             self._world.checker.members.on_start(self.name, identity.member.id)
+
         first = storage.first_index
         last = storage.last_index
         acked_index = self._world.checker.acked_index(self.name)
@@ -275,7 +278,8 @@ class Machine:
         self.applier.on_start(core.commit)
         self._last_ack_at = {}
         self._inbox = []
-        self._leadership = (0, 0.0)
+        self._leading_term = 0
+        self._leading_since = 0.0
         self._last_leader_contact = float("-inf")
         self._is_transfer = {}
         first_request_id = self.incarnation * _REQUEST_IDS_PER_INCARNATION
@@ -307,9 +311,12 @@ class Machine:
         if self.member is not None:
             self.observer.on_stop()
             self.member.core.storage.wal.close()
-        self.member, self._next_step = None, float("inf")
+
+        self.member = None
+        self._next_step = float("inf")
         if self.hooks:
             self.hooks.on_stop(power_lost=power_lost)
+
         self.arm_crash(CrashTrigger())
         self.volume.syncs_until_error = 0
         self.replica.close(power_lost=power_lost)
@@ -401,6 +408,7 @@ class Machine:
         if self._world.now < self.paused_until:
             self._wake(0.0)
             return
+
         self.steps += 1
         try:
             self._step()
@@ -409,6 +417,7 @@ class Machine:
         except LogUnavailable as error:
             self._world.trace.add(self._world.now, "fails", self.name, type(error).__name__)
             self._world.crash(self.name, power_lost=self._rng.random() < 0.7)
+
         if self.member is not None:
             busy = self.volume.busy_seconds
             self.volume.busy_seconds = 0.0
@@ -434,6 +443,7 @@ class Machine:
         self._inbox = []
         if self.hooks:
             self.hooks.before_step()
+
         previous_entry = self.observer.last_entry
         self._step_member(member)
         self._is_transfer = {}
@@ -442,6 +452,7 @@ class Machine:
                 self._last_ack_at[sender] = self._world.now
             if message["type"] == "append_entries" and message["term"] == member.core.term:
                 self._last_leader_contact = self._world.now
+
         self.observer.observe_log()
         self.observer.observe_commit()
         self.applier.apply(member.core.commit, partial(read_range, member.core.storage))
@@ -449,7 +460,8 @@ class Machine:
         if self._world.plan.changes_members:
             self._check_membership(member.core)
             self._check_change(member.core, previous_entry)
-            if (links := set(member.core.links())) != self._links:
+            links = set(member.core.links())
+            if links != self._links:
                 self._links = links
                 self._world.set_peers(self.name, links)
         self._finish_step()
@@ -524,15 +536,17 @@ class Machine:
         self._world.checker.on_term(self.name, core.term)
         if not core.is_leader:
             return
-        if self._leadership[0] != core.term:
-            self._leadership = (core.term, self._world.now)
+        if self._leading_term != core.term:
+            self._leading_term = core.term
+            self._leading_since = self._world.now
             self._world.trace.add(self._world.now, "leads", self.name, core.term)
             checker = self._world.checker
             first = core.storage.first_index
             expected = {index: core.storage.term(index) for index in checker.committed if index >= first}
             checker.on_leader(self.name, core.term, expected, self.observer.last_entry)
+
         cutoff = self._world.now - self._world.plan.timing.check_quorum_timeout
-        if not self._has_majority_since(cutoff, self._leadership[1]):
+        if not self._has_majority_since(cutoff, self._leading_since):
             detail = f"{self.name} is still leader in term {core.term} without recent replies from a majority"
             raise InvariantViolation("leaders are in contact with a majority", detail)
 
@@ -546,7 +560,7 @@ class Machine:
     def _check_change(self, core: RaftCore, previous_entry: EntryId) -> None:
         """Check a membership change that this member has appended after `previous_entry`, if there is one."""
         old, new = map(self._world.checker.members.membership_at, (previous_entry, self.observer.last_entry))
-        is_author = self._leadership[0] == core.term == self.observer.last_entry[1]
+        is_author = self._leading_term == core.term == self.observer.last_entry[1]
         cutoff = self._world.now - self._world.plan.timing.election_min
         if old and new and new.version > old.version and is_author and not self._has_majority_since(cutoff):
             detail = f"{self.name} appended version {new.version} without recent replies from a majority of its voters"

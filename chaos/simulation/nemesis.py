@@ -245,6 +245,7 @@ class Nemesis:
             machine.pending_crashes.clear()
             machine.faults_stopped = True
             machine.resume()
+
         for link in world.network.links.values():
             link.extra_delay = 0.0
         world.network.faults_stopped = True
@@ -252,6 +253,7 @@ class Nemesis:
             world.lease_world.clear_faults()
         if self._plan.changes_members:  # The remaining voters may not tolerate a partition.
             return
+
         commit_index = world.checker.highest_committed
         self._world.schedule(
             _ELECTION_TIMEOUTS * self._plan.timing.election_max, "nemesis", lambda: self._expect_leader(commit_index)
@@ -263,13 +265,14 @@ class Nemesis:
             raise InvariantViolation(
                 "a leader is elected after faults end", f"nothing was committed after index {commit_index}"
             )
+
         followers = [machine for machine in self._world.machines.values() if machine is not leader]
         # A slow restart can outlast the faults. Cutting off another follower would then take away two members.
         links = self._world.network.links
         returning = [
-            each
-            for each in followers
-            if not (links[leader.name, each.name].connected and links[each.name, leader.name].connected)
+            follower
+            for follower in followers
+            if not (links[leader.name, follower.name].connected and links[follower.name, leader.name].connected)
         ]
         isolated = self._rng.choice(returning or followers)
         pairs = self._rng.choice(

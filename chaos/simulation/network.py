@@ -61,9 +61,8 @@ class _Link:
         self.last_delivery_at = 0.0  # The delivery time of the most recent message.
         self.extra_delay = 0.0  # The maximum additional delay, in seconds.
         self.history: deque[Message] = deque(maxlen=_HISTORY_SIZE)
-        self.rare_history: deque[Message] = deque(
-            maxlen=_HISTORY_SIZE
-        )  # Infrequent messages, such as those of elections.
+        # Infrequent messages, such as those of elections.
+        self.rare_history: deque[Message] = deque(maxlen=_HISTORY_SIZE)
 
 
 class SimulatedNetwork:
@@ -218,6 +217,7 @@ class SimulatedNetwork:
             if link.buffering:
                 link.history.append(message)
             return
+
         (link.history if message["type"] in _FREQUENT_TYPES else link.rare_history).append(message)
         faults = self._plan.message_faults.get(message["type"], _DEFAULT_FAULTS)
         if rng.random() >= faults.loss_probability:

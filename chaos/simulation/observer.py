@@ -89,9 +89,11 @@ class LogObserver:
             and storage.term(matched_index) != terms[matched_index - start]
         ):
             matched_index -= 1
+
         if matched_index < start + len(terms) - 1:
             self._world.checker.on_truncate(self._name, matched_index, core.term)
             del terms[matched_index + 1 - start :]
+
         while matched_index < storage.last_index:
             entries = storage.range(matched_index + 1, storage.last_index + 1)
             self._world.checker.on_append(self._name, entries, terms[-1] if terms else None)

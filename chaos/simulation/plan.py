@@ -12,7 +12,9 @@ from random import Random
 from consensus.model.members import JoinRole
 from consensus.raft.core import RaftTiming
 
-RAFT, ETCD = ENGINES = ("raft", "etcd")  # ETCD is also the name of etcd in the simulated network.
+RAFT = "raft"
+ETCD = "etcd"  # This is also the name of etcd in the simulated network.
+ENGINES = (RAFT, ETCD)
 
 FAULTS = (
     "kill",
@@ -187,7 +189,9 @@ def draw(
     plan = _draw(seed, members)
     if leases or (leases is None and seed % 4 == 0):
         plan = _with_leases(plan, members, scenario)
-    if membership or (membership is None and leases is None and (seed % 2 or seed % 8 == 0)):
+    if membership is None and leases is None:
+        membership = seed % 2 == 1 or seed % 8 == 0
+    if membership:
         return _with_membership(plan, members)
     if plan.leases and (engine or Random(f"engine/{seed}").choice(ENGINES)) == ETCD:
         return _with_etcd(plan)
@@ -196,11 +200,17 @@ def draw(
 
 def _draw(seed: int, members: int | None) -> SimulationPlan:
     rng = Random(f"plan/{seed}")
-    count = rng.choice((3, 3, 5)) if members is None else (rng.random(), members)[1]
+    if members is None:
+        count = rng.choice((3, 3, 5))
+    else:
+        count = members
+        rng.random()  # Removing this draw would change the plan of every seed.
+
     faults = tuple(fault for fault in FAULTS if rng.random() < 0.45) or ("power_loss", "isolate")
     scenario = rng.choice(SCENARIOS) if rng.random() < 0.35 else None
     if scenario in {"two_leaders", "elections"}:  # With three members, a single vote decides an election.
         count = members or 5
+
     unreliable_network = (rng.random() < 0.3 and scenario is None) or scenario == "elections"
     delay = rng.choice((0.0005, 0.005, 0.03, 0.08))
     jitter = delay * rng.choice((0.1, 1.0, 3.0))

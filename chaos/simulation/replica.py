@@ -79,18 +79,22 @@ class CounterReplica:
 
     def apply(self, entries: Sequence[Entry], commit: int) -> list[CommandResult]:
         """Advance the applied index to `commit`."""
-        self._membership = next((each.payload for each in reversed(entries) if each.is_membership), self._membership)
+        for entry in entries:
+            if entry.is_membership:
+                self._membership = entry.payload
         self.applied = commit
         return []
 
     def checkpoint(self) -> None:
         """Mark the applied index as durable."""
-        self.durable, self._durable_membership = self.applied, self._membership
+        self.durable = self.applied
+        self._durable_membership = self._membership
 
     def close(self, *, power_lost: bool) -> None:
         """Revert to the last checkpoint if power was lost."""
         if power_lost:
-            self.applied, self._membership = self.durable, self._durable_membership
+            self.applied = self.durable
+            self._membership = self._durable_membership
 
     def hash(self) -> str:
         """Return the encoded membership, because there is no other state to compare."""

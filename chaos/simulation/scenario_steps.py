@@ -44,7 +44,7 @@ class ScenarioWorld(Protocol):
 def request_read_index(world: ScenarioWorld, machine: Machine) -> None:
     """Request a read index from a member, and pass the result to the checker."""
     checker = world.checker
-    min_index = world.checker.highest_acknowledged
+    min_index = checker.highest_acknowledged
 
     def on_result(result: int | LogError) -> None:
         if isinstance(result, int):
@@ -112,7 +112,8 @@ class ScenarioDriver:
     def cut_from_etcd(self, machines: Iterable[Machine]) -> None:
         """Drop all messages between these members and etcd from now on, if the run uses etcd."""
         if self.world.plan.engine == ETCD:
-            self._cut([pair for each in machines for pair in ((each.name, ETCD), (ETCD, each.name))])
+            for machine in machines:
+                self._cut([(machine.name, ETCD), (ETCD, machine.name)])
 
     def _cut(self, pairs: list[Pair]) -> None:
         for pair in pairs:

@@ -24,16 +24,17 @@ def figure_eight(driver: ScenarioDriver) -> Generator[float, None, None]:
     old = yield from driver.wait_for_leader()
     if old is None:
         return
+
     others = driver.others(old)
     initial_index = last_index(old)
     old_term = term(old)
     driver.cut([old], others)  # The leader now writes entries that are not replicated.
-    if not (
-        yield from driver.wait_until(
-            lambda: last_index(old) > initial_index and term(old) == old_term, timing.check_quorum_timeout
-        )
-    ):
+    has_written = yield from driver.wait_until(
+        lambda: last_index(old) > initial_index and term(old) == old_term, timing.check_quorum_timeout
+    )
+    if not has_written:
         return
+
     entry_index = last_index(old)
     driver.world.crash(old.name, power_lost=bool(driver.rng.random() < 0.5))
     driver.partition([old], others)
@@ -41,6 +42,7 @@ def figure_eight(driver: ScenarioDriver) -> Generator[float, None, None]:
     new = yield from _wait_for_election(driver, others, old_term)
     if new is None:
         return
+
     allies = [machine for machine in others if machine is not new][: len(others) // 2]
     driver.partition([old, *allies], [machine for machine in others if machine not in allies])
     driver.set_drop_filter(_drop_entries_after_term(old_term))
@@ -62,6 +64,7 @@ def two_leaders(driver: ScenarioDriver) -> Generator[float, None, None]:
     first = yield from driver.wait_for_leader()
     if first is None:
         return
+
     slow, *others = driver.others(first)
     initial_index = last_index(first)
     first_term = term(first)
@@ -73,6 +76,7 @@ def two_leaders(driver: ScenarioDriver) -> Generator[float, None, None]:
     second = yield from _wait_for_election(driver, others, first_term)
     if second is None:
         return
+
     yield timing.election_min * driver.rng.random()
     driver.resume(slow)
     yield timing.election_min * driver.rng.random()
@@ -89,6 +93,7 @@ def stale_round(driver: ScenarioDriver) -> Generator[float, None, None]:
     first = yield from driver.wait_for_leader()
     if first is None or first.member is None:
         return
+
     core = first.member.core
     others = driver.others(first)
     first_term = term(first)
@@ -100,6 +105,7 @@ def stale_round(driver: ScenarioDriver) -> Generator[float, None, None]:
     acknowledged_index = driver.world.checker.highest_acknowledged
     if (yield from _wait_for_election(driver, others, first_term)) is None:
         return
+
     yield from driver.wait_until(
         lambda: driver.world.checker.highest_acknowledged > acknowledged_index, 2 * timing.election_max
     )
@@ -112,7 +118,8 @@ def stale_round(driver: ScenarioDriver) -> Generator[float, None, None]:
 def elections(driver: ScenarioDriver) -> Generator[float, None, None]:
     """Force one election after another while the network drops, duplicates and delays votes."""
     yield from driver.wait_until(lambda: current_leader(driver.world) is not None, 2 * driver.timing.election_max)
-    if (leader := current_leader(driver.world)) is None:
+    leader = current_leader(driver.world)
+    if leader is None:
         return
     driver.partition([leader], driver.others(leader))
     yield from _wait_for_election(driver, driver.others(leader), term(leader))
@@ -121,7 +128,7 @@ def elections(driver: ScenarioDriver) -> Generator[float, None, None]:
 
 def crash_loop(driver: ScenarioDriver) -> Generator[float, None, None]:
     """Crash one member repeatedly, each time soon after it starts, while the others keep running."""
-    (victim, *_) = driver.others()
+    victim, *_ = driver.others()
     victim.volume.max_sync_seconds = driver.rng.choice((0.0, 0.0, driver.timing.election_min / 4))
     driver.arm_crashes(victim, *(driver.random_crash_trigger() for _ in range(driver.rng.randint(2, 5))))
     yield from driver.wait_until(lambda: not victim.pending_crashes, 2 * driver.timing.election_max)
@@ -147,6 +154,7 @@ def interrupted_truncation(driver: ScenarioDriver) -> Generator[float, None, Non
     old = yield from driver.wait_for_leader()
     if old is None:
         return
+
     others = driver.others(old)
     initial_index = last_index(old)
     old_term = term(old)
@@ -156,6 +164,7 @@ def interrupted_truncation(driver: ScenarioDriver) -> Generator[float, None, Non
     driver.partition([old], others)
     if (yield from _wait_for_election(driver, others, old_term)) is None:
         return
+
     triggers = (
         CrashTrigger(on_overwrite=True),
         CrashTrigger(on_overwrite=True),
@@ -188,7 +197,7 @@ def _pause_follower(driver: ScenarioDriver) -> Generator[float, None, Machine | 
     leader = yield from driver.wait_for_leader()
     if leader is None:
         return None
-    (victim, *_) = driver.others(leader)
+    victim, *_ = driver.others(leader)
     driver.pause(victim)
     target_index = last_index(leader) + driver.rng.randint(2, 6)
     yield from driver.wait_until(lambda: last_index(leader) >= target_index, driver.timing.election_max)
@@ -213,7 +222,7 @@ def _wait_for_election(
 
 def _drop_entries_after_term(max_term: int) -> Callable[[str, str, Message], bool]:
     def drop_filter(_: str, __: str, message: Message) -> bool:
-        return any(raft_entry[2] > max_term for raft_entry in message.get("entries", ()))
+        return any(entry_term > max_term for _, _, entry_term in message.get("entries", ()))
 
     return drop_filter
 

@@ -8,9 +8,8 @@ from itertools import islice
 from multiprocessing import get_context
 from typing import TypeVar
 
-_SEEDS_PER_PROCESS = (
-    16  # Seeds submitted per process at a time. A small batch means that violations are reported early.
-)
+# Seeds submitted per process at a time. A small batch means that violations are reported early.
+_SEEDS_PER_PROCESS = 16
 _CHUNK_SIZE = 4
 
 T = TypeVar("T")

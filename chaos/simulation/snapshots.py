@@ -51,7 +51,7 @@ class SnapshotInstaller:
 
     def _fetch(self, sender: str, incarnation: int) -> None:
         source = self._world.machines[sender]
-        replica = self._world.machines[sender].replica
+        replica = source.replica
         pairs = ((sender, self._machine.name), (self._machine.name, sender))
         if self._fetching_incarnation == incarnation:
             self._fetching_incarnation = 0
@@ -66,14 +66,16 @@ class SnapshotInstaller:
 
     def _install(self, member: RaftNode, snapshot: SnapshotData, incarnation: int) -> None:
         machine = self._machine
-        replica = self._machine.replica
+        replica = machine.replica
         if self._fetching_incarnation != incarnation or machine.incarnation != incarnation:
             return
+
         self._fetching_incarnation = 0
         base = snapshot.applied
         term = snapshot.term
         if base <= replica.applied or machine.volume.full:
             return
+
         self._world.trace.add(self._world.now, "snapshot", machine.name, replica.applied, base)
         machine.observer.before_snapshot_install(base, term)
         member.core.storage.set_snapshot_base((base, term))

@@ -60,5 +60,5 @@ class MonitoredStorage(RaftStorage):
         self.maybe_on_disk.intersection_update({(base, term)})
 
     def _discard_after(self, after: int) -> None:
-        for entry_id in [entry_id for entry_id in self.maybe_on_disk if entry_id[0] > after]:
-            self.maybe_on_disk.remove(entry_id)
+        removed = {(index, term) for index, term in self.maybe_on_disk if index > after}
+        self.maybe_on_disk.difference_update(removed)

@@ -44,12 +44,10 @@ class SimulatedVolume:
         self._rng = rng
         self._sector_bytes = sector_bytes
         self._synced_contents: dict[int, bytes] = {}  # The synced contents of each file, by inode.
-        self._synced_entries: dict[
-            str, dict[str, int]
-        ] = {}  # The synced entries of each directory, from name to inode.
-        self._pinned_fds: dict[
-            int, int
-        ] = {}  # Open file descriptors, by inode. They prevent the reuse of inode numbers.
+        # The synced entries of each directory, from name to inode.
+        self._synced_entries: dict[str, dict[str, int]] = {}
+        # Open file descriptors, by inode. They prevent the reuse of inode numbers.
+        self._pinned_fds: dict[int, int] = {}
         self.syncs = 0
         self.syncs_until_crash = 0  # Counts down to the fsync at which the process crashes.
         self.crash_keeps_power = False  # Whether that crash is a kill instead of a power loss.
@@ -104,17 +102,18 @@ class SimulatedVolume:
             path: self._surviving_entries(path, is_torn)
             for path in self._surviving_directories(str(self.root), is_torn)
         }
-        files = {
-            f"{path}/{name}": self._surviving_content(inode, is_torn)
-            for path, names in tree.items()
-            for name, inode in names.items()
-            if inode != _DIRECTORY
-        }
+        files = {}
+        for path, entries in tree.items():
+            for name, inode in entries.items():
+                if inode != _DIRECTORY:
+                    files[f"{path}/{name}"] = self._surviving_content(inode, is_torn)
+
         self.close()
         shutil.rmtree(self.root)
         self._synced_entries = {}
         for path in tree:
             Path(path).mkdir()
+
         for name, content in sorted(files.items()):
             Path(name).write_bytes(content)
         for path in tree:
@@ -178,7 +177,7 @@ class SimulatedVolume:
     def _current_entries(self, path: str) -> dict[str, int]:
         inodes = {}
         with os.scandir(path) as entries:
-            for entry in sorted(entries, key=lambda item: item.name):
+            for entry in sorted(entries, key=lambda entry: entry.name):
                 inodes[entry.name] = _DIRECTORY if entry.is_dir() else entry.inode()
                 if not entry.is_dir() and entry.inode() not in self._pinned_fds:
                     self._pinned_fds[entry.inode()] = os.open(entry.path, os.O_RDONLY | os.O_CLOEXEC)
@@ -194,14 +193,10 @@ class SimulatedVolume:
                 if inode == _DIRECTORY and name not in subdirectories
             ]
             subdirectories += [name for name in unsynced if self._rng.random() < 0.5]
-        return [
-            path,
-            *(
-                descendant
-                for name in subdirectories
-                for descendant in self._surviving_directories(f"{path}/{name}", is_torn)
-            ),
-        ]
+        directories = [path]
+        for name in subdirectories:
+            directories += self._surviving_directories(f"{path}/{name}", is_torn)
+        return directories
 
     def _surviving_entries(self, path: str, is_torn: bool) -> dict[str, int]:
         """Return the directory entries that survive a power loss.
@@ -222,6 +217,7 @@ class SimulatedVolume:
         current = _read(self._pinned_fds[inode])
         if not is_torn or current == synced:
             return synced
+
         min_length, max_length = sorted((len(synced), len(current)))
         length = self._rng.choice((min_length, max_length, max_length, self._rng.randint(min_length, max_length)))
         size = self._sector_bytes

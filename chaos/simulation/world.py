@@ -7,7 +7,7 @@ import logging
 import tempfile
 from collections.abc import Callable, Container, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from heapq import heappop, heappush
 from pathlib import Path
 from random import Random
@@ -97,11 +97,13 @@ class SimulationWorld:
                 if self._etcd
                 else Machine(name, self, volume, replica)
             )
+
         self._installers: list[SnapshotInstaller] = []
         if plan.leases or plan.changes_members:
             for name, machine in self.machines.items():
                 self._installers.append(SnapshotInstaller(machine, self, Random(f"crossing/{plan.seed}/{name}")))
                 machine.install_snapshot = self._installers[-1].fetch_if_needed
+
         self._wiped: list[tuple[NodeId, LogObserver]] = []
         self._lost_quorum = False
         self.lease_world = LeaseWorld(self, directory) if plan.leases else None
@@ -117,6 +119,8 @@ class SimulationWorld:
             self._run()
         except InvariantViolation as error:
             violation = error
+
+        gateways = self.lease_world.gateways if self.lease_world else {}
         return SimulationOutcome(
             seed=self.plan.seed,
             invariant=violation.invariant if violation else None,
@@ -131,9 +135,7 @@ class SimulationWorld:
             crashes=self.crashes,
             faults=self._nemesis.count if self._nemesis else 0,
             messages=self.messages,
-            lease_reads=sum(gateway.lease_reads for gateway in self.lease_world.gateways.values())
-            if self.lease_world
-            else 0,
+            lease_reads=sum(gateway.lease_reads for gateway in gateways.values()),
             stale_reads=self.lease_world.read_checker.stale_reads if self.lease_world else 0,
             snapshot_installs=sum(installer.count for installer in self._installers),
             membership_changes=self.checker.members.changes,
@@ -230,6 +232,7 @@ class SimulationWorld:
         for client in self._clients:
             self._propose(client)
             self._read(client)
+
         self._compact_logs()
         self._nemesis = Nemesis(self)
         self.schedule(self.plan.active_seconds, "calm", self._start_recovery)
@@ -260,7 +263,9 @@ class SimulationWorld:
             return not operator.unsettled_nodes() and checker.highest_committed > commit_index
 
         def lagging() -> list[str]:
-            return [name for name, each in self.machines.items() if each.replica.applied < checker.highest_committed]
+            return [
+                name for name, machine in self.machines.items() if machine.replica.applied < checker.highest_committed
+            ]
 
         self._wait_for(lambda: has_recovered() or not operator.has_quorum())
         if not operator.has_quorum():
@@ -269,6 +274,7 @@ class SimulationWorld:
         if not has_recovered():
             detail = f"{operator.unsettled_nodes()} are missing at index {checker.highest_committed}"
             raise InvariantViolation("all nodes become members after faults end", detail)
+
         self._stop_clients()
         self._wait_for(lambda: not lagging() and not self._starting)
         if lagging():
@@ -415,7 +421,6 @@ def open_world(plan: SimulationPlan) -> Iterator[SimulationWorld]:
 
 
 def _with_trace(outcome: SimulationOutcome, trace: SimulationTrace, trace_events: int) -> SimulationOutcome:
-    from dataclasses import replace
 
     return replace(
         outcome, digest=trace.digest, trace_text=trace.format_last(trace_events) if trace_events else outcome.trace_text

@@ -66,6 +66,7 @@ class SoakClient:
             await self._send(oci.get_manifest(repository, tag).as_head())
             await self._send(oci.get_manifest(repository, tag))
             await self._send(oci.get_blob(repository, digest_of(layer)))
+
         await self._send(oci.get_blob(repository, digest_of(LARGE_LAYER)))
         await self._send(oci.list_tags(repository))
 

@@ -44,6 +44,7 @@ def soak_command(seconds: float, load: float, clients: int, work: Path | None) -
     )
     for passed, description in report.checks:
         click.echo(f"{'PASS' if passed else 'FAIL'}: {description}")
+
     for message in report.errors[:10]:
         click.echo(f"  {message}", err=True)
     if all(passed for passed, _ in report.checks):

@@ -114,6 +114,7 @@ def _run_load(world: SimulationWorld, leases: LeaseWorld, grantor: str, rate: fl
     writes = round(rate * _PHASE_SECONDS)
     for _ in range(writes):
         world.schedule(_PHASE_SECONDS * rng.random(), "load", partial(write, rng.choice(world.plan.names)))
+
     messages = leases.lease_network.messages
     server = leases.metadata_servers[grantor]
     messages.clear()
@@ -121,21 +122,28 @@ def _run_load(world: SimulationWorld, leases: LeaseWorld, grantor: str, rate: fl
     remaining = dict.fromkeys(world.plan.names, math.inf)
     for _ in range(round(_PHASE_SECONDS / _SAMPLE_SECONDS)):
         world.run_until(world.now + _SAMPLE_SECONDS)
-        for name, each in leases.metadata_servers.items():
-            lease_until = each.holder.lease_until if each.holder else 0.0
-            remaining[name] = min(remaining[name], max(0.0, lease_until - each.machine.boottime()))
-    sent, received = (sum(count for pair, count in messages.items() if pair[end] == grantor) for end in (0, 1))
-    rates = [count / _PHASE_SECONDS for count in (received, sent, server.ticks)]
+        for name, member in leases.metadata_servers.items():
+            lease_until = member.holder.lease_until if member.holder else 0.0
+            remaining[name] = min(remaining[name], max(0.0, lease_until - member.machine.boottime()))
+
+    sent = sum(count for (sender, _), count in messages.items() if sender == grantor) / _PHASE_SECONDS
+    received = sum(count for (_, receiver), count in messages.items() if receiver == grantor) / _PHASE_SECONDS
+    ticks = server.ticks / _PHASE_SECONDS
+
     world.run_until(world.now + _SETTLE_SECONDS)
     if len(latencies) < writes:
         raise InvariantViolation("every write completes", f"only {len(latencies)} of {writes} did")
     lost = sum(not seconds for seconds in remaining.values())
-    return LoadResult(rate, sorted(latencies), rates[0], rates[1], rates[2], lost, min(remaining.values()))
+    return LoadResult(rate, sorted(latencies), received, sent, ticks, lost, min(remaining.values()))
 
 
 def _plan(seed: int, engine: str, regions: int, voters: int) -> SimulationPlan:
     cities = list(_CITIES)
-    places = {f"{cities[i % len(cities)]}-{1 + i // len(cities)}": cities[i % len(cities)] for i in range(regions)}
+    places = {}
+    for number in range(regions):
+        repetition, position = divmod(number, len(cities))
+        places[f"{cities[position]}-{repetition + 1}"] = cities[position]
+
     names = tuple(places)
     places[ETCD] = cities[0]
     voter_delays = sorted(_delay(cities[0], city) for city in cities[:voters])
@@ -145,20 +153,23 @@ def _plan(seed: int, engine: str, regions: int, voters: int) -> SimulationPlan:
         timing=RaftTiming(),
         idle_intervals=(0.05,) * regions,
         clock_rates=(1.0,) * regions,
-        delays={(a, b): _delay(places[a], places[b]) for a in places for b in places},
+        delays={
+            (sender, receiver): _delay(places[sender], places[receiver]) for sender in places for receiver in places
+        },
         jitter=0.002,
         etcd_commit_seconds=2 * voter_delays[voters // 2],  # One round trip from etcd's leader to a majority.
         segment_bytes=1 << 24,
         cache_bytes=1 << 24,
         batch_entries=4096,
         changes_members=engine != ETCD,
-        roles=tuple("voter" if i < voters else "learner" for i in range(regions)),
+        roles=tuple("voter" if number < voters else "learner" for number in range(regions)),
         migration_seconds=0.0,
     )
 
 
 def _delay(one: str, other: str) -> float:
     """Return the one-way delay between two cities, in seconds."""
-    (lat_a, long_a), (lat_b, long_b) = (map(math.radians, _CITIES[city]) for city in (one, other))
+    lat_a, long_a = map(math.radians, _CITIES[one])
+    lat_b, long_b = map(math.radians, _CITIES[other])
     cosine = math.sin(lat_a) * math.sin(lat_b) + math.cos(lat_a) * math.cos(lat_b) * math.cos(long_a - long_b)
     return _MIN_DELAY_SECONDS + _EARTH_RADIUS_KM * math.acos(min(1.0, cosine)) / _KM_PER_SECOND

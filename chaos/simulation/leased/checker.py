@@ -82,6 +82,7 @@ class ReadChecker:
         if staleness.index < floor:
             detail = f"{node} served index {staleness.index} after it had served index {floor}"
             raise InvariantViolation("stale reads never go backwards", detail)
+
         self._stale_floors[node] = max(self.stale_floor(node), staleness.index)
         position = bisect_right(self._floor_history, (now - _MAX_CLOCK_RATIO * staleness.age - _ROUNDING_SECONDS, 0))
         acknowledged_index = self._floor_history[position - 1][1] if position else 0

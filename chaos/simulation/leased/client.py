@@ -84,13 +84,14 @@ class RegistryClient(LogClient):
     def _read(self, key: ReadKey, nodes: list[str], done: Callable[[], None] = lambda: None) -> None:
         node, *others = nodes
         read_checker = self._cluster.read_checker
-        floors = read_checker.floor, read_checker.stale_floor(node)
+        floor = read_checker.floor
+        stale_floor = read_checker.stale_floor(node)
 
         def on_reply(reply: ReadReply | None) -> None:
             if reply is None:
                 return
             self.reads += 1
-            self._check_reply(node, key, reply, floors)
+            self._check_reply(node, key, reply, floor=floor, stale_floor=stale_floor)
             if not others:
                 done()
             elif not self.stopped:
@@ -98,16 +99,16 @@ class RegistryClient(LogClient):
 
         self._cluster.gateways[node].read(key, on_reply)
 
-    def _check_reply(self, node: str, key: ReadKey, reply: ReadReply, floors: tuple[int, int]) -> None:
+    def _check_reply(self, node: str, key: ReadKey, reply: ReadReply, *, floor: int, stale_floor: int) -> None:
         world = self._world
         read_checker = self._cluster.read_checker
         world.trace.add(
             world.now, "read", node, key.kind, key.repository, key.name[-6:], str(reply.value)[-40:], reply.stale
         )
         if reply.stale is None:
-            read_checker.check_read(node, world.now, key, reply.value, floors[0])
+            read_checker.check_read(node, world.now, key, reply.value, floor)
         else:
-            read_checker.check_stale_read(node, world.now, key, reply.value, reply.stale, floor=floors[1])
+            read_checker.check_stale_read(node, world.now, key, reply.value, reply.stale, floor=stale_floor)
         if key.kind == "tag" and isinstance(reply.value, str):
             self._last_read_digests[key.repository, key.name] = Digest.parse(reply.value)
 
@@ -120,11 +121,13 @@ class RegistryClient(LogClient):
             if result is None:
                 self._retry(request)
                 return
+
             world.trace.add(world.now, "result", machine.name, index, result.status, result.index, result.mod_index)
             self.acknowledged += 1
             if not request.sequence:
                 self._session_id = self._session_id or result.index
                 return
+
             command = self._commands[request.sequence]
             self._cluster.read_checker.check_write(world.now, result.index, self._floors[request.sequence])
             self._finish(request.sequence)

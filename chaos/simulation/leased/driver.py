@@ -73,9 +73,8 @@ class LeaseScenarioDriver:
             return new in candidates and term(new) > old_term and self.stable(new) > stable
 
         seconds = 3 * self.driver.timing.election_max + 2 * NEW_GRANTOR_WAIT_SECONDS
-        return (
-            current_leader(self.driver.world) if (yield from self.driver.wait_until(has_successor, seconds)) else None
-        )
+        is_replaced = yield from self.driver.wait_until(has_successor, seconds)
+        return current_leader(self.driver.world) if is_replaced else None
 
     def read_on(self, nodes: list[Machine], seconds: float, key: ReadKey | None = None) -> ScenarioSteps:
         """For `seconds`, repeatedly read a key on the first of `nodes` and then the same key on the others."""

@@ -86,7 +86,8 @@ class SimulatedEventLoop(asyncio.BaseEventLoop):
         asyncio._set_running_loop(self)
         try:
             while self._ready:
-                if not (handle := self._ready.popleft()).cancelled():
+                handle = self._ready.popleft()
+                if not handle.cancelled():
                     self._run_callback(handle._run)
         finally:
             asyncio._set_running_loop(outer_loop)

@@ -29,7 +29,8 @@ def drain(target: LeaseWorld, victim: Machine, _: Random) -> Undo:
 def slow_apply(_: LeaseWorld, victim: Machine, rng: Random) -> Undo:
     """Make the node apply entries too slowly to keep up with the log."""
     applier = victim.applier
-    applier.batch_seconds, applier.batch_size = rng.choice((0.1, 0.4, 1.0, 4.0)), rng.choice((1, 3, 100))
+    applier.batch_seconds = rng.choice((0.1, 0.4, 1.0, 4.0))
+    applier.batch_size = rng.choice((1, 3, 100))
     return lambda: setattr(applier, "batch_seconds", 0.0)
 
 

@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from chaos.simulation.leased.checker import Staleness
 from chaos.simulation.leased.event_loop import SimulatedEventLoop
@@ -79,6 +79,14 @@ class _StalledRead:
     lookup: CachedLookup[ReadReply]
 
 
+class _OpenTransaction(NamedTuple):
+    """A transaction that an unfinished cursor keeps open. Closing `stack` ends it."""
+
+    stack: ExitStack
+    txn: ReadTxn
+    ends_at: float
+
+
 class SimulatedGateway:
     """The gateway of one member. It serves any number of concurrent reads.
 
@@ -99,8 +107,7 @@ class SimulatedGateway:
         self._rng = rng
         self._lease_reader = LeaseReader(self, self._lease_status, self._sync, stale_seconds=_MAX_STALENESS_SECONDS)
         self._reader: StateReader | None = None
-        # A transaction that an unfinished cursor keeps open, and the time at which it ends.
-        self._open_txn: tuple[ExitStack, ReadTxn, float] | None = None
+        self._open_txn: _OpenTransaction | None = None
         self._stalled: _StalledRead | None = None
         self._is_stopping = False
 
@@ -127,7 +134,7 @@ class SimulatedGateway:
         stack.callback(reader.close)
         txn = stack.enter_context(reader.snapshot())
         read_value(txn, CATALOG)
-        self._open_txn = stack, txn, self._world.now + seconds
+        self._open_txn = _OpenTransaction(stack, txn, self._world.now + seconds)
 
     @contextmanager
     def snapshot(self) -> Iterator[_Transaction]:
@@ -153,6 +160,7 @@ class SimulatedGateway:
         except (StateUnconfirmed, StateRejected):
             self._close_open_txn()
             return None
+
         trace = options.traces[-1] if options.traces else None
         if reply is not None and trace is not None and trace.mode is ReadMode.STALE:
             return ReadReply(reply.value, Staleness(trace.age_seconds, trace.index))
@@ -201,7 +209,8 @@ class SimulatedGateway:
     async def _sync(self) -> int:
         future: asyncio.Future[int | LogError] = self.loop.create_future()
         self.server.sync(lambda result: None if future.done() else future.set_result(result))
-        if isinstance(result := await future, LogError):
+        result = await future
+        if isinstance(result, LogError):
             raise result
         return result
 
@@ -211,10 +220,10 @@ class SimulatedGateway:
             self._stalled = None
             return stalled.lookup
         may_be_old = self.leaves_txns_open and not self._world.network.faults_stopped
-        if self._open_txn is not None and (self._world.now >= self._open_txn[2] or not may_be_old):
+        if self._open_txn is not None and (self._world.now >= self._open_txn.ends_at or not may_be_old):
             self._close_open_txn()
         elif self._open_txn is not None:
-            return _observe(self._open_txn[1], key)
+            return _observe(self._open_txn.txn, key)
         elif may_be_old and self._rng.random() < _OPEN_TXN_PROBABILITY:
             self.leave_txn_open(_MAX_OPEN_TXN_SECONDS * self._rng.random())
         self._reader = self._reader or StateReader(self._directory)
@@ -223,7 +232,7 @@ class SimulatedGateway:
 
     def _close_open_txn(self) -> None:
         if self._open_txn is not None:
-            self._open_txn[0].close()
+            self._open_txn.stack.close()
             self._open_txn = None
 
 
@@ -246,6 +255,7 @@ def read_value(txn: ReadTxn, key: ReadKey) -> Value:
     if key.kind == "tags":
         names = txn.tags(repository, None, _LIST_LIMIT)
         return None if names is None else tuple(names)
+
     return tuple(
         sorted(
             str(referrer.digest)

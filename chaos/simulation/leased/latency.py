@@ -25,11 +25,12 @@ def hot_tag(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     leaseholders = yield from _wait_for_quiet_cluster(lease_driver)
     if leaseholders is None:
         return
-    (leader, holders) = leaseholders
+    leader, holders = leaseholders
     round_trip = _round_trip(lease_driver)
     for _ in range(60):
         lease_driver.client.write_on(leader.name)
-        if lease_driver.has_lease(reader := lease_driver.rng.choice([leader, *holders])):
+        reader = lease_driver.rng.choice([leader, *holders])
+        if lease_driver.has_lease(reader):
             done = _expect_within(lease_driver, 3 * round_trip, "a hot tag is read within three round trips", leader)
             lease_driver.client.read_on([reader.name], HOT_KEY, done)
         yield max(0.01, round_trip / 4)
@@ -41,8 +42,9 @@ def slow_node(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     leaseholders = yield from _wait_for_quiet_cluster(lease_driver)
     if leaseholders is None:
         return
+
     world = lease_driver.driver.world
-    (leader, (slow, *_)) = leaseholders
+    leader, (slow, *_) = leaseholders
     initial_term = term(leader)
     started_at = world.now
     round_trip = _round_trip(lease_driver)
@@ -50,11 +52,13 @@ def slow_node(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     commits: deque[tuple[float, int]] = deque()
     was_suspended = False
     while world.now < started_at + 12.0:
-        if term(leader) != initial_term or (grantor := lease_driver.metadata_server(leader).grantor) is None:
+        grantor = lease_driver.metadata_server(leader).grantor
+        if term(leader) != initial_term or grantor is None:
             return
         while commits and commits[0][0] < world.now - _MAX_BLOCKED_SECONDS:
             _, expected_index = commits.popleft()
-            if (stable := grantor.stable_index(leader.boottime()) or 0) < expected_index:
+            stable = grantor.stable_index(leader.boottime()) or 0
+            if stable < expected_index:
                 detail = f"{slow.name} keeps the stable index at {stable}, but it should have reached {expected_index}"
                 raise InvariantViolation("a slow node does not block the others", detail)
         commits.append((world.now, leader.status.commit))
@@ -68,6 +72,7 @@ def slow_node(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
         else:
             lease_driver.client.write_on(leader.name)
         yield 0.4
+
     if not was_suspended:
         raise InvariantViolation("a slow node is suspended", f"{slow.name} was never suspended")
     slow.applier.batch_seconds = 0.0
@@ -79,8 +84,9 @@ def stalling_node(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     leaseholders = yield from _wait_for_quiet_cluster(lease_driver)
     if leaseholders is None:
         return
+
     driver = lease_driver.driver
-    (leader, (slow, *_)) = leaseholders
+    leader, (slow, *_) = leaseholders
     initial_term = term(leader)
     round_trip = _round_trip(lease_driver)
     driver.pause(slow)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from chaos.simulation.checker import RaftChecker
 from chaos.simulation.leased.network import LeaseNetwork
@@ -49,6 +49,12 @@ class MetadataWorld(Protocol):
         """Run `call` after `delay` simulated seconds."""
 
 
+class _SyncWaiter(NamedTuple):
+    read_index: int
+    requested_at: float
+    callback: RequestCallback
+
+
 @dataclass(slots=True)
 class _ProcessState:
     """The state that is lost when the process ends."""
@@ -63,7 +69,7 @@ class _ProcessState:
     checkpoint_at: float = float("inf")
     messages: list[tuple[str, bytes]] = field(default_factory=list)
     result_waiters: list[tuple[int, CommandResultCallback]] = field(default_factory=list)
-    sync_waiters: list[tuple[int, float, RequestCallback]] = field(default_factory=list)  # (index, start, callback)
+    sync_waiters: list[_SyncWaiter] = field(default_factory=list)
 
 
 class SimulatedMetadataServer:
@@ -133,7 +139,7 @@ class SimulatedMetadataServer:
         def on_result(result: int | LogError) -> None:
             if isinstance(result, int) and self._process is not None:
                 self._world.checker.check_read_index(self.machine.name, result, min_index)
-                self._process.sync_waiters.append((result, requested_at, callback))
+                self._process.sync_waiters.append(_SyncWaiter(result, requested_at, callback))
             else:
                 callback(LogUnavailable("no read index"))
 
@@ -191,7 +197,8 @@ class SimulatedMetadataServer:
         """Refresh the leadership state, handle pending events, and return the results that are due."""
         if process := self._process:
             if not self.leadership_stalled:
-                self.status, self.leader_proof = self.machine.status, self.machine.leader_proof
+                self.status = self.machine.status
+                self.leader_proof = self.machine.leader_proof
             self._maintain_state(process)
             self._handle_events(process)
             self._return_results(process)
@@ -201,10 +208,11 @@ class SimulatedMetadataServer:
         """End the process. Every caller that is waiting for a result gets a failure."""
         process = self._process
         self._process = None
-        for _, callback in process.result_waiters if process else ():
-            callback(None)
-        for _, _, on_result in process.sync_waiters if process else ():
-            on_result(LogUnavailable("the member crashed"))
+        if process:
+            for _, callback in process.result_waiters:
+                callback(None)
+            for waiter in process.sync_waiters:
+                waiter.callback(LogUnavailable("the member crashed"))
         if power_lost:
             self.boots += 1
             self._status_reader = LeaseStatusReader(self.memory, self._boot_id)
@@ -240,13 +248,16 @@ class SimulatedMetadataServer:
         messages = process.messages
         process.messages = []
         for sender, data in messages:
-            if isinstance(message := decode(data), LeaseRequest):
+            message = decode(data)
+            if isinstance(message, LeaseRequest):
                 self._inbox.put(sender, data)
             else:
                 process.ticker.on_grantor_message(message)
+
         state = (self.status.term, self.status.leader, self.leader_proof, self.replica.applied)
         if state != process.ticked_on or self.machine.boottime() >= process.tick_at:
-            process.ticked_on, process.tick_at = state, float("inf")
+            process.ticked_on = state
+            process.tick_at = float("inf")
             due = process.ticker.tick()
             process.tick_at = min(process.tick_at, due)
             self.ticks += 1
@@ -292,11 +303,12 @@ class SimulatedMetadataServer:
 
     def _return_results(self, process: _ProcessState) -> None:
         """Return the read indexes that are applied, and the results that rule 1 now allows."""
-        for waiter in [each for each in process.sync_waiters if each[0] <= self.replica.applied]:
+        applied = [waiter for waiter in process.sync_waiters if waiter.read_index <= self.replica.applied]
+        for waiter in applied:
             process.sync_waiters.remove(waiter)
-            index, requested_at, on_result = waiter
-            process.ticker.on_read_index(requested_at, index)
-            on_result(index)
+            process.ticker.on_read_index(waiter.requested_at, waiter.read_index)
+            waiter.callback(waiter.read_index)
+
         waiters = process.result_waiters
         process.result_waiters = []
         for index, callback in waiters:

@@ -23,14 +23,16 @@ def paused_leader(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     leaseholders = yield from lease_driver.wait_for_holders()
     if leaseholders is None:
         return
+
     driver = lease_driver.driver
-    (old, holders) = leaseholders
+    old, holders = leaseholders
     allies = holders[: (len(driver.others()) - 1) // 2 - 1]
     others = [machine for machine in driver.others(old) if machine not in allies]
     driver.partition([old, *allies], others)
     driver.pause(old)
     if (yield from lease_driver.wait_for_successor(old, others)) is None:
         return
+
     yield from lease_driver.read_on(others[:1], 1.0)
     request_read_index(driver.world, old)
     driver.resume(old)
@@ -43,7 +45,7 @@ def partitioned_leader(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     if leaseholders is None:
         return
     driver = lease_driver.driver
-    (old, holders) = leaseholders
+    old, holders = leaseholders
     allies = holders[: (len(driver.others()) - 1) // 2 - 1]
     others = [machine for machine in driver.others(old) if machine not in allies]
     driver.partition([old, *allies], others)
@@ -63,8 +65,8 @@ def deposed_leader(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     if leaseholders is None:
         return
     driver = lease_driver.driver
-    (old, _) = leaseholders
-    (new, *_) = driver.others(old)
+    old, _ = leaseholders
+    new, *_ = driver.others(old)
     driver.cut([new], [old])
     old.transfer_leadership(new.name)
     yield from lease_driver.read_on([lease_driver.rng.choice(driver.others(old)), old], 2 * NEW_GRANTOR_WAIT_SECONDS)
@@ -102,6 +104,7 @@ def late_lease(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     leaseholders = yield from lease_driver.wait_for_holders()
     if leaseholders is None:
         return
+
     leader, (late, *_) = leaseholders
     server = lease_driver.metadata_server(late)
     gateway = lease_driver.lease_world.gateways[late.name]
@@ -127,6 +130,7 @@ def lagging_requester(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     leaseholders = yield from lease_driver.wait_for_holders()
     if leaseholders is None:
         return
+
     leader, (late, *others) = leaseholders
     first = lease_driver.rng.choice([leader, *others[:1]])
     server = lease_driver.metadata_server(late)
@@ -139,6 +143,7 @@ def lagging_requester(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     )
     for _ in range(3):
         lease_driver.client.propose()
+
     yield from lease_driver.driver.wait_until(lambda: lease_driver.stable(first) > late.replica.applied, 1.0)
     server.end_drain()
     yield from lease_driver.read_on([first, late], 1.5)
@@ -172,14 +177,16 @@ def restarted_holder(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     leaseholders = yield from lease_driver.wait_for_holders()
     if leaseholders is None or len(leaseholders[1]) < 2:
         return
+
     driver = lease_driver.driver
-    (leader, (victim, slow, *_)) = leaseholders
+    leader, (victim, slow, *_) = leaseholders
     yield from driver.wait_until(lambda: victim.replica.applied == lease_driver.stable(leader), 2.0)
     victim.replica.checkpoint()
     initial_index = victim.replica.applied
     lease_driver.stop_applying(slow)
     for _ in range(4):
         lease_driver.client.propose()
+
     yield from driver.wait_until(lambda: victim.replica.applied > initial_index + 1, 1.0)
     yield 0.1 * lease_driver.rng.random()
     driver.world.crash(victim.name, power_lost=True, restart_seconds=0.02)
@@ -198,10 +205,12 @@ def removed_holder(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     leaseholders = yield from lease_driver.wait_for_holders()
     if leaseholders is None:
         return
+
     leader, (victim, *_) = leaseholders
     kept_out = lease_driver.lease_world.lease_network.kept_out_of_roster
     if lease_driver.rng.random() < 0.5:
         kept_out.add(victim.name)
+
     lease_driver.metadata_server(leader).remove_from_roster(victim.name)
     yield 1.5 * LEASE_SECONDS if kept_out else 0.0
     kept_out.clear()
@@ -209,8 +218,9 @@ def removed_holder(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     leaseholders = yield from lease_driver.wait_for_holders()
     if leaseholders is None or victim not in leaseholders[1]:
         return
+
     driver = lease_driver.driver
-    (leader, _) = leaseholders
+    leader, _ = leaseholders
     others = driver.others(victim)
     driver.partition([victim], others)
     lease_driver.metadata_server(leader).remove_from_roster(victim.name)
@@ -227,11 +237,13 @@ def partitioned_restart(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     leaseholders = yield from lease_driver.wait_for_holders()
     if leaseholders is None:
         return
+
     driver = lease_driver.driver
-    (leader, (victim, *_)) = leaseholders
+    leader, (victim, *_) = leaseholders
     driver.cut([victim], driver.others(victim))
     if lease_driver.rng.random() < 0.5:
         victim.replica.checkpoint()
+
     lease_driver.client.write_on(leader.name)
     yield 0.5 * lease_driver.rng.random()
     driver.partition([victim], driver.others(victim))
@@ -331,6 +343,7 @@ def snapshots(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
     leaseholders = yield from lease_driver.wait_for_holders()
     if leaseholders is None or len(leaseholders[1]) < 2:
         return
+
     leader, (victim, slow, *_) = leaseholders
     lease_driver.client.write_on(leader.name)
     yield 0.7
@@ -339,6 +352,7 @@ def snapshots(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
         lease_driver.stop_applying(slow)
     elif victim.is_running:
         lease_driver.lease_world.gateways[victim.name].leave_txn_open(2.0)
+
     lease_driver.client.write_on(leader.name, delete=True)
     yield 0.25
     if isinstance(victim, EtcdMachine):

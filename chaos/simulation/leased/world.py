@@ -120,17 +120,20 @@ class LeaseWorld:
         for server in self.metadata_servers.values():
             if server.grantor is not None:
                 statuses = server.grantor.member_statuses(self._now(server))
-                suspended |= {item.node for item in statuses if item.suspended_until or item.reason.startswith("slow")}
+                suspended |= {
+                    status.node for status in statuses if status.suspended_until or status.reason.startswith("slow")
+                }
         holding = {
             name
-            for name, item in self.metadata_servers.items()
-            if item.holder and item.holder.has_lease(self._now(item))
+            for name, server in self.metadata_servers.items()
+            if server.holder and server.holder.has_lease(self._now(server))
         }
         return [name for name in self.metadata_servers if name not in holding | suspended]
 
     def check_final_state(self) -> None:
         """Check that there is one grantor, that every member holds a lease, and that every entry is stable."""
-        if len(grantors := [name for name, server in self.metadata_servers.items() if server.grantor]) != 1:
+        grantors = [name for name, server in self.metadata_servers.items() if server.grantor]
+        if len(grantors) != 1:
             raise InvariantViolation("there is one grantor after faults end", f"the grantors are {grantors}")
         if missing := self.members_without_lease:
             raise InvariantViolation("leases are granted again after faults end", f"{missing[0]} has no lease")
@@ -149,7 +152,8 @@ class LeaseWorld:
 
     def _check_removals(self, server: SimulatedMetadataServer) -> None:
         """Check that a node has no lease from when its removal may be acknowledged until it is added again."""
-        if (grantor := server.grantor) is not None:
+        grantor = server.grantor
+        if grantor is not None:
             state = server.applied_state
             for name in self.metadata_servers:
                 if name not in state.holders and grantor.is_released(self._now(server), name):
@@ -157,7 +161,8 @@ class LeaseWorld:
         for name, index in self._released_at.items():
             removed = self.metadata_servers[name]
             status = removed.lease_status() if self._added_at.get(name, 0) <= index else None
-            if status is not None and (seconds := status.lease_until - self._now(removed)) > 0:
+            seconds = 0 if status is None else status.lease_until - self._now(removed)
+            if seconds > 0:
                 detail = f"the lease of {name} is valid for another {seconds:.2f} s"
                 raise InvariantViolation("removed nodes hold no lease", detail)
 

@@ -67,8 +67,8 @@ class MembershipChecker:
         if membership is None:
             return set(self.static_ids.items())
         return {
-            (each.name, each.id if each.id in self._started_ids else self.static_ids.get(each.name, ""))
-            for each in membership.voters
+            (member.name, member.id if member.id in self._started_ids else self.static_ids.get(member.name, ""))
+            for member in membership.voters
         }
 
     def is_majority(self, nodes: set[NodeId], membership: Membership | None) -> bool:
@@ -98,15 +98,17 @@ class MembershipChecker:
     def _check_change(self, old: Membership | None, new: Membership, entry: EntryId, previous_index: int) -> None:
         before = self.voters(old)
         after = self.voters(new)
-        detail = f"entry {entry[0]} of term {entry[1]} changes the voters from {sorted(before)} to {sorted(after)}"
-        if entry[1] not in self._committed_terms:
+        index, term = entry
+        detail = f"entry {index} of term {term} changes the voters from {sorted(before)} to {sorted(after)}"
+        if term not in self._committed_terms:
             raise InvariantViolation("a leader commits in its term before it changes the members", detail)
         if previous_index > self._commit:
             raise InvariantViolation("at most one membership change is uncommitted", detail)
         if len(before ^ after) > (1 if old else 0):
             raise InvariantViolation("a change adds or removes at most one voter", detail)
+
         for node in after - before:
-            if old is None or node not in {(each.name, each.id) for each in old.members}:
+            if old is None or node not in {(member.name, member.id) for member in old.members}:
                 raise InvariantViolation("new voters were learners", detail)
             if self._acked.get(node, 0) < previous_index:
                 raise InvariantViolation("new voters have caught up", detail)

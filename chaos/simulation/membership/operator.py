@@ -7,6 +7,7 @@ because a node with an empty disk asks to join. A removed node keeps running unt
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from typing import Protocol
 
@@ -44,18 +45,24 @@ class Operator:
 
     def has_quorum(self, without: str = "") -> bool:
         """Return whether a majority of the voters still has its disk, in every membership that may take effect."""
-        machines = [each for each in self._world.machines.values() if each.name != without]
-        nodes = {self._members.node(each.name) for each in machines}
+        machines = [machine for machine in self._world.machines.values() if machine.name != without]
+        nodes = {self._members.node(machine.name) for machine in machines}
         committed = self._members.committed
-        newest = [self._members.membership_at(each.observer.last_entry) for each in machines]
-        pending = [each for each in newest if each and (committed is None or each.version > committed.version)]
-        return all(self._members.is_majority(nodes, each) for each in (committed, *pending))
+        newest = [self._members.membership_at(machine.observer.last_entry) for machine in machines]
+        possible = [committed]
+        for membership in filter(None, newest):
+            is_pending = committed is None or membership.version > committed.version
+            if is_pending:
+                possible.append(membership)
+        return all(self._members.is_majority(nodes, membership) for membership in possible)
 
     def unsettled_nodes(self) -> list[str]:
         """Return the nodes that are not yet members with their final role, and wipe those that were removed."""
         self._wipe_removed()
         membership = self._members.committed
-        settled = {(each.name, each.id) for each in membership.members if not each.promote} if membership else set()
+        settled = (
+            {(member.name, member.id) for member in membership.members if not member.promote} if membership else set()
+        )
         return [name for name in self._world.machines if self._members.node(name) not in settled]
 
     def _schedule_action(self) -> None:
@@ -66,7 +73,8 @@ class Operator:
 
     def _act(self) -> None:
         actions = (self._propose, self._wipe_any, self._wipe_removed, self._strand_leader, self._transfer_and_propose)
-        self._rng.choices(actions, (10, 2, 3, 1, 1))[0]()
+        (action,) = self._rng.choices(actions, weights=(10, 2, 3, 1, 1))
+        action()
         self._schedule_action()
 
     # Proposals
@@ -80,7 +88,8 @@ class Operator:
 
     def _propose_on(self, node: RaftNode) -> None:
         core = node.core
-        if membership := core.membership if core.is_leader else core.storage.committed_membership(core.commit):
+        membership = core.membership if core.is_leader else core.storage.committed_membership(core.commit)
+        if membership:
             node.propose(self._random_change(membership), lambda _: None)
 
     def _random_change(self, old: Membership) -> Membership:
@@ -90,8 +99,9 @@ class Operator:
         self._world.trace.add(self._world.now, "change", kind, first.name, second.name, old.version)
         if kind == "remove":
             return old.without(first.name)
-        if kind == "add voter" and (names := [name for name in self._world.machines if old.get(name) is None]):
-            return old.with_member(Member(*self._members.node(names[0]), voter=True))
+        outsiders = [name for name in self._world.machines if old.get(name) is None]
+        if kind == "add voter" and outsiders:
+            return old.with_member(Member(*self._members.node(outsiders[0]), voter=True))
         new = old.with_member(replace(first, voter=not first.voter, promote=False))
         if kind == "two roles":
             new = replace(new.with_member(replace(second, voter=not second.voter, promote=False)), version=new.version)
@@ -99,7 +109,8 @@ class Operator:
 
     def _transfer_and_propose(self) -> None:
         """Move the leadership, and propose changes while the new leader is taking over."""
-        if (successor := self._transfer()) is not None:
+        successor = self._transfer()
+        if successor is not None:
             plan = self._world.plan
             for step in range(3, 7):
                 self._later(step * (plan.delay + plan.jitter / 2), lambda: successor.enqueue(self._propose_on))
@@ -111,24 +122,30 @@ class Operator:
         membership = self._members.committed
         if leader is None or membership is None or self._transfer() is None:
             return
-        side = [leader.name, *(each.name for each in membership.members if not each.voter)]
+
+        side = [leader.name, *(member.name for member in membership.members if not member.voter)]
         pairs = [pair for pair in world.network.links if pair[0] not in side and pair[1] in side]
         for pair in pairs:
             world.network.cut(*pair, buffer=True)
+
         seconds = world.plan.timing.election_min
         for pair in pairs:
-            world.schedule(seconds, "operator", lambda pair=pair: world.network.heal(*pair))  # type: ignore[misc]
+            world.schedule(seconds, "operator", partial(world.network.heal, *pair))
         for _ in range(6):
             reader = world.machines[self._rng.choice(side)]
-            self._later(seconds * self._rng.random(), lambda reader=reader: request_read_index(world, reader))  # type: ignore[misc]
+            self._later(seconds * self._rng.random(), partial(request_read_index, world, reader))
 
     def _transfer(self) -> Machine | None:
         """Ask the leader to hand over to another voter, and return that voter."""
         leader = current_leader(self._world)
         membership = self._members.committed
-        names = [each.name for each in membership.voters if each.name != leader.name] if leader and membership else []
-        if leader is None or not names:
+        if leader is None or not membership:
             return None
+
+        names = [voter.name for voter in membership.voters if voter.name != leader.name]
+        if not names:
+            return None
+
         name = self._rng.choice(names)
 
         def transfer(node: RaftNode) -> None:
@@ -152,8 +169,12 @@ class Operator:
     def _wipe(self, name: str) -> None:
         """Wipe a node, unless all nodes could then appear empty to the first one, which would create a new cluster."""
         first = self._world.plan.names[0]
-        machines = self._world.machines
-        with_log = {each.name for each in machines.values() if each.observer.last_entry[0] > 1 and each.name != name}
+        with_log = set()
+        for machine in self._world.machines.values():
+            last_index, _ = machine.observer.last_entry
+            if last_index > 1 and machine.name != name:
+                with_log.add(machine.name)
+
         if name == first:
             self._witnesses = with_log
         if first in with_log or with_log & self._witnesses:

@@ -114,6 +114,6 @@ def disable_membership_guard(guard: str) -> Iterator[None]:
     edits: dict[tuple[type | ModuleType, str], list[tuple[str, str]]] = {}
     for target, name, old, new in (MEMBERSHIP_GUARDS | DIRECTED_GUARDS)[guard]:
         edits.setdefault((target, name), []).append((old, new))
-    patches: list[Patch] = [edited(target, name, each) for (target, name), each in edits.items()]
+    patches: list[Patch] = [edited(target, name, changes) for (target, name), changes in edits.items()]
     with patched(patches), patched_handlers(patches):
         yield

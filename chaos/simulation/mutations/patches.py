@@ -25,10 +25,12 @@ def edited(target: type | ModuleType, name: str, edits: Sequence[tuple[str, str]
         if old not in source:
             raise ValueError(f"{function.__qualname__} does not contain {old!r}")
         source = source.replace(old, new)
+
     # The function is compiled in a class, and keeps its original closure, so that `super()` works.
     code = compile("class Edited:\n" + textwrap.indent(source, "    "), f"<edited {name}>", "exec")
     for inner_name in ("Edited", name):
-        code = next(each for each in code.co_consts if isinstance(each, CodeType) and each.co_name == inner_name)
+        nested = (constant for constant in code.co_consts if isinstance(constant, CodeType))
+        code = next(inner for inner in nested if inner.co_name == inner_name)
     replacement = FunctionType(code, function.__globals__, name, function.__defaults__, function.__closure__)
     return target, name, property(replacement) if isinstance(original, property) else replacement
 

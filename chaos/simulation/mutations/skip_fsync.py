@@ -32,7 +32,8 @@ def skip_fsync(removal: FsyncRemoval) -> Iterator[None]:
     """Recompile the function that contains an fsync call without that call, for the duration of the context."""
     module = importlib.import_module(removal.path.removesuffix(".py").replace("/", "."))
     lines = (PROJECT_ROOT / removal.path).read_text().splitlines(keepends=True)
-    indent = lines[removal.first_line - 1][: -len(lines[removal.first_line - 1].lstrip())]
+    first_line = lines[removal.first_line - 1]
+    indent = first_line.removesuffix(first_line.lstrip())
     lines[removal.first_line - 1 : removal.last_line] = [
         f"{indent}pass\n",
         *["\n"] * (removal.last_line - removal.first_line),
@@ -41,6 +42,7 @@ def skip_fsync(removal: FsyncRemoval) -> Iterator[None]:
     function: object = module
     for name in qualified_name.split("."):
         function = getattr(function, name)
+
     function = getattr(function, "__func__", function)
     assert isinstance(function, FunctionType)
     original = function.__code__

@@ -49,21 +49,22 @@ def _time_ms(record: AuditRecord) -> int:
 def replay(trace: Trace, detector: ActivityDetector) -> Iterator[tuple[int, Alarm]]:
     """Yield each alarm with its time."""
     tags = defaultdict[tuple[str, str], list[Event]](list)
-    for interval, group in groupby([*trace.history, *trace.records], lambda each: _time_ms(each) // INTERVAL_MS):
+    for interval, group in groupby([*trace.history, *trace.records], lambda record: _time_ms(record) // INTERVAL_MS):
         now_ms = (interval + 1) * INTERVAL_MS
         records = [*group]
         alarms = list[Alarm]()
-        for each in records:
-            if each.type.startswith("tag.") and RELEASE_TAG.fullmatch(each.tag):
-                origin = (each.principal, each.address, each.region)
-                subject = (each.repository, each.tag)
+        for record in records:
+            if record.type.startswith("tag.") and RELEASE_TAG.fullmatch(record.tag):
+                origin = (record.principal, record.address, record.region)
+                subject = (record.repository, record.tag)
                 event = Event(
-                    0, 0, _time_ms(each), each.type, *origin, *subject, each.digest, each.previous, "", "", b""
+                    0, 0, _time_ms(record), record.type, *origin, *subject, record.digest, record.previous, "", "", b""
                 )
-                if each.type == "tag.set" and now_ms > START_MS:
+                if record.type == "tag.set" and now_ms > START_MS:
                     alarms += detector.observe_tag(event, tags[subject][:TAG_EVENTS], 0)
                 tags[subject].insert(0, event)
-        for summary in summarize(each for each in records if now_ms > START_MS and not each.type.startswith("blob.")):
+        activity = (record for record in records if now_ms > START_MS and not record.type.startswith("blob."))
+        for summary in summarize(activity):
             alarms += detector.observe(summary, now_ms)
         yield from ((now_ms, alarm) for alarm in alarms)
 
@@ -74,28 +75,30 @@ def evaluate(trace: Trace, learning_ms: int = WEEK_MS) -> Evaluation:
     delays = dict[Attack, float | None].fromkeys(trace.attacks)
     false_alarms = []
     for time_ms, alarm in replay(trace, detector):
-        own = (each for each in trace.attacks if each.principal == alarm[1])
-        attacks = [each for each in own if each.start_ms <= time_ms <= each.end_ms + 2 * INTERVAL_MS]
-        false_alarms += [] if attacks else [alarm]
+        signal, principal, _ = alarm
+        own = (attack for attack in trace.attacks if attack.principal == principal)
+        attacks = [attack for attack in own if attack.start_ms <= time_ms <= attack.end_ms + 2 * INTERVAL_MS]
+        if not attacks:
+            false_alarms.append(alarm)
         for attack in attacks:
-            if attack.kind == alarm[0] and delays[attack] is None:
+            if attack.kind == signal and delays[attack] is None:
                 delays[attack] = (time_ms - attack.start_ms) / 1000
 
     start_ms = START_MS + learning_ms
     end_ms = START_MS + trace.days * DAY_MS
-    observed_ms = sum(end_ms - max(start_ms, each.first_ms) for each in detector.profiles.values())
+    observed_ms = sum(end_ms - max(start_ms, profile.first_ms) for profile in detector.profiles.values())
     return Evaluation(delays, false_alarms, (end_ms - start_ms) / DAY_MS, observed_ms / DAY_MS)
 
 
 def format_results(results: Sequence[Evaluation]) -> str:
     """Return tables of the detection by kind and by variant, and of the false alarms."""
-    attacks = sorted(
-        ((attack, delay) for each in results for attack, delay in each.delays.items()),
-        key=lambda each: (SIGNALS.index(each[0].kind), each[0].is_subtle, each[0].variant),
-    )
-    false = Counter(signal for each in results for signal, _, _ in each.false_alarms)
-    principal_days = sum(each.principal_days for each in results)
-    days = sum(each.days for each in results)
+    attacks: list[tuple[Attack, float | None]] = []
+    false = Counter[str]()
+    for result in results:
+        attacks += result.delays.items()
+        false.update(signal for signal, _, _ in result.false_alarms)
+    principal_days = sum(result.principal_days for result in results)
+    days = sum(result.days for result in results)
     lines = ["| kind | plain attacks detected | subtle attacks detected | false alarms | per principal and day |"]
     lines.append("| --- | ---: | ---: | ---: | ---: |")
     for kind in (*SIGNALS, "all"):
@@ -106,13 +109,17 @@ def format_results(results: Sequence[Evaluation]) -> str:
 
     lines += ["", f"That is {false.total() / days:.1f} false alarms per day for the whole cluster.", ""]
     lines += ["| kind | attack | subtle | detected | median delay (min) |", "| --- | --- | --- | ---: | ---: |"]
-    for (kind, is_subtle, variant), group in groupby(attacks, lambda e: (e[0].kind, e[0].is_subtle, e[0].variant)):
-        delays = [delay for _, delay in group]
-        found = [each / 60 for each in delays if each is not None]
+    by_variant = defaultdict[tuple[int, bool, str], list[float | None]](list)
+    for attack, delay in attacks:
+        by_variant[SIGNALS.index(attack.kind), attack.is_subtle, attack.variant].append(delay)
+
+    for (position, is_subtle, variant), delays in sorted(by_variant.items()):
+        kind = SIGNALS[position]
+        found = [delay / 60 for delay in delays if delay is not None]
         median = f"{statistics.median(found):.0f}" if found else "-"
         lines.append(f"| {kind} | {variant} | {'yes' if is_subtle else 'no'} | {_share(delays)} | {median} |")
     return "\n".join(lines)
 
 
 def _share(delays: Sequence[float | None]) -> str:
-    return f"{sum(each is not None for each in delays)} of {len(delays)}"
+    return f"{sum(delay is not None for delay in delays)} of {len(delays)}"

@@ -12,6 +12,7 @@ import math
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import msgspec
 
@@ -70,6 +71,13 @@ class _Client:
         return _Client(self.name, region or self.region, network or self.network, self.team)
 
 
+class _Release(NamedTuple):
+    time: float
+    client: _Client
+    repository: str
+    tag: str
+
+
 @dataclass
 class _Generator:
     rng: random.Random
@@ -77,7 +85,7 @@ class _Generator:
     rows: list[tuple[float, AuditRecord]] = field(default_factory=list)
     attacks: list[Attack] = field(default_factory=list)
     groups: dict[str, list[_Client]] = field(default_factory=dict)
-    releases: list[tuple[float, _Client, str, str]] = field(default_factory=list)
+    releases: list[_Release] = field(default_factory=list)
     outage: tuple[float, float] = (0.0, 0.0)  # During this time, the clients of region eu use region us.
 
     def emit(self, time: float, client: _Client, type_: str, repository: str = "", tag: str = "") -> None:
@@ -135,126 +143,139 @@ class _Generator:
         return client
 
 
-def _ci_robot(g: _Generator, number: int, first_day: int) -> None:
+def _ci_robot(trace: _Generator, number: int, first_day: int) -> None:
     """Builds, merge queues, a nightly job and releases. Every fifth robot runs on a hosted service's many networks."""
-    rng = g.rng
-    home = g.join("ci", f"robot:ci-{number}", number, 10, first_day)
+    rng = trace.rng
+    home = trace.join("ci", f"robot:ci-{number}", number, 10, first_day)
     own = PRODUCTS[home.team]
-    pools = [g.public_network() for _ in range(12 if number % 5 == 4 else 0)]
-    for time in g.times(home.region, rng.uniform(5, 25), first_day):
-        client = home.at(g.nearby(pools[min(int(rng.expovariate(0.35)), 11)])) if pools else home
+    pools = [trace.public_network() for _ in range(12 if number % 5 == 4 else 0)]
+    for time in trace.times(home.region, rng.uniform(5, 25), first_day):
+        client = home.at(trace.nearby(pools[min(int(rng.expovariate(0.35)), 11)])) if pools else home
         for _ in range(rng.randrange(5, 30) if rng.random() < 0.03 else 1):
             at = time + rng.uniform(0, 5 * MINUTE)
             repository = own[min(int(rng.expovariate(0.2)), 23)]
-            g.emit(at, client, "login.succeeded")
-            g.pull(at, client, [*rng.sample(BASE_IMAGES, 2), repository], MINUTE)
-            g.emit(at + 200, client, "blob.pushed", repository)
+            trace.emit(at, client, "login.succeeded")
+            trace.pull(at, client, [*rng.sample(BASE_IMAGES, 2), repository], MINUTE)
+            trace.emit(at + 200, client, "blob.pushed", repository)
             for tag in (f"sha-{rng.getrandbits(28):07x}", rng.choice(("latest", "main"))):
-                g.emit(at + 210, client, "tag.set", repository, tag)
+                trace.emit(at + 210, client, "tag.set", repository, tag)
         if rng.random() < 0.05:
-            g.delete(time + 600, client, own, rng.randrange(1, 5), 10)  # The images of a merged branch.
+            trace.delete(time + 600, client, own, rng.randrange(1, 5), 10)  # The images of a merged branch.
         if rng.random() < 0.004:
-            g.deny(time, client, [rng.choice(REPOSITORIES)], rng.randrange(3, 30), 5 * MINUTE)  # A wrong pipeline.
+            trace.deny(time, client, [rng.choice(REPOSITORIES)], rng.randrange(3, 30), 5 * MINUTE)  # A wrong pipeline.
 
-    for day in range(first_day, g.days if number % 2 else 0):
-        g.pull(day * DAY + 2 * HOUR, home, [*BASE_IMAGES, *own[: rng.randrange(16, 25)]], 20 * MINUTE)
-        g.emit(day * DAY + 3 * HOUR, home, "tag.set", own[0], "nightly")
+    for day in range(first_day, trace.days if number % 2 else 0):
+        trace.pull(day * DAY + 2 * HOUR, home, [*BASE_IMAGES, *own[: rng.randrange(16, 25)]], 20 * MINUTE)
+        trace.emit(day * DAY + 3 * HOUR, home, "tag.set", own[0], "nightly")
     for repository in own[number // 12 * 3 :][:3]:
-        _releases(g, home, repository, first_day * DAY if first_day else -HISTORY_DAYS * DAY)
+        _releases(trace, home, repository, first_day * DAY if first_day else -HISTORY_DAYS * DAY)
 
 
-def _releases(g: _Generator, client: _Client, repository: str, time: float) -> None:
+def _releases(trace: _Generator, client: _Client, repository: str, time: float) -> None:
     """Each release also moves the tags of its minor and major version. A few are pushed again, mostly soon."""
-    rng = g.rng
+    rng = trace.rng
     minor = 0
     patch = 0
     prefix = rng.choice(("", "v"))
     suffix = rng.choice(("", "", "", "-alpine"))
-    while (time := time + rng.expovariate(1 / (9 * DAY))) < g.days * DAY:
+    while (time := time + rng.expovariate(1 / (9 * DAY))) < trace.days * DAY:
         minor, patch = (minor + 1, 0) if rng.random() < 0.25 else (minor, patch + 1)
         release = f"{prefix}1.{minor}.{patch}{suffix}"
         for tag in (release, f"{prefix}1.{minor}{suffix}", f"{prefix}1{suffix}", "stable"):
-            g.emit(time, client, "tag.set", repository, tag)
-        g.releases.append((time, client, repository, release))
+            trace.emit(time, client, "tag.set", repository, tag)
+        trace.releases.append(_Release(time, client, repository, release))
         if (chance := rng.random()) < 0.08:
             delay = rng.uniform(2, 20) * DAY if chance < 0.01 else rng.uniform(0.1, 5) * HOUR
-            g.emit(time + delay, client, "tag.set", repository, release)
+            trace.emit(time + delay, client, "tag.set", repository, release)
 
 
-def _cluster(g: _Generator, number: int, first_day: int) -> None:
+def _cluster(trace: _Generator, number: int, first_day: int) -> None:
     """The nodes of one cluster share a credential. An upgrade of the cluster pulls everything again."""
-    rng = g.rng
-    home = g.join("cluster", f"robot:cluster-{number}", number, 20, first_day)
+    rng = trace.rng
+    home = trace.join("cluster", f"robot:cluster-{number}", number, 20, first_day)
     deployed = rng.sample(REPOSITORIES, rng.randrange(8, 70))
-    subnets = [home.network, g.nearby(home.network)]
-    for time in g.times(home.region, 20, first_day, at_night=0.5):
-        g.pull(time, home.at(rng.choice(subnets)), [rng.choice(deployed)] * rng.randrange(1, 8), 2 * MINUTE)
+    subnets = [home.network, trace.nearby(home.network)]
+    for time in trace.times(home.region, 20, first_day, at_night=0.5):
+        trace.pull(time, home.at(rng.choice(subnets)), [rng.choice(deployed)] * rng.randrange(1, 8), 2 * MINUTE)
         if (chance := rng.random()) < 0.05:  # A node joins, sometimes in a new subnet.
-            subnets += [g.nearby(home.network)] if chance < 0.003 else []
-            g.pull(time, home.at(subnets[-1]), rng.sample(deployed, len(deployed) // 4), 3 * MINUTE)
+            if chance < 0.003:
+                subnets.append(trace.nearby(home.network))
+            trace.pull(time, home.at(subnets[-1]), rng.sample(deployed, len(deployed) // 4), 3 * MINUTE)
         elif chance < 0.053:
-            g.pull(time, home, deployed * 3, 40 * MINUTE)
+            trace.pull(time, home, deployed * 3, 40 * MINUTE)
         elif chance < 0.06:
             deployed.append(rng.choice(REPOSITORIES))
     if home.region == "us" and not first_day:  # These clusters take over the workloads of the failed region.
-        g.pull(g.outage[0] + 5 * MINUTE, home, rng.sample(REPOSITORIES, 25), 15 * MINUTE)
+        trace.pull(trace.outage[0] + 5 * MINUTE, home, rng.sample(REPOSITORIES, 25), 15 * MINUTE)
 
 
-def _developer(g: _Generator, number: int, first_day: int) -> None:
+def _developer(trace: _Generator, number: int, first_day: int) -> None:
     """Work in the office, at home with a changing address, sometimes in a cafe, and for some on one trip."""
-    rng = g.rng
-    office = g.join("developer", f"user:dev-{number}", number, 30, first_day)
+    rng = trace.rng
+    office = trace.join("developer", f"user:dev-{number}", number, 30, first_day)
     own = PRODUCTS[office.team]
-    homes = [g.public_network()]
+    home = trace.public_network()
     remote = rng.choice((0.1, 0.4, 0.6, 1.0))
-    trip = rng.randrange(g.days) if rng.random() < g.days / 150 else -10
-    away = office.at(g.public_network(), rng.choice(REGIONS))
+    trip = rng.randrange(trace.days) if rng.random() < trace.days / 150 else -10
+    away = office.at(trace.public_network(), rng.choice(REGIONS))
     places = []
-    for day in range(g.days):
+    for day in range(trace.days):
         chance = rng.random()
-        homes.append(g.public_network() if chance < 0.01 else g.nearby(homes[-1]) if chance < 0.15 else homes[-1])
-        usual = office.at(homes[-1]) if rng.random() < remote else office
-        places.append(away if trip <= day < trip + 4 else office.at(g.public_network()) if chance > 0.98 else usual)
+        if chance < 0.01:
+            home = trace.public_network()
+        elif chance < 0.15:
+            home = trace.nearby(home)
 
-    for time in g.times(office.region, rng.uniform(0.5, 6), first_day):
+        place = office.at(home) if rng.random() < remote else office
+        if trip <= day < trip + 4:
+            place = away
+        elif chance > 0.98:
+            place = office.at(trace.public_network())
+        places.append(place)
+
+    for time in trace.times(office.region, rng.uniform(0.5, 6), first_day):
         client = places[int(time // DAY)]
         chance = rng.random()
-        g.emit(time, client, "login.succeeded")
-        g.pull(time, client, rng.sample([*own, *BASE_IMAGES], rng.randrange(1, 4)), MINUTE)
+        trace.emit(time, client, "login.succeeded")
+        trace.pull(time, client, rng.sample([*own, *BASE_IMAGES], rng.randrange(1, 4)), MINUTE)
         if chance < 0.03:
-            g.pull(time, client, rng.sample([*own, *BASE_IMAGES], rng.randrange(8, 25)), 4 * MINUTE)  # A whole stack.
+            trace.pull(
+                time, client, rng.sample([*own, *BASE_IMAGES], rng.randrange(8, 25)), 4 * MINUTE
+            )  # A whole stack.
         elif chance < 0.07:
-            g.deny(time, client, rng.choice(([], [rng.choice(REPOSITORIES)])), rng.randrange(1, 6), 2 * MINUTE)
+            trace.deny(time, client, rng.choice(([], [rng.choice(REPOSITORIES)])), rng.randrange(1, 6), 2 * MINUTE)
         elif chance < 0.08:
-            g.delete(time, client, own[:2], int(rng.paretovariate(1.2) * 2) % 80, 5 * MINUTE)
+            trace.delete(time, client, own[:2], int(rng.paretovariate(1.2) * 2) % 80, 5 * MINUTE)
         elif chance < 0.2:
-            g.emit(time + 300, client, "tag.set", rng.choice(own), f"dev-{number}")
+            trace.emit(time + 300, client, "tag.set", rng.choice(own), f"dev-{number}")
 
 
-def _services(g: _Generator) -> None:
+def _services(trace: _Generator) -> None:
     """A mirror, a scanner, a weekly cleanup job, retention, anonymous pulls, and a credential that expires."""
-    rng = g.rng
+    rng = trace.rng
     mirror, scanner, cleanup, expired = (
-        g.join(name, f"robot:{name}", number, 40, 0)
+        trace.join(name, f"robot:{name}", number, 40, 0)
         for number, name in enumerate(("mirror", "scanner", "cleanup", "legacy"))
     )
-    expiry = rng.uniform(0.4, 0.9) * g.days * DAY
-    for day in range(g.days):
+    expiry = rng.uniform(0.4, 0.9) * trace.days * DAY
+    for day in range(trace.days):
         for hour in (0, 6, 12, 18):
-            g.pull(day * DAY + hour * HOUR, mirror, REPOSITORIES[: 200 + 2 * day], 8 * MINUTE)
-        g.delete(day * DAY + HOUR, _Client("system:retention", "eu", ""), REPOSITORIES, rng.randrange(200), MINUTE)
+            trace.pull(day * DAY + hour * HOUR, mirror, REPOSITORIES[: 200 + 2 * day], 8 * MINUTE)
+        trace.delete(day * DAY + HOUR, _Client("system:retention", "eu", ""), REPOSITORIES, rng.randrange(200), MINUTE)
         if day % 7 == 5:
-            g.pull(day * DAY + 4 * HOUR, scanner, REPOSITORIES, 90 * MINUTE)
+            trace.pull(day * DAY + 4 * HOUR, scanner, REPOSITORIES, 90 * MINUTE)
         if day % 7 == 6:
-            g.delete(day * DAY + 3 * HOUR, cleanup, REPOSITORIES, int(rng.lognormvariate(6, 0.4)), 15 * MINUTE)
+            trace.delete(day * DAY + 3 * HOUR, cleanup, REPOSITORIES, int(rng.lognormvariate(6, 0.4)), 15 * MINUTE)
 
-    for time in g.times("us", 150, at_night=0.7):
-        g.pull(time, _Client("anonymous", rng.choice(REGIONS), g.public_network()), [rng.choice(BASE_IMAGES)], 1)
-    for hour in range(24 * g.days):
+    for time in trace.times("us", 150, at_night=0.7):
+        trace.pull(
+            time, _Client("anonymous", rng.choice(REGIONS), trace.public_network()), [rng.choice(BASE_IMAGES)], 1
+        )
+    for hour in range(24 * trace.days):
         if hour * HOUR < expiry or hour * HOUR > expiry + 2 * DAY:
-            g.pull(hour * HOUR, expired, PRODUCTS[expired.team][:2], MINUTE)
+            trace.pull(hour * HOUR, expired, PRODUCTS[expired.team][:2], MINUTE)
         else:
-            g.deny(hour * HOUR, expired, [], 60, HOUR)
+            trace.deny(hour * HOUR, expired, [], 60, HOUR)
 
 
 _VARIANTS = (  # The kind, the variant, whether it is subtle, and the group whose credential was stolen.
@@ -297,33 +318,34 @@ _VOLUMES = {  # The number of repositories, images or requests, and the duration
 }
 
 
-def _attack(g: _Generator, kind: str, variant: str, is_subtle: bool, group: str) -> None:
+def _attack(trace: _Generator, kind: str, variant: str, is_subtle: bool, group: str) -> None:
     """Add an attack after the first 30 % of the trace. Unless it is about a place, it comes from the usual one."""
-    rng = g.rng
+    rng = trace.rng
     count, seconds = _VOLUMES.get(variant, (4, 20 * MINUTE))
-    time = rng.uniform(0.3 * g.days * DAY, g.days * DAY - seconds)
-    client = rng.choice(g.groups[group])
+    time = rng.uniform(0.3 * trace.days * DAY, trace.days * DAY - seconds)
+    client = rng.choice(trace.groups[group])
     if kind == "mass-pull":
-        g.pull(time, client, rng.sample(REPOSITORIES, count), seconds)
+        trace.pull(time, client, rng.sample(REPOSITORIES, count), seconds)
     elif kind == "mass-delete":
-        g.delete(time, client, PRODUCTS[client.team], count, seconds)
+        trace.delete(time, client, PRODUCTS[client.team], count, seconds)
     elif kind == "denials":
-        g.deny(time, client, [] if "password" in variant else REPOSITORIES, count, seconds)
+        trace.deny(time, client, [] if "password" in variant else REPOSITORIES, count, seconds)
     elif kind == "release-moved":
         low, high = (2, 5) if "five" in variant else (30, math.inf)
-        _, client, repository, tag = rng.choice([each for each in g.releases if low < (time - each[0]) / DAY < high])
+        candidates = [release for release in trace.releases if low < (time - release.time) / DAY < high]
+        _, client, repository, tag = rng.choice(candidates)
         if "deleted" in variant:
-            g.emit(time, client, "tag.deleted", repository, tag)
-        g.emit(time + MINUTE, client, "tag.set", repository, tag)
+            trace.emit(time, client, "tag.deleted", repository, tag)
+        trace.emit(time + MINUTE, client, "tag.set", repository, tag)
     else:
         if "failover" in variant:
-            time = rng.uniform(g.outage[0], g.outage[1] - seconds)
-        network = g.nearby(client.network) if "nearby" in variant else g.public_network()
-        others = [each for each in REGIONS if each != client.region]
+            time = rng.uniform(trace.outage[0], trace.outage[1] - seconds)
+        network = trace.nearby(client.network) if "nearby" in variant else trace.public_network()
+        others = [region for region in REGIONS if region != client.region]
         place = client.at(network, rng.choice(others) if kind == "new-region" else "")
-        g.pull(time, place, rng.sample(PRODUCTS[client.team], count), seconds)
+        trace.pull(time, place, rng.sample(PRODUCTS[client.team], count), seconds)
     start_ms = START_MS + int(1000 * time)
-    g.attacks.append(Attack(kind, variant, is_subtle, client.name, start_ms, start_ms + int(1000 * seconds)))
+    trace.attacks.append(Attack(kind, variant, is_subtle, client.name, start_ms, start_ms + int(1000 * seconds)))
 
 
 def _with_digests(records: Sequence[AuditRecord]) -> Iterator[AuditRecord]:
@@ -344,16 +366,16 @@ def _with_digests(records: Sequence[AuditRecord]) -> Iterator[AuditRecord]:
 
 def generate(seed: int, days: int = 30) -> Trace:
     """Return the trace of a seed. It has two attacks of each variant, and needs at least three days."""
-    g = _Generator(random.Random(seed), days)
-    outage = (int(g.rng.uniform(0.45, 0.85) * days) * 24 + 9) * HOUR
-    g.outage = (outage, outage + 5 * HOUR)
+    trace = _Generator(random.Random(seed), days)
+    outage = (int(trace.rng.uniform(0.45, 0.85) * days) * 24 + 9) * HOUR
+    trace.outage = (outage, outage + 5 * HOUR)
     for add, count in ((_ci_robot, 24), (_cluster, 21), (_developer, 50)):
         for number in range(count):  # The last eighth of each group joins later.
-            add(g, number, g.rng.randrange(1, days) if number >= count - count // 8 else 0)
-    _services(g)
+            add(trace, number, trace.rng.randrange(1, days) if number >= count - count // 8 else 0)
+    _services(trace)
     for variant in _VARIANTS * 2:
-        _attack(g, *variant)
-    rows = sorted((row for row in g.rows if row[0] < days * DAY), key=lambda row: row[0])
+        _attack(trace, *variant)
+    rows = sorted((row for row in trace.rows if row[0] < days * DAY), key=lambda row: row[0])
     records = [*_with_digests([record for _, record in rows])]
     older = sum(time < 0 for time, _ in rows)
-    return Trace(records[:older], records[older:], sorted(g.attacks, key=lambda each: each.start_ms), days)
+    return Trace(records[:older], records[older:], sorted(trace.attacks, key=lambda attack: attack.start_ms), days)

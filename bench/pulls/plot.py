@@ -9,7 +9,13 @@ from xml.etree.ElementTree import Element, SubElement
 from bench.pulls.parameters import PullPattern
 from bench.pulls.replay import ReplayTotals
 
-WIDTH, LABEL_WIDTH, VALUE_WIDTH, LINE_HEIGHT, GAP, MARGIN = 900, 110, 70, 22, 26, 20  # In pixels.
+# All sizes are in pixels.
+WIDTH = 900
+LABEL_WIDTH = 110
+VALUE_WIDTH = 70
+LINE_HEIGHT = 22
+GAP = 26
+MARGIN = 20
 COLORS = dict(
     zip(PullPattern, ("#d9480f", "#f59f00", "#fcc419", "#37b24d", "#1098ad", "#4263eb", "#adb5bd"), strict=True)
 )

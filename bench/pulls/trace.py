@@ -17,7 +17,10 @@ from typing import TypeVar
 
 from bench.pulls.parameters import PARAMETERS, PullPattern, TraceParameters
 
-DAY, HOUR, MINUTE = 86_400.0, 3600.0, 60.0  # The generator works in seconds. Only the finished events use milliseconds.
+# The generator works in seconds. Only the finished events use milliseconds.
+DAY = 86_400.0
+HOUR = 3600.0
+MINUTE = 60.0
 _NORMAL = NormalDist()
 
 T = TypeVar("T")

@@ -84,8 +84,11 @@ def _check_cluster(client: ApiClient) -> Iterator[Finding]:
     if client.config is None:
         yield Finding("hint", "node", "no disk or settings were checked", "Run this on each node, with --config.")
     if status.has_quorum:
-        with suppress(RequestFailed, ApiError):
+        try:
             yield from _check_data(client)
+        except (RequestFailed, ApiError) as error:
+            problem = f"the blobs and backups were not checked completely ({error.message})"
+            yield Finding("warning", "blobs", problem, "Run this again, or run `meridian cluster blobs`.")
 
 
 def _check_stopped_member(config: Config) -> Iterator[Finding]:

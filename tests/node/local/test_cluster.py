@@ -15,6 +15,7 @@ from node.client import connection
 from node.client.local_cluster import LocalClusterError, RegionDirectory
 from node.local import cluster as local_cluster
 from node.local.cluster import LocalCluster, stop, wait_ready
+from node.local.members import LocalMembership
 from node.local.up import foreground_pid
 from node.runtime.alarm import raise_alarm
 
@@ -95,7 +96,7 @@ def test_commands_prefer_a_region_that_has_not_halted(tmp_path: Path, monkeypatc
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(connection, "environment", dict)
     monkeypatch.setattr(RegionDirectory, "supervisor_pid", lambda _: 1)
-    regions = LocalCluster.from_environment({}).regions
+    regions = LocalMembership.load_or_create(LocalCluster.from_environment({})).cluster.regions
     for region in regions:
         region.data.mkdir(parents=True)
         region.configure("")

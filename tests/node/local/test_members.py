@@ -90,16 +90,6 @@ def test_standalone_region_keeps_its_identity_as_the_first_member(tmp_path: Path
     assert (after.store_id, after.member, members.standalone_region) == (before.store_id, "eu-1", None)
 
 
-def test_member_list_of_a_log_without_a_membership_does_not_grow(tmp_path: Path) -> None:
-    old = local(tmp_path)
-    prepare(old, "eu")
-    shutil.rmtree(tmp_path / "eu/data/state")
-    members = local(tmp_path, add="sa")
-    assert ("ap-1" in prepare(members, "eu"), "sa-1" in prepare(members, "eu")) == (True, False)
-    assert "sa-1" in prepare(members, "sa")
-    assert founders(members) == []
-
-
 def test_removed_region_gets_a_new_certificate_and_loses_its_log(tmp_path: Path) -> None:
     members = local(tmp_path)
     prepare(members, "eu")

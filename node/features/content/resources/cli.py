@@ -121,7 +121,8 @@ def get(client: ApiClient, kind: str | None, name: str | None, output: str, as_j
         rows = [row_of(known, kind=known.name, description=_first_sentence(known.schema)) for known in kinds]
     else:
         if name is None:
-            items = list(client.items(api.list_resources, api.ResourcesQuery(kind=kind)))
+            resources = client.items(api.list_resources, api.ResourcesQuery(kind=kind))
+            items = list(resources)
         else:
             items = [client.call(api.get_resource, api.ResourceQuery(kind=kind, name=name))]
         columns = ["kind", "name", "owner", "version", "updated", "updated by"]

@@ -71,9 +71,8 @@ class _MemberState:
 
     def is_lost(self, now: float) -> bool:
         """Return whether the member is excluded, or has been unresponsive for too long."""
-        return self.excluded or (
-            self.unresponsive_since is not None and now - self.unresponsive_since >= UNRESPONSIVE_SECONDS
-        )
+        is_unresponsive = self.unresponsive_since is not None and now - self.unresponsive_since >= UNRESPONSIVE_SECONDS
+        return self.excluded or is_unresponsive
 
 
 class WriteQuorum:
@@ -116,6 +115,7 @@ class WriteQuorum:
                 if state.backoff_until <= now:
                     state.backoff_until = now + self._response_seconds
                     requests[state.candidate.member] = set()
+
         available = [state for state in self._members.values() if state.backoff_until <= now and not state.excluded]
         available.sort(key=lambda state: state.candidate.rank)
         in_progress = [state for state in self._members.values() if not state.failures and now < state.late_at]
@@ -124,7 +124,8 @@ class WriteQuorum:
             covered = self._pending[sample].union(
                 state.candidate.region for state in in_progress if sample in state.requested
             )
-            for state in sorted(available, key=lambda state: (state.is_deprioritized, sample not in state.recorded)):  # noqa: B023
+            preferred = sorted(available, key=lambda state: (state.is_deprioritized, sample not in state.recorded))  # noqa: B023
+            for state in preferred:
                 region = state.candidate.region
                 is_eligible = region not in covered and sample not in state.requested
                 if is_eligible and (len(covered) < self._copies or sample in state.unconfirmed):
@@ -132,9 +133,11 @@ class WriteQuorum:
                     state.requested |= group
                     state.late_at = now + self._response_seconds
                     requests[state.candidate.member] |= group
-        return {
-            member: [digest for digest in self._locations if digest in subset] for member, subset in requests.items()
-        }
+
+        return {member: self._in_push_order(blobs) for member, blobs in requests.items()}
+
+    def _in_push_order(self, blobs: set[Digest]) -> list[Digest]:
+        return [digest for digest in self._locations if digest in blobs]
 
     def on_response(
         self,
@@ -157,12 +160,15 @@ class WriteQuorum:
         state.reason = reason
         state.responded_at = now
         state.late_at = now + self._response_seconds  # The requests for a large image are sent one after another.
-        state.stored.update({*stored} & {*requested})
-        for digest in {*stored} & {*requested} & self._pending.keys():
+
+        confirmed = set(stored).intersection(requested)
+        state.stored.update(confirmed)
+        for digest in confirmed & self._pending.keys():
             regions = self._pending[digest]
             regions.add(state.candidate.region)
             if len(regions) >= self._copies:
                 del self._pending[digest]
+
         if progressed or len(stored) >= len(requested):
             state.failures = 0
             state.backoff_until = now
@@ -179,15 +185,18 @@ class WriteQuorum:
         state = self._members[member]
         state.requested.difference_update(requested)
         state.unconfirmed.update(requested, state.stored)
+
         revoked = state.stored
         state.stored = set()
         for digest in revoked:
             regions = _confirmed_regions(self._members.values(), digest)
             if len(regions) < self._copies:
                 self._pending[digest] = regions
+
         state.reason = reason
         state.excluded = excluded
-        state.unresponsive_since = now if state.unresponsive_since is None else state.unresponsive_since
+        if state.unresponsive_since is None:
+            state.unresponsive_since = now
         self._back_off(state, now)
 
     def is_impossible(self, now: float) -> bool:
@@ -197,13 +206,16 @@ class WriteQuorum:
 
     def next_wakeup(self, now: float) -> float:
         """Return the next time at which a backoff or timeout expires, or infinity if there is none."""
-        states = [entry for entry in self._members.values() if not entry.excluded]
-        times = [entry.backoff_until for entry in states]
-        times += [entry.late_at for entry in states if entry.requested]
-        times += [
-            entry.unresponsive_since + UNRESPONSIVE_SECONDS for entry in states if entry.unresponsive_since is not None
-        ]
-        return min((entry for entry in times if entry > now), default=float("inf"))
+        times = []
+        for state in self._members.values():
+            if state.excluded:
+                continue
+            times.append(state.backoff_until)
+            if state.requested:
+                times.append(state.late_at)
+            if state.unresponsive_since is not None:
+                times.append(state.unresponsive_since + UNRESPONSIVE_SECONDS)
+        return min((time for time in times if time > now), default=float("inf"))
 
     def missing_copies(self, now: float) -> list[MissingCopies]:
         """Return the blobs that each member is missing.
@@ -214,21 +226,15 @@ class WriteQuorum:
         below_quorum = self._below_quorum(now)
         for name, state in sorted(self._members.items()):
             region = state.candidate.region
-            assumed = (
-                set[Digest]() if state.excluded else state.recorded - state.unconfirmed - state.requested - state.stored
-            )
+            assumed: set[Digest] = set()
+            if not state.excluded:
+                assumed = state.recorded - state.unconfirmed - state.requested - state.stored
             missing = tuple(
                 digest for digest, regions in below_quorum.items() if region not in regions and digest not in assumed
             )
             if missing:
-                result.append(
-                    MissingCopies(
-                        name,
-                        region,
-                        missing,
-                        UNRESPONSIVE_REASON if state.stored.intersection(missing) else state.reason,
-                    )
-                )
+                reason = UNRESPONSIVE_REASON if state.stored.intersection(missing) else state.reason
+                result.append(MissingCopies(name, region, missing, reason))
         return result
 
     def _below_quorum(self, now: float) -> Mapping[Digest, set[str]]:
@@ -250,7 +256,7 @@ class WriteQuorum:
         groups = [set(self._pending)] if self._pending else []
         for state in self._members.values():
             for subset in (state.recorded, state.requested, state.unconfirmed, state.stored):
-                groups = [part for group in groups for part in (group & subset, group - subset) if part]
+                groups = _split_groups(groups, subset)
         return groups
 
     def _stale_members(self, now: float) -> list[_MemberState]:
@@ -264,6 +270,14 @@ class WriteQuorum:
     def _back_off(self, state: _MemberState, now: float) -> None:
         state.failures += 1
         state.backoff_until = now + backoff_seconds(state.failures, MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
+
+
+def _split_groups(groups: list[set[Digest]], subset: set[Digest]) -> list[set[Digest]]:
+    """Divide each group into the blobs inside and outside `subset`, and leave out the empty parts."""
+    parts = []
+    for group in groups:
+        parts += [group & subset, group - subset]
+    return [part for part in parts if part]
 
 
 def _confirmed_regions(states: Iterable[_MemberState], digest: Digest) -> set[str]:

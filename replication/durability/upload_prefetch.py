@@ -31,6 +31,8 @@ RETRY_SECONDS = 0.5
 # How long a prefetch may keep receiving after its upload is committed. It is extended if the rest should arrive in the
 # same time again.
 DRAIN_SECONDS = 1.0
+MAX_CONCURRENT_SLICES = 6  # Slices in flight or waiting for bandwidth, per upload. Enough for most round-trip times.
+MAX_SLICE_BYTES = 1024 * 1024  # Slices are buffered in memory, so their size is limited.
 
 log = logging.getLogger(__name__)
 
@@ -83,7 +85,7 @@ class _PrefetchState:
 
 
 class UploadPrefetcher:
-    """Runs the prefetched uploads of one node.
+    """Prefetches the uploads of other members to this node.
 
     The data is written to `uploads`, and ends up in `blobs` once the fetcher has adopted it.
     """
@@ -114,6 +116,7 @@ class UploadPrefetcher:
             return True
         if self.active_count >= MAX_PREFETCHES or self.stored_bytes >= MAX_STORED_BYTES:
             return False
+
         prefetch = self._prefetches.setdefault(remote_upload, _PrefetchState())
         prefetch.task = asyncio.get_running_loop().create_task(self._run(remote_upload, prefetch))
         return True
@@ -160,9 +163,11 @@ class UploadPrefetcher:
             await _drain(prefetch, prefetch.task, request.size_bytes)
             prefetch.task.cancel()
             await asyncio.wait({prefetch.task})
+
         with suppress(StoreError):
             if prefetch.upload_id and await self._blobs.stat(request.digest) == request.size_bytes:
-                await (await self._uploads.resume(prefetch.upload_id)).abort()
+                upload = await self._uploads.resume(prefetch.upload_id)
+                await upload.abort()
 
     async def _run(self, remote_upload: RemoteUpload, prefetch: _PrefetchState) -> None:
         try:
@@ -210,13 +215,10 @@ async def _drain(prefetch: _PrefetchState, task: asyncio.Task[None], size_bytes:
     while not task.done():
         before = prefetch.stored_bytes
         await asyncio.wait({task}, timeout=DRAIN_SECONDS)
-        if prefetch.stored_bytes - before < max(1, size_bytes - prefetch.stored_bytes):
+        received_bytes = prefetch.stored_bytes - before
+        missing_bytes = size_bytes - prefetch.stored_bytes
+        if received_bytes < max(1, missing_bytes):
             break
-
-
-MAX_CONCURRENT_SLICES = 6  # Slices in flight or waiting for bandwidth, per upload. Enough for most round-trip times.
-
-MAX_SLICE_BYTES = 1024 * 1024  # Slices are buffered in memory, so their size is limited.
 
 
 class RangedUploadSource(Protocol):
@@ -299,6 +301,7 @@ class ThrottledUploads:
                     in_flight.append((size_bytes, asyncio.get_running_loop().create_task(coroutine)))
                     start += size_bytes
                     continue
+
                 expected, task = in_flight[0]
                 if content := await task:
                     yield content

@@ -22,8 +22,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import filterfalse
-from typing import TYPE_CHECKING, Protocol, Self
+from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock, tracing
@@ -127,6 +126,11 @@ class FetcherStatus:
     waiting: int
 
 
+class _DeferredFetch(NamedTuple):
+    resume_at: float
+    request: BlobRequest
+
+
 class WorkSource(Protocol):
     """A source of blobs to fetch in the background, without a request from any reader."""
 
@@ -149,7 +153,10 @@ class ChainedWorkSource:
 
     def next(self) -> BlobRequest | None:
         """Return the next blob from the first source that has one."""
-        return next((request for work_source in self._work_sources if (request := work_source.next())), None)
+        for work_source in self._work_sources:
+            if request := work_source.next():
+                return request
+        return None
 
     def on_finished(self, digest: Digest, *, stored: bool, tried: bool = True) -> None:
         """Notify every source that a fetch has finished."""
@@ -195,7 +202,7 @@ class Fetcher:
         self._transfers: dict[Digest, Transfer] = {}
         self._prefetch_queue: deque[BlobRequest] = deque()
         self._copy_queue: dict[Digest, BlobRequest] = {}
-        self._deferred: deque[tuple[float, BlobRequest]] = deque()  # Each with the time at which it is due to resume.
+        self._deferred: deque[_DeferredFetch] = deque()
         self._tasks: dict[Transfer, asyncio.Task[None]] = {}  # Includes suspended transfers that are still stopping.
         self._blocking_tasks: dict[Digest, asyncio.Task[None]] = {}
 
@@ -212,12 +219,11 @@ class Fetcher:
     def status(self) -> FetcherStatus:
         """Counts of the work in progress."""
         transfers = self._transfers.values()
-        subscriptions = sum(len(transfer.subscriptions) for transfer in transfers)
         return FetcherStatus(
-            len(transfers),
-            subscriptions,
-            sum(active.requests_in_flight for active in transfers),
-            len(self._prefetch_queue),
+            transfers=len(transfers),
+            subscriptions=sum(len(transfer.subscriptions) for transfer in transfers),
+            requests_in_flight=sum(transfer.requests_in_flight for transfer in transfers),
+            waiting=len(self._prefetch_queue),
         )
 
     def report(self, pid: int, members: MemberReports) -> ReplicatorReport:
@@ -281,13 +287,11 @@ class Fetcher:
         for request in requests:
             if request.priority is Priority.POLICY and len(self._copy_queue) < MAX_PREFETCH_QUEUE:
                 self._copy_queue[request.digest] = request
-        requests = [request for request in requests if request.priority is not Priority.POLICY]
+
+        prefetches = [request for request in requests if request.priority is not Priority.POLICY]
         known = {*self._transfers, *(request.digest for request in self._prefetch_queue)}
-        self._prefetch_queue.extend(
-            request
-            for request in requests[: MAX_PREFETCH_QUEUE - len(self._prefetch_queue)]
-            if request.digest not in known
-        )
+        room = MAX_PREFETCH_QUEUE - len(self._prefetch_queue)
+        self._prefetch_queue.extend(request for request in prefetches[:room] if request.digest not in known)
         self.start_background()
 
     def delay_until(self, digest: Digest, task: asyncio.Task[None]) -> None:
@@ -314,9 +318,8 @@ class Fetcher:
 
     def _idle(self) -> list[Transfer]:
         """Return the idle transfers, ordered so that the last one is the first to be paused or suspended."""
-        return sorted(
-            (transfer for transfer in self._transfers.values() if transfer.idle), key=self._planned.__contains__
-        )
+        idle = [transfer for transfer in self._transfers.values() if transfer.idle]
+        return sorted(idle, key=lambda transfer: transfer in self._planned)
 
     def _is_full(self) -> bool:
         return len(self._transfers) >= MAX_TRANSFERS + BACKGROUND_TRANSFERS
@@ -329,9 +332,10 @@ class Fetcher:
         transfer.suspended = True
         self._tasks[transfer].cancel()
         self._remove(transfer)
+
         is_planned = transfer in self._planned
         if is_planned and len(self._deferred) < MAX_DEFERRED:
-            self._deferred.append((clock.monotonic() + DEFER_SECONDS, transfer.blob_request))
+            self._deferred.append(_DeferredFetch(clock.monotonic() + DEFER_SECONDS, transfer.blob_request))
         elif not is_planned and len(self._prefetch_queue) < MAX_PREFETCH_QUEUE:
             self._prefetch_queue.appendleft(transfer.blob_request)
         else:
@@ -347,11 +351,13 @@ class Fetcher:
         transfer = Transfer(
             request, self._source, self._advertised_sources(request), self._rebalance, limiter=self._limiter
         )
-        suspended = [task for other, task in self._tasks.items() if other.blob_request.digest == request.digest]
-        suspended += [self._blocking_tasks[request.digest]] if request.digest in self._blocking_tasks else []
+        lock_holders = [task for other, task in self._tasks.items() if other.blob_request.digest == request.digest]
+        if request.digest in self._blocking_tasks:
+            lock_holders.append(self._blocking_tasks[request.digest])
+
         self._transfers[request.digest] = transfer
         self._stats.record_start(request.digest)
-        task = asyncio.get_running_loop().create_task(self._run(transfer, suspended))
+        task = asyncio.get_running_loop().create_task(self._run(transfer, lock_holders))
         self._tasks[transfer] = task
         task.add_done_callback(lambda _: self._tasks.pop(transfer))
         return transfer
@@ -380,11 +386,8 @@ class Fetcher:
         """Start background transfers while slots are free. Call this when the work source has new work."""
         while not self._is_full():
             background = [transfer for transfer in self._transfers.values() if not transfer.subscriptions]
-            unplanned = [*filterfalse(self._planned.__contains__, background)]
-            has_slot = (
-                len(unplanned) < MAX_BACKGROUND_TRANSFERS
-                and len([*filterfalse(_needs_no_slot, unplanned)]) < BACKGROUND_TRANSFERS
-            )
+            unplanned = [transfer for transfer in background if transfer not in self._planned]
+            has_slot = len(unplanned) < MAX_BACKGROUND_TRANSFERS and _used_slots(unplanned) < BACKGROUND_TRANSFERS
             if self._prefetch_queue and has_slot:
                 self._start_in_background(self._prefetch_queue.popleft())
             elif not self._start_planned(background):
@@ -396,12 +399,16 @@ class Fetcher:
 
         `background` contains the running transfers that have no readers.
         """
+        if _used_slots(background) >= BACKGROUND_TRANSFERS:
+            return False
+
         preempted = None
-        planned = [*filter(self._planned.__contains__, background)]
-        if len([*filterfalse(_needs_no_slot, background)]) >= BACKGROUND_TRANSFERS:
-            return False
-        if len(planned) >= MAX_BACKGROUND_TRANSFERS and (preempted := _next_to_preempt(planned)) is None:
-            return False
+        planned = [transfer for transfer in background if transfer in self._planned]
+        if len(planned) >= MAX_BACKGROUND_TRANSFERS:
+            preempted = _next_to_preempt(planned)
+            if preempted is None:
+                return False
+
         request = self._next_planned(has_free_slot=preempted is None)
         if request is None:
             return False
@@ -419,13 +426,16 @@ class Fetcher:
         A deferred blob that is due comes first, followed by the work source. A deferred blob that is not due yet is
         returned only if the work source is empty and `has_free_slot` is true.
         """
-        is_due = bool(self._deferred) and self._deferred[0][0] <= clock.monotonic()
-        request = None if is_due else self._work_source.next()
-        if request is None and self._copy_queue and not is_due:
-            request = self._copy_queue.pop(next(iter(self._copy_queue)))
-        if request is None and self._deferred and (is_due or has_free_slot):
-            _, request = self._deferred.popleft()
-        return request
+        if self._deferred and self._deferred[0].resume_at <= clock.monotonic():
+            return self._deferred.popleft().request
+        if request := self._work_source.next():
+            return request
+        if self._copy_queue:
+            oldest = next(iter(self._copy_queue))
+            return self._copy_queue.pop(oldest)
+        if self._deferred and has_free_slot:
+            return self._deferred.popleft().request
+        return None
 
     def _is_unreachable(self, request: BlobRequest) -> bool:
         """Return whether every source of the blob is currently unreachable.
@@ -450,21 +460,17 @@ class Fetcher:
         """Divide the range requests among the transfers. Transfers with readers are served first."""
         with_readers = [transfer for transfer in self._transfers.values() if transfer.subscriptions]
         idle = self._idle()
-        slow = [*filter(_needs_no_slot, idle)]
-        fast = [*filterfalse(_needs_no_slot, idle)]
-        slow = [*filterfalse(_is_small_prefetch, slow)]
-        paused = (
-            *fast[BACKGROUND_TRANSFERS:],
-            *slow[BACKGROUND_TRANSFERS if with_readers else 2 * MAX_BACKGROUND_TRANSFERS :],
-        )
+        fast = [transfer for transfer in idle if not _needs_no_slot(transfer)]
+        slow = [transfer for transfer in idle if _needs_no_slot(transfer) and not _is_small_prefetch(transfer)]
+        max_slow = BACKGROUND_TRANSFERS if with_readers else 2 * MAX_BACKGROUND_TRANSFERS
+        paused = fast[BACKGROUND_TRANSFERS:] + slow[max_slow:]
+
         active_count = len(with_readers) or len(idle) - len(paused)
+        fair_share = max(1, MAX_TOTAL_REQUESTS // max(1, active_count))
         for transfer in self._transfers.values():
             has_priority = transfer.subscriptions or not with_readers
-            transfer.max_requests = (
-                min(MAX_REQUESTS, max(1, MAX_TOTAL_REQUESTS // max(1, active_count)))
-                if has_priority
-                else BACKGROUND_REQUESTS
-            )
+            transfer.max_requests = min(MAX_REQUESTS, fair_share) if has_priority else BACKGROUND_REQUESTS
+
         spare_only = [candidate for candidate in idle if candidate.uses_ledbat and candidate not in paused]
         for transfer in spare_only:
             transfer.max_requests = min(transfer.max_requests, max(1, ledbat.MAX_REQUESTS // len(spare_only)))
@@ -479,6 +485,7 @@ class Fetcher:
             transfer.stripe_bytes = 0
             if transfer.max_requests and transfer.is_latency_bound:
                 missing[transfer] = max(0, transfer.blob_request.size_bytes - transfer.received_bytes)
+
         all_bytes = sum(missing.values())
         client_bytes = sum(count for transfer, count in missing.items() if transfer.priority < Priority.POLICY)
         for transfer in missing:
@@ -521,13 +528,16 @@ class Fetcher:
         if transfer.bad_sources:
             log.warning("peer_digest_mismatch", extra={"digest": str(digest), "stores": sorted(transfer.bad_sources)})
             self._blocklist.block(digest, transfer.bad_sources, clock.monotonic())
-        if not failure:
+
+        if failure:
+            outcome = "suspended" if transfer.suspended else failure_outcome(failure)
+            lag_seconds = None
+        else:
+            outcome = "stored"
+            lag_seconds = _lag_seconds(transfer.blob_request)
             self._cache_index.record_stored(digest)
-        outcome = "stored" if not failure else "suspended" if transfer.suspended else failure_outcome(failure)
-        source_errors = {str(cause): count for cause, count in transfer.source_errors.items()}
-        lag_seconds = None if failure else _lag_seconds(transfer.blob_request)
-        if not failure:
             self._stats.record_stored(digest, lag_seconds)
+        source_errors = {str(cause): count for cause, count in transfer.source_errors.items()}
         self._observe(TransferRecord(outcome, seconds, transfer.received_bytes, source_errors, lag_seconds))
 
 
@@ -537,6 +547,10 @@ def _describe(span: Span, transfer: Transfer) -> None:
     span.set_attribute("meridian.blob.received_bytes", transfer.received_bytes)
     if transfer.failure and not transfer.suspended:
         tracing.mark_failed(span, failure_outcome(transfer.failure))
+
+
+def _used_slots(transfers: Collection[Transfer]) -> int:
+    return sum(not _needs_no_slot(transfer) for transfer in transfers)
 
 
 def _needs_no_slot(transfer: Transfer) -> bool:

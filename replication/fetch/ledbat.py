@@ -46,17 +46,22 @@ class LedbatWindow:
             self.slice_bytes = MIN_SLICE_BYTES
             self._base_latency = math.inf
             self._period = wall_ms // _PERIOD_MS
+
         latency = now - sent_at
         self._recent.append((latency, now))
         self._base_latency = min(self._base_latency, latency)
-        queueing_delay = min(self._recent)[0] - self._base_latency
+        recent_latency, _ = min(self._recent)
+        queueing_delay = recent_latency - self._base_latency
+
         # Scale by the base latency, because a long path would otherwise overshoot.
         off_target = (TARGET_SECONDS - queueing_delay) / max(TARGET_SECONDS, self._base_latency / 8)
-        is_window_full = 2 * count > self.slice_bytes and now - self._recent[0][1] < 2 * latency
-        off_target = max(-_MAX_DECREASE, min(off_target, float(is_window_full)))
-        self.slice_bytes = max(
-            MIN_SLICE_BYTES, min(round(self.slice_bytes * (1 + _GAIN * off_target)), MAX_SLICE_BYTES)
-        )
+        _, oldest_sample_at = self._recent[0]
+        is_window_full = 2 * count > self.slice_bytes and now - oldest_sample_at < 2 * latency
+        max_increase = 1.0 if is_window_full else 0.0
+        off_target = max(-_MAX_DECREASE, min(off_target, max_increase))
+
+        wanted_bytes = round(self.slice_bytes * (1 + _GAIN * off_target))
+        self.slice_bytes = max(MIN_SLICE_BYTES, min(wanted_bytes, MAX_SLICE_BYTES))
 
 
 def span_bytes(size_bytes: int) -> int:

@@ -108,6 +108,7 @@ class PartStream:
                     return
             if self.offset == before:
                 break
+
         digest = self.request.digest
         if self.bad_sources and self.bad_sources | self._not_found == {*self.request.sources}:
             raise TransferCorrupt("every store that has the blob sent corrupt data", digest)
@@ -118,6 +119,7 @@ class PartStream:
     async def _parts_from(self, store: StoreId) -> AsyncGenerator[bytes, None]:
         if store in self._not_found | self.bad_sources or self.offset == self.stop:
             return
+
         verifier = Verifier(self.digests, self.offset)
         buffer = bytearray()
         budget = _StallBudget()
@@ -133,6 +135,7 @@ class PartStream:
                     budget.on_bytes(len(chunk))
                     self.received_bytes += len(chunk)
                     await self.acquire(store, len(chunk))
+
                     buffer += chunk
                     is_valid = verifier.add(chunk)
                     part = bytes(memoryview(buffer)[: verifier.verified_end - self.offset])
@@ -220,7 +223,9 @@ class Passthrough:
     async def _buffer_next_part(self) -> None:
         part = await anext(self._parts)
         part_start = self.part_stream.offset - len(part)
-        self._buffer += memoryview(part)[max(self._position - part_start, 0) : max(self._stop - part_start, 0)]
+        start = max(self._position - part_start, 0)
+        stop = max(self._stop - part_start, 0)
+        self._buffer += memoryview(part)[start:stop]
 
 
 class PassthroughManager:
@@ -251,13 +256,14 @@ class PassthroughManager:
             raise TooManyTransfers(
                 f"{MAX_PASSTHROUGHS} blobs are already being streamed without storing; retry later", request.digest
             )
+
         request = self._blocklist.without_blocked(request, clock.monotonic())
         self._open_count += 1
         parts_end = digests.stop(stop - 1) if start < stop else digests.start(start)
         part_stream = PartStream(self._source, request, digests, digests.start(start), parts_end, acquire=self._acquire)
-        passthrough = Passthrough(
-            request, part_stream, start, stop, on_close=partial(self._on_close, clock.monotonic())
-        )
+        on_close = partial(self._on_close, clock.monotonic())
+        passthrough = Passthrough(request, part_stream, start, stop, on_close=on_close)
+
         try:
             await passthrough.wait_ready()
         except BaseException:
@@ -274,6 +280,7 @@ class PassthroughManager:
         task = asyncio.get_running_loop().create_task(passthrough.release())
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)
+
         failure = passthrough.failure
         digest = passthrough.request.digest
         now = clock.monotonic()
@@ -283,5 +290,6 @@ class PassthroughManager:
         if bad_sources := passthrough.part_stream.bad_sources:
             log.warning("peer_digest_mismatch", extra={"digest": str(digest), "stores": sorted(bad_sources)})
             self._blocklist.block(digest, bad_sources, now)
+
         outcome = failure_outcome(failure) if failure else "passthrough"
         self._observe(TransferRecord(outcome, now - started_at, passthrough.part_stream.received_bytes, {}))

@@ -57,7 +57,8 @@ class Progress:
         for subscription in self.subscriptions:
             first_unverified = pieces.verified_extent(subscription.limit)
             if first_unverified < subscription.stop:  # A part becomes readable only when all of it has been received.
-                offset = download.spans.received_extent(pieces.verified_end(pieces.index_at(first_unverified)))
+                piece = pieces.index_at(first_unverified)
+                offset = download.spans.received_extent(pieces.verified_end(piece))
                 stop = min(pieces.start(pieces.index_at(offset) + 1), pieces.size_bytes)
                 offsets.update(dict.fromkeys(range(offset, stop, download.spans.piece_bytes)))
             if len(offsets) >= MAX_NEEDED_OFFSETS:
@@ -77,11 +78,8 @@ class Progress:
         flush_at = 0.0
         try:
             async for chunk in chunks:
-                if (
-                    not self.subscriptions
-                    and len(buffer) + len(chunk) < COALESCE_BYTES
-                    and clock.monotonic() < flush_at
-                ):
+                has_room = len(buffer) + len(chunk) < COALESCE_BYTES
+                if not self.subscriptions and has_room and clock.monotonic() < flush_at:
                     buffer += chunk
                     continue
                 yield b"".join((buffer, chunk)) if buffer else chunk
@@ -129,10 +127,10 @@ class Subscription:
                 if start < limit == self.stop:
                     return
                 if should_throttle:
-                    await asyncio.sleep(
-                        UPDATE_INTERVAL_SECONDS + UPDATE_INTERVAL_PER_READER_SECONDS * len(transfer.subscriptions)
-                    )
+                    readers = len(transfer.subscriptions)
+                    await asyncio.sleep(UPDATE_INTERVAL_SECONDS + UPDATE_INTERVAL_PER_READER_SECONDS * readers)
                 continue
+
             if transfer.failure:
                 raise transfer.failure
             try:

@@ -73,7 +73,8 @@ class Bucket:
     """
 
     def __init__(self, bytes_per_second: int, priorities: Collection[Priority] = tuple(Priority)) -> None:
-        self.slice_bytes = 1 << (bytes_per_second // SLICES_PER_SECOND).bit_length() - 1
+        max_slice_bytes = bytes_per_second // SLICES_PER_SECOND
+        self.slice_bytes = 1 << (max_slice_bytes.bit_length() - 1)  # Rounded down to a power of two.
         self._bytes_per_second: float = bytes_per_second
         self._priorities = priorities
         self._waiters: list[_Waiter] = []  # Oldest first.
@@ -113,9 +114,9 @@ class Bucket:
             if self._free_at > now + borrow_seconds:
                 await self._wait(min(self._free_at - borrow_seconds - now, POLL_SECONDS))
                 continue
-            self._free_at = (
-                max(self._free_at, now - CATCH_UP_SECONDS) + waiter.count * OVERHEAD / self._bytes_per_second
-            )
+
+            cost_seconds = waiter.count * OVERHEAD / self._bytes_per_second
+            self._free_at = max(self._free_at, now - CATCH_UP_SECONDS) + cost_seconds
             self._overtaken_bytes = 0 if waiter is oldest else self._overtaken_bytes + waiter.count
             waiter.granted.set_result(None)
         self._task = None
@@ -155,50 +156,47 @@ class BandwidthLimiter:
         Consumers that are waiting for a limit that no longer applies move on to the active limits.
         """
         hour = now_ms // 3_600_000 % 24
-        active = [
-            candidate
-            for candidate in limits
-            if self._region in (candidate.targets or (self._region,)) and candidate.applies_at(hour)
-        ]
+        for_region = [limit for limit in limits if not limit.targets or self._region in limit.targets]
+        active = [limit for limit in for_region if limit.applies_at(hour)]
+
         previous = self._buckets
-        self._buckets = {candidate: previous.get(candidate) or _bucket_for(candidate) for candidate in active}
+        self._buckets = {limit: previous.get(limit) or _bucket_for(limit) for limit in active}
         for limit in previous.keys() - self._buckets.keys():
             previous[limit].disable()
 
     def max_slice_bytes(self, consumer: BandwidthConsumer, *stores: StoreId) -> int:
         """Return the request size, a power of two, for the least restricted of `stores`."""
-        return max(
-            (
-                min((bucket.slice_bytes for bucket in self._buckets_for(consumer, store)), default=UNLIMITED)
-                for store in stores
-            ),
-            default=UNLIMITED,
-        )
+        return max((self._slice_bytes(consumer, store) for store in stores), default=UNLIMITED)
+
+    def _slice_bytes(self, consumer: BandwidthConsumer, store: StoreId) -> int:
+        return min((bucket.slice_bytes for bucket in self._buckets_for(consumer, store)), default=UNLIMITED)
 
     def ledbat_window(self, consumer: BandwidthConsumer, store: StoreId, rtt_seconds: float) -> LedbatWindow | None:
         """Return the LEDBAT window for the store, or None if the consumer is not restricted to spare capacity.
 
         LEDBAT is used for repairs from a distant store to which no limit applies.
         """
-        uses_ledbat = consumer.priority is Priority.REPAIR and rtt_seconds >= NEAR_SECONDS
-        return (
-            self._ledbat_windows[store] if uses_ledbat and self.max_slice_bytes(consumer, store) == UNLIMITED else None
-        )
+        is_distant_repair = consumer.priority is Priority.REPAIR and rtt_seconds >= NEAR_SECONDS
+        if is_distant_repair and self.max_slice_bytes(consumer, store) == UNLIMITED:
+            return self._ledbat_windows[store]
+        return None
 
     async def acquire(self, consumer: BandwidthConsumer, store: StoreId, count: int) -> None:
         """Wait until `count` bytes may be requested from the store."""
         acquired: set[Bucket] = set()
-        while bucket := next(
-            (candidate for candidate in self._buckets_for(consumer, store) if candidate not in acquired), None
-        ):
-            await bucket.acquire(consumer, count)
-            acquired.add(bucket)
+        while True:  # The limits can change during each wait.
+            remaining = [bucket for bucket in self._buckets_for(consumer, store) if bucket not in acquired]
+            if not remaining:
+                return
+            await remaining[0].acquire(consumer, count)
+            acquired.add(remaining[0])
 
     def _buckets_for(self, consumer: BandwidthConsumer, store: StoreId) -> Iterator[Bucket]:
         """Yield the buckets that limit the consumer's traffic from the store to this node."""
         region = self._region_of(store) if self._buckets else None
         for limit, bucket in self._buckets.items():
-            if bucket.applies_to(consumer) and (not limit.sources or region is None or region in limit.sources):
+            matches_source = not limit.sources or region is None or region in limit.sources
+            if matches_source and bucket.applies_to(consumer):
                 yield bucket
 
 

@@ -46,9 +46,8 @@ RETRY_BUDGET_SECONDS = 10.0  # The longest time for which failing sources are re
 SILENCE_SECONDS = 1.0  # A request that receives nothing for this long is hedged.
 WINDOW_SECONDS = 2.0  # The window over which the rate of a request is measured.
 SLOW_RATE_FRACTION = 0.25  # A request below this fraction of the average rate is hedged.
-TAIL_SWITCH_SECONDS = (
-    5.0  # One of the last requests is hedged if it needs longer than this and another source is available.
-)
+# One of the last requests is hedged if it needs longer than this and another source is available.
+TAIL_SWITCH_SECONDS = 5.0
 # One of the last requests is also hedged, using a free slot, if it is below this fraction of the per-request rate at
 # peak throughput.
 TAIL_RATE_FRACTION = 0.5
@@ -198,9 +197,8 @@ class RangeScheduler:
     def all_corrupt(self) -> bool:
         """Whether every source that has the blob has sent corrupt data."""
         states = self._sources.values()
-        return any(state.sent_corrupt_data for state in states) and all(
-            state.sent_corrupt_data or state.not_found for state in states
-        )
+        is_any_corrupt = any(state.sent_corrupt_data for state in states)
+        return is_any_corrupt and all(state.sent_corrupt_data or state.not_found for state in states)
 
     def add_sources(self, sources: Iterable[StoreId]) -> None:
         """Add more sources. Sources that are already known keep their state."""
@@ -217,6 +215,7 @@ class RangeScheduler:
         limit = min(self.max_requests, NEAR_REQUESTS if self.has_near_source else MAX_REQUESTS)
         if len(self.requests) >= limit + min(URGENT_REQUESTS, limit):
             return None
+
         busy = sum(not self.is_finishing(request, now) for request in self.requests)
         urgent = [piece for piece in map(self.pieces.index_at, needed_offsets) if self._needs_request(piece)]
         if urgent and busy < limit + min(URGENT_REQUESTS, self.max_requests - 1):
@@ -244,6 +243,7 @@ class RangeScheduler:
         state.bytes_since_failure += count
         if state.bytes_since_failure >= FAILURE_RESET_BYTES:
             state.failures = 0
+
         self._extend_retry_budget(count, now)
         self._window = self._window or RateWindow(WINDOW_SECONDS, now)
         self._window.add(count, now)
@@ -254,6 +254,7 @@ class RangeScheduler:
         self.requests.discard(request)
         state = self._sources[request.source]
         state.request_count -= 1
+
         if cause is FailureCause.NOT_FOUND:
             state.not_found = True
         elif cause is FailureCause.BAD_RESPONSE:
@@ -269,9 +270,12 @@ class RangeScheduler:
 
     def ban_source(self, source: StoreId) -> None:
         """Stop using a source that sent corrupt data, and invalidate its requests."""
-        self._sources[source].bad_response = self._sources[source].sent_corrupt_data = True
+        state = self._sources[source]
+        state.bad_response = True
+        state.sent_corrupt_data = True
         for request in self.requests:
-            request.invalidated = request.invalidated or request.source == source
+            if request.source == source:
+                request.invalidated = True
 
     def invalidate_range(self, start: int, stop: int) -> None:
         """Invalidate the requests that started between the offsets `start` and `stop`.
@@ -279,7 +283,8 @@ class RangeScheduler:
         The unverified bytes in that range were discarded, so data from those requests would leave a gap.
         """
         for request in self.requests:
-            request.invalidated = request.invalidated or start <= request.start < stop
+            if start <= request.start < stop:
+                request.invalidated = True
 
     def requests_to_cancel(self, now: float) -> list[RangeRequest]:
         """Return the requests that are invalidated, stalled, or for a piece that is already complete."""
@@ -330,15 +335,16 @@ class RangeScheduler:
         state = self._pick_source(now, avoid)
         if state is None:
             return None
+
         position = self.pieces.received_end(piece)
         request = RangeRequest(
             piece,
             state.source,
-            position,
-            position,
-            now,
-            now,
-            now + FIRST_BYTE_SECONDS,
+            start=position,
+            position=position,
+            started_at=now,
+            last_byte_at=now,
+            stall_deadline=now + FIRST_BYTE_SECONDS,
             queued_bytes=self._outstanding_bytes(),
         )
         state.request_count += 1
@@ -360,19 +366,17 @@ class RangeScheduler:
         return min(others or usable, key=rank, default=None)
 
     def _is_abandoned(self, state: _SourceState, now: float) -> bool:
-        return (
-            state.not_found
-            or state.bad_response
-            or (state.failures >= MAX_FAILURES and not self._has_retry_budget(now))
-        )
+        is_out_of_retries = state.failures >= MAX_FAILURES and not self._has_retry_budget(now)
+        return state.not_found or state.bad_response or is_out_of_retries
 
     def _extend_retry_budget(self, count: int, now: float) -> None:
         """Extend the retry budget for `count` received bytes. The first bytes grant the full budget."""
-        deadline = self._retry_deadline
         max_deadline = now + RETRY_BUDGET_SECONDS
-        self._retry_deadline = (
-            max_deadline if deadline is None else min(max(deadline, now) + count / STALL_RATE, max_deadline)
-        )
+        if self._retry_deadline is None:
+            self._retry_deadline = max_deadline
+        else:
+            extended = max(self._retry_deadline, now) + count / STALL_RATE
+            self._retry_deadline = min(extended, max_deadline)
 
     def _has_retry_budget(self, now: float) -> bool:
         return self._retry_deadline is not None and now <= self._retry_deadline
@@ -386,17 +390,20 @@ class RangeScheduler:
         if not self._spread:
             return None
         pieces = [request.piece for request in self.requests]
-        if len(pieces) - len({*pieces}) >= (URGENT_REQUESTS if self._window else 1):
+        hedged = len(pieces) - len(set(pieces))
+        max_hedged = URGENT_REQUESTS if self._window else 1
+        if hedged >= max_hedged:
             return None
-        rates = [rate for request in self.requests if (rate := request.rate(now)) is not None]
+
+        measured = [request.rate(now) for request in self.requests]
+        rates = [rate for rate in measured if rate is not None]
         average_rate = sum(rates) / len(rates) if rates else 0.0
         for request in sorted(self.requests, key=lambda request: request.piece):
             if pieces.count(request.piece) > 1 or self.pieces.is_complete(request.piece):
                 continue
             if request.piece in self.suspect_pieces:
-                request.invalidated = request.invalidated or (
-                    self._is_silent(request, now) and self._has_other_source(request, now)
-                )
+                if not request.invalidated:
+                    request.invalidated = self._is_silent(request, now) and self._has_other_source(request, now)
                 continue
             if self._is_slow(request, average_rate, now) or self._is_straggler(request, now):
                 return self._start(request.piece, now, avoid=request.source)
@@ -408,9 +415,8 @@ class RangeScheduler:
 
     def _is_silent(self, request: RangeRequest, now: float) -> bool:
         rtt_seconds = min(self._rtt_seconds(request.source), SILENCE_SECONDS)
-        return now - request.last_byte_at > max(SILENCE_SECONDS, 4 * rtt_seconds) + self._queueing_allowance(
-            request, now
-        )
+        allowed_seconds = max(SILENCE_SECONDS, 4 * rtt_seconds) + self._queueing_allowance(request, now)
+        return now - request.last_byte_at > allowed_seconds
 
     def _has_other_source(self, request: RangeRequest, now: float) -> bool:
         return self._pick_source(now, request.source) not in (None, self._sources[request.source])
@@ -435,7 +441,10 @@ class RangeScheduler:
         rate = self._rate(now)
         if rate < STALL_RATE or not self._has_retry_budget(now):
             return 0.0
-        queued_bytes = max(self._outstanding_bytes(), request.queued_bytes if request.position == request.start else 0)
+
+        queued_bytes = self._outstanding_bytes()
+        if request.position == request.start:
+            queued_bytes = max(queued_bytes, request.queued_bytes)
         return min(2 * queued_bytes / rate, MAX_QUEUEING_SECONDS)
 
     def _is_straggler(self, request: RangeRequest, now: float) -> bool:
@@ -447,4 +456,5 @@ class RangeScheduler:
         if remaining_bytes > rate * TAIL_SWITCH_SECONDS and self._has_other_source(request, now):
             return True
         is_slow = rate < TAIL_RATE_FRACTION * self._best_rate / MAX_REQUESTS
-        return is_slow and remaining_bytes > rate * TAIL_MIN_SECONDS and 2 * len(self.requests) <= self.max_requests
+        has_free_slot = 2 * len(self.requests) <= self.max_requests
+        return is_slow and has_free_slot and remaining_bytes > rate * TAIL_MIN_SECONDS

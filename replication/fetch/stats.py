@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 from consensus.model.names import Digest
 from consensus.system import clock
@@ -27,33 +28,37 @@ MIN_SAMPLE_SECONDS = 0.25
 MemberReports = Sequence[MemberReport]
 
 
+class _Sample(NamedTuple):
+    time: float
+    total: int
+
+
 class RateMeter:
     """The rate of increase of a counter over the last `seconds`."""
 
     def __init__(self, now: float, total: int = 0, *, seconds: float = RATE_SECONDS) -> None:
-        self._samples = deque([(now, total)])
+        self._samples = deque([_Sample(now, total)])
         self._window_seconds = seconds
 
     def sample(self, now: float, total: int) -> None:
         """Record the counter's current value. Samples that are too close together are merged."""
         samples = self._samples
-        if len(samples) > 1 and now - samples[-2][0] < MIN_SAMPLE_SECONDS:
+        if len(samples) > 1 and now - samples[-2].time < MIN_SAMPLE_SECONDS:
             samples.pop()
-        samples.append((now, total))
-        while len(samples) > 2 and now - samples[1][0] >= self._window_seconds:
+        samples.append(_Sample(now, total))
+        while len(samples) > 2 and now - samples[1].time >= self._window_seconds:
             samples.popleft()
 
     @property
     def seconds(self) -> float:
         """The time span that the retained samples cover."""
-        return self._samples[-1][0] - self._samples[0][0]
+        return self._samples[-1].time - self._samples[0].time
 
     @property
     def rate(self) -> float:
         """The average increase per second."""
-        (started_at, start_total) = self._samples[0]
-        (now, total) = self._samples[-1]
-        return (total - start_total) / (now - started_at) if now > started_at else 0.0
+        increase = self._samples[-1].total - self._samples[0].total
+        return increase / self.seconds if self.seconds > 0 else 0.0
 
 
 class FetchStats:
@@ -116,14 +121,14 @@ class FetchStats:
         self, transfers: Iterable[Transfer], *, pid: int, waiting: Iterable[Digest], members: MemberReports
     ) -> ReplicatorReport:
         """Build the replicator's report. `members` lists the known peers and their stores."""
-        names = {each.store: each.member for each in members}
+        names = {peer.store: peer.member for peer in members}
         active = tuple(transfers)
         self.sample(active)
         totals = TotalsReport(
             misses=self.misses,
             stored=self._stored,
             failed=dict(self._failed),
-            received_bytes=self._received_bytes + sum(each.received_bytes for each in active),
+            received_bytes=self._received_bytes + sum(transfer.received_bytes for transfer in active),
         )
         return ReplicatorReport(
             pid=pid,
@@ -159,6 +164,9 @@ def _lag(lags: Iterable[float]) -> LagReport:
     ordered = sorted(lags)
 
     def percentile(fraction: float) -> float | None:
-        return round(ordered[min(len(ordered) - 1, int(fraction * len(ordered)))], 3) if ordered else None
+        if not ordered:
+            return None
+        rank = min(len(ordered) - 1, int(fraction * len(ordered)))
+        return round(ordered[rank], 3)
 
     return LagReport(count=len(ordered), p50_seconds=percentile(0.5), p99_seconds=percentile(0.99))

@@ -9,6 +9,7 @@ carries. Each stripe is an ordinary range request, so the source needs no suppor
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -29,7 +30,7 @@ def stripe_size(total_bytes: int, max_stripes: int) -> int:
     """
     if max_stripes < 2 or total_bytes > MAX_TOTAL_BYTES:
         return 0
-    return max(MIN_STRIPE_BYTES, -(-total_bytes // max_stripes))
+    return max(MIN_STRIPE_BYTES, math.ceil(total_bytes / max_stripes))
 
 
 @dataclass(slots=True)
@@ -46,8 +47,8 @@ class StripedRange:
         self.size_bytes = blob.size_bytes
         self.chunks = self._in_order()
         self._digest = blob.digest
-        count = -(-(stop - start) // stripe_bytes)
-        step = -(-(stop - start) // count)
+        count = math.ceil((stop - start) / stripe_bytes)
+        step = math.ceil((stop - start) / count)
         self._stripes = [_Stripe(offset, min(offset + step, stop)) for offset in range(start, stop, step)]
         self._tasks: list[asyncio.Task[None]] = []
         self._changed = asyncio.Event()
@@ -72,7 +73,8 @@ class StripedRange:
             async with source.stream_blob(store, self._digest, stripe.start, stripe.stop) as stream:
                 require_size(stream, self.size_bytes)
                 async for chunk in stream.chunks:
-                    if (missing_bytes := missing_bytes - len(chunk)) < 0:
+                    missing_bytes -= len(chunk)
+                    if missing_bytes < 0:
                         raise PeerProtocolError("the source sent more bytes than were requested")
                     stripe.chunks.append(chunk)
                     self._changed.set()

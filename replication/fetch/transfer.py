@@ -131,7 +131,8 @@ class Transfer(Progress):
         request = self.blob_request
         if request.size_bytes > stripes.MAX_BLOB_BYTES or self.priority is Priority.REPAIR:
             return False
-        return DISTANT_SECONDS <= min(map(self._source.rtt_seconds, request.sources), default=0.0) < math.inf
+        rtt_seconds = min(map(self._source.rtt_seconds, request.sources), default=0.0)
+        return DISTANT_SECONDS <= rtt_seconds < math.inf
 
     @property
     def idle(self) -> bool:
@@ -170,11 +171,13 @@ class Transfer(Progress):
             self.already_present = await blobs.stat(blob_request.digest) == blob_request.size_bytes
             if self.already_present:
                 return
+
         download = await downloads.open_download(blob_request.digest, blob_request.size_bytes, blob_request.parts)
         self.resumed_bytes = download.pieces.received_bytes
         self._unverified_sources.update((piece, {None}) for piece in download.pieces.unverified_pieces())
         self.download = download
         self.notify()
+
         resumable = False
         try:
             await self._receive(download)
@@ -190,21 +193,14 @@ class Transfer(Progress):
             raise
         finally:
             with suppress(StoreError):  # Any leftovers expire later.
-                await (download.suspend() if resumable else download.discard())
+                if resumable:
+                    await download.suspend()
+                else:
+                    await download.discard()
 
     async def _receive(self, download: Download) -> None:
         scheduler = self._create_scheduler(download)
-        uses_spans = not (scheduler.has_near_source or self.stripe_bytes)
-        default_span_bytes = SPAN_BYTES if uses_spans else download.pieces.piece_bytes
-        default_span_bytes = (
-            min(default_span_bytes, ledbat.span_bytes(self.blob_request.size_bytes))
-            if self.uses_ledbat
-            else default_span_bytes
-        )
-        span_bytes = min(default_span_bytes, self._limiter.max_slice_bytes(self, *self.blob_request.sources))
-        _set_span_size(
-            download, scheduler, max(span_bytes, 1 << (self.blob_request.size_bytes // MAX_SPANS).bit_length())
-        )
+        _set_span_size(download, scheduler, self._initial_span_bytes(download, scheduler))
         hash_task = asyncio.get_running_loop().create_task(self._hash_prefix(download))
         try:
             while not download.pieces.complete:
@@ -212,10 +208,12 @@ class Transfer(Progress):
                     await self._cancel_requests()
                     _set_span_size(download, scheduler, download.pieces.piece_bytes)
                 self._dispatch(download, scheduler)
+
                 now = clock.monotonic()
                 if self._advertised.has_timed_out(now, exhausted=scheduler.is_exhausted(now)):
                     scheduler = await self._retry_without_part_digests(download, scheduler)
                     continue
+
                 with suppress(TimeoutError):
                     async with asyncio.timeout(POLL_SECONDS):
                         await self._wakeup.wait()
@@ -226,6 +224,17 @@ class Transfer(Progress):
             await self._cancel_requests()
             # The hashing may keep running after it is cancelled.
             await asyncio.gather(hash_task, return_exceptions=True)
+
+    def _initial_span_bytes(self, download: Download, scheduler: RangeScheduler) -> int:
+        size_bytes = self.blob_request.size_bytes
+        uses_spans = not (scheduler.has_near_source or self.stripe_bytes)
+        span_bytes = SPAN_BYTES if uses_spans else download.pieces.piece_bytes
+        if self.uses_ledbat:
+            span_bytes = min(span_bytes, ledbat.span_bytes(size_bytes))
+        span_bytes = min(span_bytes, self._limiter.max_slice_bytes(self, *self.blob_request.sources))
+
+        min_span_bytes = 1 << (size_bytes // MAX_SPANS).bit_length()
+        return max(span_bytes, min_span_bytes)
 
     async def _cancel_requests(self) -> None:
         """Cancel all range requests and wait for their writes, which cancellation does not interrupt."""
@@ -246,13 +255,12 @@ class Transfer(Progress):
             raise self._disk_failure
         for request in scheduler.requests_to_cancel(now):
             self._requests[request].cancel()
+
         scheduler.max_requests = self.max_requests
         scheduler.add_sources(self._advertised.poll(now, exhausted=scheduler.is_exhausted(now)))
         needed_offsets = self.needed_offsets(download)
         while new_request := scheduler.next(needed_offsets, now):
-            self._requests[new_request] = asyncio.get_running_loop().create_task(
-                self._run_request(download, scheduler, new_request)
-            )
+            self._requests[new_request] = asyncio.create_task(self._run_request(download, scheduler, new_request))
 
     def _create_scheduler(self, download: Download) -> RangeScheduler:
         """Create the scheduler for the download.
@@ -277,6 +285,7 @@ class Transfer(Progress):
             raise SourcesUnreachable(self._last_error, self.blob_request.digest)
         if not self.blob_request.parts:
             raise TransferCorrupt("every store that has the blob sent corrupt data", self.blob_request.digest)
+
         await asyncio.gather(*self._writes)
         await download.discard_part_digests()
         self.part_digests_discarded = True
@@ -304,6 +313,7 @@ class Transfer(Progress):
             if request.piece in scheduler.suspect_pieces:
                 request.invalidated = True
                 self._spawn(self._drop_unverified(download, scheduler, request.piece, request.source))
+
             scheduler.on_finished(request, cause, clock.monotonic())
             if cause:
                 self.source_errors[cause] += 1
@@ -313,10 +323,10 @@ class Transfer(Progress):
 
     async def _receive_span(self, download: Download, scheduler: RangeScheduler, request: RangeRequest) -> None:
         """Receive the request's span, one slice at a time if a bandwidth limit or LEDBAT applies."""
-        while request.position < (stop := download.spans.stop(request.piece)) and not request.invalidated:
-            if window := self._ledbat_window(
-                request.source
-            ):  # The timeouts keep running, so that a slow source is still detected.
+        while request.position < download.spans.stop(request.piece) and not request.invalidated:
+            stop = download.spans.stop(request.piece)
+            if window := self._ledbat_window(request.source):
+                # The timeouts keep running, so that a slow source is still detected.
                 stop = min(stop, request.position + window.slice_bytes)
             else:
                 scheduler.pause(request)
@@ -337,15 +347,16 @@ class Transfer(Progress):
                 if request.position + len(chunk) > stop:
                     raise PeerProtocolError("the source sent more bytes than were requested")
                 offset = request.position
-                scheduler.on_bytes(request, len(chunk), now := clock.monotonic())
+                now = clock.monotonic()
+                scheduler.on_bytes(request, len(chunk), now)
                 if not finishing and scheduler.is_finishing(request, now):
                     finishing = True
                     self._wakeup.set()
+
                 self.received_bytes += len(chunk)
                 self.used_sources.add(request.source)
-                await result_of(
-                    self._spawn(self._write_chunk(download, scheduler, request, offset=offset, chunk=chunk))
-                )
+                write = self._spawn(self._write_chunk(download, scheduler, request, offset=offset, chunk=chunk))
+                await result_of(write)
                 if request.invalidated:
                     return
         if request.position < stop:
@@ -365,10 +376,8 @@ class Transfer(Progress):
     def _cancellation_cause(self, scheduler: RangeScheduler, request: RangeRequest) -> FailureCause | None:
         if request.source in self.bad_sources:
             return FailureCause.BAD_RESPONSE
-        if (
-            request.invalidated and request.piece not in scheduler.suspect_pieces
-        ):  # A different source sent corrupt data.
-            return None
+        if request.invalidated and request.piece not in scheduler.suspect_pieces:
+            return None  # A different source sent corrupt data.
         if request.invalidated or not scheduler.is_stalled(request, clock.monotonic()):
             return FailureCause.OVERTAKEN
         self._last_error = "the source stopped sending data"
@@ -388,12 +397,13 @@ class Transfer(Progress):
         self, download: Download, scheduler: RangeScheduler, request: RangeRequest, *, offset: int, chunk: bytes
     ) -> None:
         pieces = download.pieces
-        piece = download.pieces.index_at(offset)
+        piece = pieces.index_at(offset)
         try:
             async with self._locks[piece]:
                 duplicate_bytes = download.spans.received_end(request.piece) - offset
                 if request.invalidated or not 0 <= duplicate_bytes < len(chunk):
                     return
+
                 verified_before = pieces.verified_end(piece)
                 self._unverified_sources[piece].add(request.source)
                 is_valid = await download.write(request.piece, chunk[duplicate_bytes:])
@@ -401,12 +411,12 @@ class Transfer(Progress):
                     scheduler.suspect_pieces.discard(piece)
                     if _uses_whole_pieces(download):  # With spans, other sources may have sent the following bytes.
                         self._unverified_sources[piece] = {request.source}
+
                 if not is_valid:
                     self._handle_corrupt_part(download, scheduler, piece)
-                elif pieces.verified_end(piece) == (
-                    pieces.received_end if _uses_whole_pieces(download) else pieces.stop
-                )(piece):
+                elif not _may_have_unverified_bytes(download, piece):
                     self._unverified_sources.pop(piece)
+
                 # Otherwise there are no new bytes to read or hash.
                 if pieces.verified_end(piece) > verified_before or not pieces.verifiable:
                     self.notify()
@@ -420,17 +430,18 @@ class Transfer(Progress):
         """Handle a part that failed verification and was discarded, blaming its source if there was only one."""
         scheduler.invalidate_range(download.pieces.start(piece), download.pieces.stop(piece))
         self._wakeup.set()
-        sources = self._unverified_sources.pop(piece)
-        (source, *others) = sources
+        source, *others = self._unverified_sources.pop(piece)
         if others or source is None:
             if _uses_whole_pieces(download):
                 scheduler.suspect_pieces.add(piece)
             self._needs_whole_pieces = True
             return
+
         self._last_error = "the source sent corrupt data"
         self.bad_sources.add(source)
         scheduler.ban_source(source)
-        for other in [other for other, sources in self._unverified_sources.items() if source in sources]:
+        affected = [other for other, sources in self._unverified_sources.items() if source in sources]
+        for other in affected:
             self._spawn(self._drop_unverified(download, scheduler, other, source))
 
     async def _drop_unverified(
@@ -471,6 +482,13 @@ def _set_span_size(download: Download, scheduler: RangeScheduler, span_bytes: in
 
 def _uses_whole_pieces(download: Download) -> bool:
     return download.spans.piece_bytes == download.pieces.piece_bytes
+
+
+def _may_have_unverified_bytes(download: Download, piece: int) -> bool:
+    pieces = download.pieces
+    # Spans arrive in any order, so they can hold bytes anywhere in the piece.
+    data_end = pieces.received_end(piece) if _uses_whole_pieces(download) else pieces.stop(piece)
+    return pieces.verified_end(piece) != data_end
 
 
 def _cause_of(error: PeerError) -> FailureCause:

@@ -149,10 +149,10 @@ class PeerClient:
     async def identity(self, member: str) -> PeerIdentity:
         """Request the member's identity. The first response also gives an initial round-trip time estimate."""
         started_at = clock.monotonic()
-        async with self._send(
-            member, "GET", IDENTITY_PATH, timeout=_timeout(IDENTITY_SECONDS, IDENTITY_SECONDS)
-        ) as response:
+        timeout = _timeout(IDENTITY_SECONDS, IDENTITY_SECONDS)
+        async with self._send(member, "GET", IDENTITY_PATH, timeout=timeout) as response:
             body = await self._read_body(member, response)
+
         try:
             identity = msgspec.json.decode(body, type=_Identity)
         except DECODE_ERRORS as error:
@@ -162,6 +162,7 @@ class PeerClient:
                 f"member {member} identifies itself as {identity.member[:80]}, "
                 "and its name or cluster ID is not the expected one"
             )
+
         self._rtt_seconds.setdefault(member, clock.monotonic() - started_at)
         return PeerIdentity(
             member, identity.node_id, StoreId(identity.store_id), identity.region, identity.shares_store
@@ -177,6 +178,7 @@ class PeerClient:
         member = await self.directory.find_by_store(store)
         if member is None:
             raise PeerUnreachable(f"no reachable member has store {store}")
+
         headers = [("range", f"bytes={start}-{stop - 1}"), (REGION_HEADER, self._region)]
         path = f"{BLOBS_PATH}/{digest}"
         started_at = clock.monotonic()
@@ -221,7 +223,7 @@ class PeerClient:
         """Return the current size of an in-progress upload. The member waits briefly for it to reach `min_bytes`."""
         async with self._request_upload(remote_upload, min_bytes - 1, method="HEAD") as response:
             size = response.headers.get(SIZE_HEADER, "")
-        if not (len(size) <= MAX_SIZE_DIGITS and size.isascii() and size.isdecimal()):
+        if not _is_size(size):
             raise PeerProtocolError(f"member {remote_upload.member} did not return a valid size for the upload")
         return int(size)
 
@@ -229,15 +231,15 @@ class PeerClient:
         self, remote_upload: RemoteUpload, start: int, streams: list[aiohttp.StreamReader], stack: AsyncExitStack
     ) -> AsyncIterator[bytes]:
         with self._translate_errors(remote_upload.member):
-            for number in count():
-                if number == len(streams) < UPLOAD_PREFETCH_STREAMS:
-                    response = await stack.enter_async_context(
-                        self._request_upload(remote_upload, start, stream_index=number)
-                    )
+            for block in count():
+                if block == len(streams) and block < UPLOAD_PREFETCH_STREAMS:
+                    opening = self._request_upload(remote_upload, start, stream_index=block)
+                    response = await stack.enter_async_context(opening)
                     streams.append(response.content)
+
                 remaining = UPLOAD_PREFETCH_BLOCK_BYTES
                 while remaining:
-                    chunk = await streams[number % UPLOAD_PREFETCH_STREAMS].read(remaining)
+                    chunk = await streams[block % UPLOAD_PREFETCH_STREAMS].read(remaining)
                     if not chunk:
                         return
                     self._check_link(remote_upload.member, UPLOADS_PATH)
@@ -305,6 +307,7 @@ class PeerClient:
             members = dict(self._addresses)
             self.directory.forget_removed()
             await asyncio.gather(*(self._warm(member) for member in members))
+
             due_at = clock.monotonic() + WARM_SECONDS
             unreachable = members.keys() - self._rtt_seconds.keys()
             while (remaining := due_at - clock.monotonic()) > 0 and members == dict(self._addresses):
@@ -376,16 +379,19 @@ class PeerClient:
     async def _send(
         self, member: str, method: str, target: str, **options: Any
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        if (address := self._addresses.get(member)) is None:
+        address = self._addresses.get(member)
+        if address is None:
             self.directory.invalidate(member)
             raise PeerUnreachable(f"{member}: no longer a member of the cluster")
         if delay := self._check_link(member, target):
             await asyncio.sleep(delay)
+
         url = URL(f"https://{address}{target}", encoded=True)
         name = f"{member}.{self._cluster_id}.meridian"
         options["ssl"] = self._tls() if callable(self._tls) else self._tls
         if traceparent := tracing.traceparent():
             options["headers"] = [*options.get("headers", ()), ("traceparent", traceparent)]
+
         with self._translate_errors(member):
             response = await self._session.request(method, url, server_hostname=name, allow_redirects=False, **options)
         try:
@@ -435,13 +441,17 @@ def _timeout(stall_seconds: float, total_seconds: float | None = None) -> aiohtt
     )
 
 
+def _is_size(text: str) -> bool:
+    return len(text) <= MAX_SIZE_DIGITS and text.isascii() and text.isdecimal()
+
+
 def _validate_range(response: aiohttp.ClientResponse, start: int, stop: int) -> int:
     """Check that the response covers the requested range, and return the size of the whole blob.
 
     The range may be cut short by the end of the blob.
     """
     byte_range, _, size = response.headers.get("content-range", "").removeprefix("bytes ").partition("/")
-    if response.status == 206 and len(size) <= MAX_SIZE_DIGITS and size.isascii() and size.isdecimal():
+    if response.status == 206 and _is_size(size):
         size_bytes = int(size)
         if byte_range == f"{start}-{min(stop, size_bytes) - 1}":
             return size_bytes

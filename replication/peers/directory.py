@@ -167,10 +167,8 @@ class PeerDirectory:
         """
         now = clock.monotonic()
         for member in self.members:
-            if (
-                member not in self._pending
-                and now - self._requested_at.get(member, -MIN_REFRESH_SECONDS) >= MIN_REFRESH_SECONDS
-            ):
+            requested_at = self._requested_at.get(member, -MIN_REFRESH_SECONDS)
+            if member not in self._pending and now - requested_at >= MIN_REFRESH_SECONDS:
                 self._requested_at[member] = now
                 self._pending[member] = asyncio.get_running_loop().create_task(self._refresh(member))
 

@@ -68,6 +68,7 @@ class InventoryPage(msgspec.Struct, frozen=True, kw_only=True):
                 Digest.from_bytes(packed)
         except (*DECODE_ERRORS, InvalidName) as error:
             raise PeerProtocolError(f"invalid inventory page: {error}"[:300]) from error
+
         count = len(page.added) + len(page.removed)
         if count > PAGE_ENTRIES or count > page.end - page.begin or (page.more and not count):
             raise PeerProtocolError(
@@ -106,9 +107,9 @@ class InventoryCursor:
             synced = False
         else:
             raise PeerProtocolError(f"the inventory page starts at {page.begin}, expected {self.position}")
-        return InventoryCursor(
-            page.incarnation, page.end, compacted, round_number, synced or (page.scanned and not page.more)
-        )
+
+        ends_resync = page.scanned and not page.more
+        return InventoryCursor(page.incarnation, page.end, compacted, round_number, synced=synced or ends_resync)
 
     @property
     def query(self) -> str:

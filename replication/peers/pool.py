@@ -102,13 +102,14 @@ class PeerConnector(TCPConnector):
 
     def _idle(self, address: str) -> list[tuple[asyncio.Transport, float]]:
         url = URL(f"https://{address}")
-        return [
-            (protocol.transport, released_at)
-            for key, idle in self._conns.items()
-            if (key.host, key.port) == (url.raw_host, url.port)
-            for protocol, released_at in idle
-            if protocol.transport and protocol.is_connected()
-        ]
+        connections = []
+        for key, idle in self._conns.items():
+            if (key.host, key.port) != (url.raw_host, url.port):
+                continue
+            for protocol, released_at in idle:
+                if protocol.transport and protocol.is_connected():
+                    connections.append((protocol.transport, released_at))
+        return connections
 
 
 def _release_to_pool(handshake: asyncio.Task[Connection]) -> None:

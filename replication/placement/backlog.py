@@ -8,12 +8,14 @@ from collections.abc import Container, Iterable, Set
 from dataclasses import dataclass
 
 from consensus.model.names import Digest
+from consensus.system.backoff import backoff_seconds
 
 MAX_BACKLOG_ENTRIES = 8192
 BATCH_SIZE = 64  # The usual number of fetches planned at a time.
 MAX_BATCH_SIZE = 512  # A batch grows up to this size if that many blobs were just skipped as unreachable.
 RETRIES_PER_BATCH = 8  # The share of a batch for retries, while untried blobs are waiting too.
-MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 1.0, 60.0  # The backoff after a failed fetch.
+MIN_BACKOFF_SECONDS = 1.0  # The backoff after a failed fetch.
+MAX_BACKOFF_SECONDS = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,8 +53,8 @@ def plan(
        Repositories get equal shares of bytes, including the bytes `in_flight`, so that a large repository does not
        delay the others.
     """
-    missing = [entry for entry in merge_fetches(fetches) if entry.digest not in present]
-    bytes_before = _bytes_before([entry for entry in missing if entry.is_late(now_ms)], in_flight)
+    missing = [fetch for fetch in merge_fetches(fetches) if fetch.digest not in present]
+    bytes_before = _bytes_before([fetch for fetch in missing if fetch.is_late(now_ms)], in_flight)
 
     def sort_key(fetch: PlannedFetch) -> tuple[int, bool, int, int, str]:
         position = bytes_before.get(fetch.digest, fetch.due_ms or 0)
@@ -80,8 +82,8 @@ def merge_fetches(fetches: Iterable[PlannedFetch]) -> list[PlannedFetch]:
         known = merged.setdefault(fetch.digest, fetch)
         if known is fetch:
             continue
-        deadlines = [value for value in (known.due_ms, fetch.due_ms) if value is not None]
-        newest = max(known, fetch, key=lambda value: (value.pushed_ms, value.repository))
+        deadlines = [due_ms for due_ms in (known.due_ms, fetch.due_ms) if due_ms is not None]
+        newest = max(known, fetch, key=lambda candidate: (candidate.pushed_ms, candidate.repository))
         merged[fetch.digest] = PlannedFetch(
             fetch.digest,
             fetch.size_bytes,
@@ -93,10 +95,17 @@ def merge_fetches(fetches: Iterable[PlannedFetch]) -> list[PlannedFetch]:
     return [*merged.values()]
 
 
-@dataclass(slots=True)
-class _Backoff:
-    seconds: float
-    until: float
+@dataclass(frozen=True, slots=True)
+class _Retry:
+    failures: int = 0
+    failed_at: float = 0.0
+
+    @property
+    def delay_seconds(self) -> float:
+        return backoff_seconds(self.failures, MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
+
+    def is_due(self, now: float) -> bool:
+        return now >= self.failed_at + self.delay_seconds
 
 
 class Backlog:
@@ -109,10 +118,10 @@ class Backlog:
     def __init__(self, capacity: int = MAX_BACKLOG_ENTRIES) -> None:
         self._capacity = capacity
         self._fetches: dict[Digest, PlannedFetch] = {}
-        self._backoffs: dict[Digest, _Backoff] = {}  # For every blob whose fetch has failed.
+        self._retries: dict[Digest, _Retry] = {}  # For every blob whose fetch has failed.
         self._unreachable: set[Digest] = set()  # Blobs that were skipped because no source was reachable.
         # Shared by all skipped blobs, because a source that recovers has many of them.
-        self._unreachable_backoff = _Backoff(0.0, 0.0)
+        self._unreachable_retry = _Retry()
         self._in_flight: set[Digest] = set()
         self._added_at: dict[Digest, float] = {}
         # Whether untried or failed entries were dropped for lack of capacity.
@@ -164,9 +173,9 @@ class Backlog:
 
         If so, the caller must add all required blobs again. This returns True only once for each overflow.
         """
-        is_due = (self._dropped_untried and self.backfill_capacity > 0) or (
-            self._dropped_failed and len(self._fetches) <= self._capacity // 2
-        )
+        has_room_for_untried = self._dropped_untried and self.backfill_capacity > 0
+        has_room_for_failed = self._dropped_failed and len(self._fetches) <= self._capacity // 2
+        is_due = has_room_for_untried or has_room_for_failed
         if is_due:
             self._dropped_untried = self._dropped_failed = False
         return is_due
@@ -180,44 +189,44 @@ class Backlog:
         waiting = (fetch for digest, fetch in self._fetches.items() if digest not in self._in_flight)
         dropped = [fetch.digest for fetch in heapq.nsmallest(count, waiting, key=importance)]
         for digest in dropped:
-            has_failed = digest in failing
-            self._dropped_untried, self._dropped_failed = (
-                self._dropped_untried or not has_failed,
-                self._dropped_failed or has_failed,
-            )
+            if digest in failing:
+                self._dropped_failed = True
+            else:
+                self._dropped_untried = True
             self._remove(digest)
 
     @property
     def _failing(self) -> Set[Digest]:
         """The blobs that may be dropped first: failed ones, and those whose sources have long been unreachable."""
-        is_prolonged = self._unreachable_backoff.seconds == MAX_BACKOFF_SECONDS
-        return self._backoffs.keys() | self._unreachable if is_prolonged else self._backoffs.keys()
+        is_prolonged = self._unreachable_retry.delay_seconds == MAX_BACKOFF_SECONDS
+        return self._retries.keys() | self._unreachable if is_prolonged else self._retries.keys()
 
     def _remove(self, digest: Digest) -> None:
         del self._fetches[digest], self._added_at[digest]
-        self._backoffs.pop(digest, None)
+        self._retries.pop(digest, None)
         self._unreachable.discard(digest)
 
     def retain(self, priority: int, fetches: Iterable[PlannedFetch]) -> None:
         """Drop the entries with at most the given `priority`, unless they are in `fetches` or in flight."""
         retained = {fetch.digest for fetch in fetches} | self._in_flight
-        for digest in [key for key, fetch in self._fetches.items() if fetch.priority <= priority]:
-            if digest not in retained:
+        for digest, fetch in list(self._fetches.items()):
+            if fetch.priority <= priority and digest not in retained:
                 self._remove(digest)
 
     def next(self, now: float, now_ms: int) -> list[PlannedFetch]:
         """Return the fetches to start now. They are in flight, and not returned again, until `on_finished`."""
-        if now >= self._unreachable_backoff.until:
-            seconds = _next_backoff(self._unreachable_backoff.seconds) if self._unreachable else 0.0
-            self._unreachable_backoff = _Backoff(seconds, now + seconds)
+        if self._unreachable_retry.is_due(now):
+            failures = self._unreachable_retry.failures + 1 if self._unreachable else 0
+            self._unreachable_retry = _Retry(failures, now)
             self._unreachable.clear()
+
         skipped = self._in_flight | self._unreachable
         waiting = [fetch for digest, fetch in self._fetches.items() if digest not in skipped]
-        untried = [fetch for fetch in waiting if fetch.digest not in self._backoffs]
-        retryable = [
-            fetch for fetch in waiting if (backoff := self._backoffs.get(fetch.digest)) and backoff.until <= now
-        ]
+        untried = [fetch for fetch in waiting if fetch.digest not in self._retries]
+        failed = [fetch for fetch in waiting if fetch.digest in self._retries]
+        retryable = [fetch for fetch in failed if self._retries[fetch.digest].is_due(now)]
         retries = plan(retryable, (), now_ms, max(RETRIES_PER_BATCH, BATCH_SIZE - len(untried)))
+
         in_flight = [self._fetches[digest] for digest in self._in_flight if digest in self._fetches]
         limit = min(max(BATCH_SIZE, len(self._unreachable)), MAX_BATCH_SIZE)
         planned = plan([*untried, *retries], (), now_ms, limit, in_flight=in_flight)
@@ -231,17 +240,14 @@ class Backlog:
     def on_finished(self, digest: Digest, *, stored: bool, now: float, tried: bool = True) -> None:
         """Record the result of a fetch. A failed fetch is retried with exponential backoff."""
         self._in_flight.discard(digest)
+        if digest not in self._fetches:
+            return
+
         if stored:
-            if fetch := self._fetches.get(digest):
-                self.fetched_bytes += fetch.size_bytes
-                self._remove(digest)
-        elif digest in self._fetches and not tried:
+            self.fetched_bytes += self._fetches[digest].size_bytes
+            self._remove(digest)
+        elif tried:
+            previous = self._retries.get(digest, _Retry())
+            self._retries[digest] = _Retry(previous.failures + 1, now)
+        else:
             self._unreachable.add(digest)
-        elif digest in self._fetches:
-            previous = self._backoffs.get(digest)
-            seconds = _next_backoff(previous.seconds if previous else 0.0)
-            self._backoffs[digest] = _Backoff(seconds, now + seconds)
-
-
-def _next_backoff(seconds: float) -> float:
-    return min(max(2 * seconds, MIN_BACKOFF_SECONDS), MAX_BACKOFF_SECONDS)

@@ -13,9 +13,8 @@ from dataclasses import dataclass
 
 from consensus.model.names import Digest, StoreId
 
-LOW_WATERMARK = (
-    0.9  # Evict down to this fraction of the cache limit, so that the next blob does not trigger eviction again.
-)
+# Evict down to this fraction of the cache limit, so that the next blob does not trigger eviction again.
+LOW_WATERMARK = 0.9
 
 
 @dataclass(frozen=True, slots=True, order=True)

@@ -106,19 +106,20 @@ def _net_benefit(history: Iterable[PushRecord], wait: int) -> int:
     """
     prefetched = [push for push in history if push.replaced_after_ms is None or push.replaced_after_ms > wait]
     wasted = sum(push.pulled_after_ms is None for push in prefetched)
-    return sum(push.pulled_after_ms is not None and push.pulled_after_ms > wait for push in prefetched) - wasted
+    useful = sum(push.pulled_after_ms is not None and push.pulled_after_ms > wait for push in prefetched)
+    return useful - wasted
 
 
 class PullModel:
     """The pull history of one region. All times are milliseconds on the log's clock."""
 
     def __init__(self) -> None:
-        self._history: OrderedDict[TagPattern, deque[PushRecord]] = (
-            OrderedDict()
-        )  # Most recently pushed or pulled last.
+        # The pattern that was pushed or pulled most recently is last.
+        self._history: OrderedDict[TagPattern, deque[PushRecord]] = OrderedDict()
         self._pushes_by_config: dict[tuple[str, str], list[tuple[TagPattern, PushRecord]]] = {}
         self._scheduled: dict[TagPattern, ScheduledPrefetch] = {}
-        self.useful = self.wasted = 0  # Prefetched images that were pulled, and those replaced without a pull.
+        self.useful = 0  # Prefetched images that were pulled.
+        self.wasted = 0  # Prefetched images that were replaced without a pull.
 
     def __len__(self) -> int:
         return len(self._history)
@@ -128,14 +129,19 @@ class PullModel:
         pushes = self._history.setdefault(pattern, deque())
         image = _digest_prefix(digest)
         self._history.move_to_end(pattern)
-        if pushes and pushes[-1].image == image:
-            return
         if pushes:
-            pushes[-1].replaced_after_ms = max(0, at_ms - pushes[-1].at_ms)
-            self.wasted += pushes[-1].prefetched and pushes[-1].pulled_after_ms is None
+            previous = pushes[-1]
+            if previous.image == image:
+                return
+            previous.replaced_after_ms = max(0, at_ms - previous.at_ms)
+            if previous.prefetched and previous.pulled_after_ms is None:
+                self.wasted += 1
+
         self._scheduled.pop(pattern, None)
-        if (wait_ms := self.prediction(pattern).wait_ms) is not None:
+        wait_ms = self.prediction(pattern).wait_ms
+        if wait_ms is not None:
             self._scheduled[pattern] = ScheduledPrefetch(pattern, str(digest), at_ms + wait_ms)
+
         self._add_push(pattern, PushRecord(image, _digest_prefix(config), at_ms))
         if len(self._history) > MAX_PATTERNS:
             self._evict_pattern()
@@ -146,7 +152,8 @@ class PullModel:
             self._history.move_to_end(pattern)
             if push.pulled_after_ms is None:
                 push.pulled_after_ms = max(0, at_ms - push.at_ms)
-                self.useful += push.prefetched and push.replaced_after_ms is None
+                if push.prefetched and push.replaced_after_ms is None:
+                    self.useful += 1
             if push is self._history[pattern][-1]:  # The pull itself now fetches any missing blobs.
                 self._scheduled.pop(pattern, None)
 
@@ -188,6 +195,7 @@ class PullModel:
             patterns, scheduled = msgspec.msgpack.decode(packed, type=_ENCODED_TYPE)
         except DECODE_ERRORS as error:
             raise ValueError(f"invalid pull model: {error}") from error
+
         model = cls()
         for pattern, pushes in patterns[-MAX_PATTERNS:]:
             model._history[pattern] = deque()
@@ -205,7 +213,7 @@ class PullModel:
 
     def _unindex_push(self, pattern: TagPattern, push: PushRecord) -> None:
         key = pattern.repository, push.config
-        remaining = [entry for entry in self._pushes_by_config[key] if entry[1] is not push]
+        remaining = [(its_pattern, other) for its_pattern, other in self._pushes_by_config[key] if other is not push]
         if remaining:
             self._pushes_by_config[key] = remaining
         else:
@@ -214,12 +222,15 @@ class PullModel:
     def _evict_pattern(self) -> None:
         """Evict one of the least recently used tag patterns, preferring one that was never pulled."""
         oldest = [*islice(self._history, _EVICTION_CANDIDATES)]
-        pattern = next(
-            (entry for entry in oldest if all(push.pulled_after_ms is None for push in self._history[entry])), oldest[0]
-        )
+        never_pulled = (pattern for pattern in oldest if not self._was_pulled(pattern))
+        pattern = next(never_pulled, oldest[0])
+
         for push in self._history.pop(pattern):
             self._unindex_push(pattern, push)
         self._scheduled.pop(pattern, None)
+
+    def _was_pulled(self, pattern: TagPattern) -> bool:
+        return any(push.pulled_after_ms is not None for push in self._history[pattern])
 
 
 def _digest_prefix(digest: Digest) -> str:

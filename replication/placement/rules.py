@@ -12,6 +12,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import chain
 
 from consensus.model.globs import matches
 from consensus.model.policy import DurabilityRule, ManifestSelectors, ReplicationPolicy, ReplicationRule
@@ -69,9 +70,11 @@ def filters_by_manifest(rules: Sequence[ReplicationRule]) -> bool:
 
 def denied_regions(policy: ReplicationPolicy, repository: str) -> frozenset[str]:
     """Return the regions that must neither store nor relay blobs on behalf of the repository."""
-    return frozenset(
-        region for rule in policy.residency if matches(rule.repositories, repository) for region in rule.regions
-    )
+    denied: set[str] = set()
+    for rule in policy.residency:
+        if matches(rule.repositories, repository):
+            denied.update(rule.regions)
+    return frozenset(denied)
 
 
 def durability_of(policy: ReplicationPolicy, repository: str) -> DurabilityRule | None:
@@ -91,11 +94,11 @@ def likely_regions(policy: ReplicationPolicy, repository: str) -> frozenset[str]
     A copy in one of these regions is unlikely to be wasted.
     """
     denied = denied_regions(policy, repository)
-    return frozenset(
-        region
-        for rule in rules_of(policy, repository)
-        for region in _rank_regions(repository, [name for name in rule.regions if name not in denied])[: rule.copies]
-    )
+    likely = []
+    for rule in rules_of(policy, repository):
+        allowed = [region for region in rule.regions if region not in denied]
+        likely += _rank_regions(repository, allowed)[: rule.copies]
+    return frozenset(likely)
 
 
 def allows_prefetch(policy: ReplicationPolicy, repository: str, region: str) -> bool:
@@ -109,11 +112,12 @@ def _rule_matches(rule: ReplicationRule, selectors: Sequence[ManifestSelectors])
 
     They may match different manifests, such as the tag of an index and the type of an image in that index.
     """
-    if rule.tags and not any(matches(rule.tags, tag) for selector in selectors for tag in selector.tags):
+    tags = chain.from_iterable(selector.tags for selector in selectors)
+    if rule.tags and not any(matches(rule.tags, tag) for tag in tags):
         return False
-    return not rule.types or any(
-        matches(rule.types, type_name) for selector in selectors for type_name in selector.types
-    )
+
+    types = chain.from_iterable(selector.types for selector in selectors)
+    return not rule.types or any(matches(rule.types, type_name) for type_name in types)
 
 
 def _merge_requirement(requirement: RegionRequirement | None, rule: ReplicationRule) -> RegionRequirement:
@@ -121,7 +125,9 @@ def _merge_requirement(requirement: RegionRequirement | None, rule: ReplicationR
         return RegionRequirement((rule.name,), rule.priority, rule.deadline_seconds)
     deadlines = [deadline for deadline in (requirement.deadline_seconds, rule.deadline_seconds) if deadline is not None]
     return RegionRequirement(
-        (*requirement.rules, rule.name), max(requirement.priority, rule.priority), min(deadlines, default=None)
+        rules=(*requirement.rules, rule.name),
+        priority=max(requirement.priority, rule.priority),
+        deadline_seconds=min(deadlines, default=None),
     )
 
 

@@ -80,37 +80,42 @@ class PolicyScan:
         New manifests are scanned while there are fewer than `new_limit` fetches. Old manifests are then scanned, by
         priority and newest first, while there are fewer than `old_limit`. The cursor is unchanged if nothing is left.
         """
-        fetches_for: list[PlannedFetch] = []
+        fetches: list[PlannedFetch] = []
         batch = cursor.new_rest or txn.pushed_manifests(cursor.newest, txn.applied, BATCH_SIZE)
         for pushed, rest in _with_rest(tuple(batch)):
-            if len(fetches_for) >= new_limit:
+            if len(fetches) >= new_limit:
                 break
             if requirement := self._requirement(txn, pushed):
-                fetches_for += (missing := self._missing_blobs(txn, pushed, requirement))
+                missing = self._missing_blobs(txn, pushed, requirement)
+                fetches += missing
                 self.on_push(requirement, missing)
             cursor = replace(cursor, newest=pushed.entry - 1 if rest else pushed.entry, new_rest=rest)
-        return self._scan_older(txn, cursor, old_limit, fetches_for), fetches_for
+
+        cursor = self._scan_older(txn, cursor, old_limit, fetches)
+        return cursor, fetches
 
     def fetches_for(self, txn: ReadTxn, pushed: PushedManifest) -> list[PlannedFetch]:
         """Return fetches for the missing blobs that this manifest requires in the region."""
         requirement = self._requirement(txn, pushed)
         return self._missing_blobs(txn, pushed, requirement) if requirement else []
 
-    def _scan_older(self, txn: ReadTxn, cursor: ScanCursor, limit: int, fetches_for: list[PlannedFetch]) -> ScanCursor:
-        """Scan older manifests and append to `fetches_for`. Return the new cursor."""
+    def _scan_older(self, txn: ReadTxn, cursor: ScanCursor, limit: int, fetches: list[PlannedFetch]) -> ScanCursor:
+        """Scan older manifests and append to `fetches`. Return the new cursor."""
         scanned = 0
         is_present = self.was_present or self.is_present
         levels = sorted({rule.priority for rule in self.policy.rules if self.region in rule.regions}, reverse=True)
         while cursor.oldest and cursor.level < len(levels) and scanned < BATCH_SIZE:
             rules = tuple(rule for rule in self.policy.rules if rule.priority == levels[cursor.level])
             scan = PolicyScan(ReplicationPolicy(rules=rules, residency=self.policy.residency), self.region, is_present)
+
             batch = cursor.old_rest or txn.pushed_manifests(0, cursor.oldest, BATCH_SIZE, last=True)
             for pushed, rest in _with_rest(tuple(batch)):
-                if len(fetches_for) >= limit:
+                if len(fetches) >= limit:
                     return cursor
-                fetches_for += scan.fetches_for(txn, pushed)
+                fetches += scan.fetches_for(txn, pushed)
                 scanned += 1
                 cursor = replace(cursor, oldest=pushed.entry if rest else pushed.entry - 1, old_rest=rest)
+
             if not batch or not cursor.oldest:
                 cursor = replace(cursor, oldest=cursor.newest, level=cursor.level + 1)
         return cursor if cursor.level < len(levels) else replace(cursor, oldest=0, level=0)
@@ -121,19 +126,20 @@ class PolicyScan:
     def _missing_blobs(
         self, txn: ReadTxn, pushed: PushedManifest, requirement: RegionRequirement
     ) -> list[PlannedFetch]:
-        fetches_for = []
         blobs = txn.image_blobs(pushed.repository, pushed.digest, MAX_BLOBS)
         if len(blobs) == MAX_BLOBS and self.on_truncated:
             self.on_truncated()
+
+        fetches = []
+        repository = str(pushed.repository)
         for digest, size_bytes in blobs:
-            if not self.is_present(digest) and (facts := txn.blob_metadata(digest)):
-                due_ms = facts.pushed_ms + 1000 * requirement.deadline_seconds if requirement.deadline_seconds else None
-                fetches_for.append(
-                    PlannedFetch(
-                        digest, size_bytes, requirement.priority, facts.pushed_ms, due_ms, str(pushed.repository)
-                    )
+            blob = None if self.is_present(digest) else txn.blob_metadata(digest)
+            if blob:
+                due_ms = blob.pushed_ms + 1000 * requirement.deadline_seconds if requirement.deadline_seconds else None
+                fetches.append(
+                    PlannedFetch(digest, size_bytes, requirement.priority, blob.pushed_ms, due_ms, repository)
                 )
-        return fetches_for
+        return fetches
 
     def requires(self, txn: ReadTxn, digest: Digest) -> bool:
         """Return whether any image requires the blob in this region.
@@ -143,7 +149,9 @@ class PolicyScan:
         if not any(self.region in rule.regions for rule in self.policy.rules):
             return False
         referencing = txn.manifests_referencing(digest, MAX_RELATED_MANIFESTS)
-        return len(referencing) == MAX_RELATED_MANIFESTS or any(
+        if len(referencing) == MAX_RELATED_MANIFESTS:
+            return True
+        return any(
             self.region in placement_of(txn, self.policy, RepositoryName(name), manifest).requirements
             for name, manifest in referencing
         )
@@ -172,11 +180,12 @@ def is_allowed(txn: ReadTxn, region: str, digest: Digest) -> bool:
     policy = txn.policy().policy
     if not any(region in rule.regions for rule in policy.residency):
         return True
-    return any(
-        region not in denied_regions(policy, name)
-        for limit in (FIRST_REPOSITORIES, MAX_REPOSITORIES)
-        for name in txn.repositories_with(digest, limit)
-    )
+
+    for limit in (FIRST_REPOSITORIES, MAX_REPOSITORIES):
+        for name in txn.repositories_with(digest, limit):
+            if region not in denied_regions(policy, name):
+                return True
+    return False
 
 
 def mount_sources(txn: ReadTxn, digest: Digest, target: str) -> Iterator[str]:
@@ -208,6 +217,7 @@ def build_blob_request(
 ) -> BlobRequest:
     """Build the request to fetch a blob, with its part digests and its locations other than `local_store`."""
     sources = tuple(store for store in txn.blob_locations(digest) if store != local_store)
-    facts = txn.blob_metadata(digest)
-    details = (facts.parts, facts.pushed_ms) if facts else (b"", 0)
-    return BlobRequest(digest, size_bytes, sources, *details, priority)
+    blob = txn.blob_metadata(digest)
+    if blob is None:
+        return BlobRequest(digest, size_bytes, sources, priority=priority)
+    return BlobRequest(digest, size_bytes, sources, blob.parts, blob.pushed_ms, priority)

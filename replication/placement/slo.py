@@ -31,27 +31,35 @@ class _PendingImage:
     deadlines: dict[str, int]
 
 
+@dataclass(slots=True)
+class _Bucket:
+    number: int
+    images: int = 0
+    late: int = 0
+
+
 class _RuleHistory:
     """One rule's counts of on-time and late images, bucketed by the time at which the result was known."""
 
     def __init__(self) -> None:
-        self._buckets: deque[list[int]] = deque(maxlen=DAY_BUCKETS)  # Bucket number, images, late images.
+        self._buckets: deque[_Bucket] = deque(maxlen=DAY_BUCKETS)
 
     def add(self, now_ms: int, *, late: bool) -> None:
         number = now_ms // BUCKET_MS
-        if not self._buckets or self._buckets[-1][0] != number:
-            self._buckets.append([number, 0, 0])
-        self._buckets[-1][1] += 1
-        self._buckets[-1][2] += late
+        if not self._buckets or self._buckets[-1].number != number:
+            self._buckets.append(_Bucket(number))
+        self._buckets[-1].images += 1
+        if late:
+            self._buckets[-1].late += 1
 
     def window(self, now_ms: int, buckets: int, slo: float | None) -> SloWindowReport:
         """Return the report for the last `buckets` buckets, including the current partial one."""
         last = now_ms // BUCKET_MS
-        counted = [(images, late) for number, images, late in self._buckets if last - buckets < number <= last]
-        images = sum(counts[0] for counts in counted)
-        late = sum(counts[1] for counts in counted)
-        burn_rate = late / images / (1 - slo) if slo and images else None
-        return SloWindowReport(images=images, late=late, burn_rate=None if burn_rate is None else round(burn_rate, 3))
+        counted = [bucket for bucket in self._buckets if last - buckets < bucket.number <= last]
+        images = sum(bucket.images for bucket in counted)
+        late = sum(bucket.late for bucket in counted)
+        burn_rate = round(late / images / (1 - slo), 3) if slo and images else None
+        return SloWindowReport(images=images, late=late, burn_rate=burn_rate)
 
 
 class SloTracker:
@@ -74,10 +82,11 @@ class SloTracker:
         unchanged = {name for name, rule in rules.items() if self._rules.get(name) == rule}
         self._rules = rules
         self._histories = {name: self._histories[name] if name in unchanged else _RuleHistory() for name in rules}
-        for number, image in [*self._pending.items()]:
+
+        for image_id, image in [*self._pending.items()]:
             image.deadlines = {name: due_ms for name, due_ms in image.deadlines.items() if name in unchanged}
             if not image.deadlines:
-                self._drop(number)
+                self._drop(image_id)
 
     def record_push(self, rules: Iterable[str], missing: Iterable[Digest], pushed_ms: int, now_ms: int) -> None:
         """Start tracking an image that the named rules require in this region."""
@@ -91,10 +100,12 @@ class SloTracker:
             for name in deadlines:
                 self._record_result(name, now_ms, late=False)
             return
+
         self._last_id += 1
         self._pending[self._last_id] = image
         for digest in image.missing:
             self._images_by_blob[digest].add(self._last_id)
+
         if len(self._pending) > MAX_PENDING_IMAGES:
             oldest = next(iter(self._pending))
             for name in self._pending[oldest].deadlines:
@@ -103,21 +114,22 @@ class SloTracker:
 
     def record_stored(self, digest: Digest, now_ms: int) -> None:
         """Record that a blob is now present."""
-        for number in self._images_by_blob.pop(digest, ()):
-            image = self._pending[number]
+        for image_id in self._images_by_blob.pop(digest, ()):
+            image = self._pending[image_id]
             image.missing.discard(digest)
             if not image.missing:
                 self._complete(image, now_ms)
-                del self._pending[number]
+                del self._pending[image_id]
 
     def check_deadlines(self, now_ms: int) -> None:
         """Count the images that are still incomplete after a deadline as late. Call this about once a second."""
-        for number, image in [*self._pending.items()]:
-            for name in [name for name, due_ms in image.deadlines.items() if due_ms < now_ms]:
+        for image_id, image in [*self._pending.items()]:
+            overdue = [name for name, due_ms in image.deadlines.items() if due_ms < now_ms]
+            for name in overdue:
                 del image.deadlines[name]
                 self._record_result(name, now_ms, late=True)
             if not image.deadlines:
-                self._drop(number)
+                self._drop(image_id)
 
     def report(self, now_ms: int) -> tuple[SloReport, ...]:
         """Return a report for each rule that has a deadline."""
@@ -140,8 +152,8 @@ class SloTracker:
         self._histories[name].add(now_ms, late=late)
         self.totals[name, late] += 1
 
-    def _drop(self, number: int) -> None:
-        for digest in self._pending.pop(number).missing:
-            self._images_by_blob[digest].discard(number)
+    def _drop(self, image_id: int) -> None:
+        for digest in self._pending.pop(image_id).missing:
+            self._images_by_blob[digest].discard(image_id)
             if not self._images_by_blob[digest]:
                 del self._images_by_blob[digest]

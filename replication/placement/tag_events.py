@@ -16,9 +16,9 @@ import msgspec
 from consensus.errors import DECODE_ERRORS, InvalidName
 from consensus.model.manifest import is_opaque
 from consensus.model.names import Digest, RepositoryName
-from consensus.state import queries
 from consensus.state.view import ReadTxn
 from replication.placement.pull_model import TagPattern, tag_pattern_of
+from replication.placement.queries import tags_set_after
 
 BATCH_SIZE = 256  # Tags per read. If one log entry sets more, the others are skipped.
 MAX_PLATFORMS = 64
@@ -70,17 +70,20 @@ def read_tag_events(txn: ReadTxn, after: int, since_ms: int) -> tuple[int, list[
     An image may have been pushed long before it was tagged. Event times are therefore no earlier than `since_ms`, the
     time at which `after` was the last index.
     """
-    rows = txn.query(queries.TAGGED, after, txn.applied, BATCH_SIZE)
+    tags = tags_set_after(txn, after, BATCH_SIZE)
     last_index = txn.applied
-    if len(rows) == BATCH_SIZE:  # The last log entry may have set more tags than were returned.
-        last_index = max(rows[0][0], rows[-1][0] - 1)
+    if len(tags) == BATCH_SIZE:  # The last log entry may have set more tags than were returned.
+        last_index = max(tags[0].log_index, tags[-1].log_index - 1)
+
     events = []
-    for index, name, packed, tag in rows:
-        if index <= last_index:
-            for platform, digest, config in _images(txn, RepositoryName(name), Digest.from_bytes(packed)):
-                facts = txn.blob_metadata(config)
-                at_ms = max(since_ms, facts.pushed_ms if facts else 0)
-                events.append(TagEvent(tag_pattern_of(name, tag, platform), digest, config, at_ms))
+    for tag in tags:
+        if tag.log_index > last_index:
+            continue
+        for platform, digest, config in _images(txn, tag.repository, tag.digest):
+            blob = txn.blob_metadata(config)
+            at_ms = max(since_ms, blob.pushed_ms if blob else 0)
+            pattern = tag_pattern_of(str(tag.repository), tag.name, platform)
+            events.append(TagEvent(pattern, digest, config, at_ms))
     return last_index, events
 
 
@@ -89,8 +92,10 @@ def _images(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> Iterato
     manifest = txn.manifest(repository, digest)
     children: list[_Child] = []
     if manifest:
+        _, content = manifest
         with suppress(*DECODE_ERRORS):  # The manifest has an unknown type.
-            children = msgspec.json.decode(manifest[1], type=_Index).manifests[:MAX_PLATFORMS]
+            children = msgspec.json.decode(content, type=_Index).manifests[:MAX_PLATFORMS]
+
     if not children and (config := _config_blob(txn, repository, digest)):
         yield "", digest, config
     for child in children:
@@ -107,9 +112,16 @@ def _config_blob(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> Di
     This decodes only the digests, because `parse_manifest` can take seconds, and one tag can have many platforms.
     """
     manifest = txn.manifest(repository, digest)
-    if manifest and not is_opaque(manifest[0].media_type):
-        with suppress(*DECODE_ERRORS, InvalidName):
-            image = msgspec.json.decode(manifest[1], type=_Image)
-            blobs = (image.config, *(image.layers or image.blobs or ()))
-            return next((Digest.parse(blob.digest) for blob in blobs if blob and blob.digest != _EMPTY_DIGEST), None)
+    if manifest is None:
+        return None
+    descriptor, content = manifest
+    if is_opaque(descriptor.media_type):
+        return None
+
+    with suppress(*DECODE_ERRORS, InvalidName):
+        image = msgspec.json.decode(content, type=_Image)
+        layers = image.layers or image.blobs or ()
+        for blob in (image.config, *layers):
+            if blob and blob.digest != _EMPTY_DIGEST:
+                return Digest.parse(blob.digest)
     return None

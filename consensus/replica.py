@@ -35,6 +35,7 @@ from consensus.state.commands import (
 )
 from consensus.state.machine import StateMachine
 from consensus.system import clock
+from consensus.system.tasks import first_error
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 
 DEFAULT_KEEP_BYTES = 256 * 1024 * 1024
@@ -261,7 +262,7 @@ class Replica:
                     tasks.create_task(snapshot_sync.take_on_demand(self._state, self._in_thread))
                     tasks.create_task(self._install_snapshots(snapshot_sync))
         except* Exception as group:
-            self._fail(group.exceptions[0])
+            self._fail(first_error(group))
 
     def _fail(self, cause: Exception) -> None:
         if not isinstance(cause, MemberHalted):  # The node reports a halt with its reason.

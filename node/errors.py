@@ -4,7 +4,7 @@
     ├── RepositoryUnknown       nothing has ever been pushed to the repository
     ├── ManifestUnknown         the repository has no such tag or manifest
     ├── BlobUnknown             the repository has no such blob
-    ├── BlobNotLocal            the blob belongs to the repository, but this node does not store it
+    ├── BlobNotOnNode           the blob belongs to the repository, but this node does not store it
     ├── BlobInUse               manifests in the repository reference the blob
     ├── ManifestInUse           a tag reaches the manifest through an index, so it cannot be deleted
     ├── MediaTypeConflict       a tag reaches the manifest, so its media type cannot be changed
@@ -87,7 +87,7 @@ class BlobUnknown(RegistryError):
         self.digest = digest
 
 
-class BlobNotLocal(RegistryError):
+class BlobNotOnNode(RegistryError):
     """The blob is recorded in the metadata, but this node's store does not have it."""
 
     def __init__(self, digest: Digest) -> None:

@@ -29,6 +29,7 @@ from consensus.proposer import Proposer
 from consensus.replica import Replica
 from consensus.state.commands import AddLeaseHolder, RemoveLeaseHolder
 from consensus.system import clock
+from consensus.system.tasks import first_error
 from consensus.transport.faults import CUT
 from consensus.transport.inbound import PeerAuthenticator
 
@@ -240,9 +241,10 @@ class LeaseService:
                 tasks.create_task(self._save_last_confirmed_loop())
                 await self._tick_loop.run()
         except* Exception as group:
-            if not isinstance(group.exceptions[0], MemberHalted):  # The node reports a halt with its reason.
-                log.error("leases_failed", exc_info=group.exceptions[0])  # noqa: TRY400
-            self._failed.set_result(group.exceptions[0])
+            error = first_error(group)
+            if not isinstance(error, MemberHalted):  # The node reports a halt with its reason.
+                log.error("leases_failed", exc_info=error)  # noqa: TRY400
+            self._failed.set_result(error)
 
     def _tick(self) -> float:
         due = self._ticker.tick()

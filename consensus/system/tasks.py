@@ -8,9 +8,10 @@ from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
 T = TypeVar("T")
+E = TypeVar("E", bound=BaseException)
 
 
-def first_error(error: BaseException) -> BaseException:
+def first_error(error: E | BaseExceptionGroup[E]) -> E:
     """Return the first exception in a group, which may be nested. Return any other exception unchanged."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]

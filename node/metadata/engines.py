@@ -90,6 +90,7 @@ async def step_down(cluster_log: StandaloneLog | ClusterLog) -> None:
     """
     if isinstance(cluster_log, StandaloneLog) or not cluster_log.status.is_leader:
         return
+
     transferred = False
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(STEP_DOWN_TIMEOUT_SECONDS):
@@ -137,11 +138,9 @@ def configured_member(config: Config, member_id: str) -> Member:
 def initial_etcd_target(config: Config) -> EtcdTarget | None:
     """Return the etcd for a cluster that this node creates, or None if the cluster stays on the embedded Raft."""
     etcd = config.etcd
-    return (
-        EtcdTarget(entropy.token_bytes(8).hex(), etcd.endpoints, etcd.prefix, is_initial=True)
-        if etcd.endpoints
-        else None
-    )
+    if not etcd.endpoints:
+        return None
+    return EtcdTarget(entropy.token_bytes(8).hex(), etcd.endpoints, etcd.prefix, is_initial=True)
 
 
 def read_credentials(config: Config) -> TlsCredentials:
@@ -170,28 +169,31 @@ def _open_member(config: Config, identity: NodeIdentity, link_delay: LinkDelay) 
 
     handlers = DeferredHandlers()
     stored = load_identity(config.data / "wal")
-    etcd = config.etcd
     incarnation = next_incarnation(config.data / "incarnation")
     # A node that has set an earlier log aside knows that its cluster exists.
     bootstrap = "" if (config.data / PREVIOUS_DIRECTORY).exists() else config.cluster.bootstrap
     applied, membership = _read_state(config.data / "state")
+
     transport = _create_transport(config, identity, stored.id, handlers, incarnation, link_delay=link_delay)
     try:
         member = configured_member(config, stored.id)
+        etcd = config.etcd
+        access = EtcdAccess(
+            etcd.endpoints, etcd.ca, etcd.certificate, etcd.key, etcd.username, etcd.password_file, link_delay
+        )
         settings = ClusterLogSettings(
             config.data / "wal",
             RaftIdentity(member, stored.is_static, config.cluster.role, bootstrap, initial_etcd_target(config)),
             peers=tuple(name for name in config.cluster.addresses if name != identity.member),
             on_members=partial(_update_transport, config, transport),
-            etcd=EtcdAccess(
-                etcd.endpoints, etcd.ca, etcd.certificate, etcd.key, etcd.username, etcd.password_file, link_delay
-            ),
+            etcd=access,
             segment_bytes=config.wal.segment_bytes,
         )
         cluster_log = ClusterLog(settings, transport, applied, membership)
     except BaseException:
         transport.close()
         raise
+
     snapshots = config.data / "snapshots"
     free_bytes = config.storage.min_free_bytes
     snapshot_sync = SnapshotSync.open(
@@ -233,11 +235,15 @@ def _create_transport(
 def _update_transport(
     config: Config, transport: GrpcTransport, links: Mapping[str, Member], committed: Membership | None
 ) -> None:
-    configured = config.cluster.addresses
-    names = {*links, *(member.name for member in committed.members)} if committed else links.keys()
+    names = set(links)
+    if committed:
+        names.update(member.name for member in committed.members)
     transport.authenticator.membership = committed
     transport.authenticator.peers = frozenset(names - {config.node.name})
-    transport.set_peers({name: reachable_address(each, each.raft_address, configured) for name, each in links.items()})
+
+    configured = config.cluster.addresses
+    addresses = {name: reachable_address(member, member.raft_address, configured) for name, member in links.items()}
+    transport.set_peers(addresses)
 
 
 def _read_state(state_dir: Path) -> tuple[int, Membership | None]:
@@ -250,6 +256,7 @@ def _read_state(state_dir: Path) -> tuple[int, Membership | None]:
     path = files.current(state_dir)
     if path is None:
         return 0, None
+
     connection = files.open_reader(path)
     try:
         connection.execute("BEGIN")

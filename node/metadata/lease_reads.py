@@ -121,9 +121,9 @@ class _WaitLimit:
     deadline: float
     max_no_leader_seconds: float
 
-    def is_reached(self, now: float, max_no_leader_seconds: float) -> bool:
+    def is_reached(self, now: float, no_leader_seconds: float) -> bool:
         """Return whether either limit has been reached."""
-        return now >= self.deadline or max_no_leader_seconds >= self.max_no_leader_seconds
+        return now >= self.deadline or no_leader_seconds >= self.max_no_leader_seconds
 
 
 class ReadTxnSource(Protocol[S_co]):
@@ -241,6 +241,7 @@ class LeaseReader(Generic[S]):
         """
         if reason := self.halt_reason():
             raise self._reject(reason)
+
         deadline = clock.boottime() + READ_TIMEOUT_SECONDS
         while clock.boottime() < deadline:
             if try_read_index:
@@ -256,6 +257,7 @@ class LeaseReader(Generic[S]):
         limit = _new_wait_limit()
         index = await self._wait_for_read_index(limit)
         read_index_seconds = clock.boottime() - started_at
+
         result = self._run_query(query)
         if not read_rules.is_caught_up(index, result):
             raise self._reject("the local state has not reached the confirmed read index yet")
@@ -273,10 +275,12 @@ class LeaseReader(Generic[S]):
         return _QueryResult(txn.applied, txn.generation, txn.mod_index, value, query_error)
 
     async def _wait_for_read_index(self, limit: _WaitLimit) -> int:
-        if (options := read_options.get()) and options.read_index:
+        options = read_options.get()
+        if options and options.read_index:
             index = options.read_index
             options.read_index = 0
             return index
+
         pending = asyncio.ensure_future(self._coalescer.join())
         try:
             while not pending.done() and not limit.is_reached(clock.boottime(), self._no_leader_seconds()):
@@ -290,6 +294,7 @@ class LeaseReader(Generic[S]):
             pass  # The shared request has the same timeout as this read, so there is no time to retry.
         finally:
             pending.cancel()
+
         if self._no_leader_seconds() >= read_rules.PARTITIONED_SECONDS:
             raise _Partitioned
         raise self._reject("timed out waiting for the leader to confirm that the local state is up to date")
@@ -321,6 +326,7 @@ class LeaseReader(Generic[S]):
             if self._no_leader_seconds() >= read_rules.PARTITIONED_SECONDS:
                 raise _Partitioned
             raise self._reject("timed out waiting for all regions to apply the data that was read")
+
         self._record(ReadTrace(mode, read_index_seconds, clock.boottime() - started_at))
         return result.unwrap()
 
@@ -333,8 +339,14 @@ class LeaseReader(Generic[S]):
         # Outside a request there is no response in which to report the age.
         if not self._stale_seconds or options is None or options.never_stale:
             raise self._reject(_NO_LEADER_MESSAGE)
+
         deadline = clock.boottime() + DURABLE_WAIT_SECONDS
-        while (result := self._run_query(query)).is_missing or (age := self._age(result)) is None:
+        while True:
+            result = self._run_query(query)
+            age = None if result.is_missing else self._age(result)
+            if age is not None:
+                break
+
             if self._no_leader_seconds() < read_rules.PARTITIONED_SECONDS:
                 raise _LeaderReachable  # The entries that the leader now sends will not be durable for a while.
             if result.is_missing:
@@ -344,6 +356,7 @@ class LeaseReader(Generic[S]):
             if clock.boottime() >= deadline:
                 raise self._reject(f"{_NO_LEADER_MESSAGE}, and the age of the local data is unknown")
             await asyncio.sleep(_POLL_SECONDS)
+
         if age > self._stale_seconds:
             raise self._reject(f"{_NO_LEADER_MESSAGE}, and the local data is older than registry.max_staleness_seconds")
         self._record(ReadTrace(ReadMode.STALE, age_seconds=age, index=result.applied))
@@ -363,7 +376,8 @@ class LeaseReader(Generic[S]):
 
     def _record(self, trace: ReadTrace) -> None:
         self._observe(trace)
-        if (options := read_options.get()) is not None:
+        options = read_options.get()
+        if options is not None:
             options.traces.append(trace)
 
 
@@ -376,9 +390,8 @@ def _new_wait_limit() -> _WaitLimit:
     options = read_options.get()
     if options is None or not options.never_stale:
         return _WaitLimit(now + READ_TIMEOUT_SECONDS, read_rules.PARTITIONED_SECONDS)
-    return _WaitLimit(
-        now + (STRICT_READ_TIMEOUT_SECONDS if options.strict else READ_TIMEOUT_SECONDS), ELECTION_WAIT_SECONDS
-    )
+    timeout_seconds = STRICT_READ_TIMEOUT_SECONDS if options.strict else READ_TIMEOUT_SECONDS
+    return _WaitLimit(now + timeout_seconds, ELECTION_WAIT_SECONDS)
 
 
 def _request_writes() -> bool:
@@ -409,9 +422,12 @@ class _StableIndexWatcher:
         while self._waiters:
             status = self._lease_status()
             now = clock.boottime()
-            stable, no_leader_seconds = (
-                (status.stable, read_rules.seconds_without_leader(status, now)) if status is not None else (-1, 0.0)
-            )
+            stable = -1
+            no_leader_seconds = 0.0
+            if status is not None:
+                stable = status.stable
+                no_leader_seconds = read_rules.seconds_without_leader(status, now)
+
             for waiter, (index, limit) in self._waiters.items():
                 if (index <= stable or limit.is_reached(now, no_leader_seconds)) and not waiter.done():
                     waiter.set_result(None)

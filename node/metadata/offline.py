@@ -52,13 +52,16 @@ def new_cluster(config: Config, identity: NodeIdentity) -> Iterator[tuple[Path, 
         _copy_state(config.data / "state", staging / "state")
         with closing(StateMachine.open(staging / "state", identity.cluster_id)) as state:
             _apply_log(config.data / "wal", state, is_raft=bool(identity.member))
-            founder = replace(configured_member(config, load_identity(staging / "wal").id), voter=True)
+
+            member_id = load_identity(staging / "wal").id
+            founder = replace(configured_member(config, member_id), voter=True)
             had_peers = bool(identity.member) and state.applied > 1
             old = state.membership() or _unrecorded_membership(identity, config.cluster.addresses if had_peers else ())
             membership = replace(_first_membership(old, founder, identity), etcd=initial_etcd_target(config))
             if not identity.member:
                 replace(identity, member=config.node.name).store(staging)
             yield staging, state
+
             # Every log starts with the same entry 1, so the history must begin after it. Members then get a snapshot.
             state.apply([Entry(state.applied + 2, membership.encode(), is_membership=True)])
             _start_log(staging / "wal", state.checkpoint())
@@ -107,8 +110,10 @@ def copy_history(source: Path, target: Path, identity: NodeIdentity) -> str:
 
 
 def _copy_state(source: Path, target: Path) -> None:
-    if (path := files.current(source)) is None:
+    path = files.current(source)
+    if path is None:
         return
+
     make_directory(target)
     with closing(files.open_reader(path)) as old, closing(sqlite3.connect(target / "copy")) as new:
         old.backup(new)
@@ -119,7 +124,7 @@ def _apply_log(directory: Path, state: StateMachine, *, is_raft: bool) -> None:
     if directory.exists():
         with closing(Wal.open(directory)) as wal:
             while entries := wal.read(state.applied):
-                state.apply([to_entry(each) for each in entries] if is_raft else entries)
+                state.apply([to_entry(record) for record in entries] if is_raft else entries)
 
 
 def _unrecorded_membership(identity: NodeIdentity, names: Iterable[str]) -> Membership:

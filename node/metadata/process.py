@@ -147,6 +147,7 @@ async def serve(spec: ProcessSpec) -> None:
     stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
     status_writer = _reset_lease_status(spec)
+
     alarm = read_alarm(spec.config.data)
     if alarm is None:
         try:
@@ -192,11 +193,14 @@ async def _serve_replica(spec: ProcessSpec, status_writer: LeaseStatusWriter | N
         transfer_leadership = partial(engines.transfer_leadership, engine.member.log) if engine.member else None
         change_membership = engine.member.log.change_membership if engine.member else None
         server = serve_metadata(service, spec.metadata_socket, report, transfer_leadership, change_membership)
+
         async with server, service.track_caught_up(spec.report_ready):
             spec.report_started()
             log.info("metadata_serving", extra={"applied": replica.applied})
             watch = _watch_member(spec.config, engine.member, stopping)
-            await _wait_or_fail(watch, replica.failed, *([leases.failed] if leases else []))
+            failures = [replica.failed, leases.failed] if leases else [replica.failed]
+            await _wait_or_fail(watch, *failures)
+
             await engines.step_down(engine.log)
             if leases:
                 await leases.drain()
@@ -207,11 +211,9 @@ def _reset_lease_status(spec: ProcessSpec) -> LeaseStatusWriter | None:
 
     This must happen first, so that no gateway keeps using a lease that was granted to the previous metadata server.
     """
-    return (
-        LeaseStatusWriter(open_shared_status(spec.lease_status_descriptor), boot_id())
-        if spec.lease_status_descriptor >= 0
-        else None
-    )
+    if spec.lease_status_descriptor < 0:
+        return None
+    return LeaseStatusWriter(open_shared_status(spec.lease_status_descriptor), boot_id())
 
 
 @asynccontextmanager
@@ -223,6 +225,7 @@ async def run_lease_service(
     if member is None or status_writer is None:
         yield None
         return
+
     leases = LeaseService(
         member.transport.authenticator,
         member.incarnation,

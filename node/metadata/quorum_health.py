@@ -7,6 +7,8 @@ surviving members, so the decision rests on those connections, and only much lat
 
 from __future__ import annotations
 
+from consensus.system.backoff import Backoff
+
 DISCONNECTED_SECONDS = 2.0  # Detecting that a connection is silent takes 2 s more.
 LEADERLESS_SECONDS = 15.0  # Long enough for two rounds of an election with round trips of 220 ms.
 MIN_HOLD_SECONDS = 3.0
@@ -26,6 +28,7 @@ class QuorumHealth:
     def __init__(self) -> None:
         self._is_passing = False
         self._hold_seconds = 0.0
+        self._holds = Backoff(MIN_HOLD_SECONDS, MAX_HOLD_SECONDS)
         self._connected_at = self._disconnected_at = self._recovered_at = float("-inf")
         self._healthy_since = float("inf")
 
@@ -35,20 +38,29 @@ class QuorumHealth:
         `is_connected` is whether a majority of the voters is connected. `confirmed_at` is the last time at which a
         leader confirmed this node's state.
         """
-        self._connected_at = now if is_connected else max(self._connected_at, confirmed_at)
-        self._disconnected_at = self._disconnected_at if is_connected else now
+        if is_connected:
+            self._connected_at = now
+        else:
+            self._connected_at = max(self._connected_at, confirmed_at)
+            self._disconnected_at = now
+
         if self._is_passing:
             if now - self._connected_at < DISCONNECTED_SECONDS and now - confirmed_at < LEADERLESS_SECONDS:
                 return ""
             is_relapse = now - self._recovered_at < RELAPSE_SECONDS
-            self._hold_seconds = min(2 * self._hold_seconds, MAX_HOLD_SECONDS) if is_relapse else MIN_HOLD_SECONDS
+            if not is_relapse:
+                self._holds.reset()
+            self._hold_seconds = self._holds.next_delay()
             self._is_passing = False
-        if not caught_up or (self._hold_seconds and confirmed_at < self._disconnected_at):
+
+        awaits_confirmation = self._hold_seconds > 0 and confirmed_at < self._disconnected_at
+        if not caught_up or awaits_confirmation:
             self._healthy_since = float("inf")
             return NO_QUORUM
         self._healthy_since = min(self._healthy_since, now)
         if now - self._healthy_since < self._hold_seconds:
             return RECOVERING
+
         self._is_passing = True
         if self._hold_seconds:
             self._recovered_at = now

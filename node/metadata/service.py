@@ -73,9 +73,10 @@ class QuorumGuard:
         """Monitor the quorum until cancelled, and interrupt the guarded blocks when it is lost."""
         while True:
             self._refresh()
-            for timeout in self._timeouts if self._is_lost else ():
-                if timeout.when() is None and not timeout.expired():
-                    timeout.reschedule(0.0)
+            if self._is_lost:
+                for timeout in self._timeouts:
+                    if timeout.when() is None and not timeout.expired():
+                        timeout.reschedule(0.0)
             await asyncio.sleep(_POLL_SECONDS)
 
     def _error(self) -> LogPartitioned:
@@ -308,10 +309,13 @@ class MetadataService:
         gauges.members.set(status.members)
         gauges.voters.set(status.voters)
         gauges.tolerated_failures.set(status.tolerated_failures)
+
         if self._last_logged != (caught_up, status.leader):
             self._last_logged = (caught_up, status.leader)
             fields = {"caught_up": caught_up, "leader": status.leader, "term": status.term, "applied": self.applied}
-            log.info("metadata_status", extra=fields | ({} if caught_up else {"reason": reason}))
+            if not caught_up:
+                fields["reason"] = reason
+            log.info("metadata_status", extra=fields)
 
     async def _sync_once(self) -> int:
         started_at = clock.monotonic()

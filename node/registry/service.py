@@ -33,7 +33,7 @@ from node.access import ReadGrant
 from node.cluster.stores import is_leaving, member_stores
 from node.config.schema import Config
 from node.errors import (
-    BlobNotLocal,
+    BlobNotOnNode,
     BlobUnknown,
     ConditionFailed,
     ManifestInUse,
@@ -348,7 +348,7 @@ class Registry:
         fetch or the verification fails.
 
         Raises:
-            BlobNotLocal: the blob is not local and this node is standalone.
+            BlobNotOnNode: the blob is not local and this node is standalone.
             TransferError: the blob could not be fetched.
         """
         digest = grant.digest
@@ -362,7 +362,7 @@ class Registry:
                 "blob_size_mismatch", extra={"digest": str(digest), "bytes": reader.size_bytes, "expected": size_bytes}
             )
         if self._remote_blobs is None:
-            raise BlobNotLocal(digest)
+            raise BlobNotOnNode(digest)
 
         local_store = self._blobs.store_id
         request = self._views.read(lambda txn: build_blob_request(txn, digest, size_bytes, local_store))

@@ -309,7 +309,7 @@ class ReplicatorClient:
 
         Return False, without raising, if the upload is not prefetched.
         """
-        return bool(await self._try_send(_Service.prefetch_upload.request(upload, blob)))
+        return await self._try_send(_Service.prefetch_upload.request(upload, blob)) or False
 
     async def locate_prefetched_upload(self, upload: RemoteUpload) -> str:
         """Prefetch an upload on another member, and return the ID of the local copy, or "" if there is none yet."""
@@ -317,7 +317,7 @@ class ReplicatorClient:
 
     async def record_reads(self, blobs: Sequence[BlobRead]) -> bool:
         """Report recent client reads. Return False, without raising, if the call fails."""
-        return bool(await self._try_send(_Service.record_reads.request(list(blobs))))
+        return await self._try_send(_Service.record_reads.request(list(blobs))) or False
 
     async def pull_stats(self, repository: str) -> list[PullStatsReport]:
         """Return the repository's pull statistics, or an empty list after STATUS_TIMEOUT_SECONDS without a response."""

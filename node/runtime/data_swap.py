@@ -41,6 +41,7 @@ def swap_entries(data_dir: Path, set_aside: Iterable[str]) -> Iterator[Path]:
     except BaseException:
         shutil.rmtree(staging, ignore_errors=True)
         raise
+
     time = datetime.fromtimestamp(clock.wall_ms() / 1000, UTC).strftime("%Y%m%dT%H%M%S.%fZ")
     names = sorted({*set_aside, *(path.name for path in staging.iterdir())})
     atomic_file.put(staging / _PLAN, "\n".join([time, *names]).encode())
@@ -53,12 +54,15 @@ def finish_swap(data_dir: Path) -> None:
     committed = data_dir / _COMMITTED
     if not committed.exists():
         return
+
     disk.sync_directory(data_dir)
     if (committed / _PLAN).exists():
         time, *names = (committed / _PLAN).read_text().split("\n")
-        _move([path for name in names if (path := data_dir / name).exists()], data_dir / PREVIOUS_DIRECTORY / time)
+        old_entries = [data_dir / name for name in names if (data_dir / name).exists()]
+        _move(old_entries, data_dir / PREVIOUS_DIRECTORY / time)
         (committed / _PLAN).unlink()
         disk.sync_directory(committed)
+
     _move(list(committed.iterdir()), data_dir)
     committed.rmdir()
 

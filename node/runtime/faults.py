@@ -47,7 +47,7 @@ class FaultFile:
     def active(self) -> Fault | None:
         """Return the fault that is in effect. This reads the file at most once in CACHE_SECONDS."""
         now = clock.boottime()
-        (cached_until, fault) = self._cache
+        cached_until, fault = self._cache
         if now >= cached_until:
             fault = self.read()
             self._cache = now + CACHE_SECONDS, fault
@@ -55,13 +55,15 @@ class FaultFile:
 
     def link_delay(self, member: str) -> float:
         """Return the delay of the link to another member (see `consensus.transport.faults.LinkDelay`)."""
-        if (fault := self.active()) is None or member in fault.members:
+        fault = self.active()
+        if fault is None or member in fault.members:
             return 0.0
         return CUT if "isolate" in fault.faults else fault.delay_ms / 1000
 
     def refusal(self) -> str:
         """Return the message with which clients are refused, or "" if they are served."""
-        if (fault := self.active()) is None or "refuse-clients" not in fault.faults:
+        fault = self.active()
+        if fault is None or "refuse-clients" not in fault.faults:
             return ""
         return "this region refuses clients during a failover drill. Use another region, or retry later."
 

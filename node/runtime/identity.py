@@ -91,9 +91,11 @@ class NodeIdentity(msgspec.Struct, frozen=True, kw_only=True):
             content = path.read_bytes()
         except FileNotFoundError:
             return None
+
         # The process that created the file may have been killed before syncing it. Sync it before anything depends on
         # it.
         disk.sync_directory(data_dir)
+
         try:
             version = msgspec.json.decode(content, type=_Header).format
             if version not in FORMATS.values():
@@ -103,6 +105,7 @@ class NodeIdentity(msgspec.Struct, frozen=True, kw_only=True):
             stored = msgspec.json.decode(content, type=_IdentityFile)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise IdentityError(f"{path} is corrupt ({error}): restore it from a backup of this node") from error
+
         return cls(
             cluster_id=stored.cluster_id,
             node_id=stored.node_id,
@@ -130,6 +133,7 @@ class NodeIdentity(msgspec.Struct, frozen=True, kw_only=True):
                 f"lost, move {data_dir / 'blobs'} away, and then replace this member or use `meridian backup restore`. "
                 "See docs/how-to/recover-a-store.md"
             )
+
         identity = cls(
             cluster_id=cluster_id or _generate_id(),
             node_id=_generate_id(),

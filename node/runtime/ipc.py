@@ -22,6 +22,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from enum import IntEnum
 from pathlib import Path
+from typing import NamedTuple
 
 from consensus.system import clock
 
@@ -152,7 +153,8 @@ class _ClientConnection:
         try:
             while True:
                 for _ in range(STREAM_WINDOW):
-                    if (response := await self._receive(call_id)) is None:
+                    response = await self._receive(call_id)
+                    if response is None:
                         return
                     yield response
                 _send(self._writer, _Kind.RESUME, call_id)
@@ -188,6 +190,11 @@ class _ClientConnection:
             frames.put_nowait((_Kind.FAILED, b"the IPC connection was closed"))
 
 
+class _ServerStream(NamedTuple):
+    task: asyncio.Task[None]
+    resume: asyncio.Event
+
+
 class _IpcServer:
     """The server end, which handles the calls on all of its connections."""
 
@@ -221,7 +228,7 @@ class _IpcServer:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         calls: set[asyncio.Task[None]] = set()
-        streams: dict[int, tuple[asyncio.Task[None], asyncio.Event]] = {}  # Each is kept until the client closes it.
+        streams: dict[int, _ServerStream] = {}  # Each is kept until the client closes it.
         try:
             with suppress(OSError):
                 while frame := await _read(reader):
@@ -232,12 +239,12 @@ class _IpcServer:
                     elif kind == _Kind.STREAM and not self._is_stopping:
                         resume = asyncio.Event()
                         stream = self._handle_stream(writer, call_id, request, resume)
-                        streams[call_id] = asyncio.create_task(stream, name="ipc-stream"), resume
-                        _track(streams[call_id][0], calls, self._calls)
+                        streams[call_id] = _ServerStream(asyncio.create_task(stream, name="ipc-stream"), resume)
+                        _track(streams[call_id].task, calls, self._calls)
                     elif kind == _Kind.RESUME and call_id in streams:
-                        streams[call_id][1].set()
+                        streams[call_id].resume.set()
                     elif kind == _Kind.CANCEL and call_id in streams:
-                        streams.pop(call_id)[0].cancel()
+                        streams.pop(call_id).task.cancel()
                     await writer.drain()
         finally:
             await _cancel(calls)
@@ -247,7 +254,8 @@ class _IpcServer:
         writer.transport.abort()
 
     async def _handle_call(self, writer: asyncio.StreamWriter, call_id: int, deadline: float, request: bytes) -> None:
-        if (seconds := deadline - clock.monotonic()) > 0:
+        seconds = deadline - clock.monotonic()
+        if seconds > 0:
             with _report_failure(writer, call_id), suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
                     response = await self._handler(request)

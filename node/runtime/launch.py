@@ -15,6 +15,7 @@ import msgspec
 
 from consensus.db.commit_counter import CommitCounter
 from consensus.leases.shared_status import open_shared_status
+from consensus.system.tasks import first_error
 from node.config.schema import Config
 
 METADATA_SOCKET = "metadata.sock"
@@ -83,11 +84,9 @@ class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
         Raises:
             OSError: the shared memory could not be mapped.
         """
-        return (
-            CommitCounter(open_shared_status(self.commit_counter_descriptor))
-            if self.commit_counter_descriptor >= 0
-            else None
-        )
+        if self.commit_counter_descriptor < 0:
+            return None
+        return CommitCounter(open_shared_status(self.commit_counter_descriptor))
 
     def report_started(self) -> None:
         """Notify the supervisor that this process responds to status requests, although it may not be ready."""
@@ -107,6 +106,6 @@ def failure_report(error: BaseException) -> bytes:
     """Return FAILED and a description of `error`. For `SystemExit`, its cause is described if it has one."""
     if isinstance(error, SystemExit):
         error = error.__cause__ or error
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    return (FAILED + f"{type(error).__name__}: {error}".encode(errors="replace"))[:MAX_REPORT_BYTES]
+    error = first_error(error)
+    report = FAILED + f"{type(error).__name__}: {error}".encode(errors="replace")
+    return report[:MAX_REPORT_BYTES]

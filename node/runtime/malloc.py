@@ -46,4 +46,5 @@ async def trim_periodically() -> None:
 
 def _resident_bytes(statm: BinaryIO) -> int:
     statm.seek(0)
-    return int(statm.read(256).split()[1]) * _PAGE_BYTES
+    _, resident_pages, *_ = statm.read(256).split()
+    return int(resident_pages) * _PAGE_BYTES

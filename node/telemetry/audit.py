@@ -124,7 +124,8 @@ def _category(type_: AuditType, *, is_anonymous: bool) -> str:
     return "denials" if type_ is AuditType.REQUEST_DENIED else "access"
 
 
-_OF_ANONYMOUS, _OF_OTHERS = ({each: _category(each, is_anonymous=flag) for each in AuditType} for flag in (True, False))
+_OF_ANONYMOUS = {type_: _category(type_, is_anonymous=True) for type_ in AuditType}
+_OF_OTHERS = {type_: _category(type_, is_anonymous=False) for type_ in AuditType}
 
 
 class AuditLog:
@@ -145,7 +146,8 @@ class AuditLog:
         self._counts: Counter[tuple[AuditType, str]] = Counter()
         self._window = Debounce(self._end_window, WINDOW_SECONDS)
         self._writer = ThreadPoolExecutor(1, thread_name_prefix=f"{process_name}-audit")
-        self._submitted = self._finished = 0  # Numbers of records. Only the writer changes the second.
+        self._submitted = 0  # A number of records.
+        self._finished = 0  # Only the writer changes this.
 
     def __call__(
         self,
@@ -162,16 +164,18 @@ class AuditLog:
         if len(principal) + len(address) + len(repository) + len(tag) + len(digest) + len(detail) > MAX_TEXT:
             fields = (principal, address, repository, tag, digest, detail)
             principal, address, repository, tag, digest, detail = [text[:MAX_TEXT] for text in fields]
-        category = (_OF_ANONYMOUS if principal == ANONYMOUS else _OF_OTHERS)[type_]
+
+        category = _OF_ANONYMOUS[type_] if principal == ANONYMOUS else _OF_OTHERS[type_]
         if category in LIMITED_CATEGORIES:
             self._counts[type_, principal] += 1
             if self._counts[type_, principal] > MAX_RECORDS_PER_WINDOW:
                 return
             self._window.trigger()
+
         time = timestamp(clock.cluster_ms())
-        region = self._region
-        member = self._member
-        record = AuditRecord(time, type_, principal, address, region, member, repository, tag, digest, detail)
+        record = AuditRecord(
+            time, type_, principal, address, self._region, self._member, repository, tag, digest, detail
+        )
         self._buffers[category].append(record)
         self._debounce.trigger()
 
@@ -231,17 +235,24 @@ def _encode(records: list[AuditRecord]) -> bytes:
     try:
         return msgspec.json.Encoder().encode_lines(records)
     except UnicodeEncodeError:  # A client has sent a lone surrogate.
-        fields = (msgspec.structs.astuple(record) for record in records)
-        cleaned = ([v.encode(errors="replace").decode() if isinstance(v, str) else v for v in row] for row in fields)
-        return _encode([AuditRecord(*row) for row in cleaned])  # type: ignore[arg-type]
+        return _encode([_without_surrogates(record) for record in records])
+
+
+def _without_surrogates(record: AuditRecord) -> AuditRecord:
+    fields = msgspec.structs.asdict(record)
+    for name, value in fields.items():
+        if isinstance(value, str):
+            fields[name] = value.encode(errors="replace").decode()
+    return AuditRecord(**fields)
 
 
 def _append(config: Config, category: str, lines: bytes) -> int:
     """Append lines to the files of a category, and return how many of them were written completely."""
     directory = config.data / AUDIT_DIRECTORY / category
     if not directory.is_dir():
-        for each in (directory.parent, directory):
-            each.mkdir(mode=0o700, exist_ok=True)
+        directory.parent.mkdir(mode=0o700, exist_ok=True)
+        directory.mkdir(mode=0o700, exist_ok=True)
+
     lock = os.open(directory, os.O_RDONLY)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -266,6 +277,7 @@ def _current_file(config: Config, directory: Path) -> Path:
     newest_ms = int(files[-1].stem) if files else 0
     if files and _is_current(files[-1], now_ms) and files[-1].stat().st_size < file_bytes:
         return files[-1]
+
     sizes = [file.stat().st_size for file in files]
     if shutil.disk_usage(directory).free < config.storage.min_free_bytes:
         budget = min(budget, max(sum(sizes), 3 * file_bytes))  # The log needs the remaining space, so stop growing.
@@ -280,6 +292,7 @@ def _is_current(file: Path, now_ms: int) -> bool:
     written_ms = file.stat().st_mtime_ns // 1_000_000
     if clock.is_future(written_ms, now_ms):
         return False
+
     # A file from before the last boot may have lost records that were exported, so its offsets must not be used again.
     uptime_ms = 1000 * clock.boottime()
     created_ms = int(file.stem)

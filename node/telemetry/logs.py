@@ -52,12 +52,14 @@ class JsonFormatter(logging.Formatter):
             "event": message if is_event else "message",
             "logger": record.name,
         }
+
         if not is_event:
             line["message"] = _truncate(message)
         if current_request_id := request_id.get():
             line["request_id"] = current_request_id
-        fields = vars(record).items()
-        line |= {key: _truncate(value) for key, value in fields if key not in _STANDARD_ATTRIBUTES and key not in line}
+        for key, value in vars(record).items():
+            if key not in _STANDARD_ATTRIBUTES and key not in line:
+                line[key] = _truncate(value)
         if record.exc_info:
             line["exception"] = _truncate(self.formatException(record.exc_info))
         return json.dumps(line, default=str)
@@ -67,13 +69,15 @@ def _truncate(value: object) -> object:
     """Convert a field to a JSON value of bounded size. A list or dict that is too long becomes truncated JSON text."""
     if value is None or isinstance(value, int | float):
         return value
+
     converted: object
     if isinstance(value, Mapping):
-        converted = {str(key): _truncate(item) for key, item in value.items()}
+        converted = {str(key): _truncate(nested) for key, nested in value.items()}
     elif isinstance(value, list | tuple | set | frozenset):
-        converted = [_truncate(item) for item in value]
+        converted = [_truncate(nested) for nested in value]
     else:
         return str(value)[:MAX_FIELD_CHARACTERS]
+
     text = json.dumps(converted)
     return converted if len(text) <= MAX_FIELD_CHARACTERS else text[:MAX_FIELD_CHARACTERS]
 

@@ -2,10 +2,9 @@
 
 Features declare their metrics with `node.telemetry.feature_metrics`, and all others are in `Metrics`.
 
-Each process keeps its values in files in a shared directory, so that any process
-can serve the metrics of the whole node. A label value is never a repository, a digest or anything else that a client
-chooses. A counter or histogram with labels also needs an entry in `node.gateway.initial_metrics`, which creates its
-series at zero.
+Each process keeps its values in files in a shared directory, so that any process can serve the metrics of the whole
+node. A label value is never a repository, a digest or anything else that a client chooses. A counter or histogram with
+labels also needs an entry in `node.gateway.initial_metrics`, which creates its series at zero.
 
 Gateways record requests through `node.telemetry.requests`. Log lines are formatted in `node.telemetry.logs`, and spans
 are created in `node.telemetry.tracing`.
@@ -59,21 +58,20 @@ class PolicyMetrics:
     def __init__(self) -> None:
         from prometheus_client import Counter, Gauge
 
-        def gauge(name: str, help_text: str) -> Gauge:
-            return Gauge(name, help_text, multiprocess_mode="livemostrecent")
-
-        self.backlog_blobs = gauge(
+        self.backlog_blobs = _gauge(
             "meridian_policy_backlog_blobs", "Blobs in the backlog: required here by the policy but not yet fetched."
         )
-        self.backlog_bytes = gauge("meridian_policy_backlog_bytes", "Total size of the blobs in the backlog, in bytes.")
-        self.backlog_seconds = gauge(
+        self.backlog_bytes = _gauge(
+            "meridian_policy_backlog_bytes", "Total size of the blobs in the backlog, in bytes."
+        )
+        self.backlog_seconds = _gauge(
             "meridian_policy_backlog_age_seconds", "Seconds since the oldest blob in the backlog was found missing."
         )
-        self.remaining_bytes = gauge(
+        self.remaining_bytes = _gauge(
             "meridian_policy_remaining_bytes",
             "Bytes that the policy still requires here, including counted blobs that are not yet in the backlog.",
         )
-        self.eta_seconds = gauge(
+        self.eta_seconds = _gauge(
             "meridian_policy_eta_seconds",
             "Estimated seconds to fetch the remaining bytes at the rate of the last few minutes.",
         )
@@ -94,7 +92,7 @@ class PolicyMetrics:
             "Prefetched images, by whether they were later pulled or were replaced without being pulled.",
             ["outcome"],
         )
-        self.cache_bytes = gauge("meridian_cache_bytes", "Total size of the evictable cached blobs, in bytes.")
+        self.cache_bytes = _gauge("meridian_cache_bytes", "Total size of the evictable cached blobs, in bytes.")
         self.evicted_bytes = Counter("meridian_evicted_bytes_total", "Bytes of cached blobs evicted to free space.")
 
     def observe(self, report: BacklogReport, slo_tracker: SloTracker) -> None:
@@ -104,11 +102,13 @@ class PolicyMetrics:
         self.backlog_seconds.set(report.age_seconds)
         self.remaining_bytes.set(report.remaining_bytes or 0)
         self.eta_seconds.set(report.eta_seconds or 0.0)
-        burn_rates = {item.rule: item.hour.burn_rate or 0.0 for item in report.slos}
+
+        burn_rates = {slo.rule: slo.hour.burn_rate or 0.0 for slo in report.slos}
         # Rules that no longer exist are set to 0.
         for rule, rate in (dict.fromkeys(self._reported_rules, 0.0) | burn_rates).items():
             self.burn_rate.labels(rule).set(rate)
         self._reported_rules = burn_rates.keys()
+
         for rule, outcome in product(burn_rates, ("on_time", "late")):
             self.images.labels(rule, outcome)  # The series starts at 0.
         for (rule, is_late), count in slo_tracker.totals.items():
@@ -122,7 +122,6 @@ class Metrics:
     def __init__(self) -> None:
         from prometheus_client import Counter, Histogram
 
-        gauge = _gauge
         labels = ["method", "route"]
         self.requests: Counter = Counter(
             "meridian_http_requests_total", "HTTP requests completed, by method, route and status.", [*labels, "status"]
@@ -135,11 +134,11 @@ class Metrics:
         )
         self.bytes_in: Counter = Counter("meridian_http_received_bytes_total", "Bytes received in request bodies.")
         self.bytes_out: Counter = Counter("meridian_http_sent_bytes_total", "Bytes sent in response bodies.")
-        self.in_flight: Gauge = gauge("meridian_http_in_flight", "HTTP requests currently being served.", summed=True)
+        self.in_flight: Gauge = _gauge("meridian_http_in_flight", "HTTP requests currently being served.", summed=True)
         self.logins: Counter = Counter(
             "meridian_logins_total", "Logins, by outcome (succeeded, failed or throttled).", ["outcome"]
         )
-        self.uploads: Gauge = gauge("meridian_uploads_open", "Blob uploads started but not finished.", summed=True)
+        self.uploads: Gauge = _gauge("meridian_uploads_open", "Blob uploads started but not finished.", summed=True)
         self.commands: Counter = Counter(
             "meridian_commands_total",
             "Commands proposed through this node and applied, by command and status.",
@@ -150,11 +149,11 @@ class Metrics:
             "Seconds from appending a command to the log until it is committed and durable.",
             buckets=DISK_BUCKETS,
         )
-        self.applied: Gauge = gauge("meridian_applied_index", "Highest log index applied to this node's state.")
-        self.commit: Gauge = gauge("meridian_commit_index", "Highest log index known to be committed.")
-        self.term: Gauge = gauge("meridian_raft_term", "Current Raft term, which increases with each election.")
-        self.is_leader: Gauge = gauge("meridian_is_leader", "1 if this node is the leader, otherwise 0.")
-        self.caught_up: Gauge = gauge(
+        self.applied: Gauge = _gauge("meridian_applied_index", "Highest log index applied to this node's state.")
+        self.commit: Gauge = _gauge("meridian_commit_index", "Highest log index known to be committed.")
+        self.term: Gauge = _gauge("meridian_raft_term", "Current Raft term, which increases with each election.")
+        self.is_leader: Gauge = _gauge("meridian_is_leader", "1 if this node is the leader, otherwise 0.")
+        self.caught_up: Gauge = _gauge(
             "meridian_caught_up", "1 if this node recently confirmed that it has applied all writes, otherwise 0."
         )
         self.read_index_seconds: Histogram = Histogram(
@@ -225,7 +224,6 @@ class Metrics:
     def _add_replication_metrics(self) -> None:
         from prometheus_client import Counter, Gauge, Histogram
 
-        gauge = _gauge
         self.fetches: Counter = Counter(
             "meridian_fetches_total", "Finished blob fetches from other nodes, by outcome.", ["outcome"]
         )
@@ -235,10 +233,10 @@ class Metrics:
             "Seconds from the first request for a blob until its fetch is finished and verified.",
             buckets=REQUEST_BUCKETS,
         )
-        self.fetches_in_progress: Gauge = gauge(
+        self.fetches_in_progress: Gauge = _gauge(
             "meridian_fetches_in_progress", "Blobs currently being fetched from other nodes."
         )
-        self.fetch_requests_in_flight: Gauge = gauge(
+        self.fetch_requests_in_flight: Gauge = _gauge(
             "meridian_fetch_requests_in_flight", "Range requests to other nodes that are currently in flight."
         )
         self.fetch_errors: Counter = Counter(
@@ -314,7 +312,6 @@ class Metrics:
     def _add_lease_metrics(self) -> None:
         from prometheus_client import Counter, Histogram
 
-        gauge = _gauge
         self.reads: Counter = Counter(
             "meridian_reads_total",
             "Metadata reads on a cluster member, by mode (lease, read_index, stale or refused).",
@@ -326,25 +323,25 @@ class Metrics:
             ["mode"],
             buckets=SYNC_BUCKETS,
         )
-        self.lease_remaining_seconds: Gauge = gauge(
+        self.lease_remaining_seconds: Gauge = _gauge(
             "meridian_lease_remaining_seconds", "Seconds until this node's read lease expires, or 0 if it has none."
         )
-        self.stable: Gauge = gauge(
+        self.stable: Gauge = _gauge(
             "meridian_stable_index", "Highest log index applied by every member that holds a read lease."
         )
-        self.last_confirmed_age_seconds: Gauge = gauge(
+        self.last_confirmed_age_seconds: Gauge = _gauge(
             "meridian_last_confirmed_age_seconds", "Seconds since this node's state was last confirmed as up to date."
         )
-        self.partitioned: Gauge = gauge(
+        self.partitioned: Gauge = _gauge(
             "meridian_partitioned", "1 if this node has no read lease and no recent contact with a leader, otherwise 0."
         )
-        self.lease_holders: Gauge = gauge(
+        self.lease_holders: Gauge = _gauge(
             "meridian_lease_holders", "Members that hold a read lease. Always 0 except on the leader."
         )
-        self.lease_holders_behind: Gauge = gauge(
+        self.lease_holders_behind: Gauge = _gauge(
             "meridian_lease_holders_behind", "Lease holders that are delaying writes. Always 0 except on the leader."
         )
-        self.lease_holders_suspended: Gauge = gauge(
+        self.lease_holders_suspended: Gauge = _gauge(
             "meridian_lease_holders_suspended",
             "Members whose read lease is suspended because they are too slow. Always 0 except on the leader.",
         )
@@ -379,8 +376,13 @@ def replace_series(gauge: Gauge, values: Mapping[str, float]) -> None:
 
     The shared files cannot delete a series. It is therefore set to NaN, which `render_metrics` leaves out.
     """
-    previous = [label for family in gauge.collect() for sample in family.samples for label in sample.labels.values()]
-    for label, value in {**dict.fromkeys(previous, math.nan), **values}.items():
+    series = dict(values)
+    for family in gauge.collect():
+        for sample in family.samples:
+            for label in sample.labels.values():
+                series.setdefault(label, math.nan)
+
+    for label, value in series.items():
         gauge.labels(label).set(value)
 
 
@@ -402,10 +404,11 @@ def observe_leases(report: LeaseReport) -> None:
     gauges.stable.set(report.stable)
     gauges.last_confirmed_age_seconds.set(report.confirmed_seconds_ago or 0.0)
     gauges.partitioned.set(report.partitioned)
+
     holders = report.leadership.holders if report.leadership else ()
-    gauges.lease_holders.set(sum(item.lease_seconds > 0 for item in holders))
-    gauges.lease_holders_behind.set(sum(item.delays_writes for item in holders))
-    gauges.lease_holders_suspended.set(sum(item.suspended_seconds > 0 for item in holders))
+    gauges.lease_holders.set(sum(holder.lease_seconds > 0 for holder in holders))
+    gauges.lease_holders_behind.set(sum(holder.delays_writes for holder in holders))
+    gauges.lease_holders_suspended.set(sum(holder.suspended_seconds > 0 for holder in holders))
 
 
 def prepare_metrics(directory: Path) -> dict[str, str]:
@@ -436,6 +439,7 @@ def child_ended(pid: int) -> None:
     directory = loader.environment().get(_DIRECTORY_VARIABLE)
     if not directory:
         return
+
     with contextlib.suppress(OSError, struct.error, RuntimeError), _locked(Path(directory), fcntl.LOCK_EX):
         for prefix in _FILE_SIZES:
             file = Path(directory, f"{prefix}_{pid}.db")
@@ -460,10 +464,15 @@ def render_metrics() -> tuple[bytes, str]:
             with _locked(directory, fcntl.LOCK_SH):
                 files = [str(file) for file in directory.glob("*.db") if _has_values(file)]
                 merged = MultiProcessCollector.merge(files)  # type: ignore[no-untyped-call]
+
+            families = {}
+            for collector in metrics().collectors():  # This includes the metrics that have no series yet.
+                for family in collector.describe():
+                    families[family.name] = family
             for family in merged:
                 family.samples = [sample for sample in family.samples if not math.isnan(sample.value)]
-            declared = (family for collector in metrics().collectors() for family in collector.describe())
-            return {family.name: family for family in (*declared, *merged)}.values()  # Includes those without series.
+                families[family.name] = family
+            return families.values()
 
     registry = CollectorRegistry()
     registry.register(SharedCollector())
@@ -488,7 +497,8 @@ def _merge_into(file: Path, totals_file: Path) -> None:
     total: Any = MmapedDict(str(totals_file))  # type: ignore[no-untyped-call]
     try:
         for key, value, stamp, _ in MmapedDict.read_all_values_from_file(str(file)):  # type: ignore[no-untyped-call]
-            total.write_value(key, total.read_value(key)[0] + value, stamp)
+            previous, _ = total.read_value(key)
+            total.write_value(key, previous + value, stamp)
     finally:
         total.close()
 

@@ -30,7 +30,7 @@ An exception class that is not listed uses the rule of its nearest base class.
     ├── RepositoryUnknown       404 NAME_UNKNOWN
     ├── ManifestUnknown         404 MANIFEST_UNKNOWN
     ├── BlobUnknown             404 BLOB_UNKNOWN
-    ├── BlobNotLocal            503 UNAVAILABLE, Retry-After
+    ├── BlobNotOnNode           503 UNAVAILABLE, Retry-After
     ├── BlobInUse               405 DENIED, lists the manifests
     ├── ManifestInUse           405 DENIED, lists the tags
     ├── MediaTypeConflict       409 MANIFEST_INVALID, lists the tags
@@ -176,7 +176,7 @@ RULES: dict[type[BaseException], ErrorRule] = {
     errors.RepositoryUnknown: ErrorRule(404, "NAME_UNKNOWN"),
     errors.ManifestUnknown: ErrorRule(404, "MANIFEST_UNKNOWN"),
     errors.BlobUnknown: ErrorRule(404, "BLOB_UNKNOWN"),
-    errors.BlobNotLocal: ErrorRule(503, "UNAVAILABLE", 2, logged=True),
+    errors.BlobNotOnNode: ErrorRule(503, "UNAVAILABLE", 2, logged=True),
     errors.BlobInUse: ErrorRule(405, "DENIED"),
     errors.ManifestInUse: ErrorRule(405, "DENIED"),
     errors.MediaTypeConflict: ErrorRule(409, "MANIFEST_INVALID"),
@@ -264,7 +264,7 @@ def _detail(request: Request, error: Exception, rule: ErrorRule) -> dict[str, An
             return {"reference": str(error.reference)}
         case sources.TransferError() if error.digest:
             return {"digest": str(error.digest), "reason": str(error), "request_id": request.request_id}
-        case errors.BlobUnknown() | errors.BlobNotLocal():
+        case errors.BlobUnknown() | errors.BlobNotOnNode():
             return {"digest": str(error.digest)}
         case errors.BlobInUse():
             return {"manifests": [str(digest) for digest in error.manifests]}

@@ -169,7 +169,7 @@ def test_internal_details_are_not_sent_to_client(error: Exception) -> None:
     [
         (stores.StoreFailed("x"), True),
         (sqlite3.OperationalError("x"), True),
-        (registry_errors.BlobNotLocal(ONE), True),
+        (registry_errors.BlobNotOnNode(ONE), True),
         (KeyError("x"), True),
         (consensus_errors.LogUnavailable("x"), False),
         (stores.StoreFull("x"), False),

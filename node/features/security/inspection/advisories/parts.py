@@ -17,6 +17,7 @@ from node.features.security.inspection.sandbox import InspectionFailed
 
 MAX_PARTS = 400
 MAX_UNPACKED_PART_BYTES = 16 * 1024**2
+NO_SCORE = -1
 ID = re.compile(r"\A[A-Za-z0-9][A-Za-z0-9_.:-]{0,99}\Z")
 CVE = re.compile(r"\ACVE-[0-9]{4}-[0-9]{1,19}\Z")
 # Corrupt gzip, zip and JSON data raise these. msgspec's errors are ValueErrors, and RecursionError is a RuntimeError.
@@ -60,8 +61,8 @@ ECOSYSTEMS = {
 
 _Id = Annotated[str, Meta(pattern=ID.pattern)]
 _Name = Annotated[str, Meta(max_length=512)]
-# A position in SEVERITIES, and a CVSS score or -1.
-Rating = tuple[Annotated[int, Meta(ge=0, lt=len(SEVERITIES))], Annotated[float, Meta(ge=-1, le=10)]]
+# A position in SEVERITIES, and a CVSS score or NO_SCORE.
+Rating = tuple[Annotated[int, Meta(ge=0, lt=len(SEVERITIES))], Annotated[float, Meta(ge=NO_SCORE, le=10)]]
 RangeEvents = tuple[tuple[Literal["introduced", "fixed", "last_affected", "limit"], _Name], ...]
 
 
@@ -112,29 +113,51 @@ def index_key(ecosystem: str, package: str) -> tuple[str, str]:
 
 def encode_line(record: FeedRecord | ExploitRecord) -> bytes:
     """Return the line for a record. Raise ValueError if it is too large, or if `read_part` would reject it."""
-    _DECODER.decode(line := json.encode(record) + b"\n")
-    limit = MAX_PART_BYTES * 3 // 4  # The rest of its batch must also fit.
-    if len(line) > MAX_UNPACKED_PART_BYTES // 2 or (len(line) > limit and len(zlib.compress(line)) > limit):
+    line = json.encode(record) + b"\n"
+    _DECODER.decode(line)  # msgspec checks the constraints of fields only when it decodes.
+
+    if not _fits_in_part(line):
         raise ValueError("the record does not fit in a part")
     return line
 
 
+def _fits_in_part(line: bytes) -> bool:
+    if len(line) > MAX_UNPACKED_PART_BYTES // 2:
+        return False
+    max_packed_bytes = MAX_PART_BYTES * 3 // 4  # The rest of its batch must also fit.
+    return len(line) <= max_packed_bytes or len(zlib.compress(line)) <= max_packed_bytes
+
+
 def write_parts(lines: Iterator[bytes], directory: Path) -> None:
     """Write lines, which must not be empty, to files named 0, 1 and so on. Each batch of lines is one gzip member."""
-    number = size = unpacked = 0
-    for batch in map(bytearray, lines):
-        while len(batch) < MAX_PART_BYTES // 8 and (line := next(lines, b"")):
-            batch += line
-        member = gzip.compress(batch, 6, mtime=0)
-        if size + len(member) > MAX_PART_BYTES or unpacked + len(batch) > MAX_UNPACKED_PART_BYTES:
-            number = number + 1
-            size = 0
-            unpacked = 0
+    number = 0
+    packed_bytes = 0
+    unpacked_bytes = 0
+    for batch in _batches(lines):
+        member = gzip.compress(batch, compresslevel=6, mtime=0)
+        is_full = packed_bytes + len(member) > MAX_PART_BYTES or unpacked_bytes + len(batch) > MAX_UNPACKED_PART_BYTES
+        if is_full:
+            number += 1
+            packed_bytes = 0
+            unpacked_bytes = 0
         if number == MAX_PARTS:
             raise InspectionFailed(f"the advisories need more than {MAX_PARTS} parts; import each ecosystem separately")
-        with (directory / str(number)).open("ab" if size else "wb") as file:
-            size = size + file.write(member)
-            unpacked = unpacked + len(batch)
+
+        with (directory / str(number)).open("ab" if packed_bytes else "wb") as file:
+            file.write(member)
+        packed_bytes += len(member)
+        unpacked_bytes += len(batch)
+
+
+def _batches(lines: Iterator[bytes]) -> Iterator[bytearray]:
+    batch = bytearray()
+    for line in lines:
+        batch += line
+        if len(batch) >= MAX_PART_BYTES // 8:
+            yield batch
+            batch = bytearray()
+    if batch:
+        yield batch
 
 
 def read_part(path: str, feed: str) -> list[FeedRecord | ExploitRecord]:
@@ -142,8 +165,9 @@ def read_part(path: str, feed: str) -> list[FeedRecord | ExploitRecord]:
     reason = "it is empty or too large"
     try:
         with gzip.open(path) as file:
-            if 0 < len(content := file.read(MAX_UNPACKED_PART_BYTES + 1)) <= MAX_UNPACKED_PART_BYTES:
-                return _DECODER.decode_lines(content)
+            content = file.read(MAX_UNPACKED_PART_BYTES + 1)
+        if 0 < len(content) <= MAX_UNPACKED_PART_BYTES:
+            return _DECODER.decode_lines(content)
     except DECODING_ERRORS as error:
         reason = str(error)
     raise InspectionFailed(f"feed {feed} has a malformed part ({reason[:100]}); delete the feed and import it again")

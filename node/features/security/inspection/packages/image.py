@@ -1,7 +1,7 @@
 """The inventory of an image, which applies the catalogs of its layers as a container runtime applies the layers."""
 
 import zlib
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 import msgspec
 from cyclonedx.model import Property
@@ -16,48 +16,98 @@ from node.features.security.inspection.packages.archive import parents
 from node.features.security.inspection.packages.layer import LayerCatalog
 from node.features.security.inspection.packages.package import OS_TYPES, CatalogedPackage, within_limits
 
+MAX_OCCURRENCES = 5  # The paths that the SBOM lists for one package.
+
+
+class _Installed(NamedTuple):
+    path: str
+    package: CatalogedPackage
+
 
 def catalog_image(request: ImageRequest, _stream: IO[bytes]) -> PackageList:
     """Implement CATALOG_IMAGE."""
-    files: dict[str, list[CatalogedPackage | str]] = {}
-    engine = f"meridian {RELEASE}"
-    for body in request.layers:
-        layer = msgspec.msgpack.decode(zlib.decompress(body), type=LayerCatalog)
-        hidden = set(layer.hidden)
-        engine = f"meridian {RELEASE}, syft {layer.syft}" if layer.syft else engine
-        files = {path: each for path, each in files.items() if hidden.isdisjoint((path, *parents(path)))} | layer.files
-    sentences = [each for results in files.values() for each in results if isinstance(each, str)]
-    packages = [(path, each) for path in sorted(files) for each in files[path] if not isinstance(each, str)]
-    system = next((each for _, each in packages if each.type == "os"), None)  # /etc comes before /usr/lib.
+    image = _apply_layers(request.layers)
+    sentences = []
+    installed = []
+    for path in sorted(image.files):  # The os-release in /etc thus comes before the one in /usr/lib.
+        for result in image.files[path]:
+            if isinstance(result, str):
+                sentences.append(result)
+            else:
+                installed.append(_Installed(path, result))
+
+    system = next((package for _, package in installed if package.type == "os"), None)
     distro = f"{system.name}-{system.version}".rstrip("-") if system else ""
-    found: dict[str, list[tuple[str, CatalogedPackage]]] = {}
-    for path, each in packages:
-        if each.type != "os":
-            url = msgspec.structs.replace(each, distro=distro if each.type in OS_TYPES else "").url()
-            found.setdefault(url, []).append((path, each))
-    if system and not any(each.type in OS_TYPES for _, each in packages):
+    if system and not any(package.type in OS_TYPES for _, package in installed):
         sentences.append(f"The operating system is {distro}, but no readable database lists its packages.")
-    urls, not_covered = within_limits(found, sentences or ([] if found else ["No packages were found in the image."]))
-    # The library's Bom class is not used, because it adds a timestamp and a random id and takes quadratic time.
-    components = [_package(url, found[url]) for url in urls]
+
+    by_url = _group_by_url(installed, distro)
+    if not by_url and not sentences:
+        sentences.append("No packages were found in the image.")
+    urls, not_covered = within_limits(by_url, sentences)
+
+    components = [_package_component(url, by_url[url]) for url in urls]
     if system:
         components.append(_component("os", system.name, system.version, type=ComponentType.OPERATING_SYSTEM))
-    metadata: dict[str, Any] = {"component": _component("image", request.digest, "", type=ComponentType.CONTAINER)}
-    metadata["tools"] = {"components": [_component("tool", "meridian", RELEASE, type=ComponentType.APPLICATION)]}
-    sbom = {"bomFormat": "CycloneDX", "specVersion": "1.6", "metadata": metadata, "components": components}
-    return PackageList(urls, not_covered, distro, engine, msgspec.json.encode(sbom | {"version": 1}, order="sorted"))
+    engine = f"meridian {RELEASE}, syft {image.syft}" if image.syft else f"meridian {RELEASE}"
+    return PackageList(urls, not_covered, os=distro, engine=engine, sbom=_encode_sbom(request.digest, components))
 
 
-def _package(url: str, places: list[tuple[str, CatalogedPackage]]) -> dict[str, Any]:
-    package = places[0][1]
-    group, _, name = package.name.rpartition("/") if package.type in {"maven", "npm"} else ("", "", package.name)
-    source = zip(("SrcName", "SrcVersion"), package.upstream.split("@"), strict=False)  # Trivy ignores `upstream`.
-    fields: dict[str, Any] = {
-        "licenses": [DisjunctiveLicense(name=package.license)] if package.license else [],
-        "properties": [Property(name=f"aquasecurity:trivy:{key}", value=value) for key, value in source if value],
-        "evidence": ComponentEvidence(occurrences=[Occurrence(location=f"/{path}") for path, _ in places[:5]]),
+def _apply_layers(encoded_layers: tuple[bytes, ...]) -> LayerCatalog:
+    """Return the catalog of the files that are visible after the last layer."""
+    image = LayerCatalog()
+    for encoded in encoded_layers:
+        layer = msgspec.msgpack.decode(zlib.decompress(encoded), type=LayerCatalog)
+        hidden = set(layer.hidden)
+        visible = {path: results for path, results in image.files.items() if hidden.isdisjoint((path, *parents(path)))}
+        image = LayerCatalog(files=visible | layer.files, syft=layer.syft or image.syft)
+    return image
+
+
+def _group_by_url(installed: list[_Installed], distro: str) -> dict[str, list[_Installed]]:
+    by_url: dict[str, list[_Installed]] = {}
+    for place in installed:
+        if place.package.type != "os":
+            package_distro = distro if place.package.type in OS_TYPES else ""
+            url = msgspec.structs.replace(place.package, distro=package_distro).url()
+            by_url.setdefault(url, []).append(place)
+    return by_url
+
+
+def _encode_sbom(digest: str, components: list[dict[str, Any]]) -> bytes:
+    # The library's Bom class is not used, because it adds a timestamp and a random id and takes quadratic time.
+    sbom = {
+        "bomFormat": "CycloneDX",
+        "specVersion": "1.6",
+        "version": 1,
+        "metadata": {
+            "component": _component("image", digest, "", type=ComponentType.CONTAINER),
+            "tools": {"components": [_component("tool", "meridian", RELEASE, type=ComponentType.APPLICATION)]},
+        },
+        "components": components,
     }
-    return _component(url, name, package.version, group=group or None, **fields) | {"purl": url}
+    return msgspec.json.encode(sbom, order="sorted")
+
+
+def _package_component(url: str, places: list[_Installed]) -> dict[str, Any]:
+    package = places[0].package
+    group = ""
+    name = package.name
+    if package.type in {"maven", "npm"}:
+        group, _, name = name.rpartition("/")
+
+    source = zip(("SrcName", "SrcVersion"), package.upstream.split("@"), strict=False)  # Trivy ignores `upstream`.
+    occurrences = [Occurrence(location=f"/{place.path}") for place in places[:MAX_OCCURRENCES]]
+    component = _component(
+        url,
+        name,
+        package.version,
+        group=group or None,
+        licenses=[DisjunctiveLicense(name=package.license)] if package.license else [],
+        properties=[Property(name=f"aquasecurity:trivy:{key}", value=value) for key, value in source if value],
+        evidence=ComponentEvidence(occurrences=occurrences),
+    )
+    return component | {"purl": url}
 
 
 def _component(reference: str, name: str, version: str, **fields: Any) -> dict[str, Any]:

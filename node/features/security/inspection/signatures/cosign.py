@@ -1,7 +1,6 @@
 """Signatures and attestations in cosign's tag format and in Sigstore bundles. Any exception rejects a layer."""
 
 from base64 import urlsafe_b64decode  # It accepts the standard alphabet too.
-from contextlib import suppress
 from hashlib import sha256
 from typing import NamedTuple
 
@@ -14,7 +13,9 @@ from msgspec.structs import replace
 from consensus.model.globs import matches
 from node.features.security.inspection.model import Claim, Evidence, KeylessSigner
 from node.features.security.inspection.signatures.payloads import lookup, read_in_toto, signature_claim
-from node.features.security.inspection.signatures.trust import check_public_key
+from node.features.security.inspection.signatures.trust import SignerKey, check_public_key
+
+MAX_SIGNATURES = 8  # In one DSSE envelope.
 
 
 class _Signed(NamedTuple):
@@ -33,61 +34,83 @@ def read_layer(layer: Evidence, subject: str) -> _Signed:
         claim = signature_claim(lookup(document, "critical", "image", "docker-manifest-digest"))
         signature = layer.annotations.get("dev.cosignproject.cosign/signature", "")
         return _Signed(replace(claim, format="cosign-tag"), [signature], layer.content)
+
     is_bundle = layer.media_type.startswith("application/vnd.dev.sigstore.bundle")
-    if is_bundle and (signature := lookup(document, "messageSignature", "signature")) and subject[:7] == "sha256:":
-        return _Signed(signature_claim(subject), [signature], digest=bytes.fromhex(subject[7:]))
-    match lookup(document, "dsseEnvelope") if is_bundle else document:
-        case {"payloadType": "application/vnd.in-toto+json" as kind, "payload": str(text), "signatures": [*signatures]}:
+    message_signature = lookup(document, "messageSignature", "signature")
+    if is_bundle and message_signature and subject.startswith("sha256:"):
+        claim = signature_claim(subject)
+        return _Signed(claim, [message_signature], digest=bytes.fromhex(subject.removeprefix("sha256:")))
+
+    envelope = lookup(document, "dsseEnvelope") if is_bundle else document
+    match envelope:
+        case {"payloadType": "application/vnd.in-toto+json" as kind, "payload": str(text), "signatures": [*entries]}:
             payload = urlsafe_b64decode(text + "==")
             claim = replace(read_in_toto(payload), format="sigstore-bundle" if is_bundle else "cosign-tag")
-            return _Signed(claim, [str(lookup(each, "sig")) for each in signatures[:8]], _dsse_message(kind, payload))
+            signatures = [str(lookup(entry, "sig")) for entry in entries[:MAX_SIGNATURES]]
+            return _Signed(claim, signatures, _dsse_message(kind, payload))
     raise ValueError("the layer has neither an in-toto statement nor a signature of its manifest's subject")
 
 
 def verify_with_key(signed: _Signed, pem: str) -> Claim:
     """Return the claim if the key made one of the signatures."""
     key = check_public_key(pem)
-    message = signed.message or signed.digest
+
     # Depending on its version and the format, cosign uses either SHA-256 or the hash that matches the curve.
-    choices = (hashes.SHA256(), hashes.SHA384() if getattr(key, "key_size", 0) == 384 else hashes.SHA512())
-    for text, digest in ((text, digest) for text in signed.signatures for digest in choices):
-        with suppress(exceptions.InvalidSignature, ValueError):
-            signature, algorithm = urlsafe_b64decode(text + "=="), digest if signed.message else utils.Prehashed(digest)
-            if isinstance(key, ec.EllipticCurvePublicKey):
-                key.verify(signature, message, ec.ECDSA(algorithm))
-            elif isinstance(key, rsa.RSAPublicKey):
-                key.verify(signature, message, padding.PKCS1v15(), algorithm)
-            elif signed.message:
-                key.verify(signature, message)
-            else:
-                continue  # Ed25519 cannot verify a signature from the digest of a message.
+    curve_hash = hashes.SHA384() if getattr(key, "key_size", 0) == 384 else hashes.SHA512()
+    for signature in signed.signatures:
+        if _is_valid(signed, signature, key, hashes.SHA256()) or _is_valid(signed, signature, key, curve_hash):
             der = key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
             return replace(signed.claim, identity=f"key sha256:{sha256(der).hexdigest()}")
     raise ValueError("the signature was not made with a trusted key")
+
+
+def _is_valid(signed: _Signed, encoded_signature: str, key: SignerKey, hash_algorithm: hashes.HashAlgorithm) -> bool:
+    data = signed.message or signed.digest
+    algorithm = hash_algorithm if signed.message else utils.Prehashed(hash_algorithm)
+    try:
+        signature = urlsafe_b64decode(encoded_signature + "==")
+        if isinstance(key, ec.EllipticCurvePublicKey):
+            key.verify(signature, data, ec.ECDSA(algorithm))
+        elif isinstance(key, rsa.RSAPublicKey):
+            key.verify(signature, data, padding.PKCS1v15(), algorithm)
+        elif signed.message:
+            key.verify(signature, signed.message)
+        else:
+            return False  # Ed25519 cannot verify a signature from the digest of a message.
+    except (exceptions.InvalidSignature, ValueError):
+        return False
+    return True
 
 
 def verify_keyless(signed: _Signed, content: bytes, signer: KeylessSigner) -> Claim:
     """Return the claim if the signer's identity signed the bundle. This never uses the network."""
     if signed.claim.format != "sigstore-bundle" or b'"rawBytes"' not in content:
         raise ValueError("a keyless signature must be a bundle with a certificate; sign with cosign 3 or later")
+
     from sigstore import _utils, hashes, models, verify  # The import is slow.
     from sigstore_models.common.v1 import HashAlgorithm
     from sigstore_models.trustroot.v1 import TrustedRoot
 
     bundle = models.Bundle.from_json(content)
-    name = bundle.signing_certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value[0].value
+    names = bundle.signing_certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    name = names[0].value
     if not matches((signer.identity,), name):
         raise ValueError(f"the certificate's identity {name} is not trusted")
+
     # Verifier.production would prefer a copy in the user's cache directory to the packaged trust root.
     root = signer.trusted_root or _utils.read_embedded("trusted_root.json", "https://tuf-repo-cdn.sigstore.dev")
     verifier = verify.Verifier(trusted_root=models.TrustedRoot(TrustedRoot.from_json(root)))
     policy = verify.policy.Identity(identity=name, issuer=signer.issuer)
-    if not signed.message:
+
+    if signed.message:
+        payload_type, payload = verifier.verify_dsse(bundle, policy)
+        if _dsse_message(payload_type, payload) != signed.message:  # The library has its own parser.
+            raise ValueError("the bundle has more than one payload")
+    else:
         verifier.verify_artifact(hashes.Hashed(algorithm=HashAlgorithm.SHA2_256, digest=signed.digest), bundle, policy)
-    elif _dsse_message(*verifier.verify_dsse(bundle, policy)) != signed.message:  # The library has its own parser.
-        raise ValueError("the bundle has more than one payload")
     return replace(signed.claim, identity=f"{name} ({signer.issuer})")
 
 
 def _dsse_message(payload_type: str, payload: bytes) -> bytes:
+    """Return the bytes that a DSSE envelope signs, which its specification calls the pre-authentication encoding."""
     return b"DSSEv1 %d %b %d %b" % (len(payload_type), payload_type.encode(), len(payload), payload)

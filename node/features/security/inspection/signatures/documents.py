@@ -37,7 +37,11 @@ _UTF8_BOM = b"\xef\xbb\xbf"
 _COSE_SIGN1 = b"\xd2\x84"  # The CBOR tag 18, and an array of four items (RFC 9052, section 4.2).
 _NOTATION_PAYLOAD_TYPE = b"application/vnd.cncf.notary.payload.v1+json"
 _MAX_COSE_BYTES = 256 * 1024
-_CBOR_BYTES, _CBOR_TEXT, _CBOR_ARRAY, _CBOR_MAP, _CBOR_TAG = range(2, 7)
+_CBOR_BYTES = 2
+_CBOR_TEXT = 3
+_CBOR_ARRAY = 4
+_CBOR_MAP = 5
+_CBOR_TAG = 6
 
 
 def check_documents(request: AttachmentBlobs, stream: BinaryIO) -> str:

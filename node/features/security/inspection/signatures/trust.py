@@ -13,14 +13,18 @@ from node.features.security.inspection.model import NotationSigner
 
 CURVES = ("secp256r1", "secp384r1", "secp521r1")
 
+SignerKey = ec.EllipticCurvePublicKey | rsa.RSAPublicKey | ed25519.Ed25519PublicKey
 
-def check_public_key(pem: str) -> ec.EllipticCurvePublicKey | rsa.RSAPublicKey | ed25519.Ed25519PublicKey:
+
+def check_public_key(pem: str) -> SignerKey:
     """Return the key in the PEM text."""
     with suppress(ValueError, UnsupportedAlgorithm):
         key = load_pem_public_key(pem.encode()) if pem.count("-----BEGIN") == 1 else None
         if isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name in CURVES:
             return key
-        if isinstance(key, ed25519.Ed25519PublicKey) or (isinstance(key, rsa.RSAPublicKey) and key.key_size >= 2048):
+        if isinstance(key, rsa.RSAPublicKey) and key.key_size >= 2048:
+            return key
+        if isinstance(key, ed25519.Ed25519PublicKey):
             return key
     raise ValueError("expected one PEM public key: ECDSA (P-256, P-384, P-521), RSA (2048 bits or more) or Ed25519")
 
@@ -31,9 +35,11 @@ def check_notation_signer(signer: NotationSigner) -> tuple[list[x509.Certificate
         subject = x509.Name.from_rfc4514_string(re.sub(r"(?<!\\), +", ",", signer.subject))
     except ValueError:
         raise ValueError("the subject must be a list of attributes such as O=Acme,CN=ci (RFC 4514)") from None
+
     with suppress(ValueError, x509.InvalidVersion):
         roots = x509.load_pem_x509_certificates(signer.certificate.encode())
-        if signer.certificate.count("-----BEGIN") == len(roots) and all(each.issuer == each.subject for each in roots):
+        has_only_certificates = signer.certificate.count("-----BEGIN") == len(roots)
+        if has_only_certificates and all(root.issuer == root.subject for root in roots):
             return roots, subject
     raise ValueError("the certificate must be a root (self-signed) certificate in PEM format, without a private key")
 

@@ -43,7 +43,7 @@ class _Document(Struct, rename={"context": "@context"}):
 
 def printable(text: str, length: int = 300) -> str:
     """Return the start of the text, with a space in place of each character that cannot be printed."""
-    return "".join(each if each.isprintable() else " " for each in text[:length])
+    return "".join(character if character.isprintable() else " " for character in text[:length])
 
 
 def parse_vex(document: object) -> tuple[VexStatement, ...]:
@@ -52,28 +52,52 @@ def parse_vex(document: object) -> tuple[VexStatement, ...]:
         parsed = msgspec.convert(document, _Document)
     except (ValueError, RecursionError) as error:
         raise ValueError(f"the OpenVEX document is invalid: {printable(str(error))}") from None
-    statements = tuple(part for each in parsed.statements for part in _split(each, each.timestamp or parsed.timestamp))
+
+    statements: list[VexStatement] = []
+    for statement in parsed.statements:
+        statements += _split(statement, statement.timestamp or parsed.timestamp)
     if len(statements) > MAX_STATEMENTS:
         raise ValueError(f"the OpenVEX document has more than {MAX_STATEMENTS} statements; split it")
-    return statements
+    return tuple(statements)
 
 
 def _split(statement: _Statement, time: datetime | None) -> list[VexStatement]:
     """Return one statement for each group of products that have the same subcomponents."""
-    named = statement.vulnerability
-    shared = frozenset(statement.subcomponents)
-    names = (named,) if isinstance(named, str) else (named.name, *named.aliases)
-    groups: dict[frozenset[str], list[str]] = {} if statement.products else {shared: []}
-    for product in statement.products:
-        own = () if isinstance(product, str) else product.subcomponents
-        groups.setdefault(frozenset(name for each in own for name in _ids(each)) or shared, []).extend(_ids(product))
-    reason = printable(statement.justification or statement.impact_statement)
-    status = statement.status
+    vulnerability = statement.vulnerability
+    names = (vulnerability,) if isinstance(vulnerability, str) else (vulnerability.name, *vulnerability.aliases)
+    justification = printable(statement.justification or statement.impact_statement)
     time_ms = max(0, int(time.timestamp() * 1000)) if time else 0
-    return [VexStatement(names, status, (*ids,), (*sorted(parts),), reason, time_ms) for parts, ids in groups.items()]
+    return [
+        VexStatement(
+            vulnerabilities=names,
+            status=statement.status,
+            products=tuple(products),
+            subcomponents=tuple(sorted(subcomponents)),
+            justification=justification,
+            time_ms=time_ms,
+        )
+        for subcomponents, products in _products_by_subcomponents(statement).items()
+    ]
+
+
+def _products_by_subcomponents(statement: _Statement) -> dict[frozenset[str], list[str]]:
+    """Group the ids of the products. A product without subcomponents of its own has those of the statement."""
+    shared = frozenset(statement.subcomponents)
+    if not statement.products:
+        return {shared: []}
+
+    groups: dict[frozenset[str], list[str]] = {}
+    for product in statement.products:
+        own: set[str] = set()
+        if isinstance(product, _Component):
+            for subcomponent in product.subcomponents:
+                own.update(_ids(subcomponent))
+        subcomponents = frozenset(own) or shared
+        groups.setdefault(subcomponents, []).extend(_ids(product))
+    return groups
 
 
 def _ids(component: _Component | str) -> list[str]:
     """Return a component's ids. One without any gets an id that matches nothing, because no id means everything."""
     ids = [component] if isinstance(component, str) else [component.id, component.identifiers.get("purl", "")]
-    return [each for each in dict.fromkeys(ids) if each] or ["unidentified"]
+    return [name for name in dict.fromkeys(ids) if name] or ["unidentified"]
